@@ -222,7 +222,7 @@ impl Policy {
 
     /// Returns true if a rule of the file has such a limit, for each flow or in total.
     pub fn has_limit(&self, is_set: impl Fn(&Limits) -> bool) -> bool {
-        let mut own = self.rules.iter().filter(|rule| !rule.name.starts_with(OURS));
+        let mut own = self.rules.iter().filter(|rule| !rule.is_ours());
         own.any(|rule| is_set(&rule.limits) || is_set(&rule.total))
     }
 

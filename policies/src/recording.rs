@@ -46,7 +46,7 @@ pub struct RecordedRequest {
     pub outcome: RecordedOutcome,
 }
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordedOutcome {
     /// The gateway refused the request. Both are indices into [`Recording::names`].
@@ -102,6 +102,22 @@ impl Recording {
 }
 
 impl RequestShape {
+    /// The shape of a request that puts nothing and from which no sizes are learned.
+    pub fn new(request: &Request<'_>) -> RequestShape {
+        RequestShape {
+            client: request.client.clone(),
+            rpc: request.rpc,
+            keys: request.keys.to_vec(),
+            ops: request.ops,
+            writes: request.writes,
+            limit: request.limit,
+            answer: request.answer,
+            elects: request.elects,
+            teaches: false,
+            puts: SmallVec::new(),
+        }
+    }
+
     /// The attributes of a request with this shape.
     pub fn request(&self, bytes: u64) -> Request<'_> {
         Request {

@@ -63,6 +63,7 @@ pub mod quotas;
 mod range;
 pub mod rpc;
 pub mod suggest;
+pub mod tap;
 
 pub use error::Error;
 pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part};

@@ -398,11 +398,8 @@ impl Shared {
         if written.is_ok() {
             // From now on, the size of the file includes these bytes.
             self.unwritten.fetch_sub(bytes as u64, Ordering::Relaxed);
-            let last = ops.iter().rev().find_map(|op| match op {
-                BackendOp::Batch(batch) => Some(batch.last()),
-                _ => None,
-            });
-            self.committed_revision.fetch_max(last.unwrap_or(0), Ordering::Relaxed);
+            let last = last_version(&ops).map_or(0, Version::mod_revision);
+            self.committed_revision.fetch_max(last, Ordering::Relaxed);
         }
         // Free the batches before taking the lock, so that no other thread waits for this.
         drop(ops);
@@ -449,10 +446,7 @@ impl Shared {
                 BackendOp::Batch(_) | BackendOp::Compacted(_) => {}
             }
         }
-        let last = ops.iter().rev().find_map(|op| match op {
-            BackendOp::Batch(batch) => batch.changes.last().map(|change| revision_key(&change.version)),
-            _ => None,
-        });
+        let last = last_version(ops).map(revision_key);
         for value in schema::applied(index, term).into_iter().chain(last.map(|key| schema::last_written(&key))) {
             value.put(&mut txn)?;
         }
@@ -464,6 +458,14 @@ impl Shared {
         self.metrics.commit_seconds.observe(committed.as_secs_f64());
         Ok(())
     }
+}
+
+/// The last version of a key that these changes add.
+fn last_version(ops: &[BackendOp]) -> Option<&Version> {
+    ops.iter().rev().find_map(|op| match op {
+        BackendOp::Batch(batch) => batch.changes.last().map(|change| &change.version),
+        _ => None,
+    })
 }
 
 fn revision_key(version: &Version) -> schema::RevisionKey {

@@ -168,9 +168,10 @@ pub async fn start_on(
 ) -> Result<Member, StartError> {
     failpoint::arm_from_environment().map_err(StartError::Failed)?;
     let tokens = Tokens::open(&config.auth_token)?;
-    let opening = config.clone();
+    let memory = Arc::new(MemoryLimit::new(config.memory_limit));
+    let (opening, opening_memory) = (config.clone(), memory.clone());
     let opening_disk = disk.clone();
-    let (dir, db, state, log) = blocking(move || open_files(&opening, opening_disk)).await?;
+    let (dir, db, state, log) = blocking(move || open_files(&opening, &opening_memory, opening_disk)).await?;
     let timeouts = Timeouts { read: config.peer_read_timeout, write: config.peer_write_timeout };
     let client = Client::new(peer_ports.connector, timeouts, config.local_address());
     let plan = match log {
@@ -178,13 +179,13 @@ pub async fn start_on(
         None => Some(bootstrap::plan(&config, &client).await?),
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
-    let opening = config.clone();
+    let (opening, opening_memory) = (config.clone(), memory.clone());
     let (log, db, state, repairs) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
-            None => raft::OpenedLog::open(raft_config(&opening), &dir, bootstrap.as_ref())?,
+            None => raft::OpenedLog::open(raft_config(&opening, &opening_memory), &dir, bootstrap.as_ref())?,
         };
-        let mut state = files::install_received(&opening, &dir, &db, state, log.snapshot_index())?;
+        let mut state = files::install_received(&opening, &opening_memory, &dir, &db, state, log.snapshot_index())?;
         let repairs = repair_members(&opening, &mut state, &log)?;
         log.follow_db(&state.applied, state.term, &state.membership)?;
         if opening.force_new_cluster {
@@ -199,7 +200,6 @@ pub async fn start_on(
         return Err(StartError::Removed(id_text(member_id)));
     }
     let identity = Identity { member_id, cluster_id, peer_urls: config.advertise_peer_urls.clone() };
-    let memory = Arc::new(MemoryLimit::new(config.memory_limit));
     let metrics = Metrics::register(registry)?;
     state.keyspace.set_store(Arc::new(DbValues { db: db.clone(), metrics: metrics.cold_reads.clone() }));
     if config.initial_corrupt_check {
@@ -344,7 +344,7 @@ pub async fn start_on(
 type OpenFiles = (LockedDataDir, Db, StoredState, Option<raft::OpenedLog>);
 
 /// Opens the db file and the log at the same time, because both can take long.
-fn open_files(config: &Config, disk: Arc<dyn Disk>) -> Result<OpenFiles, StartError> {
+fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Result<OpenFiles, StartError> {
     let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
     make_directory(&config.data_dir)?;
     make_directory(&config.snap_path())?;
@@ -353,10 +353,10 @@ fn open_files(config: &Config, disk: Arc<dyn Disk>) -> Result<OpenFiles, StartEr
     let (db, state, log) = thread::scope(|scope| {
         let open_log = || {
             let plan = bootstrap::replan(config);
-            raft::OpenedLog::open(raft_config(config), &dir, plan.as_ref().map(|plan| &plan.bootstrap))
+            raft::OpenedLog::open(raft_config(config, memory), &dir, plan.as_ref().map(|plan| &plan.bootstrap))
         };
         let log = has_log.then(|| scope.spawn(open_log));
-        let (db, state) = files::open(config, &dir, options)?;
+        let (db, state) = files::open(config, memory, &dir, options)?;
         let log = log.map(|log| log.join().expect("a log is opened without a panic")).transpose()?;
         Ok::<_, StartError>((db, state, log))
     })?;
@@ -452,14 +452,14 @@ fn end(ended: &watch::Sender<Option<MemberEnd>>, reason: MemberEnd) {
     ended.send_if_modified(|first| first.is_none().then(|| *first = Some(reason)).is_some());
 }
 
-pub(crate) fn raft_config(config: &Config) -> raft::RaftConfig {
+pub(crate) fn raft_config(config: &Config, memory: &MemoryLimit) -> raft::RaftConfig {
     raft::RaftConfig {
         tick: config.heartbeat_interval,
         election_ticks: config.election_ticks(),
         pre_vote: config.pre_vote,
         snapshot_count: config.snapshot_count,
         snapshot_catchup_entries: config.snapshot_catchup_entries,
-        catchup_bytes_max: MemoryLimit::new(config.memory_limit).share(16),
+        catchup_bytes_max: memory.share(16),
         snapshots_max: config.max_snapshots,
         unsafe_no_fsync: config.unsafe_no_fsync,
         wal: wal::Options { segments_max: config.max_wals, ..wal::Options::default() },

@@ -196,7 +196,7 @@ async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_fou
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let endpoints = endpoints(&cluster);
-    // Who hears of the new member last is waited for.
+    // Wait until every member knows the new one.
     let mut ill = examine(&[&endpoints]).unwrap();
     for _ in 0..50 {
         if ill.expect("members", "WARN", "never started").is_ok() {

@@ -45,7 +45,7 @@ async fn within(test: impl Future<Output = anyhow::Result<()>>) {
     tokio::time::timeout(LIMIT, test).await.expect("the processes answer in time").expect("the test succeeds");
 }
 
-/// What trying everything on a target of this kind found; nothing where it cannot run.
+/// The findings of trying everything on a target of this kind; nothing where it cannot run.
 async fn found<T>(test: &str, kind: Kind, tried: impl Future<Output = anyhow::Result<T>>) -> Option<T> {
     if let Some(missing) = kind.missing() {
         peers::skip(test, missing);

@@ -32,7 +32,7 @@ const OTHERS: &str = "(others)";
 /// The longest part of a prefix that is remembered. Prefixes come from clients.
 const PREFIX_BYTES_MAX: usize = 256;
 
-/// What happened in the last hour.
+/// The load and the refusals of the last hour.
 #[derive(Debug, Default)]
 pub(crate) struct Recent {
     load: VecDeque<Point>,

@@ -18,6 +18,7 @@ use forebay_proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, compare::TargetUnion, request_op::Request as Op,
     },
+    tap::hide_value,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -108,14 +109,14 @@ fn request(rpc: Rpc, message: &Bytes) -> Option<Value> {
         Rpc::DeleteRange => shown(&DeleteRangeRequest::decode(message.clone()).ok()?),
         Rpc::Put => {
             let mut put = PutRequest::decode(message.clone()).ok()?;
-            measure(&mut put);
+            hide_value(&mut put);
             shown(&put)
         }
         Rpc::Txn => {
             let mut txn = decode_txn(message.clone()).ok()?;
             let measured = &mut |op: &mut Op| {
                 if let Op::RequestPut(put) = op {
-                    measure(put);
+                    hide_value(put);
                 }
             };
             // The value in a compare is a stored value too, so it is removed.
@@ -129,11 +130,6 @@ fn request(rpc: Rpc, message: &Bytes) -> Option<Value> {
         }
         _ => None,
     }
-}
-
-/// Replaces the value by its length.
-fn measure(put: &mut PutRequest) {
-    put.value = put.value.len().to_string().into();
 }
 
 fn shown(request: &(impl prost::Message + serde::Serialize)) -> Option<Value> {

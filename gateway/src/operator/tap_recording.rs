@@ -5,7 +5,7 @@
 
 use std::{
     collections::HashMap,
-    io::{self, BufRead, Read as _},
+    io::{self, BufRead},
     time::Duration,
 };
 
@@ -17,6 +17,7 @@ use forebay_policies::{
 use forebay_proto::{
     each_part,
     etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request as Op},
+    tap::{read_line, value_length},
 };
 use prost::Message as _;
 use serde::Deserialize;
@@ -29,11 +30,6 @@ use crate::{
         summary::{RequestSummary, scan},
     },
 };
-
-/// The longest line that is read. Events of a tap are much shorter.
-const LINE_MAX: u64 = 1 << 20;
-/// The largest value that is assumed. No etcd accepts larger ones.
-const VALUE_MAX: usize = 64 << 20;
 
 /// The reasons why a file is not a recording.
 #[derive(Debug, thiserror::Error)]
@@ -99,8 +95,7 @@ pub fn read_recording(mut lines: impl BufRead) -> Result<Recording, RecordingErr
     let (mut first, mut last) = (u64::MAX, 0);
     let mut text = String::new();
     for number in 1.. {
-        text.clear();
-        if lines.by_ref().take(LINE_MAX).read_line(&mut text)? == 0 {
+        if !read_line(&mut lines, &mut text)? {
             break;
         }
         if text.trim().is_empty() {
@@ -151,16 +146,9 @@ impl Line {
         let request = attributes(&client, rpc, Some(&summary));
         let (bytes, writes) = (request.bytes, u64::from(request.writes));
         let shape = RequestShape {
-            client: client.clone(),
-            rpc,
-            keys: summary.keys.to_vec(),
-            ops: request.ops,
-            writes: request.writes,
-            limit: request.limit,
-            answer: request.answer,
-            elects: request.elects,
             teaches: range.is_some_and(|range| range.plain),
             puts: puts.iter().map(|put| put.key as u32).collect(),
+            ..RequestShape::new(&request)
         };
         let value_bytes = puts.iter().map(|put| put.value_bytes as u32).collect();
         let next = recording.shapes.len() as u32;
@@ -223,8 +211,7 @@ fn message(rpc: Rpc, request: Value) -> Result<Option<Bytes>, String> {
 
 /// Replaces the length of a value by a value of this length.
 fn fill(put: &mut PutRequest) {
-    let length: Option<usize> = std::str::from_utf8(&put.value).ok().and_then(|digits| digits.parse().ok());
-    put.value = vec![0; length.unwrap_or(0).min(VALUE_MAX)].into();
+    put.value = vec![0; value_length(put)].into();
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ async fn long_answers_share_a_connection_evenly() {
         let request = request("/").body(Upload::whole(Bytes::new())).unwrap();
         answers.push((sender.send(request).unwrap().await.unwrap().into_body(), 0));
     }
-    // Who was opened first has had more; from then on all are to have the same.
+    // The stream that was opened first has had more. From then on, all get the same.
     for is_counted in [false, true] {
         answers.iter_mut().for_each(|(_, len)| *len = 0);
         while answers.iter().map(|(_, len)| *len).sum::<usize>() < 64 * MIB {

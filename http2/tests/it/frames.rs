@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What a server says to these bytes, until it ends the connection.
+/// The bytes that a server sends in response to these, until it ends the connection.
 async fn answer_to(bytes: &[u8]) -> Vec<u8> {
     let mut stream = serve(server_settings());
     let mut said = Vec::new();

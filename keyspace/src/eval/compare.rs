@@ -10,51 +10,54 @@ use forebay_proto::{
     },
 };
 
-use smallvec::SmallVec;
-
 use crate::{reader::Snapshot, record::Version};
 
 /// Returns true if every compare holds.
 pub(super) fn all_hold(snapshot: &Snapshot<'_>, compares: &[Compare]) -> Result<bool, Error> {
     for compare in compares {
-        let holds = match compare.target() {
-            CompareTarget::Value => holds_for_values(snapshot, compare)?,
-            _ => holds(snapshot, compare),
-        };
-        if !holds {
+        if !holds(snapshot, compare)? {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Does the same as [`holds`] for a compare of values, which may have to be loaded.
-fn holds_for_values(snapshot: &Snapshot<'_>, compare: &Compare) -> Result<bool, Error> {
-    let mut versions: SmallVec<[Version; 1]> = SmallVec::new();
+/// Evaluates one compare. On a range, it must hold for each key. An empty range is treated like a missing key.
+fn holds(snapshot: &Snapshot<'_>, compare: &Compare) -> Result<bool, Error> {
+    let (mut is_empty, mut all) = (true, true);
+    // A lock is held during the scan, so values are loaded afterwards.
+    let mut unloaded = Vec::new();
     let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     snapshot.scan(&range, snapshot.revision(), &mut |version| {
-        versions.push(version.clone());
-        ControlFlow::Continue(())
+        is_empty = false;
+        if needs_cold_value(compare, version) {
+            unloaded.push(version.clone());
+        } else {
+            all = holds_for(compare, Some(version));
+        }
+        if all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    if versions.is_empty() {
+    if is_empty {
         return Ok(holds_for(compare, None));
     }
     // Each value is freed after its compare, because a range may have more values than fit in memory.
-    for mut version in versions {
-        if !is_decided_by_length(compare, &version) {
-            snapshot.load(std::slice::from_mut(&mut version))?;
+    for mut version in unloaded {
+        if !all {
+            break;
         }
-        if !holds_for(compare, Some(&version)) {
-            return Ok(false);
-        }
+        snapshot.load(std::slice::from_mut(&mut version))?;
+        all = holds_for(compare, Some(&version));
     }
-    Ok(true)
+    Ok(all)
 }
 
-/// Returns true if the compare only asks if the values are equal, and their lengths differ.
-fn is_decided_by_length(compare: &Compare, version: &Version) -> bool {
-    matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual)
-        && version.value_len() != given_value(compare).len()
+/// Returns true if the value must be loaded. If the compare only asks whether the values are equal, different lengths
+/// decide it.
+fn needs_cold_value(compare: &Compare, version: &Version) -> bool {
+    let is_equality = matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);
+    version.is_cold()
+        && compare.target() == CompareTarget::Value
+        && !(is_equality && version.value_len() != given_value(compare).len())
 }
 
 fn given_value(compare: &Compare) -> &[u8] {
@@ -62,18 +65,6 @@ fn given_value(compare: &Compare) -> &[u8] {
         Some(TargetUnion::Value(value)) => value,
         _ => b"",
     }
-}
-
-/// Evaluates one compare. On a range, it must hold for each key. An empty range is treated like a missing key.
-fn holds(snapshot: &Snapshot<'_>, compare: &Compare) -> bool {
-    let (mut is_empty, mut all) = (true, true);
-    let range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
-    snapshot.scan(&range, snapshot.revision(), &mut |version| {
-        is_empty = false;
-        all = holds_for(compare, Some(version));
-        if all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    });
-    if is_empty { holds_for(compare, None) } else { all }
 }
 
 fn holds_for(compare: &Compare, version: Option<&Version>) -> bool {

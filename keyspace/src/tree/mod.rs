@@ -349,18 +349,9 @@ fn count(node: &Branch, bounds: Bounds<'_>, at: i64) -> usize {
 
 /// Calls `visit` for each chain within the bounds, ascending, until it breaks.
 fn walk(node: &Branch, bounds: Bounds<'_>, visit: &mut dyn FnMut(&Chain) -> ControlFlow<()>) -> ControlFlow<()> {
-    let (first, last) = bounds.children(node);
-    for index in first..=last {
-        let bounds = bounds.below(index, first, last);
-        match &node.children {
-            Children::Branches(branches) => walk(&branches[index], bounds, visit)?,
-            Children::Leaves(leaves) => {
-                let entries = leaves[index].read();
-                entries.between(bounds.lower, bounds.upper).iter().try_for_each(&mut *visit)?;
-            }
-        }
-    }
-    ControlFlow::Continue(())
+    for_each_leaf(node, bounds, &mut |leaf, bounds| {
+        leaf.read().between(bounds.lower, bounds.upper).iter().try_for_each(&mut *visit)
+    })
 }
 
 /// Calls `visit` for each leaf within the bounds, ascending, with the bounds that it still has to check.

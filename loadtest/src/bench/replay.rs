@@ -5,16 +5,13 @@
 //! recorded cluster and is left out: revisions in reads and compares, and leases. A transaction therefore always runs
 //! its success branch.
 
-use std::{
-    collections::HashMap,
-    io::{BufRead, Read as _},
-    time::Duration,
-};
+use std::{collections::HashMap, io::BufRead, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use forebay_proto::{
     each_part,
     etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request as Op},
+    tap::{read_line, value_length},
 };
 use rand::rngs::SmallRng;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -23,12 +20,6 @@ use tonic::Status;
 
 use super::scenario::value;
 use crate::{client::Connection, raw};
-
-/// The longest line that is read. Events of a tap are much shorter.
-const LINE_MAX: u64 = 1 << 20;
-
-/// The largest value that the replay writes. No etcd accepts larger ones.
-const VALUE_MAX: usize = 64 << 20;
 
 /// A line of the recording.
 #[derive(Deserialize)]
@@ -112,8 +103,7 @@ impl Recording {
         let mut begun = Vec::new();
         let mut text = String::new();
         for number in 1.. {
-            text.clear();
-            if lines.by_ref().take(LINE_MAX).read_line(&mut text)? == 0 {
+            if !read_line(&mut lines, &mut text)? {
                 break;
             }
             let line: Line = serde_json::from_str(&text)
@@ -170,8 +160,7 @@ impl Recording {
         let recorded = &self.requests[place % self.requests.len()];
         let connection = &connections[recorded.client % connections.len()];
         let mut fill = |put: &mut PutRequest| {
-            let length = std::str::from_utf8(&put.value).ok().and_then(|digits| digits.parse().ok());
-            put.value = value(rng, length.unwrap_or(0).min(VALUE_MAX), since_epoch);
+            put.value = value(rng, value_length(put), since_epoch);
         };
         Ok(match &recorded.request {
             Request::Range(range) => {

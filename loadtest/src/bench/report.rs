@@ -35,7 +35,7 @@ pub struct Report {
 pub struct TargetReport {
     /// The address.
     pub name: String,
-    /// What people call the target, such as `gateway`; empty to use the address.
+    /// The usual name of the target, such as `gateway`; empty to use the address.
     pub label: String,
     /// The program and its version; empty if they are not known.
     pub version: String,

@@ -272,9 +272,8 @@ impl PolicyComparison {
             });
         }
         self.changes.sort_by(|a, b| {
-            let weight = |row: &TrafficComparison| u64::MAX - row.refused_then;
-            let names = |row: &TrafficComparison| (row.client.clone(), row.prefix.clone(), row.rpc.clone());
-            weight(a).cmp(&weight(b)).then_with(|| names(a).cmp(&names(b)))
+            let by_refusals = b.refused_then.cmp(&a.refused_then);
+            by_refusals.then_with(|| (&a.client, &a.prefix, &a.rpc).cmp(&(&b.client, &b.prefix, &b.rpc)))
         });
         if let Some(more) = cut(&mut self.changes) {
             self.notes.push(format!("{more} more rows of changes are left out"));

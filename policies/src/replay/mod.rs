@@ -39,7 +39,7 @@ const WAITING_MAX: usize = 1_000;
 /// again, so such a stream is only refused if too many are open.
 const OLD_STREAM_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What a policy would do with a recorded request.
+/// The predicted treatment of a recorded request by a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PredictedTreatment {
     pub rule: RuleId,

@@ -19,13 +19,14 @@ use crate::{config::Config, maintenance::memory::MemoryLimit, peer, start::Start
 /// Opens the db file, creates it if necessary, and reads its state.
 pub(crate) fn open(
     config: &Config,
+    memory: &MemoryLimit,
     dir: &LockedDataDir,
     options: db::Options,
 ) -> Result<(Db, StoredState), StartError> {
     let path = dir.db_path();
-    let values = MemoryLimit::new(config.memory_limit).loaded_values(length(path));
-    let (db, keys) = load::while_opening(values, |show| Db::open_locked(dir, options, schema::KEY, show))
-        .map_err(|error| unreadable(path, error))?;
+    let (db, keys) =
+        load::while_opening(memory.loaded_values(path), |show| Db::open_locked(dir, options, schema::KEY, show))
+            .map_err(|error| unreadable(path, error))?;
     must_have_all_buckets(&db.begin_read()).map_err(|error| unreadable(path, error))?;
     let mut txn = db.begin_write()?;
     schema::create(&mut txn)?;
@@ -51,11 +52,6 @@ fn defragment_if_it_frees(db: &Db, threshold: u64) -> db::Result<()> {
     Ok(())
 }
 
-/// The length of a file; 0 if it does not exist yet.
-pub(crate) fn length(path: &Path) -> u64 {
-    std::fs::metadata(path).map_or(0, |file| file.len())
-}
-
 fn unreadable(path: &Path, error: StateError) -> StartError {
     let path = path.to_owned();
     match error {
@@ -71,6 +67,7 @@ fn unreadable(path: &Path, error: StateError) -> StartError {
 /// The log shows that a file must be installed: its snapshot index is higher than the index in the current db file.
 pub(crate) fn install_received(
     config: &Config,
+    memory: &MemoryLimit,
     dir: &LockedDataDir,
     db: &Db,
     state: StoredState,
@@ -86,7 +83,7 @@ pub(crate) fn install_received(
         }
         drop(state);
         reach(Point::StartInstall);
-        let values = MemoryLimit::new(config.memory_limit).loaded_values(length(&received));
+        let values = memory.loaded_values(&received);
         let (replacement, keys) = load::while_opening(values, |show| db.open_replacement(received, schema::KEY, show))
             .map_err(|error| unreadable(db.path(), error))?;
         let state = StoredState::read(&replacement.begin_read(), keys, config.lease_rules())

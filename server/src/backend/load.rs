@@ -1,8 +1,8 @@
 //! Loads the keys of a db file into memory while the file is opened and checked.
 //!
-//! A member keeps every record in memory, if there is enough. At start, allocating and filling this memory takes more time than reading the
-//! file. So the file is read only once, by the check. Meanwhile, one thread for each processor copies the records out
-//! of the pages. The result does not depend on the number of threads.
+//! A member keeps every record in memory if there is enough. At start, allocating and filling this memory takes more
+//! time than reading the file. So the file is read only once, by the check. Meanwhile, one thread for each processor
+//! copies the records out of the pages. The result does not depend on the number of threads.
 
 use std::{
     sync::mpsc::{Receiver, sync_channel},

@@ -100,11 +100,11 @@ impl MemoryLimit {
         self.pressure() == MemoryPressure::Full as u8
     }
 
-    /// The values to load from a db file of this size. A file that might not fit into memory keeps its large values.
-    pub(crate) fn loaded_values(&self, file_bytes: u64) -> LoadedValues {
+    /// The values to load from a db file. A file that might not fit into memory keeps its large values.
+    pub(crate) fn loaded_values(&self, file: &Path) -> LoadedValues {
         let left = self.limit.saturating_sub(resident().unwrap_or(0));
-        let fits = self.limit == 0 || file_bytes < left / 2;
-        if fits { LoadedValues::All } else { LoadedValues::Small }
+        let fits = || fs::metadata(file).map_or(0, |file| file.len()) < left / 2;
+        if self.limit == 0 || fits() { LoadedValues::All } else { LoadedValues::Small }
     }
 
     /// Starts a thread that watches the memory of the process. It ends when the backend is dropped.

@@ -31,7 +31,7 @@ use super::{
     peers::Network,
 };
 use crate::{
-    backend::{Backend, files, load, state::StoredState},
+    backend::{Backend, load, state::StoredState},
     lease::Rules,
     maintenance::memory::MemoryLimit,
 };
@@ -62,8 +62,8 @@ impl PreparedSnapshot {
         leases: Rules,
         memory: &MemoryLimit,
     ) -> Result<PreparedSnapshot, SaveError> {
-        let values = memory.loaded_values(files::length(&path));
-        let (replacement, keys) = load::while_opening(values, |show| db.open_replacement(path, schema::KEY, show))?;
+        let (replacement, keys) =
+            load::while_opening(memory.loaded_values(&path), |show| db.open_replacement(path, schema::KEY, show))?;
         let state = StoredState::read(&replacement.begin_read(), keys, leases)?;
         if state.applied.index != index {
             return Err(SaveError::Index { file: state.applied.index, message: index });

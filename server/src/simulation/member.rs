@@ -170,9 +170,9 @@ impl Machine {
             election_timeout: plan.election(),
             snapshot_count: plan.snapshot_count,
             snapshot_catchup_entries: plan.catchup_entries,
-            memory_limit: Some(0),
             ..Config::default()
         };
+        let memory = MemoryLimit::new(Some(0));
         self.leases = config.lease_rules();
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         disk.create_dir_all(&config.snap_path()).map_err(|error| error.to_string())?;
@@ -182,11 +182,11 @@ impl Machine {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path());
         let dir = dir.map_err(|error| text(&error))?;
-        let (db, state) = files::open(&config, &dir, db_options(disk)).map_err(|error| text(&error))?;
-        let mut raft_config = raft_config(&config);
+        let (db, state) = files::open(&config, &memory, &dir, db_options(disk)).map_err(|error| text(&error))?;
+        let mut raft_config = raft_config(&config, &memory);
         raft_config.wal.segment_bytes = plan.segment_bytes;
         let log = OpenedLog::open(raft_config, &dir, Some(&self.bootstrap)).map_err(|error| text(&error))?;
-        let state = files::install_received(&config, &dir, &db, state, log.snapshot_index());
+        let state = files::install_received(&config, &memory, &dir, &db, state, log.snapshot_index());
         let state = state.map_err(|error| text(&error))?;
         let registry = Registry::new();
         let metrics = Metrics::register(&registry).map_err(|error| text(&error))?;

@@ -1,4 +1,4 @@
-use std::path::PathBuf;
+use std::{path::PathBuf, time::SystemTime};
 
 use serde_json::json;
 
@@ -6,6 +6,7 @@ use super::*;
 use crate::doctor::{
     data_dir::DataDir,
     facts::{Backup, Machine, Member},
+    log::Log,
     page::Page,
 };
 

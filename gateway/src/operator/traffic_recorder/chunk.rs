@@ -21,6 +21,7 @@ use forebay_policies::{
     recording::{RecordedOutcome, RecordedRequest, RequestShape},
 };
 use forebay_proto::KeyRange;
+use prost::encoding::{decode_varint, encode_varint};
 use smallvec::SmallVec;
 
 use crate::request::summary::PutSummary;
@@ -43,7 +44,7 @@ pub(crate) struct TrafficEntry<'a> {
     pub(crate) patience: Duration,
 }
 
-/// What happened to a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TrafficOutcome<'a> {
     Refused { by: &'a str, reason: &'a str },
@@ -161,15 +162,15 @@ impl Chunk {
         let flags = answer.unwrap_or(0) as u64 | u64::from(request.elects) << 2 | u64::from(entry.teaches) << 3;
         let head = [client, request.rpc as u64, rule, request.ops.into(), request.writes.into(), request.limit, flags];
         let shapes = &mut self.shapes;
-        head.into_iter().for_each(|number| write_number(shapes, number));
+        head.into_iter().for_each(|number| encode_varint(number, shapes));
         self.key_list_bytes += request.keys.len().saturating_sub(KEYS_USUAL) * size_of::<KeyRange>();
-        write_number(shapes, request.keys.len() as u64);
+        encode_varint(request.keys.len() as u64, shapes);
         let mut previous = None;
         for keys in request.keys {
             write_keys(shapes, keys, previous.replace(keys));
         }
-        write_number(shapes, entry.puts.len() as u64);
-        entry.puts.iter().for_each(|put| write_number(shapes, put.key as u64));
+        encode_varint(entry.puts.len() as u64, shapes);
+        entry.puts.iter().for_each(|put| encode_varint(put.key as u64, shapes));
         let number = self.shape_index.len() as u64;
         self.shape_index.insert(hash, number);
         Some(number)
@@ -198,7 +199,7 @@ impl Chunk {
     }
 
     fn number(&mut self, number: u64) {
-        write_number(&mut self.events, number);
+        encode_varint(number, &mut self.events);
     }
 
     /// Adds a time, as the difference to the previous one. Requests end in another order than they begin, so it may be
@@ -260,14 +261,6 @@ fn micros(duration: Duration) -> u64 {
     duration.as_micros() as u64
 }
 
-fn write_number(to: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        to.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    to.push(number as u8);
-}
-
 const SAME: u8 = 3;
 
 /// Writes a range. The requests of API servers name the same key several times.
@@ -280,7 +273,7 @@ fn write_keys(to: &mut Vec<u8>, keys: &KeyRange, previous: Option<&KeyRange>) {
     };
     to.push(kind);
     for part in parts.into_iter().flatten() {
-        write_number(to, part.len() as u64);
+        encode_varint(part.len() as u64, to);
         to.extend_from_slice(part);
     }
 }
@@ -296,15 +289,7 @@ impl Reader<'_> {
     }
 
     fn number(&mut self) -> u64 {
-        let mut number = 0;
-        for shift in (0..).step_by(7) {
-            let byte = self.byte();
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                break;
-            }
-        }
-        number
+        decode_varint(&mut self.0).expect("invariant: a chunk has whole entries")
     }
 
     fn key(&mut self) -> Bytes {

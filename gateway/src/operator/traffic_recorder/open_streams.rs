@@ -85,21 +85,9 @@ impl OpenStreams {
 
 impl OpenStream {
     pub(super) fn new(entry: &TrafficEntry<'_>, at: Duration) -> Box<OpenStream> {
-        let request = entry.request;
-        let shape = RequestShape {
-            client: request.client.clone(),
-            rpc: request.rpc,
-            keys: request.keys.to_vec(),
-            ops: request.ops,
-            writes: request.writes,
-            limit: request.limit,
-            answer: request.answer,
-            elects: request.elects,
-            teaches: false,
-            puts: SmallVec::new(),
-        };
+        let shape = RequestShape::new(entry.request);
         let rule = entry.rule.into();
-        Box::new(OpenStream { at, shape, rule, patience: entry.patience, bytes: request.bytes })
+        Box::new(OpenStream { at, shape, rule, patience: entry.patience, bytes: entry.request.bytes })
     }
 
     /// Calls `record` with the request of this stream.

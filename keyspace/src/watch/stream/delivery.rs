@@ -1,0 +1,211 @@
+//! Writes the events of a stream's watchers: what the hub delivers, and what they read from the history and from feeds.
+
+use std::collections::VecDeque;
+
+use bytes::BytesMut;
+
+use super::{HistoryAccess, NO_WATCHER, Periodic, Sync, WatchStream};
+use crate::watch::{
+    catch_up::{Read, bytes_max, read},
+    encode::{Event, HeaderBase},
+    feed::{FeedItem, Ticket},
+    mailbox::{Item, Lagging, Scope},
+    outbox::{PendingResponse, WatcherReply, events_of, is_watched},
+    values::{self, WatchedChanges},
+};
+
+/// Maximum capacity of the queue that an idle stream keeps.
+const TAKEN_KEPT: usize = 64;
+
+impl WatchStream {
+    /// Takes the items from the mailbox. Call it only when all items taken before are written.
+    pub(super) fn take(&mut self) -> bool {
+        let mut lagging = Vec::new();
+        let found = self.mailbox.take(&mut self.taken, &mut lagging);
+        for Lagging { watcher: handle, next } in lagging {
+            let watcher = &mut self.watchers[handle];
+            let member = match watcher.sync {
+                Sync::Synced(member) => member,
+                // It has ended while the entry was in the mailbox, because a value could not be read.
+                Sync::Ended => continue,
+                Sync::Unsynced { .. } | Sync::Fed { .. } => unreachable!("only a synced watcher starts to lag"),
+            };
+            watcher.sync = Sync::Unsynced { member, next };
+            self.reading.push_back(handle);
+        }
+        self.lap = self.reading.len();
+        if !found {
+            // Free memory, because most streams are idle most of the time.
+            self.answers = VecDeque::new();
+            if self.taken.capacity() > TAKEN_KEPT {
+                self.taken = VecDeque::new();
+            }
+        }
+        found
+    }
+
+    pub(super) fn write_changes(&mut self, item: &Item, base: &HeaderBase, out: &mut BytesMut) {
+        let Item::Changes { watcher: handle, start, end, batch, bytes } = item else { return };
+        let watcher = &mut self.watchers[*handle];
+        if watcher.sync == Sync::Ended {
+            return;
+        }
+        let prev_since = watcher.target.prev_kv.then(|| self.shared.history.compacted());
+        let range = *start as usize..*end as usize;
+        let revision = batch.changes[range.end - 1].version.mod_revision();
+        let (mut batch, mut range) = (batch.clone(), range);
+        // The new versions are in memory, but the versions that they replace may be cold.
+        if let Some(cold) = prev_since.and_then(|_| self.shared.history.cold_values()) {
+            let events = range.filter(|at| is_watched(&batch, *at, &watcher.span, watcher.wants)).collect();
+            let mut watched = [WatchedChanges { batch, events }];
+            if let Err(error) = values::load(&cold, &mut watched, prev_since) {
+                return self.fail(*handle, &error);
+            }
+            let [WatchedChanges { batch: loaded, events }] = watched;
+            batch = loaded;
+            range = events.first().map_or(0..0, |first| *first..events[events.len() - 1] + 1);
+        }
+        let events = events_of(&batch, range, &watcher.span, watcher.wants, prev_since);
+        let due = PendingResponse { to: watcher.target, revision, bytes: *bytes as usize, fed: None };
+        if self.outbox.respond(&due, events, base, out) {
+            watcher.got_events();
+        }
+    }
+
+    /// Writes a notice that everything up to `revision` was sent. First it checks that this is still true for all its
+    /// watchers. Since the request, watchers may have been created, cancelled, or ended by compaction.
+    pub(super) fn write_progress(&mut self, scope: Scope, revision: i64, base: &HeaderBase, out: &mut BytesMut) {
+        let (id, holds) = match scope {
+            Scope::Feed(handle) => {
+                if let Some(feeds) = &mut self.feeds {
+                    feeds.release(handle);
+                }
+                return;
+            }
+            Scope::Stream => {
+                self.progress_due -= 1;
+                let all = self.watchers.iter().all(|(_, watcher)| watcher.is_complete_to(revision));
+                (NO_WATCHER, all && self.watchers.len() > 0)
+            }
+            Scope::Watcher(handle) => match self.watchers.get_mut(handle) {
+                Some(watcher) if watcher.periodic_progress == Periodic::Due => {
+                    watcher.periodic_progress = Periodic::Quiet;
+                    (watcher.target.id, watcher.is_complete_to(revision))
+                }
+                _ => return,
+            },
+        };
+        if !holds {
+            return;
+        }
+        if revision >= self.outbox.revision() {
+            self.outbox.answer(&WatcherReply::Progress { id, revision }, base, out);
+            return;
+        }
+        // Meanwhile a created message with a newer revision was sent, and revisions must not go down on a stream. So
+        // request another notice, which will have that newer revision.
+        match scope {
+            Scope::Stream => self.request_progress(),
+            Scope::Watcher(_) | Scope::Feed(_) => {}
+        }
+    }
+
+    /// Reads one slice of the history for the next unsynced watcher. Returns the number of revisions read.
+    pub(super) fn read_next(&mut self, base: &HeaderBase, out: &mut BytesMut) -> usize {
+        let readers = self.reading.len();
+        let handle = self.reading.pop_front().expect("a reader's turn comes while there are readers");
+        let watcher = &mut self.watchers[handle];
+        let Sync::Unsynced { member, next } = watcher.sync else { unreachable!("only unsynced watchers read") };
+        let is_past = next <= watcher.created_at;
+        if is_past && self.past == HistoryAccess::Paused {
+            self.resting.push_back(handle);
+            return 0;
+        }
+        let bytes_max = bytes_max(readers, is_past && self.past == HistoryAccess::Paced);
+        let slice =
+            match read(&*self.shared.history, next, &watcher.span, watcher.wants, watcher.target.prev_kv, bytes_max) {
+                Read::Slice(slice) => slice,
+                Read::Compacted(compact_revision) => {
+                    self.end(handle, compact_revision);
+                    return 1;
+                }
+                Read::Failed(error) => {
+                    self.fail(handle, &error);
+                    return 1;
+                }
+                Read::Outside => {
+                    watcher.sync = Sync::Fed { member, next, lasting: false };
+                    self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), false);
+                    return 1;
+                }
+            };
+        if self.epoch != self.shared.epoch() {
+            // The slice may come from the new history that has replaced the old one.
+            return 1;
+        }
+        let events = slice.events(watcher.target.prev_kv);
+        let due = PendingResponse {
+            to: watcher.target,
+            revision: slice.current,
+            bytes: slice.bytes(watcher.target.prev_kv),
+            fed: None,
+        };
+        if self.outbox.respond(&due, events, base, out) {
+            watcher.got_events();
+        }
+        if is_past {
+            self.past_bytes += due.bytes;
+        }
+        let next = slice.next;
+        if self.shared.state.lock().splice(member, next) {
+            watcher.sync = Sync::Synced(member);
+        } else {
+            watcher.sync = Sync::Unsynced { member, next };
+            self.reading.push_back(handle);
+        }
+        slice.revisions.max(1)
+    }
+
+    /// Writes an item from a feed. When the history contains the watcher's next revision, the watcher continues with
+    /// the history.
+    ///
+    /// The upstream of the feed may be ahead of the history. Events are held back until the history has reached their
+    /// revision. Otherwise later headers on this stream would have lower revisions.
+    pub(super) fn write_fed(&mut self, ticket: Ticket, fed: FeedItem, base: &HeaderBase, out: &mut BytesMut) {
+        let handle = ticket.watcher();
+        let watcher = &mut self.watchers[handle];
+        let Sync::Fed { member, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
+        let feeds = self.feeds.as_mut().expect("what was fed came through a feed");
+        let current = self.shared.history.revision();
+        let next = match fed {
+            FeedItem::Compacted(compact_revision) => return self.end(handle, compact_revision),
+            FeedItem::Progress(revision) => next.max(revision.saturating_add(1)),
+            FeedItem::Events(events) if lasting && events.last() > current => {
+                self.shared.ask_reached(events.last(), &self.mailbox, Scope::Feed(handle));
+                feeds.hold(ticket, FeedItem::Events(events));
+                return;
+            }
+            FeedItem::Events(events) => {
+                // Events at later revisions come from the history.
+                let upto = events.last().min(current);
+                let shown = events.between(next, upto).iter().filter(|(version, _)| watcher.watches(version));
+                let prev_kv = watcher.target.prev_kv;
+                let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
+                let bytes = shown.clone().map(|event| event.len()).sum();
+                let due = PendingResponse { to: watcher.target, revision: current, bytes, fed: Some(ticket) };
+                if self.outbox.respond(&due, shown, base, out) {
+                    watcher.got_events();
+                }
+                next.max(upto + 1)
+            }
+        };
+        if lasting || next < self.shared.history.retained() {
+            watcher.sync = Sync::Fed { member, next, lasting };
+            feeds.go_on(ticket);
+        } else {
+            watcher.sync = Sync::Unsynced { member, next };
+            feeds.end(handle);
+            self.reading.push_back(handle);
+        }
+    }
+}

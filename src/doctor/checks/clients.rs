@@ -1,0 +1,148 @@
+//! Checks of gateways and their clients: mirrors, load, policies and quotas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Finding, all, fail, pass, seconds, skip, warn};
+use crate::{
+    doctor::{
+        command::shell,
+        facts::{Access, Endpoint, Facts},
+        page::Labels,
+    },
+    observe::bytes,
+};
+
+/// Seconds that a mirror may be behind before it is reported.
+const LAG_SECONDS_MAX: f64 = 5.0;
+
+/// Checks the mirrors of gateways.
+pub(super) fn mirror(facts: &Facts) -> Option<Finding> {
+    let mirrors = facts.endpoints.iter().filter_map(|endpoint| {
+        let page = endpoint.page.as_ref()?;
+        let is_serving = page.sum("forebay_mirror_serving")? > 0.0;
+        // With --mirror=off, and with a member in the same process, there is no mirror, and no request is counted.
+        let is_on = is_serving || page.sum("forebay_mirror_requests_total").unwrap_or(0.0) > 0.0;
+        let lag = if is_serving { page.sum("forebay_mirror_lag_seconds").unwrap_or(0.0) } else { f64::INFINITY };
+        is_on.then_some((endpoint, page, lag))
+    });
+    let (endpoint, page, lag) = mirrors.max_by(|a, b| a.2.total_cmp(&b.2))?;
+    let url = &endpoint.url;
+    let evidence = match lag {
+        f64::INFINITY => format!("{url} has no mirror now: the members answer every read"),
+        lag if lag > LAG_SECONDS_MAX => {
+            let revisions = page.sum("forebay_mirror_lag_revisions").unwrap_or(0.0);
+            format!("{url} has been behind for {}, by {revisions:.0} revisions: reads wait", seconds(lag))
+        }
+        _ => return Some(pass("mirror", format!("{url} is up to date"))),
+    };
+    Some(warn("mirror", evidence, facts.access.metrics(url, "^forebay_mirror_(serving|lag|rebuilds|reconnects)")))
+}
+
+/// The share of a quota from which on it is reported, in percent.
+const QUOTA_WARN_PERCENT: f64 = 80.0;
+
+/// Checks the quotas of policies.
+pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
+    let mut used: Vec<(f64, &Endpoint, String)> = Vec::new();
+    for endpoint in &facts.endpoints {
+        let Some(page) = &endpoint.page else { continue };
+        let name = |labels: Labels<'_>| ["quota", "prefix", "resource"].map(|label| labels.get(label));
+        let amounts: BTreeMap<_, f64> =
+            page.samples("forebay_quota_used").map(|(labels, used)| (name(labels), used)).collect();
+        let shadow = page.samples("forebay_quota_enforced").filter(|(_, enforced)| *enforced == 0.0);
+        let shadow: BTreeSet<String> = shadow.map(|(labels, _)| labels.get("quota")).collect();
+        for (labels, hard) in page.samples("forebay_quota_hard") {
+            let budget = name(labels);
+            let amount = amounts.get(&budget).copied().unwrap_or(0.0);
+            let [quota, prefix, resource] = budget;
+            if !shadow.contains(&quota) {
+                let evidence = format!("{quota} at {prefix} uses {amount:.0} of {hard:.0} {resource}");
+                used.push((amount / hard.max(1.0) * 100.0, endpoint, evidence));
+            }
+        }
+    }
+    let total = used.len();
+    let full = used.iter().filter(|(percent, ..)| *percent >= 100.0).count();
+    let (percent, endpoint, evidence) = used.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let next = Access::observe("quota", &endpoint.url);
+    Some(match percent {
+        100.0.. => fail("quotas", format!("{full} of {total} full, nothing can be created there: {evidence}"), next),
+        QUOTA_WARN_PERCENT.. => warn("quotas", format!("nearly full: {evidence}"), next),
+        _ => pass("quotas", format!("the fullest has room: {evidence}")),
+    })
+}
+
+/// Returns the command for querying a gateway that requires an admin token, or another one than was given.
+fn as_operator(facts: &Facts) -> Option<String> {
+    let endpoint = facts.endpoints.iter().find(|endpoint| endpoint.is_withheld)?;
+    let token = r#"FOREBAY_ADMIN_TOKEN="$(printf 'admin token: ' >&2; read -r token; echo "$token")""#;
+    Some(format!("{token} {}", facts.access.doctor(&endpoint.url)))
+}
+
+/// Checks the load of clients: requests × objects × size.
+pub(super) fn load(facts: &Facts) -> Finding {
+    let Some((endpoint, top)) = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.top.as_ref()?)))
+    else {
+        if let Some(next) = as_operator(facts) {
+            return skip("load", "the gateway tells who asks for what to its operator alone", next);
+        }
+        let next = facts.access.gateway(&all(facts));
+        return skip("load", "members do not tell who asks for what; a gateway of this machine does", next);
+    };
+    let rows = top["rows"].as_array().into_iter().flatten();
+    let heaviest = rows.max_by(|a, b| {
+        a["loadBytesPerSecond"].as_f64().unwrap_or(0.0).total_cmp(&b["loadBytesPerSecond"].as_f64().unwrap_or(0.0))
+    });
+    let (refused, all) = (top["all"]["refused"].as_u64().unwrap_or(0), top["all"]["requests"].as_u64().unwrap_or(0));
+    let Some(row) = heaviest else { return pass("load", "nobody asked anything in the last seconds") };
+    let text = |key: &str| row[key].as_str().unwrap_or_default();
+    let share = row["bytes"].as_f64().unwrap_or(0.0) / top["all"]["bytes"].as_f64().unwrap_or(1.0).max(1.0) * 100.0;
+    let evidence = format!(
+        "heaviest is {} with {} of {}: {}/s, {share:.0} % of all; {refused} of {all} requests refused",
+        text("client"),
+        text("rpc"),
+        Some(text("prefix")).filter(|prefix| !prefix.is_empty()).unwrap_or("keys without a folder"),
+        bytes(row["loadBytesPerSecond"].as_f64().unwrap_or(0.0)),
+    );
+    if refused * 20 > all {
+        return warn("load", evidence, Access::observe("top --once", &endpoint.url));
+    }
+    if row["loadBytesPerSecond"].as_f64().unwrap_or(0.0) > 50e6 && share > 50.0 {
+        let tap = format!("tap --client {}", shell(text("client")));
+        return warn("load", evidence, Access::observe(&tap, &endpoint.url));
+    }
+    pass("load", evidence)
+}
+
+pub(super) fn policy(facts: &Facts) -> Finding {
+    if let Some((path, problems, status)) = &facts.policy {
+        let path = path.display().to_string();
+        let check = format!("forebay policy check {}", shell(&path));
+        return match (status, problems) {
+            (0, 0) => pass("policy", format!("{path} is good")),
+            (0, warnings) => warn("policy", format!("{path} has {warnings} warnings"), check),
+            _ => fail("policy", format!("{path} is wrong in {problems} places"), check),
+        };
+    }
+    let is_stale = |endpoint: &&Endpoint| {
+        let current = endpoint.page.as_ref().and_then(|page| page.sum("forebay_admission_policy_is_current"));
+        current == Some(0.0) || endpoint.policy.as_ref().is_some_and(|policy| policy["current"] == false)
+    };
+    if let Some(endpoint) = facts.endpoints.iter().find(is_stale) {
+        let evidence = format!("{} keeps an older policy: its file cannot be used, and its log says why", endpoint.url);
+        return warn("policy", evidence, Access::observe("policy status", &endpoint.url));
+    }
+    let in_force = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.policy.as_ref()?)));
+    match (in_force, as_operator(facts)) {
+        (None, Some(next)) => skip("policy", "the gateway tells its operator alone which policy is in force", next),
+        (None, None) => skip(
+            "policy",
+            "no policy file was named, and no endpoint is a gateway of this machine",
+            "forebay policy default",
+        ),
+        (Some((_, policy)), _) => {
+            let name = policy["name"].as_str().unwrap_or_default();
+            pass("policy", format!("{name} is in force, {} rules", policy["rules"].as_array().map_or(0, Vec::len)))
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Checks of members: which run, which one leads, and their releases.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forebay_server::{membership::releases, version::Version};
+
+use super::{Finding, all, ctl, fail, pass, skip_without_metrics, statuses, warn};
+use crate::doctor::{
+    command::on_host,
+    facts::{Endpoint, Facts, Member, host},
+};
+
+pub(super) fn running(facts: &Facts) -> Finding {
+    let total = facts.endpoints.len();
+    let silent: Vec<&Endpoint> = facts.endpoints.iter().filter(|endpoint| endpoint.silent.is_some()).collect();
+    if let Some(first) = silent.first() {
+        let why = first.silent.as_deref().unwrap_or_default();
+        let evidence = format!("{} of {total} do not answer; {}: {why}", silent.len(), first.url);
+        return fail("running", evidence, on_host(host(&first.url), SERVICES));
+    }
+    match facts.endpoints.iter().find(|endpoint| endpoint.health.0 != 200) {
+        Some(sick) => {
+            let (status, body) = &sick.health;
+            let evidence = format!("{} says {status} {}", sick.url, body.trim());
+            fail("running", evidence, ctl(facts, "endpoint status -w table"))
+        }
+        None => pass("running", format!("{total} of {total} answer and are healthy")),
+    }
+}
+
+/// Shows the services that a member may run as. Exit status 137 is the kernel's memory killer.
+const SERVICES: &str = "systemctl status --no-pager 'etcd*' 'forebay*'";
+
+/// A voter that does not run, or is cut off.
+struct DownMember {
+    name: String,
+    host: String,
+}
+
+/// Returns the voters that are down. Members report which peers they do not reach, and gateways which members. The
+/// longer list is used, because either may know members that the other does not.
+fn down_members(facts: &Facts) -> Vec<DownMember> {
+    let members: BTreeMap<u64, &Member> =
+        facts.endpoints.iter().flat_map(|endpoint| &endpoint.members).map(|member| (member.id, member)).collect();
+    let mut unreached: BTreeSet<u64> = facts.endpoints.iter().flat_map(Endpoint::unreached_peers).collect();
+    for (_, status) in statuses(facts) {
+        unreached.remove(&status.member_id);
+    }
+    // etcd's metrics still have members that were removed, so only those in the list count.
+    let listed = unreached.iter().filter_map(|id| members.get(id)).filter(|member| !member.is_learner);
+    let by_peers: Vec<DownMember> =
+        listed.map(|member| DownMember { name: member.name.clone(), host: member.host.clone() }).collect();
+    let mut upstream: BTreeMap<String, bool> = BTreeMap::new();
+    for (url, is_reached) in facts.endpoints.iter().flat_map(Endpoint::upstream) {
+        *upstream.entry(url).or_default() |= is_reached;
+    }
+    let lost = upstream.into_iter().filter(|(_, is_reached)| !is_reached);
+    let by_gateways: Vec<DownMember> =
+        lost.map(|(url, _)| DownMember { host: host(&url).to_owned(), name: url }).collect();
+    if by_gateways.len() > by_peers.len() { by_gateways } else { by_peers }
+}
+
+pub(super) fn members(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(refused) = facts.endpoints.iter().find(|endpoint| endpoint.refused.is_some()) {
+        let why = refused.refused.as_deref().unwrap_or_default();
+        let next = if ["user", "token", "permission"].iter().any(|word| why.contains(word)) {
+            facts.access.doctor_as_root(&all(facts))
+        } else {
+            facts.access.ctl(&refused.url, "endpoint status -w table")
+        };
+        findings.push(warn("api", format!("{}: {why}", refused.url), next));
+    }
+    let status = ctl(facts, "endpoint status -w table");
+    if let Some((_, first)) = statuses(facts).next() {
+        if let Some((endpoint, _)) = statuses(facts).find(|(_, status)| status.leader == 0) {
+            findings.push(fail("leader", format!("{} knows no leader: no write is taken there", endpoint.url), status));
+        } else if let Some((endpoint, other)) = statuses(facts).find(|(_, other)| other.leader != first.leader) {
+            let evidence = format!(
+                "{} follows {:x} in term {}, others {:x} in term {}",
+                endpoint.url, other.leader, other.term, first.leader, first.term
+            );
+            findings.push(fail("leader", evidence, status));
+        } else {
+            findings.push(pass("leader", format!("all follow {:x} in term {}", first.leader, first.term)));
+        }
+    }
+    findings.extend(quorum(facts));
+    findings
+}
+
+/// Checks which members are down, and how many more may fail.
+fn quorum(facts: &Facts) -> Option<Finding> {
+    let lists: Vec<_> = facts.endpoints.iter().filter(|endpoint| !endpoint.members.is_empty()).collect();
+    let listed = lists.first().map(|list| list.members.iter().filter(|member| !member.is_learner).count());
+    // With auth enabled, only users get the list. Without it, the members that a gateway knows are counted.
+    let behind = facts.endpoints.iter().map(|endpoint| endpoint.upstream().len()).max().filter(|known| *known > 0);
+    let voters = listed.or(behind)?;
+    let bearable = voters.saturating_sub(1) / 2;
+    let down = down_members(facts);
+    if let Some(first) = down.first() {
+        let names: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
+        let more = match bearable.checked_sub(down.len()) {
+            None => "without a majority, no write is taken".to_owned(),
+            Some(0) => "if one more fails, no write is taken".to_owned(),
+            Some(more) => format!("{more} more may fail"),
+        };
+        let evidence = format!("{} of {voters} members down: {}; {more}", down.len(), names.join(", "));
+        return Some(fail("members", evidence, on_host(&first.host, SERVICES)));
+    }
+    let next = ctl(facts, "member list -w table");
+    let Some(list) = lists.first() else {
+        return Some(pass("members", format!("the gateway reaches all {voters} members that it knows")));
+    };
+    let unstarted = list.members.iter().find(|member| member.name.is_empty());
+    Some(if let Some(other) = lists.iter().find(|other| other.members != list.members) {
+        fail("members", format!("{} and {} name different members", list.url, other.url), next)
+    } else if let Some(member) = unstarted {
+        warn("members", format!("member {:x} was added and never started", member.id), next)
+    } else if voters.is_multiple_of(2) {
+        let evidence = format!("{voters} voters bear the loss of {bearable}, no more than {} would", voters - 1);
+        warn("members", evidence, next)
+    } else {
+        pass("members", format!("{voters} voters bear the loss of {bearable}"))
+    })
+}
+
+pub(super) fn elections(facts: &Facts) -> Finding {
+    let lagging = statuses(facts).filter(|(_, status)| !status.is_learner);
+    let lag = lagging.map(|(endpoint, status)| (endpoint, status.index.saturating_sub(status.applied)));
+    let lag = lag.max_by_key(|(_, lag)| *lag);
+    if let Some((endpoint, lag)) = lag.filter(|(_, lag)| *lag > 5_000) {
+        let evidence = format!("{} has {lag} committed entries that it has not applied", endpoint.url);
+        return warn("raft", evidence, ctl(facts, "endpoint status -w table"));
+    }
+    let changes = |endpoint: &Endpoint| {
+        let page = endpoint.page.as_ref()?;
+        let since = page.sum("process_start_time_seconds")?;
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs_f64();
+        Some((page.sum("etcd_server_leader_changes_seen_total")?, ((now - since) / 3600.0).max(1.0 / 60.0)))
+    };
+    match facts.endpoints.iter().filter_map(changes).max_by(|a, b| a.0.total_cmp(&b.0)) {
+        None => skip_without_metrics(facts, "raft", "no member shows etcd_server_leader_changes_seen_total"),
+        Some((changes, hours)) => {
+            let evidence = format!("{changes:.0} leader changes in {hours:.1} h");
+            if changes > 3.0 && changes / hours > 1.0 {
+                let evidence = format!("{evidence}; the usual reason is a slow disk or network");
+                warn("raft", evidence, ctl(facts, "endpoint status -w table"))
+            } else {
+                pass("raft", evidence)
+            }
+        }
+    }
+}
+
+/// Releases that fixed a loss of data: the version and what it fixed. Older patch releases of the same minor version
+/// are affected.
+const MENDED: [(u64, u64, u64, &str); 3] = [
+    (3, 4, 22, "3.4.22 mends loss of data after a crash while defragmenting"),
+    (3, 5, 3, "3.5.0 to 3.5.2 can corrupt data after a crash"),
+    (3, 5, 6, "3.5.3 to 3.5.5 mend more inconsistencies"),
+];
+
+pub(super) fn versions(facts: &Facts) -> Finding {
+    let mut found: Vec<&str> = statuses(facts).map(|(_, status)| status.version.as_str()).collect();
+    found.sort_unstable();
+    found.dedup();
+    let evidence = found.join(", ");
+    let numbers =
+        |version: &str| -> Vec<u64> { version.split(['.', '-']).map(|part| part.parse().unwrap_or(0)).collect() };
+    for version in &found {
+        let [major, minor, patch] = numbers(version)[..].first_chunk().copied().unwrap_or_default();
+        if (major, minor) < (3, 4) {
+            return fail(
+                "versions",
+                format!("{version} is no longer maintained: upgrade one minor release at a time, members one by one"),
+                ctl(facts, "endpoint status -w table"),
+            );
+        }
+        if let Some((.., why)) = MENDED.iter().find(|(a, b, c, _)| (major, minor) == (*a, *b) && patch < *c) {
+            return warn(
+                "versions",
+                format!("{version}: {why}; upgrade to the newest patch release, members one by one"),
+                ctl(facts, "endpoint status -w table"),
+            );
+        }
+    }
+    if found.len() > 1 {
+        // Differences between releases matter only in a cluster with several versions.
+        let faulty = found.iter().filter_map(|version| {
+            let release = Version::parse(version)?;
+            let faults: Vec<&str> = releases::faults(release).map(|fault| fault.what).collect();
+            (!faults.is_empty()).then(|| format!("; one of {version} {}", faults.join(", ")))
+        });
+        let oldest = found.iter().filter_map(|version| Version::parse(version)).min();
+        let upgrade = match oldest.and_then(releases::upgrade_of) {
+            Some(newer) => format!("upgrade the oldest members to {newer} first, one by one"),
+            None => "finish the upgrade".to_owned(),
+        };
+        let evidence = format!("members differ: {evidence}{}; {upgrade}", faulty.collect::<String>());
+        return warn("versions", evidence, ctl(facts, "endpoint status -w table"));
+    }
+    pass("versions", evidence)
+}

@@ -1,0 +1,276 @@
+//! Checks of what members need: space, memory, disks, the network, and backups of their data.
+
+use std::time::{Duration, SystemTime};
+
+use super::{Finding, ctl, fail, pass, seconds, skip, skip_without_metrics, statuses, warn};
+use crate::{
+    doctor::{
+        backups::NEWEST,
+        command::shell,
+        data_dir::DataDir,
+        facts::{Endpoint, Facts, Machine, Status},
+        log::Log,
+        shown,
+    },
+    observe::bytes,
+};
+
+pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
+    let path = &shell(&found.path.display().to_string());
+    if let Some(missing) = &found.missing {
+        return vec![fail("data-dir", missing.clone(), format!("ls -laR {path}"))];
+    }
+    if let Some(forbidden) = &found.forbidden {
+        let evidence = format!("{} cannot be read as this user", forbidden.display());
+        return vec![skip("data-dir", evidence, format!("sudo forebay doctor --data-dir {path}"))];
+    }
+    let mut findings = Vec::new();
+    if found.is_in_use {
+        findings.push(skip(
+            "data-dir",
+            format!("{path} is in use: ask its member"),
+            "forebay doctor --endpoints 127.0.0.1:2379",
+        ));
+    }
+    if let Some(error) = &found.db_error {
+        // It names what repairs the directory.
+        let next = format!("forebay utl check {path}");
+        findings.push(fail("data-dir", format!("the db file is damaged: {error}"), next));
+    }
+    if let Some(db) = &found.db {
+        let evidence = format!(
+            "every page of the db file checks: {} keys at revision {}, {} of {} in use, {} WAL files",
+            db.keys,
+            db.revision,
+            bytes(db.in_use as f64),
+            bytes(db.size as f64),
+            found.wal_segments
+        );
+        findings.push(match (found.wal_segments, db.alarms) {
+            (0, _) => {
+                fail("data-dir", format!("there is no WAL beside the db file of {path}"), format!("ls -laR {path}"))
+            }
+            (_, 0) => pass("data-dir", evidence),
+            _ => warn("data-dir", format!("{evidence}; an alarm is on"), "forebay ctl alarm list"),
+        });
+    }
+    if let Some(free) = found.free_bytes.filter(|free| *free < 1 << 30) {
+        findings.push(warn("disk", format!("{} are free below {path}", bytes(free as f64)), format!("df -h {path}")));
+    }
+    findings
+}
+
+pub(super) fn log(log: &Log) -> Finding {
+    let path = &shell(&log.path);
+    if let Some(error) = &log.unread {
+        return fail("log", format!("{path}: {error}"), format!("ls -la {path}"));
+    }
+    let telling: Vec<String> = log.telling.iter().map(|(meaning, count)| format!("{count} of {meaning}")).collect();
+    let telling = if telling.is_empty() { String::new() } else { format!("; lines that tell: {}", telling.join(", ")) };
+    match &log.last_error {
+        Some(last) => {
+            let next = format!(r#"grep -E '"level":"(error|fatal|panic)"|[EC] \|' {path}"#);
+            warn("log", format!("{} errors in {} lines{telling}; the last: {last}", log.errors, log.lines), next)
+        }
+        None if !log.telling.is_empty() => {
+            let next = format!("grep -E 'took too long|slow|heartbeat|space exceeded|lost leader' {path}");
+            warn("log", format!("no errors in {} lines{telling}", log.lines), next)
+        }
+        None => pass("log", format!("no errors in {} lines", log.lines)),
+    }
+}
+
+/// Checks the space quota and alarms.
+pub(super) fn space(facts: &Facts) -> Finding {
+    let alarms: Vec<&str> = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms).map(String::as_str).collect();
+    if alarms.contains(&"CORRUPT") {
+        let next = ctl(facts, "endpoint hashkv --cluster");
+        return fail("space", "alarm CORRUPT: members hold different keys", next);
+    }
+    if alarms.contains(&"NOSPACE") {
+        let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
+        let steps = [&format!("compact {revision}"), "defrag", "alarm disarm"];
+        let next = steps.map(|step| ctl(facts, step)).join(" && ");
+        return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
+    }
+    let quota = |endpoint: &Endpoint, status: &Status| {
+        let told = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
+        status.quota.or(told.filter(|quota| *quota > 0.0).map(|quota| quota as u64)).unwrap_or(2 << 30)
+    };
+    let fullest =
+        statuses(facts).max_by_key(|(endpoint, status)| status.db_size * 1000 / quota(endpoint, status).max(1));
+    let Some((endpoint, status)) = fullest else {
+        return skip("space", "no endpoint reports its size", ctl(facts, "endpoint status -w table"));
+    };
+    let quota = quota(endpoint, status);
+    let percent = status.db_size * 100 / quota.max(1);
+    let evidence = format!(
+        "{} of {} ({percent} %) at {}, {} of it in use",
+        bytes(status.db_size as f64),
+        bytes(quota as f64),
+        endpoint.url,
+        bytes(status.db_size_in_use as f64)
+    );
+    let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
+    match percent {
+        95.. => fail("space", evidence, ctl(facts, &format!("compact {}", status.revision))),
+        80..95 => warn("space", evidence, ctl(facts, &format!("compact {}", status.revision))),
+        _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, "defrag")),
+        _ => pass("space", evidence),
+    }
+}
+
+/// Checks the memory limits of members, and the values that they read from disk.
+pub(super) fn memory(facts: &Facts) -> Option<Finding> {
+    let limited = facts.endpoints.iter().filter_map(|endpoint| {
+        let page = endpoint.page.as_ref()?;
+        let limit = page.sum("forebay_server_memory_limit_bytes").filter(|limit| *limit > 0.0)?;
+        let failures = page.sum("forebay_server_cold_read_failures_total").unwrap_or(0.0);
+        let pressure = page.sum("forebay_server_memory_pressure").unwrap_or(0.0);
+        Some((failures, pressure, limit, endpoint))
+    });
+    let (failures, pressure, limit, endpoint) =
+        limited.max_by(|a, b| (a.0, a.1).partial_cmp(&(b.0, b.1)).expect("no NaN"))?;
+    let (url, limit) = (&endpoint.url, bytes(limit));
+    let shrink = || {
+        let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
+        facts.access.ctl(url, &format!("compact {revision}"))
+    };
+    Some(if failures > 0.0 {
+        let evidence = format!("{url} could not read {failures:.0} values from its db file; its log names the page");
+        fail("memory", evidence, ctl(facts, "endpoint hashkv --cluster"))
+    } else if pressure >= 2.0 {
+        fail("memory", format!("keys use all of the {limit} that {url} may use: new data is refused"), shrink())
+    } else if pressure >= 1.0 {
+        warn("memory", format!("keys use most of the {limit} that {url} may use"), shrink())
+    } else {
+        pass("memory", format!("keys fit into the {limit} that {url} may use"))
+    })
+}
+
+/// Checks the latency of reads.
+pub(super) fn latency(facts: &Facts) -> Option<Finding> {
+    let slowest = facts.endpoints.iter().filter_map(|endpoint| Some((endpoint, *endpoint.reads.last()?)));
+    let (endpoint, most) = slowest.max_by_key(|(_, most)| *most)?;
+    let half = endpoint.reads[endpoint.reads.len() / 2];
+    let evidence = format!("linearizable reads of {}: median {}, slowest {}", endpoint.url, shown(half), shown(most));
+    let next = facts.access.metrics(&endpoint.url, "^(etcd_disk|etcd_network_peer|forebay_gateway).*_(sum|count)");
+    Some(match half {
+        half if half > Duration::from_secs(1) => fail("latency", evidence, next),
+        half if half > Duration::from_millis(100) => warn("latency", evidence, next),
+        _ => pass("latency", evidence),
+    })
+}
+
+pub(super) fn machine(machine: Machine) -> Finding {
+    let evidence = format!(
+        "load {:.1} on {} CPUs, {} of {} memory available, {} swapped out",
+        machine.load,
+        machine.cpus,
+        bytes(machine.memory_available as f64),
+        bytes(machine.memory as f64),
+        bytes(machine.swap_used as f64)
+    );
+    match machine {
+        _ if machine.load > 2.0 * machine.cpus as f64 => warn("machine", evidence, "top -o %CPU"),
+        _ if machine.memory_available < machine.memory / 20 => warn("machine", evidence, "top -o %MEM"),
+        _ if machine.swap_used > 256 << 20 => warn("machine", evidence, "vmstat 1 5"),
+        _ => pass("machine", evidence),
+    }
+}
+
+/// Checks disk latency and the network between members.
+pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let pages = || facts.endpoints.iter().filter_map(|endpoint| Some((endpoint, endpoint.page.as_ref()?)));
+    let worst = |name: &str| {
+        let values = pages().filter_map(|(endpoint, page)| Some((endpoint, page.quantile(name, 0.99)?)));
+        values.max_by(|a, b| a.1.total_cmp(&b.1))
+    };
+    match (worst("etcd_disk_wal_fsync_duration_seconds"), worst("etcd_disk_backend_commit_duration_seconds")) {
+        (Some((endpoint, fsync)), commit) => {
+            let commit = commit.map_or(0.0, |(_, commit)| commit);
+            let evidence = format!(
+                "p99 since the start: WAL fsync up to {} (should be 10 ms), backend commit up to {} (25 ms)",
+                seconds(fsync),
+                seconds(commit)
+            );
+            let next = facts.access.metrics(&endpoint.url, "^etcd_disk_.*_(sum|count)");
+            findings.push(match fsync.max(commit / 2.0) {
+                worst if worst > 0.5 => fail("disk", evidence, next),
+                worst if worst > 0.032 => warn("disk", evidence, next),
+                _ => pass("disk", evidence),
+            });
+        }
+        _ => findings.push(skip_without_metrics(facts, "disk", "no member shows its etcd_disk_ metrics")),
+    }
+    if let Some((endpoint, trip)) = worst("etcd_network_peer_round_trip_time_seconds") {
+        let evidence = format!("p99 round trip between members up to {}", seconds(trip));
+        let next = facts.access.metrics(&endpoint.url, "^etcd_network_peer.*_(sum|count)");
+        findings.push(if trip > 0.1 { warn("network", evidence, next) } else { pass("network", evidence) });
+    }
+    findings
+}
+
+/// Checks the number of keys and revisions, because a database needs space for objects × size × revisions.
+pub(super) fn data(facts: &Facts) -> Finding {
+    let told = facts.endpoints.iter().find_map(|endpoint| {
+        let page = endpoint.page.as_ref()?;
+        let compacted = page.sum("etcd_debugging_mvcc_compact_revision")?.max(0.0);
+        let kept = page.sum("etcd_debugging_mvcc_current_revision")? - compacted;
+        Some((page.sum("etcd_debugging_mvcc_keys_total")?, kept, compacted, endpoint.status.as_ref()?))
+    });
+    let Some((keys, kept, compacted, status)) = told else {
+        let next = ctl(facts, "get '' --from-key --count-only -w fields");
+        return skip("data", "no endpoint shows etcd_debugging_mvcc_ metrics", next);
+    };
+    let since = if compacted > 0.0 { "since the last compaction" } else { "and no compaction yet" };
+    let evidence =
+        format!("{keys:.0} keys, {kept:.0} revisions {since}, {} in use", bytes(status.db_size_in_use as f64));
+    // A cluster that is compacted sometimes may have more revisions than one that never was.
+    let many = if compacted > 0.0 { 1_000_000.0 } else { 25_000.0 };
+    if kept > 5_000_000.0 || (kept > many && kept > 20.0 * keys) {
+        let evidence =
+            format!("{evidence}: nobody compacts; the members' --auto-compaction-retention does it for good");
+        return warn("data", evidence, ctl(facts, &format!("compact {}", status.revision)));
+    }
+    pass("data", evidence)
+}
+
+/// The age from which on a backup is reported. A daily backup may be a few hours late.
+const BACKUP_AGE_MAX: Duration = Duration::from_secs(36 * 3600);
+
+pub(super) fn backups(facts: &Facts) -> Finding {
+    let first = facts.endpoints.iter().find(|endpoint| endpoint.silent.is_none());
+    let first = first.map_or("127.0.0.1:2379", |endpoint| endpoint.url.as_str());
+    let save = |dir: &str| {
+        let save = facts.access.ctl(first, r#"snapshot save "$file""#);
+        format!(r#"file={}/$(date +%F-%H%M).db; {save} && forebay utl snapshot status "$file" -w table"#, shell(dir))
+    };
+    let judged = |dir: &str, age: Duration, evidence: String| {
+        if age > BACKUP_AGE_MAX { warn("backups", evidence, save(dir)) } else { pass("backups", evidence) }
+    };
+    if let Some(backup) = &facts.backups {
+        let dir = backup.dir.display().to_string();
+        return match &backup.newest {
+            None => fail("backups", format!("{dir} holds none"), save(&dir)),
+            Some((name, age, size)) => {
+                judged(&dir, *age, format!("the newest is {name}, {} old, {}", shown(*age), bytes(*size as f64)))
+            }
+        };
+    }
+    // Processes with --backups report the time of the newest file.
+    let reported = facts.endpoints.iter().filter_map(|endpoint| {
+        let (labels, written) = endpoint.page.as_ref()?.samples(NEWEST).next()?;
+        Some((labels.get("dir"), written))
+    });
+    match reported.max_by(|a, b| a.1.total_cmp(&b.1)) {
+        None => skip("backups", "no --backups folder was named", save(".")),
+        Some((dir, written)) if written <= 0.0 => fail("backups", format!("{dir} holds none"), save(&dir)),
+        Some((dir, written)) => {
+            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let age = now.saturating_sub(Duration::from_secs_f64(written));
+            judged(&dir, age, format!("the newest in {dir} is {} old", shown(age)))
+        }
+    }
+}
