@@ -3,7 +3,7 @@
 
 use forebay_proto::{
     authpb::Permission,
-    etcdserverpb::{RequestOp, TxnRequest, request_op::Request},
+    etcdserverpb::{AuthRoleRevokePermissionRequest, RequestOp, TxnRequest, request_op::Request},
 };
 
 use super::actions::Action;
@@ -49,6 +49,14 @@ pub fn reason(release: Release, action: &Action, at: Circumstances) -> Option<&'
         Action::LearnerUpdate(_) if is_first_of_series => Some("before 3.5.31, an update makes a learner a voter"),
         _ => None,
     }
+}
+
+/// The revocation that makes a grant safe beside an etcd that orders permissions differently. A grant replaces an equal
+/// range only if that is the first permission with its key, so otherwise the order would decide.
+pub fn revoke_before(action: &Action) -> Option<Action> {
+    let Action::PermissionGrant(grant) = action else { return None };
+    let Permission { key, range_end, .. } = grant.perm.clone()?;
+    Some(Action::PermissionRevoke(AuthRoleRevokePermissionRequest { role: grant.name.clone(), key, range_end }))
 }
 
 /// True for what an alarm may forbid.

@@ -57,6 +57,9 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
         if batch % KILL_EVERY == 0 {
             let member = random.random_range(0..3);
             let kind = cluster.members[member].kind;
+            if kind == etcd {
+                senders.prepare_restart().await?;
+            }
             end(&mut cluster, member).await?;
             cluster.restart_as(member, kind).await?;
             senders.follow(cluster.running()).await?;
@@ -86,6 +89,9 @@ async fn send(senders: &mut Senders, actions: &mut Actions, random: &mut StdRng,
         let (together, alone): (Vec<_>, Vec<_>) = next.into_iter().partition(Action::is_about_keys);
         sent.extend(senders.send_together(together, random).await);
         for action in alone {
+            if let Some(revoke) = faults::revoke_before(&action).filter(|_| !senders.has_ordered_permissions()) {
+                sent.extend(senders.send_together(vec![revoke], random).await);
+            }
             sent.extend(senders.send_together(vec![action], random).await);
         }
     }

@@ -188,6 +188,27 @@ impl Senders {
             root.auth().auth_disable(root.request(AuthDisableRequest {})).await?;
             self.is_auth_on = false;
             self.tokens.clear();
+            self.catch_up().await;
+        }
+        Ok(())
+    }
+
+    /// Waits until every member has applied all that was committed.
+    async fn catch_up(&mut self) {
+        for member in 0..self.members.len() {
+            let root = self.root(member).await;
+            // The read waits for the quorum first. After that, an alarm may refuse it.
+            let _ = root.kv().range(root.request(RangeRequest { key: "x".into(), ..Default::default() })).await;
+        }
+    }
+
+    /// Does what the manual asks for before an etcd 3.4 restarts, which applies entries after its last write again.
+    pub async fn prepare_restart(&mut self) -> anyhow::Result<()> {
+        if self.release == Release::V3_4 {
+            self.disarm().await?;
+            let root = self.root(0).await;
+            root.kv().put(root.request(PutRequest { key: "restart".into(), ..Default::default() })).await?;
+            self.catch_up().await;
         }
         Ok(())
     }

@@ -12,7 +12,9 @@ use forebay_conformance::{
     target::{Kind, Target},
 };
 use forebay_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, PutRequest, auth_client::AuthClient, kv_client::KvClient,
+    AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, PutRequest, StatusRequest,
+    auth_client::AuthClient, downgrade_request::DowngradeAction, kv_client::KvClient,
+    maintenance_client::MaintenanceClient,
 };
 
 use crate::{programs::setting, within};
@@ -106,6 +108,45 @@ async fn the_server_goes_on_from_a_snapshot_of_etcd_3_4() {
     .await;
 }
 
+/// Waits until the db file has the format of a release from 3.6 on.
+async fn storage_becomes(target: &Target, version: &str) -> anyhow::Result<()> {
+    let mut maintenance = MaintenanceClient::new(session::connect(target).await?);
+    while maintenance.status(StatusRequest {}).await?.into_inner().storage_version != version {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back() {
+    within(async {
+        let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(Kind::Etcd);
+        if let Some(missing) = etcds.iter().chain([&Kind::Server]).find_map(|kind| kind.missing()) {
+            peers::skip("swap::a_directory_that_four_releases_wrote", missing);
+            return Ok(());
+        }
+        // Without a snapshot after them, etcd 3.6 itself stops at the health checks in the log of 3.4.
+        let mut target = Target::start(etcds[0], &["--snapshot-count=20"]).await?;
+        for (etcd, storage) in etcds[1..].iter().zip(["", "3.6.0", "3.7.0"]) {
+            write(&target, &format!("before {etcd}")).await?;
+            target.stop().await?;
+            target.restart_as(*etcd, &[]).await?;
+            storage_becomes(&target, storage).await?;
+        }
+        let downgrade = DowngradeRequest { action: DowngradeAction::Enable as i32, version: "3.6.0".into() };
+        MaintenanceClient::new(session::connect(&target).await?).downgrade(downgrade).await?;
+        storage_becomes(&target, "3.6.0").await?;
+        for (kind, args) in [(etcds[2], &[][..]), (Kind::Server, AND_HELD), (etcds[2], &[])] {
+            let before = had(&target).await?;
+            target.restart_as(kind, args).await?;
+            has(&target, before, &format!("{kind} after the downgrade")).await?;
+            write(&target, &format!("by {kind} in term {}", progress(&target).await?.term)).await?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
 /// Has Forebay take over the directories of random clusters of one release, and hand them back. `HISTORIES` asks for so
 /// many seconds, and `SEED` for another first seed.
 async fn histories(test: &str, release: Release, seed: u64) {
@@ -144,7 +185,7 @@ macro_rules! releases {
 }
 
 releases! {
-    V3_4: random_histories_of_etcd_3_4_23(1), a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back;
+    V3_4: random_histories_of_etcd_3_4_23(121), a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back;
     V3_5: random_histories_of_etcd_3_5_1(1), a_loaded_cluster_of_etcd_3_5_1_moves_here_and_back;
     V3_5_33: random_histories_of_etcd_3_5_33(1), a_loaded_cluster_of_etcd_3_5_33_moves_here_and_back;
     V3_6_14: random_histories_of_etcd_3_6_14(1), a_loaded_cluster_of_etcd_3_6_14_moves_here_and_back;

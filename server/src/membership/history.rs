@@ -8,8 +8,9 @@
 //! | a promoted learner is still a learner | etcd before 3.5.20 |
 //! | it lists the members of the cluster of a backup | a restore by etcdctl 3.4, then an etcd before 3.5.26 |
 //! | members have no client URLs | etcd 3.5.1, for members that existed before it joined |
+//! | a member is removed by an entry after the file's index | etcd 3.4, which saves that index only with keys |
 //!
-//! Later patch releases of 3.5 repair the first two errors. This module repairs all three, when a member starts with
+//! Later patch releases of 3.5 repair the first two errors. This module repairs all of them, when a member starts with
 //! such a file and when it receives one from its leader.
 
 use bytes::Bytes;
@@ -92,6 +93,10 @@ pub(crate) fn repair(state: &mut StoredState, told: &Membership) -> Vec<BackendO
         }
         is_told
     });
+    // Otherwise the entry that removes such a member would be refused, and raft would wait for its vote for ever.
+    for id in state.membership.removed.extract_if(.., |id| !told.removed.contains(id)) {
+        ops.push(BackendOp::Delete { bucket: schema::MEMBERS_REMOVED, key: schema::member_key(id) });
+    }
     for told in &told.members {
         let stored = state.membership.members.iter_mut().find(|member| member.id == told.id);
         let repaired = match &stored {
@@ -187,6 +192,18 @@ mod tests {
         // The second learner exceeded the limit, so it was not added.
         assert_eq!(told(7), [member(1, false), member(2, false)]);
         assert_eq!(members(Some(&Snapshot::default()), &log, 7, 1), None, "an etcd of today leaves the data out");
+    }
+
+    #[test]
+    fn a_removal_that_the_db_file_has_too_early_is_applied_again() {
+        let told =
+            Membership { members: vec![member(1, false), member(2, false)], removed: vec![5], cluster_version: None };
+        let mut state = StoredState::empty();
+        state.membership = Membership { members: vec![member(1, false)], removed: vec![2, 5], cluster_version: None };
+        repair(&mut state, &told);
+        assert_eq!(state.membership, told);
+        let removal = ConfChange::decode(change(9, ConfChangeType::ConfChangeRemoveNode, 2, "").data.unwrap()).unwrap();
+        assert!(change::decide(&state.membership, &removal, 1).is_ok());
     }
 
     #[test]

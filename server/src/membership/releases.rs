@@ -25,7 +25,7 @@ const fn release(minor: u64, patch: u64) -> Version {
 }
 
 /// All known faults, the worst first.
-const FAULTS: [KnownFault; 15] = [
+const FAULTS: [KnownFault; 16] = [
     KnownFault { what: "can have other data than the others after a crash", mended: &[(5, 3)] },
     KnownFault { what: "decides by old permissions after a snapshot from its leader", mended: &[(4, 22), (5, 6)] },
     KnownFault { what: "can lose revisions when it ends during a defragmentation", mended: &[(5, 6)] },
@@ -34,6 +34,7 @@ const FAULTS: [KnownFault; 15] = [
         mended: &[(4, 38), (5, 23), (6, 5)],
     },
     KnownFault { what: "forgets leases with negative ids when it restarts", mended: &[(4, 20), (5, 5)] },
+    KnownFault { what: "can lose or regain leases when it restarts during or after an alarm", mended: &[(4, NEVER)] },
     KnownFault { what: "revokes leases although another member leads", mended: &[(4, 31), (5, 13)] },
     KnownFault {
         what: "keeps permissions that name no keys, and orders others differently",
