@@ -29,7 +29,7 @@ spec:
     # further requests for the same list share a response.
     - name: long-lists
       matchingPrecedence: 300
-      match: {rpcs: [Range, RangeStream], minObjects: 5000}
+      match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver], rpcs: [Range, RangeStream], minObjects: 5000}
       distinguishBy: [prefix/3]
       priorityLevel: lists
       limits: {concurrency: 2}
@@ -38,6 +38,11 @@ spec:
       match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]}
       priorityLevel: workload
     # Other clients, for example backup jobs, network plugins and people.
+    - name: other-lists
+      matchingPrecedence: 8000
+      match: {rpcs: [Range, RangeStream], minObjects: 5000}
+      priorityLevel: lists
+      limits: {concurrency: 2, load: 50MiB/s, loadBurst: 200MiB}
     - name: others
       matchingPrecedence: 9000
       match: {}

@@ -120,8 +120,8 @@ fn the_policy_for_kubernetes_is_valid_and_never_limits_what_keeps_the_cluster_al
         !rule.limits.is_empty() || !rule.total.is_empty()
     };
     assert_eq!(
-        ["heartbeats", "api-server", "events", "long-lists", "others"].map(limited),
-        [false, false, true, true, true]
+        ["heartbeats", "api-server", "events", "long-lists", "other-lists", "others"].map(limited),
+        [false, false, true, true, true, true]
     );
 }
 
