@@ -25,7 +25,7 @@ pub const VALUE_MAX: usize = 1 << 30;
 
 /// Memory limit for the changed nodes of one bucket. Beyond it, they are written to the file before the commit. With a
 /// large value, a page that one transaction changes many times is written once. A small value takes less memory.
-const WEIGHT_MAX: usize = 16 << 20;
+const WEIGHT_MAX: usize = 4 << 20;
 
 /// A bucket that the write transaction has opened.
 #[derive(Debug)]
@@ -174,7 +174,8 @@ impl<'t> BucketMut<'t> {
     pub fn delete(&mut self, key: &[u8]) -> Result<bool> {
         let mut pages = Pages::new(&self.writer.store, self.staged.high_water);
         let found = self.bucket.tree.delete(&mut pages, key, 0)?;
-        self.bucket.weight += pages.bytes_read();
+        // Before it is written, the leaf may be merged with a sibling into a copy of both.
+        self.bucket.weight += 3 * pages.bytes_read();
         self.bucket.changed |= found;
         self.relieve()?;
         Ok(found)

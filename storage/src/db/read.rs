@@ -35,6 +35,11 @@ impl ReadTxn {
         self.meta.txid
     }
 
+    #[must_use]
+    pub fn path(&self) -> &std::path::Path {
+        &self.store.path
+    }
+
     /// The size of the database at this state. A snapshot of it has the same length.
     #[must_use]
     pub fn size(&self) -> u64 {
@@ -192,7 +197,8 @@ pub struct Entry<'c> {
     pub is_bucket: bool,
 }
 
-/// Reads a bucket in ascending order, from its first key or from the key given to [`Cursor::seek`].
+/// Reads a bucket in ascending order, from its first key or from the key given to [`Cursor::seek`]. After an
+/// error, the cursor must not be used again.
 #[derive(Debug)]
 pub struct Cursor<'t> {
     pages: Pages<'t>,
@@ -224,11 +230,19 @@ impl Cursor<'_> {
         Ok(Some(Entry { key, value: if is_bucket { &[] } else { value }, is_bucket }))
     }
 
-    /// Moves the cursor before the first key that is equal to or above `key`.
+    /// Moves the cursor before the first key that is equal to or above `key`. Pages that also lead to the
+    /// current position are not read again, and nothing is read ahead.
     pub fn seek(&mut self, key: &[u8]) -> Result<()> {
-        self.path.clear();
-        let root = self.root.page(&mut self.pages)?;
-        self.descend(root, Some(key))
+        let fork = self.path.iter().position(|(page, index)| page.child_index(key) != *index);
+        let page = match (self.leaf.take(), fork) {
+            (Some(leaf), None) => leaf,
+            (Some(_), Some(fork)) => self.path.drain(fork..).next().expect("the position was found").0,
+            (None, _) => {
+                self.path.clear();
+                self.root.page(&mut self.pages)?
+            }
+        };
+        self.descend(page, Some(key))
     }
 
     /// Descends from `page` to the leaf where `key` belongs, or to the first leaf if there is no key.
@@ -238,7 +252,10 @@ impl Cursor<'_> {
                 return Err(too_deep(&self.pages, 0));
             }
             let index = key.map_or(0, |key| page.child_index(key));
-            let child = self.pages.get_child(&page, index)?;
+            let child = match key {
+                Some(_) => self.pages.get_only_child(&page, index)?,
+                None => self.pages.get_child(&page, index)?,
+            };
             self.path.push((page, index));
             page = child;
         }
@@ -252,15 +269,16 @@ impl Cursor<'_> {
 
     /// Moves to the next leaf. Returns false at the end of the bucket.
     fn next_leaf(&mut self) -> Result<bool> {
-        while let Some((page, index)) = self.path.pop() {
-            if index + 1 < page.count() {
-                let child = self.pages.get_child(&page, index + 1)?;
-                self.path.push((page, index + 1));
-                self.descend(child, None)?;
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        // The path stays as it is at the end, because `seek` relies on it.
+        let Some(level) = self.path.iter().rposition(|(page, index)| index + 1 < page.count()) else {
+            return Ok(false);
+        };
+        self.path.truncate(level + 1);
+        let (page, index) = &mut self.path[level];
+        *index += 1;
+        let child = self.pages.get_child(page, *index)?;
+        self.descend(child, None)?;
+        Ok(true)
     }
 }
 

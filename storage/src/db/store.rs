@@ -207,6 +207,14 @@ impl<'s> Pages<'s> {
         self.get_within(id, last - id + widest)
     }
 
+    /// Returns the child of a branch page, and reads no other. If the next child lies close behind it, the pages between
+    /// them are probably its overflow, so they are read with the same call.
+    pub(super) fn get_only_child(&mut self, parent: &Page, index: usize) -> Result<Page> {
+        let id = parent.child(index);
+        let distance = (index + 1 < parent.count()).then(|| parent.child(index + 1).wrapping_sub(id));
+        self.get_within(id, distance.filter(|pages| (1..WINDOW_PAGES_MIN).contains(pages)).unwrap_or(1))
+    }
+
     /// The buffered bytes from page `id` on, if the page is in the window.
     fn windowed(&self, id: u64) -> Option<Bytes> {
         let at = usize::try_from(id.checked_sub(self.window_at)?).ok()?.checked_mul(self.store.page_size)?;
