@@ -6,7 +6,7 @@
 //! state machine for the messages of that watch. `quorum_read_batcher` asks the upstream at which revision, and to
 //! whom, the mirror may answer. One small `quorum_read_request` does so for all reads that wait. `reads` and `watches`
 //! serve the clients. They share `state` with the feed. `rollback_detector` notices an upstream that was restored to an
-//! older state or replaced.
+//! older state or replaced. With a `file`, values can leave memory, and a restarted gateway can `resume`.
 //!
 //! The gateway does not decide about permissions. Before each response from the mirror, the upstream itself checks the
 //! caller's token and the permission for the range. In case of doubt, the request is passed on to the upstream.
@@ -17,6 +17,7 @@ mod catch_up;
 mod catch_up_limiter;
 mod config;
 mod feed;
+mod file;
 mod leader_watch;
 mod lease_renewals;
 mod list;
@@ -25,6 +26,7 @@ mod mirror_view;
 mod quorum_read_batcher;
 mod quorum_read_request;
 mod reads;
+mod resume;
 mod revision_waiters;
 mod rollback_detector;
 mod state;

@@ -7,7 +7,13 @@
 //! removes them from the file in the meantime. The caller loads the values before it writes the result, on a thread that
 //! may wait for the disk.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
 
 use parking_lot::Mutex;
 
@@ -24,6 +30,11 @@ pub trait PinnedRecords: fmt::Debug + Send + Sync {
     /// Calls `found` with the index and the record of each revision that exists. `revisions` ascends, and may contain
     /// duplicates. Waits for the disk.
     fn read(&self, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError>;
+
+    /// Reports that a record which was read is not the expected one. Returns the error for the reader.
+    fn damaged(&self, reason: String) -> ValueError {
+        ValueError::Unreadable(reason)
+    }
 }
 
 /// The reason why values cannot be loaded.
@@ -35,9 +46,84 @@ pub enum ValueError {
     /// A compaction has removed the version at this revision from the db file.
     #[error("the value of revision {} is compacted", .0.main)]
     Compacted(Revision),
+    /// The values cannot be read now, but the same request may succeed later.
+    #[error("{0}")]
+    Unavailable(String),
     /// Sorting by value would need too much memory.
     #[error("values of more than {0} bytes cannot be sorted; sort by another field, or set a limit")]
     TooLarge(usize),
+}
+
+/// The part of a keyspace that is on disk.
+#[derive(Debug, Default)]
+pub(crate) struct ColdTier {
+    /// The db file. A keyspace without one has no cold versions.
+    store: Mutex<Option<Arc<dyn ValueStore>>>,
+    /// The file has all versions up to this revision, and any of them may be cold. It is 0 while none is.
+    upto: AtomicI64,
+    /// The values of the published state, while the db file is replaced by another one.
+    held: Mutex<Option<ColdValues>>,
+    /// The bytes of loaded values that were kept in memory, and their limit.
+    kept: Mutex<(u64, Option<u64>)>,
+}
+
+impl ColdTier {
+    pub(crate) fn set_store(&self, store: Arc<dyn ValueStore>) {
+        *self.store.lock() = Some(store);
+    }
+
+    /// Must be called before a version up to this revision becomes cold.
+    pub(crate) fn extend_to(&self, revision: i64) {
+        self.upto.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    pub(crate) fn upto(&self) -> i64 {
+        self.upto.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if there may be cold versions.
+    pub(crate) fn is_used(&self) -> bool {
+        self.upto() > 0
+    }
+
+    /// Access to the cold values, if there may be any.
+    pub(crate) fn values(&self) -> Option<ColdValues> {
+        self.is_used().then(|| self.held.lock().clone().or_else(|| self.pin())).flatten()
+    }
+
+    fn pin(&self) -> Option<ColdValues> {
+        self.store.lock().as_ref().map(ColdValues::new)
+    }
+
+    /// Keeps the present values readable until [`ColdTier::release`].
+    pub(crate) fn hold(&self) {
+        *self.held.lock() = self.pin();
+    }
+
+    pub(crate) fn release(&self) {
+        *self.held.lock() = None;
+    }
+
+    /// Prepares for the versions of another keyspace. If that has a file of its own, it replaces this one's.
+    pub(crate) fn take_over(&self, other: &ColdTier) {
+        self.extend_to(other.upto());
+        if let Some(store) = other.store.lock().clone() {
+            self.set_store(store);
+        }
+    }
+
+    /// Counts loaded values that are about to be kept in memory. Returns false if there is no room for them.
+    pub(crate) fn reserve(&self, bytes: u64) -> bool {
+        let (kept, limit) = &mut *self.kept.lock();
+        let fits = limit.is_none_or(|limit| *kept + bytes <= limit);
+        *kept += if fits { bytes } else { 0 };
+        fits
+    }
+
+    /// See [`crate::Reader::allow_keeping`].
+    pub(crate) fn allow_keeping(&self, bytes: u64) -> u64 {
+        std::mem::replace(&mut *self.kept.lock(), (0, Some(bytes))).0
+    }
 }
 
 /// Reads the values of the cold versions in a result. Clones share the pinned state of the db file.
@@ -52,7 +138,7 @@ struct Pin {
 }
 
 impl ColdValues {
-    pub(crate) fn new(store: &Arc<dyn ValueStore>) -> ColdValues {
+    fn new(store: &Arc<dyn ValueStore>) -> ColdValues {
         ColdValues(Arc::new(Pin { store: store.clone(), records: Mutex::new(Some(store.pin())) }))
     }
 
@@ -60,11 +146,6 @@ impl ColdValues {
     /// be missing.
     pub fn unpin(&self) {
         *self.0.records.lock() = None;
-    }
-
-    /// Returns true if no other clone exists.
-    pub fn is_last(&self) -> bool {
-        Arc::strong_count(&self.0) == 1
     }
 
     /// Loads the value of every cold version. Waits for the disk.
@@ -87,10 +168,10 @@ impl ColdValues {
                 Ok(loaded) if loaded.key() == version.key() && loaded.value_len() == version.value_len() => {
                     *version = loaded;
                 }
-                Ok(other) => wrong = Some(format!("the db file has {other:?} in place of {version:?}")),
-                Err(error) => wrong = Some(format!("the db file is damaged: {error}")),
+                Ok(_) => wrong = Some(format!("the record of {version:?} has another key or length")),
+                Err(error) => wrong = Some(error.to_string()),
             }
         })?;
-        wrong.map_or(Ok(()), |wrong| Err(ValueError::Unreadable(wrong)))
+        wrong.map_or(Ok(()), |wrong| Err(records.damaged(wrong)))
     }
 }

@@ -1,39 +1,30 @@
 //! Chooses the values that leave memory.
 //!
-//! Old versions go first, then values that no client has read since the last round, large ones before small ones. A
-//! value that a client reads comes back into memory, see [`crate::Reader::keep`].
+//! Replaced versions go first. Then come the values that no client has read for the longest time, large ones before
+//! small ones. Among equals, the earliest revision goes first: values that were written together share pages of memory,
+//! and only whole pages can be returned to the system.
+//!
+//! An eviction visits all versions twice. The first visit adds up the bytes of each rank, which gives the rank from
+//! which values must leave. So reads and writes maintain no list. A value that a client reads comes back into memory,
+//! see [`crate::Reader::keep`].
 
-use std::{cell::Cell, sync::Arc};
+use std::sync::Arc;
 
 use crate::{
     reader::Reader,
-    record::{Batch, Change, Version},
+    record::{AGE_MAX, Batch, Change, Version},
 };
 
 /// Shorter values usually stay in memory, because a cold version needs almost as much.
-pub const COLD_LEN_MIN: usize = 256;
+pub const COLD_LEN_MIN: usize = 64;
 /// Values of this length are evicted before shorter ones.
 const LARGE_LEN: usize = 4096;
-/// Number of leaves that one step of a sweep visits. Each step uses a fresh view, so that old nodes are freed soon.
-const LEAVES_PER_STEP: usize = 64;
-
-/// The values that one round may evict.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Round {
-    /// Versions that were replaced.
-    Old,
-    /// Also current values of this length that no client has read since the last round.
-    Unread { min: usize, max: usize },
-    /// All.
-    Any,
-}
-
-const ROUNDS: [Round; 4] = [
-    Round::Old,
-    Round::Unread { min: LARGE_LEN, max: usize::MAX },
-    Round::Unread { min: 0, max: LARGE_LEN },
-    Round::Any,
-];
+/// Number of revisions that one step through the history visits.
+const REVISIONS_PER_STEP: usize = 1024;
+/// The class of replaced versions. Below it are two classes for each age: small values and large ones.
+const REPLACED: usize = 2 * (AGE_MAX as usize + 1);
+/// Number of ranks in a class: 16 for each doubling of the distance from the current revision.
+const RANKS_PER_CLASS: usize = 16 * 32;
 
 /// The values that always stay in memory.
 #[derive(Clone, Copy, Debug)]
@@ -45,8 +36,30 @@ pub struct KeptValues {
 }
 
 impl KeptValues {
-    pub(crate) fn allows_eviction(&self, version: &Version) -> bool {
-        version.value_len() >= self.shorter_than.max(1) && !(self.of_keys)(version.key())
+    pub(crate) fn allows_cold(&self, key: &[u8], value_len: usize) -> bool {
+        value_len >= self.shorter_than.max(1) && !(self.of_keys)(key)
+    }
+
+    /// The bytes that an eviction of the version frees; 0 if it is cold or must stay.
+    pub(crate) fn evictable(&self, version: &Version) -> u64 {
+        let len = version.value_len();
+        if !version.is_cold() && self.allows_cold(version.key(), len) { len as u64 } else { 0 }
+    }
+}
+
+/// The approximate memory of a keyspace, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceMemory {
+    /// Memory that no eviction frees: the keys of all versions, and the values that always stay.
+    pub keys: u64,
+    /// The other values that are in memory.
+    pub values: u64,
+}
+
+impl KeyspaceMemory {
+    /// Keys and values together.
+    pub fn total(&self) -> u64 {
+        self.keys + self.values
     }
 }
 
@@ -55,102 +68,121 @@ impl KeptValues {
 pub struct Evictor {
     reader: Reader,
     kept: KeptValues,
-    /// The key at which the next sweep begins.
-    hand: Vec<u8>,
+    memory: KeyspaceMemory,
 }
 
 impl Evictor {
     /// Creates an evictor for a keyspace with a [`crate::cold::ValueStore`].
     pub fn new(reader: Reader, kept: KeptValues) -> Evictor {
-        Evictor { reader, kept, hand: Vec::new() }
+        Evictor { reader, kept, memory: KeyspaceMemory::default() }
     }
 
-    /// Evicts about this number of bytes, or as many as possible. Returns the number of evicted bytes. `upto` is the
-    /// last revision that the store has on disk.
+    /// The memory of the keyspace after the last measurement or eviction.
+    pub fn memory(&self) -> KeyspaceMemory {
+        self.memory
+    }
+
+    /// Measures the memory of the keyspace, by a visit of all versions.
+    pub fn measure(&mut self) -> KeyspaceMemory {
+        self.survey(&mut |_, _| {});
+        self.memory
+    }
+
+    /// Evicts values whose versions take about this number of bytes, or as many as possible. Returns the bytes of
+    /// those versions. `upto` is the last revision that the store has on disk.
     pub fn evict(&mut self, bytes: u64, upto: i64) -> u64 {
-        let mut evicted = 0;
-        for round in ROUNDS {
-            if evicted >= bytes {
-                break;
+        let mut by_rank = vec![0; (REPLACED + 1) * RANKS_PER_CLASS];
+        self.survey(&mut |version, is_newest| {
+            if let Some(rank) = rank(version, is_newest, upto) {
+                by_rank[rank] += version.memory();
             }
-            evicted += self.sweep(round, bytes - evicted, upto);
-        }
-        if evicted > 0 {
-            self.cool_history(upto);
-        }
+        });
+        let Some((lowest, mut of_lowest)) = cutoff(&by_rank, bytes) else { return 0 };
+        let (mut evicted, mut values) = (0, self.memory.values);
+        self.reader.allow_cold(upto);
+        self.reader.rewrite(&mut |version, is_newest| {
+            let freed = Some(self.kept.evictable(version)).filter(|freed| *freed > 0)?;
+            let rank = rank(version, is_newest, upto)?;
+            if rank < lowest || rank == lowest && of_lowest == 0 {
+                version.grow_older();
+                return None;
+            }
+            if rank == lowest {
+                of_lowest = of_lowest.saturating_sub(version.memory());
+            }
+            evicted += version.memory();
+            values = values.saturating_sub(freed);
+            Some(version.evict())
+        });
+        self.cool_history();
+        self.memory.values = values;
         evicted
     }
 
-    /// Visits the keys from the hand on, and then those before it, until enough is evicted.
-    fn sweep(&mut self, round: Round, bytes: u64, upto: i64) -> u64 {
-        let (kept, evicted) = (self.kept, Cell::new(0));
-        let mut is_chosen = |version: &Version, is_newest: bool| {
-            let len = version.value_len();
-            let is_chosen = !version.is_cold()
-                && version.mod_revision() <= upto
-                && kept.allows_eviction(version)
-                && match round {
-                    _ if !is_newest => true,
-                    Round::Old => false,
-                    Round::Unread { min, max } => (min..max).contains(&len) && !version.take_was_read(),
-                    Round::Any => true,
-                };
-            evicted.set(evicted.get() + if is_chosen { len as u64 } else { 0 });
-            is_chosen
-        };
-        let (start, mut has_wrapped) = (self.hand.clone(), false);
-        while evicted.get() < bytes {
-            match self.reader.evict_from(&self.hand, LEAVES_PER_STEP, &mut is_chosen) {
-                Some(next) => {
-                    self.hand = next;
-                    if has_wrapped && self.hand >= start {
-                        break;
-                    }
-                }
-                None => {
-                    self.hand.clear();
-                    if has_wrapped || start.is_empty() {
-                        break;
-                    }
-                    has_wrapped = true;
-                }
-            }
-        }
-        evicted.get()
+    /// Copies versions to new allocations. After a compaction, each page of memory may hold only a few versions that
+    /// remain. The copies lie close together, so those pages become free.
+    pub fn repack(&self) {
+        self.reader.rewrite(&mut |version, _| version.relocated());
     }
 
-    /// Replaces the versions in the history by the cold ones of the tree. Otherwise the history would keep the values in
-    /// memory.
-    fn cool_history(&self, upto: i64) {
-        let mut from = 0;
-        loop {
-            let batches = self.reader.history(from, 1);
-            let Some(batch) = batches.first().filter(|batch| batch.last() <= upto) else { return };
-            from = batch.last() + 1;
-            let is_hot = |version: &Version| !version.is_cold() && self.kept.allows_eviction(version);
-            let has_hot = |change: &Change| is_hot(&change.version) || change.prev.as_ref().is_some_and(is_hot);
-            if batch.changes.iter().any(has_hot)
-                && let Some(cold) = self.cooled(batch)
-            {
-                self.reader.replace_history(batch, Arc::new(cold));
+    /// Measures the memory, and calls `visit` for each version that may be evicted.
+    fn survey(&mut self, visit: &mut dyn FnMut(&Version, bool)) {
+        let mut memory = KeyspaceMemory::default();
+        self.reader.rewrite(&mut |version, is_newest| {
+            let evictable = self.kept.evictable(version);
+            memory.keys += version.memory() - evictable;
+            memory.values += evictable;
+            if evictable > 0 {
+                visit(version, is_newest);
+            }
+            None
+        });
+        self.memory = memory;
+    }
+
+    /// Replaces the evicted versions in the history by cold ones. Otherwise the history would keep the values in memory.
+    fn cool_history(&self) {
+        let cool =
+            |version: &Version| if version.is_evicted() { self.reader.cold_copy(version) } else { version.clone() };
+        let cooled = |change: &Change| Change { version: cool(&change.version), prev: change.prev.as_ref().map(cool) };
+        let has_evicted =
+            |change: &Change| change.version.is_evicted() || change.prev.as_ref().is_some_and(Version::is_evicted);
+        let (mut from, end) = (0, self.reader.revision());
+        while from <= end {
+            let batches = self.reader.history(from, REVISIONS_PER_STEP);
+            let Some(last) = batches.last() else { return };
+            from = last.last() + 1;
+            for batch in batches.iter().filter(|batch| batch.changes.iter().any(has_evicted)) {
+                self.reader.replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(cooled).collect())));
             }
         }
     }
+}
 
-    fn cooled(&self, batch: &Batch) -> Option<Batch> {
-        let mut is_changed = false;
-        let mut cool = |version: &Version| match self.reader.cold_copy(version) {
-            Some(cold) => {
-                is_changed = true;
-                cold
-            }
-            None => version.clone(),
-        };
-        let change =
-            |change: &Change| Change { version: cool(&change.version), prev: change.prev.as_ref().map(&mut cool) };
-        let changes = batch.changes.iter().map(change).collect();
-        is_changed.then(|| Batch::new(changes))
+/// The rank of a value: the highest leaves first. Returns `None` if the value is not on disk yet.
+fn rank(version: &Version, is_newest: bool, upto: i64) -> Option<usize> {
+    let distance = u64::try_from(upto - version.mod_revision()).ok()? + 16;
+    let doublings = distance.ilog2() - 4;
+    let within_class = 16 * doublings as usize + (distance >> doublings) as usize - 16;
+    let class = match is_newest {
+        true => 2 * usize::from(version.age()) + usize::from(version.value_len() >= LARGE_LEN),
+        false => REPLACED,
+    };
+    Some(class * RANKS_PER_CLASS + within_class.min(RANKS_PER_CLASS - 1))
+}
+
+/// The lowest rank from which values must leave to free `wanted` bytes, and the bytes to take from this rank. Returns
+/// `None` if there is nothing to evict.
+fn cutoff(by_rank: &[u64], mut wanted: u64) -> Option<(usize, u64)> {
+    let mut cutoff = None;
+    for (rank, bytes) in by_rank.iter().enumerate().rev().filter(|(_, bytes)| **bytes > 0) {
+        if wanted == 0 {
+            break;
+        }
+        cutoff = Some((rank, wanted));
+        wanted = wanted.saturating_sub(*bytes);
     }
+    cutoff
 }
 
 #[cfg(test)]
@@ -198,7 +230,7 @@ mod tests {
         let mut evicted = 0;
         for round in 0..40 {
             evicted += evictor.evict(3_000, keyspace.revision());
-            // New keys split the leaves before the hand, and deletions remove those behind it.
+            // New keys split the first leaves, and deletions remove the last ones.
             put(&mut keyspace, (0..100).map(|key| format!("{round:05}/{key}")), 10);
             let mut txn = keyspace.write();
             txn.delete_range(&forebay_proto::KeyRange::Range(format!("{:05}", 9_900 - round * 100).into(), "~".into()));
@@ -208,6 +240,22 @@ mod tests {
         assert!(evicted >= 100_000, "{evicted}");
         assert!(evictor.evict(u64::MAX, keyspace.revision()) > 0);
         assert_eq!(evictor.evict(u64::MAX, keyspace.revision()), 0, "everything has left memory");
+    }
+
+    #[test]
+    fn values_leave_in_the_order_of_their_writes_and_leave_the_history_too() {
+        let mut keyspace = Keyspace::new();
+        let mut evictor = evictor(&keyspace);
+        (0..10).rev().for_each(|key| put(&mut keyspace, [key.to_string()].into_iter(), 1000));
+        let before = evictor.measure();
+        assert_eq!(before.values, 10_000);
+        evictor.evict(3_000, keyspace.revision());
+        let history = keyspace.reader().history(0, usize::MAX);
+        let cold = history.iter().map(|batch| &batch.changes[0].version).filter(|version| version.is_cold());
+        assert_eq!(cold.map(Version::key).collect::<Vec<_>>(), [b"9", b"8", b"7"]);
+        assert_eq!(evictor.measure().values, 7_000);
+        evictor.evict(u64::MAX, keyspace.revision() - 2);
+        assert_eq!(evictor.memory().values, 2_000, "two values are not on disk yet");
     }
 
     #[test]

@@ -27,6 +27,13 @@ pub(crate) const KEPT_MAX: usize = 10;
 /// Maximum size of the records that are loaded together, not counting the last one.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
+/// A hash sorts a quarter of its entries at a time, but at least this many. All at once would take a fifth as much memory
+/// as the keys do.
+const SORTED_MIN: usize = 64;
+
+/// Longer values are read from the db file for a hash, if some values are cold.
+const HELD_LEN_MAX: usize = 1 << 10;
+
 /// A hash of the keyspace up to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RevisionHash {
@@ -102,37 +109,84 @@ fn hash(
     keep: Keep,
     shared: &Shared,
 ) -> Result<RevisionHash, ValueError> {
-    let mut entries: Vec<(Revision, Option<Version>)> = Vec::new();
-    // Entries at or below the compacted revision that another compaction would remove.
-    let mut doomed: Vec<(Revision, Option<Version>)> = Vec::new();
-    let mut is_any_kept = false;
-    published.tree.for_each(&mut |chain| {
-        let kept = kept(chain, revision, keep);
-        is_any_kept |= kept.is_some();
-        let stayed = chain.live_at(compacted).map(Version::revision);
-        for version in chain.versions().take_while(|version| version.mod_revision() <= revision) {
-            let at = version.revision();
-            let counts = at.main > compacted || kept == Some(at);
-            if at.main > compacted || stayed == Some(at) {
-                if counts { &mut entries } else { &mut doomed }.push((at, Some(version.clone())));
+    let scope = HashScope { published, compacted, revision, keep };
+    let mut count = 0;
+    let is_any_kept = scope.visit(&mut |_, _, _| count += 1);
+    let capacity = (count / 4).max(SORTED_MIN);
+    let (mut crc, mut from) = (crc32c::crc32c(b"key"), Some(Revision::default()));
+    while let Some(start) = from {
+        let (entries, next) = scope.sorted(start, capacity, !is_any_kept);
+        (crc, from) = (append(crc, entries, shared)?, next);
+    }
+    Ok(RevisionHash { hash: crc, compact_revision: compacted, revision })
+}
+
+/// An entry of bucket `key`. A placeholder has no version.
+type Entry = (Revision, Option<Version>);
+
+/// The entries that a hash covers.
+struct HashScope<'p> {
+    published: &'p Published,
+    compacted: i64,
+    revision: i64,
+    keep: Keep,
+}
+
+impl HashScope<'_> {
+    /// Visits the entries in any order. The flag marks *doomed* ones: those at or below the compacted revision that
+    /// another compaction would remove. Returns true if that compaction would keep anything.
+    fn visit(&self, visit: &mut dyn FnMut(Revision, Option<&Version>, bool)) -> bool {
+        let HashScope { published, compacted, revision, keep } = *self;
+        let mut is_any_kept = false;
+        published.tree.for_each(&mut |chain| {
+            let kept = kept(chain, revision, keep);
+            is_any_kept |= kept.is_some();
+            let stayed = chain.live_at(compacted).map(Version::revision);
+            for version in chain.versions().take_while(|version| version.mod_revision() <= revision) {
+                let at = version.revision();
+                if at.main > compacted || stayed == Some(at) {
+                    visit(at, Some(version), at.main <= compacted && kept != Some(at));
+                }
             }
+        });
+        let placeholders = published.placeholders.iter().filter(|placeholder| placeholder.main <= revision);
+        let last = placeholders.clone().next_back();
+        let stayed = placeholders.clone().rfind(|placeholder| placeholder.main <= compacted);
+        for at in placeholders.filter(|at| at.main > compacted || Some(*at) == stayed) {
+            visit(*at, None, at.main <= compacted && Some(at) != last);
         }
-    });
-    let placeholders = published.placeholders.iter().filter(|placeholder| placeholder.main <= revision);
-    let last = placeholders.clone().next_back();
-    let stayed = placeholders.clone().rfind(|placeholder| placeholder.main <= compacted);
-    is_any_kept |= last.is_some();
-    for placeholder in placeholders.filter(|placeholder| placeholder.main > compacted || Some(*placeholder) == stayed) {
-        let counts = placeholder.main > compacted || Some(placeholder) == last;
-        if counts { &mut entries } else { &mut doomed }.push((*placeholder, None));
+        is_any_kept || last.is_some()
     }
-    if !is_any_kept {
-        entries.append(&mut doomed);
+
+    /// The first entries from a revision on, ascending and fewer than `capacity`, and the revision after them.
+    fn sorted(&self, from: Revision, capacity: usize, with_doomed: bool) -> (Vec<Entry>, Option<Revision>) {
+        let (mut entries, mut next) = (Vec::with_capacity(capacity), None);
+        self.visit(&mut |at, version, is_doomed| {
+            if at >= from && next.is_none_or(|next| at < next) && (with_doomed || !is_doomed) {
+                entries.push((at, version.cloned()));
+            }
+            if entries.len() == capacity {
+                let staying = capacity / 8 * 7;
+                next = Some(entries.select_nth_unstable_by_key(staying, |(at, _)| *at).1.0);
+                entries.truncate(staying);
+            }
+        });
+        entries.sort_unstable_by_key(|(at, _)| *at);
+        (entries, next)
     }
-    entries.sort_unstable_by_key(|(revision, _)| *revision);
-    let mut crc = crc32c::crc32c(b"key");
+}
+
+/// Continues a checksum with these entries.
+fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &Shared) -> Result<u32, ValueError> {
+    // A hash over the disk may take minutes. Meanwhile it must not hold values that have to leave memory.
+    let stored = shared.cold.upto();
+    for version in entries.iter_mut().filter(|(at, _)| at.main <= stored).filter_map(|(_, version)| version.as_mut()) {
+        if !version.is_cold() && version.value_len() >= HELD_LEN_MAX {
+            *version = version.without_value();
+        }
+    }
     // Pin the file after the tree was read. So it has every value that left memory in the meantime.
-    let cold = shared.cold_values();
+    let cold = shared.cold.values();
     let mut entries = entries.into_iter();
     while entries.len() > 0 {
         // A group has a limited size, because its cold values are in memory until they are hashed.
@@ -156,7 +210,7 @@ fn hash(
             }
         }
     }
-    Ok(RevisionHash { hash: crc, compact_revision: compacted, revision })
+    Ok(crc)
 }
 
 /// The version of a key that a compaction at `revision` keeps, by the rules of etcd's hash.

@@ -11,8 +11,8 @@ use std::{
     collections::VecDeque,
     ops::ControlFlow,
     sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicI64, Ordering},
+        Arc,
+        atomic::{AtomicI64, Ordering},
     },
 };
 
@@ -21,7 +21,7 @@ use forebay_proto::{Error, KeyRange};
 use parking_lot::Mutex;
 
 use crate::{
-    cold::{ColdValues, ValueError, ValueStore},
+    cold::{ColdTier, ColdValues, ValueError},
     hash::RevisionHash,
     record::{Batch, RecordForm, Revision, Version},
     tree::{Direction, Tree},
@@ -36,6 +36,9 @@ const NARROW_MAX: usize = 256;
 
 /// The cost of reading one key, as a number of history revisions that could be read instead.
 const KEY_IN_REVISIONS: usize = 8;
+
+/// Number of leaves that one step of [`Reader::rewrite`] visits. Each step uses a fresh view, so that old nodes are freed soon.
+const LEAVES_PER_STEP: usize = 64;
 
 /// A published state.
 #[derive(Clone, Debug)]
@@ -54,12 +57,7 @@ pub(crate) struct Shared {
     history: Mutex<VecDeque<Arc<Batch>>>,
     /// Hashes computed by compactions, ascending by revision. There are at most [`crate::hash::KEPT_MAX`].
     pub(crate) hashes: Mutex<Vec<RevisionHash>>,
-    /// The db file. A keyspace without one has no cold versions.
-    store: OnceLock<Arc<dyn ValueStore>>,
-    /// Set before the first version becomes cold.
-    has_cold: AtomicBool,
-    /// The values of the published state, while the db file is replaced by another one.
-    held_values: Mutex<Option<ColdValues>>,
+    pub(crate) cold: ColdTier,
 }
 
 impl Shared {
@@ -69,31 +67,8 @@ impl Shared {
             compacted: AtomicI64::new(compacted),
             history: Mutex::new(history),
             hashes: Mutex::new(Vec::new()),
-            store: OnceLock::new(),
-            has_cold: AtomicBool::new(false),
-            held_values: Mutex::new(None),
+            cold: ColdTier::default(),
         }
-    }
-
-    /// Access to the cold values, if there may be any.
-    pub(crate) fn cold_values(&self) -> Option<ColdValues> {
-        let store = self.store.get().filter(|_| self.has_cold.load(Ordering::Relaxed))?;
-        let held = self.held_values.lock().clone();
-        Some(held.unwrap_or_else(|| ColdValues::new(store)))
-    }
-
-    /// Keeps the values of the published state readable until [`Shared::take_over`].
-    pub(crate) fn hold_values(&self) {
-        *self.held_values.lock() = self.store.get().map(ColdValues::new);
-    }
-
-    /// Sets the file that has the values of cold versions.
-    pub(crate) fn set_store(&self, store: Arc<dyn ValueStore>) {
-        assert!(self.store.set(store).is_ok(), "a keyspace has one db file");
-    }
-
-    pub(crate) fn set_has_cold(&self) {
-        self.has_cold.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn revision(&self) -> i64 {
@@ -122,14 +97,12 @@ impl Shared {
 
     /// Replaces the content with that of `other`.
     pub(crate) fn take_over(&self, other: &Shared) {
-        if other.has_cold.load(Ordering::Relaxed) {
-            self.set_has_cold();
-        }
+        self.cold.take_over(&other.cold);
         let restored = std::mem::take(&mut *other.history.lock());
         let mut history = self.history.lock();
         *history = restored;
         self.published.store(other.published.load_full());
-        *self.held_values.lock() = None;
+        self.cold.release();
         self.hashes.lock().clear();
         self.set_compacted(other.compacted());
     }
@@ -223,30 +196,38 @@ impl Reader {
         Some((!changes.is_empty()).then(|| Arc::new(Batch::new(changes))).into_iter().collect())
     }
 
-    /// Keeps loaded values in memory, for example because a client has read them.
+    /// Keeps loaded values in memory because a client has read them, if [`Reader::allow_keeping`] has left room.
     pub fn keep(&self, loaded: &[Version]) {
-        let published = self.shared.published.load();
-        loaded.iter().for_each(|version| published.tree.replace(version.clone()));
-    }
-
-    /// See [`Tree::evict_from`].
-    pub(crate) fn evict_from(
-        &self,
-        from: &[u8],
-        leaves: usize,
-        is_chosen: &mut dyn FnMut(&Version, bool) -> bool,
-    ) -> Option<Vec<u8>> {
-        self.shared.set_has_cold();
-        self.shared.published.load_full().tree.evict_from(from, leaves, is_chosen)
-    }
-
-    /// The cold version that has replaced this one in the tree.
-    pub(crate) fn cold_copy(&self, version: &Version) -> Option<Version> {
-        if version.is_cold() || version.is_tombstone() {
-            return None;
+        if self.shared.cold.reserve(loaded.iter().map(Version::memory).sum()) {
+            let published = self.shared.published.load();
+            loaded.iter().for_each(|version| published.tree.replace(version.clone()));
         }
-        let found = self.shared.published.load().tree.get(version.key(), version.mod_revision())?;
-        (found.is_cold() && found.revision() == version.revision()).then_some(found)
+    }
+
+    /// Limits the bytes that [`Reader::keep`] keeps from now on, so that readers cannot fill memory faster than values
+    /// are evicted. Returns the bytes that were kept since the last call.
+    pub fn allow_keeping(&self, bytes: u64) -> u64 {
+        self.shared.cold.allow_keeping(bytes)
+    }
+
+    /// Announces that versions up to this revision may be cold.
+    pub(crate) fn allow_cold(&self, upto: i64) {
+        self.shared.cold.extend_to(upto);
+    }
+
+    /// Visits all versions, and replaces those for which `copy` returns a copy. See [`Tree::rewrite_from`].
+    pub(crate) fn rewrite(&self, copy: &mut dyn FnMut(&Version, bool) -> Option<Version>) {
+        let mut next = Some(Vec::new());
+        while let Some(from) = next {
+            next = self.shared.published.load_full().tree.rewrite_from(&from, LEAVES_PER_STEP, copy);
+        }
+    }
+
+    /// A cold copy of an evicted version: the one in the tree, if the tree still has it.
+    pub(crate) fn cold_copy(&self, version: &Version) -> Version {
+        let found = self.shared.published.load().tree.get(version.key(), version.mod_revision());
+        let found = found.filter(|found| found.is_cold() && found.revision() == version.revision());
+        found.unwrap_or_else(|| version.without_value())
     }
 
     /// Replaces a batch of the history by one with the same changes.
@@ -310,7 +291,7 @@ impl History for Reader {
     }
 
     fn cold_values(&self) -> Option<ColdValues> {
-        self.shared.cold_values()
+        self.shared.cold.values()
     }
 }
 
@@ -378,8 +359,8 @@ impl<'s> Snapshot<'s> {
         versions: impl IntoIterator<Item = &'v Version>,
         form: RecordForm,
     ) -> Option<ColdValues> {
-        let may_be_cold = form == RecordForm::Full && self.shared.has_cold.load(Ordering::Relaxed);
-        (may_be_cold && versions.into_iter().any(Version::is_cold)).then(|| self.shared.cold_values()).flatten()
+        let may_be_cold = form == RecordForm::Full && self.shared.cold.is_used();
+        (may_be_cold && versions.into_iter().any(Version::is_cold)).then(|| self.shared.cold.values()).flatten()
     }
 
     /// Loads the values of cold versions, for the few requests whose result depends on values. Waits for the disk.

@@ -13,11 +13,12 @@
 
 use std::{
     fmt,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicU8, Ordering},
 };
 
 use bytes::BufMut;
 use forebay_proto::mvccpb::KeyValue;
+use smallvec::SmallVec;
 use triomphe::ThinArc;
 
 use crate::varint::{
@@ -82,22 +83,62 @@ pub enum RecordError {
     Unordered(Revision, Revision),
 }
 
-/// The fields that evaluations read of every version, stored next to the record.
+/// The fields that evaluations read of every version, stored next to the record. Other numbers are parsed on demand,
+/// because each byte here is spent for every version.
 #[derive(Debug)]
 struct Header {
     main: i64,
-    create_revision: i64,
-    version: i64,
     sub: u32,
-    key_end: u32,
     key_len: u32,
-    /// Positions in the whole record, also if the version is cold.
-    value_start: u32,
-    value_end: u32,
+    /// Also set if the version is cold.
+    value_len: u32,
+    key_start: u8,
+    /// The length of fields 2 to 4; zero in a tombstone.
+    numbers_len: u8,
     is_cold: bool,
-    /// Set when a client reads the value. The evictor clears it.
-    was_read: AtomicBool,
+    /// The number of evictions since a client read the value, or [`EVICTED`].
+    age: AtomicU8,
 }
+
+impl Header {
+    fn new(revision: Revision, key_len: usize, numbers_len: usize, value_len: usize) -> Header {
+        Header {
+            main: revision.main,
+            sub: narrow(revision.sub),
+            key_len: narrow(key_len),
+            value_len: narrow(value_len),
+            key_start: (bytes_field_len(key_len) - key_len) as u8,
+            numbers_len: numbers_len as u8,
+            is_cold: false,
+            age: AtomicU8::new(AGE_UNREAD),
+        }
+    }
+
+    fn key_end(&self) -> usize {
+        usize::from(self.key_start) + self.key_len as usize
+    }
+
+    /// The end of field 4.
+    fn facts_len(&self) -> usize {
+        self.key_end() + usize::from(self.numbers_len)
+    }
+
+    /// The end of field 5 in the whole record.
+    fn value_end(&self) -> usize {
+        self.facts_len() + bytes_field_len(self.value_len as usize)
+    }
+}
+
+/// The highest age of a value.
+pub(crate) const AGE_MAX: u8 = 15;
+/// The age of a new value. So a bulk load does not push out the values that clients read.
+const AGE_UNREAD: u8 = 8;
+/// The age of a version that a cold copy has replaced in the tree.
+const EVICTED: u8 = u8::MAX;
+
+/// The memory for a version beside its record: reference count, length and header, its entries in a leaf and in the
+/// history, and what the allocator rounds up.
+const VERSION_OVERHEAD: usize = 2 * size_of::<usize>() + size_of::<Header>() + 56;
 
 /// A version of a key, or a tombstone. A clone copies one pointer.
 #[derive(Clone)]
@@ -143,21 +184,9 @@ impl Version {
         put_int_field(2, put.create_revision, scratch);
         put_int_field(3, put.revision.main, scratch);
         put_int_field(4, put.version, scratch);
+        let header = Header::new(put.revision, put.key.len(), scratch.len() - key_end, put.value.len());
         put_bytes_field(5, put.value, scratch);
-        let value_end = scratch.len();
         put_int_field(6, put.lease, scratch);
-        let header = Header {
-            main: put.revision.main,
-            create_revision: put.create_revision,
-            version: put.version,
-            sub: narrow(put.revision.sub),
-            key_end: narrow(key_end),
-            key_len: narrow(put.key.len()),
-            value_start: narrow(value_end - put.value.len()),
-            value_end: narrow(value_end),
-            is_cold: false,
-            was_read: AtomicBool::new(false),
-        };
         Version(ThinArc::from_header_and_slice(header, scratch))
     }
 
@@ -179,27 +208,25 @@ impl Version {
         assert!(!key.is_empty(), "a tombstone has a key");
         scratch.clear();
         put_bytes_field(1, key, scratch);
-        let end = narrow(scratch.len());
-        let header = Header {
-            main: revision.main,
-            create_revision: 0,
-            version: 0,
-            sub: narrow(revision.sub),
-            key_end: end,
-            key_len: narrow(key.len()),
-            value_start: end,
-            value_end: end,
-            is_cold: false,
-            was_read: AtomicBool::new(false),
-        };
-        Version(ThinArc::from_header_and_slice(header, scratch))
+        Version(ThinArc::from_header_and_slice(Header::new(revision, key.len(), 0, 0), scratch))
     }
 
     /// Checks a record of bucket `key` and makes a version from it.
     pub fn restore(revision: Revision, tombstone: bool, record: &[u8]) -> Result<Version, RecordError> {
+        Version::restore_or_cool(revision, tombstone, record, |_, _| false)
+    }
+
+    /// Does the same as [`Version::restore`]. The version is cold if `is_cold` returns true for its key and the length
+    /// of its value.
+    pub(crate) fn restore_or_cool(
+        revision: Revision,
+        tombstone: bool,
+        record: &[u8],
+        is_cold: impl FnOnce(&[u8], usize) -> bool,
+    ) -> Result<Version, RecordError> {
         let too_large = || RecordError::TooLarge(revision);
         u32::try_from(record.len()).map_err(|_| too_large())?;
-        let sub = u32::try_from(revision.sub).map_err(|_| too_large())?;
+        u32::try_from(revision.sub).map_err(|_| too_large())?;
         let fields = Fields::parse(record).ok_or(RecordError::Malformed(revision))?;
         if fields.key_len == 0 {
             return Err(RecordError::NoKey(revision));
@@ -217,30 +244,45 @@ impl Version {
             let [create_revision, mod_revision, version] = mentions;
             return Err(RecordError::Contradicts(revision, mod_revision, version, create_revision));
         }
-        let header = Header {
-            main: revision.main,
-            create_revision: fields.create_revision,
-            version: fields.version,
-            sub,
-            key_end: narrow(fields.key_end),
-            key_len: narrow(fields.key_len),
-            value_start: narrow(fields.value_start),
-            value_end: narrow(fields.value_end),
-            is_cold: false,
-            was_read: AtomicBool::new(false),
-        };
-        Ok(Version(ThinArc::from_header_and_slice(header, record)))
+        let header = Header::new(revision, fields.key_len, fields.numbers_len, fields.value_len);
+        Ok(match is_cold(&record[header.key_start.into()..header.key_end()], fields.value_len) {
+            true => Version::cold(&header, record),
+            false => Version(ThinArc::from_header_and_slice(header, record)),
+        })
     }
 
-    /// A cold copy of the version.
+    fn cold(header: &Header, record: &[u8]) -> Version {
+        let mut rest = SmallVec::<[u8; 256]>::from_slice(&record[..header.facts_len()]);
+        rest.extend_from_slice(&record[header.value_end()..]);
+        Version(ThinArc::from_header_and_slice(Header { is_cold: true, age: AtomicU8::new(0), ..*header }, &rest))
+    }
+
+    /// A cold copy of a version that is not cold.
     pub(crate) fn without_value(&self) -> Version {
-        let Header { main, create_revision, version, sub, key_end, key_len, value_start, value_end, .. } =
-            *self.header();
-        let (is_cold, was_read) = (true, AtomicBool::new(false));
-        let header =
-            Header { main, create_revision, version, sub, key_end, key_len, value_start, value_end, is_cold, was_read };
-        let rest = [self.facts(), self.lease_field()].concat();
-        Version(ThinArc::from_header_and_slice(header, &rest))
+        Version::cold(self.header(), self.record())
+    }
+
+    /// Returns a cold copy, and marks this version, so that its other holders can let go of it too.
+    pub(crate) fn evict(&self) -> Version {
+        self.header().age.store(EVICTED, Ordering::Relaxed);
+        self.without_value()
+    }
+
+    /// Returns true after [`Version::evict`].
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.header().age.load(Ordering::Relaxed) == EVICTED
+    }
+
+    /// A copy in another allocation. Returns `None` if the version has another holder, because this allocation would
+    /// not be freed then.
+    pub(crate) fn relocated(&self) -> Option<Version> {
+        let header = Header { age: AtomicU8::new(self.age()), ..*self.header() };
+        (ThinArc::strong_count(&self.0) == 1).then(|| Version(ThinArc::from_header_and_slice(header, &self.0.slice)))
+    }
+
+    /// The approximate memory that the version takes in a keyspace, in bytes.
+    pub fn memory(&self) -> u64 {
+        (VERSION_OVERHEAD + self.0.slice.len()) as u64
     }
 
     /// Returns true if the value is not in memory. It must be loaded before it is read or written.
@@ -250,14 +292,22 @@ impl Version {
 
     /// The length of the value, also if the version is cold.
     pub(crate) fn value_len(&self) -> usize {
-        let header = self.header();
-        (header.value_end - header.value_start) as usize
+        self.header().value_len as usize
     }
 
-    /// Returns true if a client has read the value since the last call.
-    pub(crate) fn take_was_read(&self) -> bool {
-        let was_read = &self.header().was_read;
-        was_read.load(Ordering::Relaxed) && was_read.swap(false, Ordering::Relaxed)
+    /// The number of evictions since a client read the value, up to [`AGE_MAX`].
+    pub(crate) fn age(&self) -> u8 {
+        self.header().age.load(Ordering::Relaxed).min(AGE_MAX)
+    }
+
+    /// Counts an eviction that the value has survived.
+    pub(crate) fn grow_older(&self) {
+        self.update_age(|age| (age < AGE_MAX).then(|| age + 1));
+    }
+
+    /// Writes the age only if it changes, so that cores which read the same version share its cache line.
+    fn update_age(&self, next: impl FnMut(u8) -> Option<u8>) {
+        let _ = self.header().age.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 
     /// The full revision of the version. Its `main` is the `mod_revision`.
@@ -273,23 +323,36 @@ impl Version {
     /// The key.
     pub fn key(&self) -> &[u8] {
         let header = self.header();
-        &self.0.slice[(header.key_end - header.key_len) as usize..header.key_end as usize]
+        &self.0.slice[header.key_start.into()..header.key_end()]
     }
 
     /// The value; empty in a tombstone.
     pub fn value(&self) -> &[u8] {
-        let header = self.header();
-        &self.record()[header.value_start as usize..header.value_end as usize]
+        let end = self.header().value_end();
+        &self.record()[end - self.value_len()..end]
     }
 
     /// The main revision that created the key; 0 in a tombstone.
     pub fn create_revision(&self) -> i64 {
-        self.header().create_revision
+        self.number(2)
     }
 
     /// The number of puts since the key was created; 0 in a tombstone.
     pub fn version(&self) -> i64 {
-        self.header().version
+        self.number(4)
+    }
+
+    /// Parses one of the fields 2 to 4. A tombstone has none of them.
+    fn number(&self, field: u8) -> i64 {
+        let mut rest = &self.facts()[self.header().key_end()..];
+        while let [tag, after @ ..] = rest {
+            rest = after;
+            let number = take_varint(&mut rest).expect("the record was checked when it was made");
+            if *tag == varint_tag(field) {
+                return number as i64;
+            }
+        }
+        0
     }
 
     /// The lease, or 0.
@@ -309,7 +372,7 @@ impl Version {
 
     /// Returns true if the version marks a deletion.
     pub fn is_tombstone(&self) -> bool {
-        self.header().version == 0
+        self.header().numbers_len == 0
     }
 
     /// The encoded `KeyValue` as in bucket `key`.
@@ -323,7 +386,7 @@ impl Version {
 
     /// The length of [`Version::record`], also if the version is cold.
     pub(crate) fn record_len(&self) -> usize {
-        self.header().value_end as usize + self.lease_field().len()
+        self.0.slice.len() + if self.is_cold() { bytes_field_len(self.value_len()) } else { 0 }
     }
 
     /// The length of the `KeyValue` in this form.
@@ -339,10 +402,7 @@ impl Version {
     pub fn write(&self, form: RecordForm, out: &mut impl BufMut) {
         match form {
             RecordForm::Full => {
-                let was_read = &self.header().was_read;
-                if !was_read.load(Ordering::Relaxed) {
-                    was_read.store(true, Ordering::Relaxed);
-                }
+                self.update_age(|age| (age != 0 && age != EVICTED).then_some(0));
                 out.put_slice(self.record());
             }
             RecordForm::KeyOnly => out.put_slice(self.facts()),
@@ -387,15 +447,11 @@ impl Version {
 
     /// The fields key, create_revision, mod_revision and version.
     fn facts(&self) -> &[u8] {
-        &self.0.slice[..self.facts_len()]
-    }
-
-    fn facts_len(&self) -> usize {
-        self.header().value_end as usize - bytes_field_len(self.value_len())
+        &self.0.slice[..self.header().facts_len()]
     }
 
     fn lease_field(&self) -> &[u8] {
-        let start = if self.is_cold() { self.facts_len() } else { self.header().value_end as usize };
+        let start = if self.is_cold() { self.header().facts_len() } else { self.header().value_end() };
         &self.0.slice[start..]
     }
 }
@@ -412,15 +468,14 @@ impl fmt::Debug for Version {
     }
 }
 
-/// The fields of an encoded `KeyValue`, or their positions.
+/// The fields of an encoded `KeyValue`, or their lengths.
 struct Fields {
     create_revision: i64,
     mod_revision: i64,
     version: i64,
-    key_end: usize,
     key_len: usize,
-    value_start: usize,
-    value_end: usize,
+    numbers_len: usize,
+    value_len: usize,
 }
 
 impl Fields {
@@ -433,11 +488,10 @@ impl Fields {
         let create_revision = take_int(2, &mut rest)?;
         let mod_revision = take_int(3, &mut rest)?;
         let version = take_int(4, &mut rest)?;
+        let numbers_len = record.len() - rest.len() - key_end;
         let value_len = take_bytes(5, &mut rest)?.len();
-        let value_end = record.len() - rest.len();
         take_int(6, &mut rest)?;
-        let value_start = value_end - value_len;
-        let fields = Fields { create_revision, mod_revision, version, key_end, key_len, value_start, value_end };
+        let fields = Fields { create_revision, mod_revision, version, key_len, numbers_len, value_len };
         rest.is_empty().then_some(fields)
     }
 }
@@ -538,111 +592,4 @@ impl Batch {
 }
 
 #[cfg(test)]
-mod tests {
-    use forebay_proto::mvccpb::KeyValue;
-    use prost::Message as _;
-
-    use super::*;
-
-    fn samples() -> Vec<Version> {
-        let mut scratch = Vec::new();
-        let mut samples = Vec::new();
-        for (key, value_len, lease) in [(1, 0, 0), (16, 1, 7), (127, 127, -1), (128, 128, i64::MAX), (300, 70_000, 0)] {
-            let revision = Revision { main: 5 + lease.unsigned_abs() as i64 % 1000, sub: value_len };
-            let (key, value) = (vec![b'k'; key], vec![b'v'; value_len as usize]);
-            let put = Put { revision, create_revision: 3, version: 2, lease, key: &key, value: &value };
-            samples.push(Version::put(put, &mut scratch));
-            samples.push(Version::tombstone(revision, &key, &mut scratch));
-        }
-        samples
-    }
-
-    fn expected(version: &Version) -> KeyValue {
-        KeyValue {
-            key: version.key().to_vec().into(),
-            create_revision: version.create_revision(),
-            mod_revision: if version.is_tombstone() { 0 } else { version.mod_revision() },
-            version: version.version(),
-            value: version.value().to_vec().into(),
-            lease: version.lease(),
-        }
-    }
-
-    #[test]
-    fn a_record_is_the_key_value_as_prost_encodes_it() {
-        for version in samples() {
-            assert_eq!(version.record(), expected(&version).encode_to_vec(), "{:?}", version.revision());
-        }
-    }
-
-    #[test]
-    fn every_form_is_as_long_as_said_and_equals_prost() {
-        for version in samples() {
-            let full = expected(&version);
-            let without_value = KeyValue { value: Default::default(), ..full.clone() };
-            let key_only = KeyValue { lease: 0, ..without_value.clone() };
-            for (form, want) in [
-                (RecordForm::Full, full.clone()),
-                (RecordForm::WithoutValue, without_value),
-                (RecordForm::KeyOnly, key_only),
-            ] {
-                let mut got = Vec::new();
-                version.write(form, &mut got);
-                assert_eq!(got, want.encode_to_vec(), "{form:?}");
-                assert_eq!(got.len(), version.len(form));
-                let mut field = Vec::new();
-                version.write_field(2, form, &mut field);
-                assert_eq!(field.len(), version.field_len(form));
-                assert_eq!(&field[field.len() - got.len()..], got);
-            }
-            let mut event = Vec::new();
-            version.write_event_kv(&mut event);
-            assert_eq!(event, KeyValue { mod_revision: version.mod_revision(), ..full }.encode_to_vec());
-            assert_eq!(event.len(), version.event_kv_len());
-        }
-    }
-
-    #[test]
-    fn a_record_restores_to_itself() {
-        for version in samples() {
-            let again = Version::restore(version.revision(), version.is_tombstone(), version.record()).unwrap();
-            assert_eq!(expected(&again), expected(&version));
-            assert_eq!(again.revision(), version.revision());
-        }
-    }
-
-    #[test]
-    fn broken_records_are_refused() {
-        let at = Revision { main: 9, sub: 0 };
-        let put = Put { revision: at, create_revision: 3, version: 2, lease: 4, key: b"key", value: b"value" };
-        let good = Version::put(put, &mut Vec::new());
-        for cut in 1..good.record().len() {
-            let record = &good.record()[..cut];
-            let restored = Version::restore(at, false, record);
-            // A record cut between two fields is still a valid KeyValue with fewer fields.
-            let whole = KeyValue::decode(record).is_ok_and(|kv| kv.version == 2);
-            assert_eq!(restored.is_ok(), whole, "{cut}");
-        }
-        let refused = |tombstone, bytes: &[u8]| Version::restore(at, tombstone, bytes).unwrap_err();
-        assert_eq!(refused(false, b""), RecordError::NoKey(at));
-        assert_eq!(refused(true, good.record()), RecordError::Contradicts(at, 9, 2, 3));
-        assert_eq!(refused(false, b"\x0a\x01k"), RecordError::Contradicts(at, 0, 0, 0));
-        assert_eq!(refused(true, b"\x0a\x81\x00k"), RecordError::Malformed(at), "a varint longer than it need be");
-        assert_eq!(refused(true, b"\x2a\x01v\x0a\x01k"), RecordError::Malformed(at), "descending fields");
-        let elsewhere = Version::restore(Revision { main: 8, sub: 0 }, false, good.record()).unwrap_err();
-        assert_eq!(elsewhere, RecordError::Contradicts(Revision { main: 8, sub: 0 }, 9, 2, 3));
-    }
-
-    #[test]
-    fn a_revision_is_filed_big_endian() {
-        let revision = Revision { main: 0x0102, sub: 3 };
-        let mut bytes = revision.to_bytes().to_vec();
-        assert_eq!(bytes, b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03");
-        assert_eq!(Revision::from_bytes(&bytes), Some((revision, false)));
-        bytes.push(b't');
-        assert_eq!(Revision::from_bytes(&bytes), Some((revision, true)));
-        bytes[17] = b'x';
-        assert_eq!(Revision::from_bytes(&bytes), None);
-        assert_eq!(Revision::from_bytes(b"scheduled"), None);
-    }
-}
+mod tests;

@@ -53,12 +53,17 @@ impl Piece {
         if record.is_empty() && !tombstone {
             self.placeholders.push(revision);
         } else {
-            let version = Version::restore(revision, tombstone, record)?;
-            let is_cold = self.kept.is_some_and(|kept| kept.allows_eviction(&version));
-            self.has_cold |= is_cold;
-            self.versions.push(if is_cold { version.without_value() } else { version });
+            let is_cold = |key: &[u8], value_len| self.kept.is_some_and(|kept| kept.allows_cold(key, value_len));
+            let version = Version::restore_or_cool(revision, tombstone, record, is_cold)?;
+            self.has_cold |= version.is_cold();
+            self.versions.push(version);
         }
         Ok(())
+    }
+
+    /// The approximate memory that the entries take in a keyspace, in bytes.
+    pub fn memory(&self) -> u64 {
+        self.versions.iter().map(Version::memory).sum()
     }
 
     /// Adds the entries of the following piece.
@@ -114,7 +119,7 @@ impl Restore {
         let published = Published { tree: tree.clone(), revision, placeholders: placeholders.clone() };
         let shared = Arc::new(Shared::new(published, compacted, history));
         if has_cold {
-            shared.set_has_cold();
+            shared.cold.extend_to(revision);
         }
         Keyspace::restored(tree, revision, compacted, placeholders, leftovers, shared)
     }

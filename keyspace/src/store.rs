@@ -85,7 +85,7 @@ impl Keyspace {
 
     /// Sets the db file. From then on, values that are in the file may leave memory.
     pub fn set_store(&self, store: Arc<dyn ValueStore>) {
-        self.shared.set_store(store);
+        self.shared.cold.set_store(store);
     }
 
     /// A handle for reading the published state.
@@ -167,7 +167,7 @@ impl Keyspace {
     /// Call this before the db file is replaced by that of a leader's snapshot. Until [`Keyspace::replace`], readers get
     /// the values of the present state from the old file.
     pub fn hold_values(&self) {
-        self.shared.hold_values();
+        self.shared.cold.hold();
     }
 
     /// Replaces the content with that of a keyspace restored from a leader's snapshot. Existing readers continue with

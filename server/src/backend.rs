@@ -7,7 +7,6 @@
 pub(crate) mod files;
 pub(crate) mod load;
 pub(crate) mod state;
-pub(crate) mod values;
 
 use std::{
     io::Read,
@@ -27,7 +26,7 @@ use forebay_storage::{
     failpoint::{Point, reach},
     schema,
 };
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tonic::Status;
 
 use crate::{metrics::BackendMetrics, raft::panic_text};
@@ -38,6 +37,14 @@ const PENDING_MAX: usize = 200_000;
 /// From this number of waiting changes on, work that can wait does so. For example, a compaction pauses, so that its
 /// changes do not make apply wait.
 const PENDING_MANY: usize = PENDING_MAX / 10;
+
+/// The speed of apply while memory is short: 4 MB/s.
+const THROTTLED_BYTES_PER_MICRO: usize = 4;
+/// The longest pause of apply for each batch while memory is short. A longer one would delay heartbeats.
+const THROTTLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// After this time without changes, the writer returns the memory of its buffers.
+const IDLE: Duration = Duration::from_secs(1);
 
 /// A change of the db file.
 #[derive(Clone, Debug)]
@@ -76,6 +83,8 @@ struct Shared {
     pending: Mutex<PendingCommit>,
     /// Wakes the writer when there is something to do.
     work: Condvar,
+    /// Wakes apply when memory is no longer short.
+    unthrottled: Condvar,
     /// The bytes that were added but are not in the file yet, including those of a running commit.
     unwritten: AtomicU64,
     /// The last revision of keys that was committed since the start.
@@ -102,6 +111,8 @@ struct PendingCommit {
     durable_index: u64,
     /// Set if there is something to commit.
     dirty: bool,
+    /// See [`Backend::throttle`].
+    is_throttled: bool,
     flush: bool,
     stop: bool,
     failed: Option<String>,
@@ -118,11 +129,12 @@ impl Backend {
         term: u64,
         pace: CommitInterval,
         metrics: BackendMetrics,
+        release_memory: fn(),
         fail: impl FnOnce(String) + Send + 'static,
     ) -> Backend {
         let backend = Backend::new(db, index, term, pace, metrics, fail);
         let writer = backend.shared.clone();
-        let thread = std::thread::Builder::new().name("backend".into()).spawn(move || writer.run());
+        let thread = std::thread::Builder::new().name("backend".into()).spawn(move || writer.run(release_memory));
         *backend.thread.lock() = Some(thread.expect("a thread can be started"));
         backend
     }
@@ -143,6 +155,7 @@ impl Backend {
             pace,
             pending: Mutex::new(pending),
             work: Condvar::new(),
+            unthrottled: Condvar::new(),
             unwritten: AtomicU64::new(0),
             committed_revision: AtomicI64::new(0),
             committing: Mutex::new(()),
@@ -177,14 +190,27 @@ impl Backend {
             (pending.index, pending.term) = applied;
         }
         pending.dirty = true;
-        if was_idle || pending.changes >= self.shared.pace.limit {
+        if was_idle || pending.is_due(&self.shared.pace) {
             self.shared.work.notify_one();
+        }
+        if pending.is_throttled {
+            // Small batches hardly wait: deletions, leases and compactions must go on while memory is short.
+            let pause = Duration::from_micros(((pending.bytes - bytes_before) / THROTTLED_BYTES_PER_MICRO) as u64);
+            self.shared.unthrottled.wait_for(&mut pending, pause.min(THROTTLE_PAUSE));
         }
     }
 
     /// Adds changes that belong to no entry, such as the versions that a compaction step removed.
     pub fn add_untracked(&self, ops: impl IntoIterator<Item = BackendOp>) {
         self.extend(ops, None);
+    }
+
+    /// Slows apply down, so that values can leave memory as fast as new ones come.
+    pub(crate) fn throttle(&self, is_throttled: bool) {
+        self.shared.pending.lock().is_throttled = is_throttled;
+        if !is_throttled {
+            self.shared.unthrottled.notify_all();
+        }
     }
 
     /// Returns true if so many changes are waiting that callers who can wait should add no more now.
@@ -314,6 +340,11 @@ impl PendingCommit {
         self.changes >= PENDING_MAX || self.bytes >= self.bytes_max
     }
 
+    /// Returns true if a commit should begin before its interval is over, so that apply does not have to wait.
+    fn is_due(&self, pace: &CommitInterval) -> bool {
+        self.changes >= pace.limit || self.bytes >= self.bytes_max / 4
+    }
+
     fn is_half_full(&self) -> bool {
         self.changes >= PENDING_MAX / 2 || self.bytes >= self.bytes_max / 2
     }
@@ -351,8 +382,8 @@ impl BackendOp {
 }
 
 impl Shared {
-    fn run(&self) {
-        while self.wait() {
+    fn run(&self, release_memory: fn()) {
+        while self.wait(release_memory) {
             if self.commit().is_err() {
                 return;
             }
@@ -360,13 +391,15 @@ impl Shared {
     }
 
     /// Waits until there are changes and it is time to commit them. Returns false when the writer should end.
-    fn wait(&self) -> bool {
+    fn wait(&self, release_memory: fn()) -> bool {
         let mut pending = self.pending.lock();
-        while !pending.dirty && !pending.stop {
-            self.work.wait(&mut pending);
+        let is_idle = |pending: &mut PendingCommit| !pending.dirty && !pending.stop;
+        if self.work.wait_while_for(&mut pending, is_idle, IDLE).timed_out() {
+            MutexGuard::unlocked(&mut pending, release_memory);
         }
+        self.work.wait_while(&mut pending, is_idle);
         let deadline = Instant::now() + self.pace.interval;
-        while !pending.stop && !pending.flush && pending.changes < self.pace.limit {
+        while !pending.stop && !pending.flush && !pending.is_due(&self.pace) {
             if self.work.wait_until(&mut pending, deadline).timed_out() {
                 break;
             }

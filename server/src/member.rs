@@ -428,14 +428,16 @@ impl Member {
         request: InternalRaftRequest,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
-        if !self.has_older_members() || self.may_propose(caller, &request).is_ok() {
+        // This member may lag behind a change of permissions. That matters during an alarm, when older releases check none.
+        let is_surely_allowed = || self.may_propose(caller, &request).is_ok() && !self.is_raised(AlarmType::Nospace);
+        if !self.has_older_members() || is_surely_allowed() {
             return Either::Left(self.propose_as_leader(caller, None, request, deadline));
         }
         // Members of older releases check fewer permissions, and forget an alarm when another one is raised or cleared.
         // So a request that must be refused must not get into the log.
         let caller = caller.clone();
         Either::Right(Box::pin(async move {
-            // This member may not have applied the entry that gives the caller its permission.
+            // This member may not have applied the entry that gives or takes the permission.
             self.linearize(deadline).await?;
             self.may_propose(&caller, &request)?;
             self.propose_as_leader(&caller, None, request, deadline).await
@@ -578,9 +580,7 @@ impl Member {
     /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
     /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
     pub(crate) async fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        if self.0.memory.is_full() {
-            return Err(Error::NoSpace);
-        }
+        self.0.memory.check_room()?;
         let fits = |quota| self.0.backend.size() + cost < quota;
         if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.lets_in(cost) {
             return Ok(());

@@ -7,12 +7,11 @@ mod by_kind;
 mod clients;
 pub(crate) mod observed;
 
+use forebay_services::db_values::ColdReadMetrics;
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, core::Collector,
     exponential_buckets,
 };
-
-use crate::backend::values::ColdReadMetrics;
 
 pub(crate) use self::{
     by_kind::{ByKind, ByOutcome, Kind},

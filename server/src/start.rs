@@ -18,6 +18,7 @@ use forebay_proto::{
     etcdserverpb::InternalRaftRequest,
     membershippb::{Attributes, ClusterMemberAttrSetRequest},
 };
+use forebay_services::db_values::DbValues;
 use forebay_services::watch::WatchService;
 use forebay_storage::{
     data_dir::{LockError, LockedDataDir},
@@ -36,7 +37,7 @@ use tonic::{Code, Status};
 use crate::{
     apply::{Replica, Restored, StateMachineState},
     auth::{AuditLog, Auth, JwtError, Passwords, Tokens},
-    backend::{self, Backend, BackendOp, files, state::StoredState, values::DbValues},
+    backend::{self, Backend, BackendOp, files, state::StoredState},
     clock::Clock,
     config::Config,
     maintenance::{
@@ -113,6 +114,19 @@ pub enum StartError {
         path: PathBuf,
         /// The version that was found.
         reason: String,
+    },
+    /// The keys do not fit into memory.
+    #[error(
+        "the keys in {path} need {needed_mib} MiB of memory, but the limit is {limit_mib} MiB; start with \
+         --memory-limit={}MiB or more, on a machine that has as much", 2 * needed_mib
+    )]
+    Memory {
+        /// The db file.
+        path: PathBuf,
+        /// The memory for all keys, without the values that can stay in the file.
+        needed_mib: u64,
+        /// The memory limit.
+        limit_mib: u64,
     },
     /// Auth tokens cannot be created.
     #[error("{0}")]
@@ -220,13 +234,21 @@ pub async fn start_on(
     let pace = backend::CommitInterval {
         interval: config.backend_batch_interval,
         limit: config.backend_batch_limit,
-        bytes_max: memory.share(8),
+        bytes_max: memory.share(16),
     };
-    let backend = Backend::start(db, state.applied.index, state.term, pace, metrics.backend.clone(), fail.clone());
+    let backend = Backend::start(
+        db,
+        state.applied.index,
+        state.term,
+        pace,
+        metrics.backend.clone(),
+        config.release_memory,
+        fail.clone(),
+    );
     let backend = Arc::new(backend);
     let reader = state.keyspace.reader();
     let keyspace = Arc::new(Mutex::new(state.keyspace));
-    memory.watch(&keyspace.lock(), &backend);
+    memory.watch(&keyspace, &backend, config.release_memory);
     let quotas = Arc::new(Quotas::new(keyspace.clone()));
     let lessor = Arc::new(Mutex::new(state.lessor));
     let passwords = Passwords::new(config.bcrypt_cost);
@@ -242,6 +264,7 @@ pub async fn start_on(
         backend.clone(),
         pace,
         metrics.compaction.clone(),
+        config.release_memory,
         fail.clone(),
     );
     if let Some(revision) = state.unfinished {

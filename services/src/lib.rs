@@ -2,5 +2,6 @@
 //!
 //! A member serves its own keyspace, a gateway its mirror. Both answer with the bytes that the keyspace holds.
 
+pub mod db_values;
 pub mod range;
 pub mod watch;

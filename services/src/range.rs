@@ -13,7 +13,7 @@ use std::{
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_keyspace::{
-    RecordForm, Version, check,
+    Reader, RecordForm, Version, check,
     cold::{ColdValues, ValueError},
     eval::{RangeChunk, RangeResult, Response as _},
 };
@@ -30,7 +30,7 @@ use http_body::Frame;
 use prost::Message as _;
 use tokio::{
     sync::Semaphore,
-    task::{JoinError, JoinHandle},
+    task::{JoinError, JoinHandle, JoinSet},
 };
 use tonic::Status;
 
@@ -80,6 +80,30 @@ pub async fn in_turn<T: Send + 'static>(evaluate: impl FnOnce() -> T + Send + 's
     .await
 }
 
+/// A result of at most this size is loaded as a whole, and its values stay in memory for the next reader. A larger one
+/// is loaded piece by piece while it is sent.
+const LOADED_BYTES_MAX: usize = 64 << 10;
+
+/// Loads the values of a small result that are not in memory, and of one that is sorted by value.
+pub async fn load_at_once(reader: &Reader, mut result: RangeResult) -> Result<RangeResult, Status> {
+    let is_small = || result.encoded_len(&ResponseHeader::default()) <= LOADED_BYTES_MAX;
+    if !result.is_cold() || !(result.is_unsorted() || is_small()) {
+        return Ok(result);
+    }
+    let (reader, is_unsorted) = (reader.clone(), result.is_unsorted());
+    let load = move || {
+        result.load().map_err(unreadable)?;
+        if !is_unsorted {
+            reader.keep(&result.kvs);
+        }
+        Ok(result)
+    };
+    match is_unsorted {
+        true => in_turn(load).await.map_err(|_| Error::Stopped)?,
+        false => tokio::task::spawn_blocking(load).await.map_err(|_| Error::Stopped)?,
+    }
+}
+
 /// Returns an error if a message is larger than etcd sends.
 pub fn check_len(len: usize) -> Result<(), Status> {
     if len <= MESSAGE_MAX {
@@ -113,11 +137,9 @@ pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemor
     RangeResponse { header, ..Default::default() }.encode_raw(&mut head);
     let tail = RangeResponse { more, count, ..Default::default() }.encode_to_vec();
     let trailers = Some(grpc::trailers(&Status::ok("")));
-    if let Some(cold) = &cold {
-        tokio::spawn(unpin_regularly(cold.clone()));
-    }
+    let _unpinning = cold.as_ref().map(unpin_regularly);
     let kvs = kvs.into_iter();
-    grpc::respond(Body::new(RangeBody { head, kvs, form, cold, loading: None, tail, trailers, held }))
+    grpc::respond(Body::new(RangeBody { head, kvs, form, cold, _unpinning, loading: None, tail, trailers, held }))
 }
 
 /// A message that is written while the client reads it. It holds no buffer between two pieces.
@@ -128,6 +150,8 @@ struct RangeBody {
     form: RecordForm,
     /// Loads the values of `kvs`, if some are cold.
     cold: Option<ColdValues>,
+    /// The task of [`unpin_regularly`]. It ends with the response.
+    _unpinning: Option<JoinSet<()>>,
     /// Loads the values of the next piece on a thread that may wait for the disk.
     loading: Option<JoinHandle<Result<Vec<Version>, ValueError>>>,
     /// The bytes after the keys; empty after they were sent.
@@ -198,7 +222,7 @@ pub fn unreadable(error: ValueError) -> Status {
     match error {
         ValueError::Unreadable(_) => Status::data_loss(text),
         // The client's next request gets a newer state.
-        ValueError::Compacted(_) => Status::unavailable(text),
+        ValueError::Compacted(_) | ValueError::Unavailable(_) => Status::unavailable(text),
         ValueError::TooLarge(_) => Status::resource_exhausted(text),
     }
 }
@@ -206,12 +230,15 @@ pub fn unreadable(error: ValueError) -> Status {
 /// How long a client that reads slowly may keep the db file from reusing space.
 const PINNED_MAX: Duration = Duration::from_secs(60);
 
-/// Releases the pinned state of the db file from time to time, until the response is sent.
-async fn unpin_regularly(cold: ColdValues) {
-    while !cold.is_last() {
-        tokio::time::sleep(PINNED_MAX).await;
-        cold.unpin();
-    }
+/// Releases the pinned state of the db file from time to time, until the returned task is dropped.
+pub fn unpin_regularly(cold: &ColdValues) -> JoinSet<()> {
+    let cold = cold.clone();
+    JoinSet::from_iter([async move {
+        loop {
+            tokio::time::sleep(PINNED_MAX).await;
+            cold.unpin();
+        }
+    }])
 }
 
 impl http_body::Body for RangeBody {

@@ -44,6 +44,7 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<forebay_server::Co
         max_txn_ops: size(config.max_txn_ops),
         quota_backend_bytes: config.quota_backend_bytes,
         memory_limit: config.memory_limit,
+        release_memory: crate::allocator::release_memory,
         backend_batch_interval: config.backend_batch_interval,
         backend_batch_limit: size(config.backend_batch_limit),
         compaction_batch_limit: size(config.compaction_batch_limit),
@@ -95,7 +96,11 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<forebay_server::Co
 
 /// Returns the connection limits of a member.
 pub(super) fn member_limits(config: &ServerConfig) -> Limits {
-    with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive)
+    let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
+    match forebay_server::memory_limit(config.memory_limit) {
+        0 => limits,
+        memory => Limits { max_answer_bytes: limits.max_answer_bytes.min(size(memory / 8)), ..limits },
+    }
 }
 
 fn with_keepalive(limits: Limits, keepalive: GrpcKeepalive) -> Limits {
@@ -154,6 +159,7 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     Some(MirrorConfig {
         prefixes: flags.prefixes.iter().map(|prefix| prefix.clone().into()).collect(),
         max_bytes: flags.max_bytes,
+        dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,
         user: user(config),
         has_common_name: config.tls.upstream.allow_common_name,

@@ -1,15 +1,21 @@
 //! A member that stores more than it may keep in memory.
 
+use std::{
+    os::unix::fs::FileExt as _,
+    time::{Duration, Instant},
+};
+
 use forebay_conformance::{
     peers, session,
     target::{Kind, Target},
 };
+use forebay_proto::Error;
 use forebay_proto::etcdserverpb::{
-    CompactionRequest, HashKvRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient,
-    maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
+    CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    kv_client::KvClient, maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
-use futures::{StreamExt as _, stream};
-use tonic::transport::Channel;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tonic::{Code, Status, transport::Channel};
 
 use crate::within;
 
@@ -131,6 +137,112 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() {
             let found = kv.range(RangeRequest { key: key(at).into(), ..Default::default() }).await?.into_inner().kvs;
             assert!(found[0].value == value(at, VERSIONS - 1), "{} after a compaction", key(at));
         }
+        Ok(())
+    })
+    .await;
+}
+
+/// Starts a member, unless there is no binary.
+async fn member(test: &str, args: &[&str]) -> anyhow::Result<Option<(Target, KvClient<Channel>)>> {
+    if let Some(missing) = Kind::Server.missing() {
+        peers::skip(test, missing);
+        return Ok(None);
+    }
+    let target = Target::start(Kind::Server, args).await?;
+    let kv = KvClient::new(session::connect(&target).await?);
+    Ok(Some((target, kv)))
+}
+
+/// Puts a value of this length to each key. Returns the last revision.
+async fn put_all(kv: &KvClient<Channel>, keys: impl Iterator<Item = String>, bytes: usize) -> Result<i64, Status> {
+    let put = async |key: String| {
+        let put = PutRequest { key: key.into(), value: vec![7; bytes].into(), ..Default::default() };
+        Ok(kv.clone().put(put).await?.into_inner().header.unwrap_or_default().revision)
+    };
+    stream::iter(keys).map(put).buffer_unordered(16).try_fold(0, async |last, revision| Ok(revision.max(last))).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compaction_returns_memory_within_ten_seconds() {
+    within(async {
+        let Some((target, mut kv)) = member("memory::a_compaction_returns_memory", &[]).await? else { return Ok(()) };
+        let (idle, live_keys, bytes) = (target.anonymous_memory()?, 12_000, 10_000);
+        // Every fourth version stays, so that no page of memory becomes free by itself.
+        let keys = (0..4 * live_keys).map(|n| key(if n % 4 == 0 { n } else { 0 }));
+        let revision = put_all(&kv, keys, bytes).await?;
+        let live = (live_keys * bytes) as u64;
+        assert!(target.anonymous_memory()? > 4 * live);
+        kv.compact(CompactionRequest { revision, physical: true }).await?;
+        let began = Instant::now();
+        while let used = target.anonymous_memory()?
+            && used > idle + live * 13 / 10
+        {
+            assert!(began.elapsed() < Duration::from_secs(10), "{used} bytes for {live}; {idle} without data");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() {
+    within(async {
+        let args = ["--memory-limit=200MiB", "--log-level=warn"];
+        let Some((mut target, kv)) = member("memory::keys_that_fill_memory", &args).await? else { return Ok(()) };
+        let mut keys = (0..52_000).map(|n| format!("{n:08000}"));
+        let refusal = loop {
+            match put_all(&kv, &mut keys, 1).await.expect_err("twice the limit does not fit") {
+                status if status.message() == Error::TooManyRequests.message() => {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                status => break status,
+            }
+        };
+        assert_eq!(refusal.message(), Error::NoSpace.message());
+        assert!(target.anonymous_memory()? <= 200 << 20);
+        assert!(target.logs().contains("keys use most of the memory"), "a warning comes first: {}", target.logs());
+
+        let refused =
+            target.restart_as(Kind::Server, &["--memory-limit=128MiB"]).await.expect_err("the keys need more");
+        assert!(format!("{refused:#}").contains("MiB of memory, but the limit is 128 MiB"), "{refused:#}");
+        target.restart_as(Kind::Server, &args).await?;
+        let mut kv = KvClient::new(session::connect(&target).await?);
+        let some = DeleteRangeRequest { key: "0".into(), range_end: format!("{:08000}", 4000).into(), prev_kv: false };
+        let revision = kv.delete_range(some).await?.into_inner().header.unwrap_or_default().revision;
+        kv.compact(CompactionRequest { revision, physical: true }).await?;
+        // A compaction keeps the tombstones of its own revision, so one more deletion is needed.
+        let one = DeleteRangeRequest { key: format!("{:08000}", 4000).into(), ..Default::default() };
+        kv.delete_range(one).await?;
+        kv.compact(CompactionRequest { revision: revision + 1, physical: true }).await?;
+        while put_all(&kv, [key(0)].into_iter(), 1).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_page_fails_only_the_reads_that_need_it() {
+    within(async {
+        let Some((mut target, kv)) = member("memory::a_damaged_page", &[LIMIT]).await? else { return Ok(()) };
+        put_all(&kv, (0..1000).map(key), VALUE_BYTES).await?;
+        target.stop().await?;
+        target.restart_as(Kind::Server, &[LIMIT]).await?;
+        let path = target.data_dir().join("member/snap/db");
+        let at = std::fs::read(&path)?.windows(9).position(|bytes| bytes == b"large/500").expect("the key is stored");
+        let file = std::fs::File::options().write(true).open(&path)?;
+        file.write_all_at(&vec![0xff; 16 * VALUE_BYTES], (at - 8 * VALUE_BYTES) as u64)?;
+
+        let mut kv = KvClient::new(session::connect(&target).await?);
+        let mut failures = Vec::new();
+        for at in 0..1000 {
+            failures.extend(kv.range(RangeRequest { key: key(at).into(), ..Default::default() }).await.err());
+        }
+        assert!((1..500).contains(&failures.len()), "{} reads failed", failures.len());
+        assert!(failures.iter().all(|status| status.code() == Code::DataLoss && status.message().contains("snap/db")));
+        assert!(failures.iter().any(|status| status.message().contains("page")), "{failures:?}");
         Ok(())
     })
     .await;

@@ -6,12 +6,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_keyspace::{Version, eval::RangeResult, mirror::MirrorReader};
+use forebay_keyspace::{
+    Version,
+    eval::{RangeResult, Response as _},
+    mirror::MirrorReader,
+};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
     mvccpb::KeyValue,
 };
+use tonic::Status;
 
 use super::config::pair;
 use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
@@ -58,18 +63,34 @@ pub(super) async fn audit(
     let Some(range) = rest(reader, cursor.as_ref()) else { return (AuditResult::Skipped, None) };
     let (key, range_end) = pair(&range);
     let request = RangeRequest { key, range_end, limit: PAGE_KEYS, revision: reader.revision(), ..Default::default() };
-    let Ok(theirs) = caller.unary::<RangeResponse>(RANGE, &request, identity, TIMEOUT).await else {
-        return (AuditResult::Skipped, cursor);
+    let (outcome, theirs) = match compare(caller, identity, reader, &request).await {
+        Ok((AuditResult::Skipped, _)) | Err(_) => return (AuditResult::Skipped, cursor),
+        Ok(compared) => compared,
     };
-    let Ok(ours) = reader.range(&request) else { return (AuditResult::Skipped, cursor) };
     let last = theirs.kvs.last().map(|kv| [&kv.key[..], b"\0"].concat().into());
     let next = match (theirs.more, last) {
         (true, Some(next)) => Some(next),
         // Continue with the next mirrored range, or start again with the first.
         _ => behind(reader, &range),
     };
-    let outcome = if is_same(&ours, &theirs) { AuditResult::Same } else { AuditResult::Different };
     (outcome, next)
+}
+
+/// Compares the responses of mirror and upstream to one request. Also returns that of the upstream.
+pub(super) async fn compare(
+    caller: &UpstreamCaller,
+    identity: &CallerIdentity,
+    reader: &MirrorReader,
+    request: &RangeRequest,
+) -> Result<(AuditResult, RangeResponse), Status> {
+    let theirs = caller.unary::<RangeResponse>(RANGE, request, identity, TIMEOUT).await?;
+    let ours = reader.range(request).ok().and_then(|mut ours| ours.load().is_ok().then_some(ours));
+    let outcome = match ours {
+        Some(ours) if is_same(&ours, &theirs) => AuditResult::Same,
+        Some(_) => AuditResult::Different,
+        None => AuditResult::Skipped,
+    };
+    Ok((outcome, theirs))
 }
 
 /// Returns the rest of the mirrored range that contains the cursor.

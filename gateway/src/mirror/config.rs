@@ -1,8 +1,9 @@
 //! The configuration of a mirror.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
+use forebay_keyspace::mirror::Limits;
 use forebay_proto::KeyRange;
 
 pub use crate::own_calls::credentials::Credentials;
@@ -15,6 +16,8 @@ pub struct MirrorConfig {
     /// Approximate memory limit for the mirror, including its history. If it is too small, the upstream must answer
     /// everything.
     pub max_bytes: u64,
+    /// The directory for the mirror's file. With a file, only the keys must fit into memory.
+    pub dir: Option<PathBuf>,
     /// Upstream user that lists and watches the keys. It must be allowed to read everything that is mirrored. Without a
     /// user, there is no mirror while the upstream has auth enabled.
     pub user: Option<Credentials>,
@@ -43,6 +46,7 @@ impl Default for MirrorConfig {
         MirrorConfig {
             prefixes: Vec::new(),
             max_bytes: MAX_BYTES,
+            dir: None,
             user: None,
             has_common_name: false,
             window_revisions: 100_000,
@@ -57,6 +61,11 @@ impl MirrorConfig {
     /// Returns how much memory the history may use.
     pub(super) fn window_bytes(&self) -> u64 {
         self.max_bytes / 4
+    }
+
+    /// Returns the limits of the history.
+    pub(super) fn window(&self) -> Limits {
+        Limits { bytes: self.window_bytes(), revisions: self.window_revisions }
     }
 }
 

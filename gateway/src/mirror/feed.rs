@@ -15,19 +15,23 @@
 //! - The mirror lags for too long: it is listed again. Then watches continue where they were.
 //! - Auth is enabled and the gateway has no user, or the keys do not fit: there is no mirror. Its streams end, and
 //!   clients resume them at the upstream.
+//! - The mirror's file fails: its streams end, and the keys are listed into a new file. If that fails too, the mirror
+//!   does without a file.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_keyspace::mirror::{Desync, Limits, Mirror, Ranges};
+use forebay_keyspace::mirror::{Desync, Mirror, MirrorLoader, Ranges};
 use forebay_proto::Error;
 use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
 use super::{
     config::{MirrorConfig, pair, with_prefix},
+    file::{FileError, MirrorDir, MirrorFile, SavedMirror},
     list::{self, ListError},
     quorum_read_request::ReadCheck,
+    resume,
     revision_waiters::RevisionWaiters,
     rollback_detector::Rollback,
     state::{MirrorState, ServingMirror},
@@ -49,6 +53,8 @@ const PAUSE_TOO_LARGE: Duration = Duration::from_secs(300);
 /// take minutes, and meanwhile the upstream must answer all reads.
 const BEHIND: Duration = Duration::from_secs(15);
 const BEHIND_LONGEST: Duration = Duration::from_secs(240);
+/// After this many failures of the file in a row, the mirror does without one.
+const FILE_FAILURES_MAX: u32 = 2;
 /// How long watch streams stay open while the mirror is built again.
 const ORPHANED_MAX: Duration = Duration::from_secs(5);
 
@@ -64,6 +70,9 @@ pub(super) enum FeedError {
     /// The keys need more memory than the mirror may use.
     #[error("the keys do not fit into --mirror-max-bytes")]
     TooLarge,
+    /// The mirror's file cannot be written or read.
+    #[error("the file of the mirror has failed: {0}")]
+    File(#[from] FileError),
     /// The upstream's progress notifications are not reliable enough to mirror only some of its keys.
     #[error("the upstream is too old to mirror a part of its keys; it needs 3.4.25 or 3.5.8")]
     TooOld,
@@ -106,6 +115,7 @@ impl FeedError {
             FeedError::Unreachable(_) => "unreachable",
             FeedError::Unauthorised(_) => "unauthorised",
             FeedError::TooLarge => "too_large",
+            FeedError::File(_) => "file",
             FeedError::TooOld => "too_old",
             FeedError::Compacted => "compacted",
             FeedError::Fault(fault) => fault.reason(),
@@ -134,6 +144,7 @@ impl From<ListError> for FeedError {
         match error {
             ListError::Status(status) => FeedError::of(status),
             ListError::Desync(desync) => FeedError::Desync(desync),
+            ListError::File(error) => FeedError::File(error),
             ListError::TooLarge => FeedError::TooLarge,
         }
     }
@@ -146,6 +157,14 @@ pub(super) struct MirrorFeed {
     own: GatewayUser,
     /// Kept while the mirror is built again, because watchers depend on it.
     mirror: Option<Mirror>,
+    dir: Option<Arc<MirrorDir>>,
+    file: Option<MirrorFile>,
+    /// The checkpoint's cluster while the mirror is one from the file that was not compared with the upstream yet.
+    saved_cluster: Option<u64>,
+    /// True if the current session began from the file.
+    is_resumed: bool,
+    /// The failures of the file since it last worked for a while.
+    file_failures: u32,
     /// Kept as long as the mirror's revisions only grow.
     reached: Arc<RevisionWaiters>,
     /// True if all keys did not fit, so that only the configured prefixes are mirrored.
@@ -164,6 +183,11 @@ impl MirrorFeed {
             config,
             own,
             mirror: None,
+            dir: None,
+            file: None,
+            saved_cluster: None,
+            is_resumed: false,
+            file_failures: 0,
             reached: Arc::default(),
             is_reduced: false,
             is_set_back: false,
@@ -173,6 +197,9 @@ impl MirrorFeed {
 
     /// Keeps the mirror filled until the future is dropped.
     pub(super) async fn run(mut self) {
+        if let Err(error) = self.open_dir().await {
+            tracing::warn!(%error, dir = ?self.config.dir, "the mirror does not start from a file");
+        }
         let mut pause = PAUSE;
         loop {
             let began = Instant::now();
@@ -193,8 +220,14 @@ impl MirrorFeed {
                     self.drop_mirror();
                     continue;
                 }
+                FeedError::File(_) => {
+                    self.file_failures += 1;
+                    self.drop_mirror();
+                }
                 FeedError::Late => {
-                    self.config.past_revisions = 0;
+                    if !self.is_resumed {
+                        self.config.past_revisions = 0;
+                    }
                     self.drop_mirror();
                     continue;
                 }
@@ -211,6 +244,8 @@ impl MirrorFeed {
                     self.drop_mirror();
                     self.state.set_unavailable();
                     time::sleep(PAUSE_TOO_LARGE).await;
+                    // The disk may have room again.
+                    self.file_failures = self.file_failures.saturating_sub(1);
                     continue;
                 }
                 _ => {}
@@ -226,6 +261,7 @@ impl MirrorFeed {
 
     /// Drops the mirror, and ends the streams that it serves.
     fn drop_mirror(&mut self) {
+        (self.file, self.saved_cluster) = (None, None);
         if self.mirror.take().is_some() {
             self.reached = Arc::default();
             self.state.dismiss_streams();
@@ -236,7 +272,7 @@ impl MirrorFeed {
     async fn session(&mut self) -> (bool, FeedError) {
         let listed = {
             let (state, has_riders) = (Arc::clone(&self.state), self.mirror.is_some());
-            let mut listing = std::pin::pin!(self.list());
+            let mut listing = std::pin::pin!(self.fill());
             tokio::select! {
                 listed = &mut listing => listed,
                 () = time::sleep(ORPHANED_MAX), if has_riders => {
@@ -251,69 +287,147 @@ impl MirrorFeed {
             Ok(listed) => listed,
             Err(end) => return (false, self.state.standing_setback().map_or(end, FeedError::Setback)),
         };
-        let mirror = self.mirror.as_mut().expect("a mirror was listed");
-        let end =
-            match tail::follow(&self.state, &mut self.own, &self.config, mirror, &serving, present, self.behind_max)
-                .await
-            {
-                TailEnd::Break(WatchError::Compacted(revision)) => {
-                    mirror.set_compacted(revision);
-                    FeedError::Compacted
-                }
-                TailEnd::Break(WatchError::Fault(ProtocolViolation::Cluster)) => FeedError::Setback(Rollback::Cluster),
-                TailEnd::Break(WatchError::Fault(fault)) => FeedError::Fault(fault),
-                TailEnd::Break(WatchError::Canceled(reason)) => FeedError::Unreachable(Status::unavailable(reason)),
-                TailEnd::Desync(desync) => FeedError::Desync(desync),
-                TailEnd::Setback(rollback) => FeedError::Setback(rollback),
-                TailEnd::Status(status) => FeedError::of(status),
-                TailEnd::TooLarge => FeedError::TooLarge,
-                TailEnd::Audit => FeedError::Audit,
-                TailEnd::Late => FeedError::Late,
-                TailEnd::Behind => FeedError::Behind,
-            };
+        let filled = Instant::now();
+        let (mirror, file) = (self.mirror.as_mut().expect("a mirror was listed"), self.file.as_ref());
+        let end = match tail::follow(
+            &self.state,
+            &mut self.own,
+            &self.config,
+            (mirror, file),
+            &serving,
+            present,
+            self.behind_max,
+        )
+        .await
+        {
+            TailEnd::Break(WatchError::Compacted(revision)) => {
+                mirror.set_compacted(revision);
+                FeedError::Compacted
+            }
+            TailEnd::Break(WatchError::Fault(ProtocolViolation::Cluster)) => FeedError::Setback(Rollback::Cluster),
+            TailEnd::Break(WatchError::Fault(fault)) => FeedError::Fault(fault),
+            TailEnd::Break(WatchError::Canceled(reason)) => FeedError::Unreachable(Status::unavailable(reason)),
+            TailEnd::Desync(desync) => FeedError::Desync(desync),
+            TailEnd::Setback(rollback) => FeedError::Setback(rollback),
+            TailEnd::Status(status) => FeedError::of(status),
+            TailEnd::TooLarge => FeedError::TooLarge,
+            TailEnd::File(error) => FeedError::File(error),
+            TailEnd::Audit => FeedError::Audit,
+            TailEnd::Late => FeedError::Late,
+            TailEnd::Behind => FeedError::Behind,
+        };
+        if filled.elapsed() > PAUSE_TOO_LARGE {
+            self.file_failures = 0;
+        }
         (true, end)
     }
 
-    /// Fills the mirror from a list. Returns the mirror, and the revision that it must reach before it may serve.
-    async fn list(&mut self) -> Result<(Arc<ServingMirror>, i64), FeedError> {
-        let MirrorFeed { state, config, own, mirror, .. } = self;
-        own.authenticate(&state.caller).await.map_err(FeedError::of)?;
-        let ranges = match self.is_reduced {
-            true => Ranges::new(config.prefixes.iter().map(with_prefix)),
-            false => Ranges::all(),
+    /// Locks the directory, and reads the mirror that an earlier process has left there.
+    async fn open_dir(&mut self) -> Result<(), FileError> {
+        let Some(path) = self.config.dir.clone() else { return Ok(()) };
+        let (max_bytes, metrics) = (self.config.max_bytes, self.state.metrics.clone());
+        let dir = Arc::new(blocking(move || MirrorDir::lock(&path, max_bytes, metrics)).await?);
+        self.dir = Some(dir.clone());
+        let Some(SavedMirror { file, keyspace, checkpoint }) = blocking(move || dir.read()).await? else {
+            return Ok(());
         };
+        // With more memory or other prefixes, all keys are tried again.
+        self.is_reduced = self.config.max_bytes <= checkpoint.max_bytes
+            && checkpoint.is_of(&Ranges::new(self.config.prefixes.iter().map(with_prefix)));
+        if checkpoint.is_of(&self.ranges()) {
+            self.mirror =
+                Some(Mirror::resume(keyspace, self.ranges(), self.config.window(), self.config.max_request_bytes));
+            (self.file, self.saved_cluster) = (Some(file), Some(checkpoint.cluster_id));
+        }
+        Ok(())
+    }
+
+    fn ranges(&self) -> Ranges {
+        if self.is_reduced { Ranges::new(self.config.prefixes.iter().map(with_prefix)) } else { Ranges::all() }
+    }
+
+    /// Returns true if the mirror is one from the file, and can continue. If it cannot, it is dropped.
+    async fn resume(&mut self, present: i64) -> Result<bool, FeedError> {
+        let (Some(cluster_id), Some(mirror)) = (self.saved_cluster, &self.mirror) else { return Ok(false) };
+        let (state, reader) = (&self.state, mirror.reader());
+        let continues = cluster_id == state.rollback_detector.now().cluster_id
+            && reader.revision() <= present
+            && match resume::has_same_history(&state.caller, self.own.identity(), &reader).await.map_err(FeedError::of)
+            {
+                Err(FeedError::Compacted) => false,
+                compared => compared?,
+            };
+        self.saved_cluster = None;
+        if continues {
+            state.metrics.resumes.inc();
+            tracing::info!(revision = reader.revision(), "the mirror resumes from its file");
+        } else {
+            tracing::info!(revision = reader.revision(), "the upstream no longer has the state in the mirror's file");
+            self.drop_mirror();
+        }
+        Ok(continues)
+    }
+
+    /// Lists the upstream at a revision, into a new file if there is a directory.
+    async fn list_at(&mut self, revision: i64) -> Result<MirrorLoader, FeedError> {
+        let keeps_failing = self.file_failures >= FILE_FAILURES_MAX;
+        if let Some(dir) = self.dir.clone() {
+            let old = self.file.take();
+            if keeps_failing {
+                // The disk may be full, so the space is freed. It may also hang, so nothing waits for this.
+                tokio::task::spawn_blocking(move || dir.clear());
+            } else {
+                let renew = move || {
+                    old.into_iter().for_each(MirrorFile::close);
+                    dir.create()
+                };
+                self.file = Some(blocking(renew).await?);
+            }
+        }
+        let (caller, identity) = (&self.state.caller, self.own.identity());
+        let live_bytes = self.config.max_bytes - self.config.window_bytes();
+        Ok(list::list(caller, identity, self.ranges(), revision, live_bytes, self.file.as_ref()).await?)
+    }
+
+    /// Fills the mirror from a list.
+    async fn list(&mut self, present: i64) -> Result<(), FeedError> {
+        let begin = match self.mirror {
+            None => past(present, &self.config),
+            // Do not load history again, because it may contain the reason why the mirror is built again.
+            Some(_) => present,
+        };
+        let load = match self.list_at(begin).await {
+            Err(FeedError::Compacted) if begin < present => {
+                let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
+                let oldest = tail::compacted_revision(&self.state.caller, self.own.identity(), key, begin).await;
+                self.list_at(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?
+            }
+            listed => listed?,
+        };
+        match &mut self.mirror {
+            Some(mirror) if self.is_set_back => mirror.restart(load)?,
+            Some(mirror) => mirror.replace(load)?,
+            None => self.mirror = Some(Mirror::new(load, self.config.window(), self.config.max_request_bytes)?),
+        }
+        Ok(())
+    }
+
+    /// Fills the mirror from its file or from a list. Returns the mirror, and the revision that it must reach before it
+    /// may serve.
+    async fn fill(&mut self) -> Result<(Arc<ServingMirror>, i64), FeedError> {
+        let ranges = self.ranges();
+        let MirrorFeed { state, own, .. } = self;
+        own.authenticate(&state.caller).await.map_err(FeedError::of)?;
         if !ranges.is_all() && !state.caller.version().is_some_and(tells_progress) {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, own.identity(), &ranges), revision: 0 };
         let present = state.authorize(own.identity(), false, &read_check).await.map_err(FeedError::of)?;
-        let begin = match mirror {
-            None => past(present, config),
-            // Do not load history again, because it may contain the reason why the mirror is built again.
-            Some(_) => present,
-        };
-        let live_bytes = config.max_bytes - config.window_bytes();
-        let list = async |at| {
-            let listed = list::list(&state.caller, own.identity(), ranges.clone(), at, live_bytes).await;
-            listed.map_err(FeedError::from)
-        };
-        let load = match list(begin).await {
-            Err(FeedError::Compacted) if begin < present => {
-                let key = ranges.iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
-                let oldest = tail::compacted_revision(&state.caller, own.identity(), key, begin).await;
-                list(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?
-            }
-            listed => listed?,
-        };
-        match mirror {
-            Some(mirror) if self.is_set_back => mirror.restart(load)?,
-            Some(mirror) => mirror.replace(load)?,
-            None => {
-                let limits = Limits { bytes: config.window_bytes(), revisions: config.window_revisions };
-                *mirror = Some(Mirror::new(load, limits, config.max_request_bytes)?);
-            }
+        self.is_resumed = self.resume(present).await?;
+        if !self.is_resumed {
+            self.list(present).await?;
         }
-        let mirror = mirror.as_ref().expect("it was just filled");
+        let mirror = self.mirror.as_ref().expect("it was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
         if std::mem::take(&mut self.is_set_back) {
             // The reached revisions belong to the old history.
@@ -323,6 +437,13 @@ impl MirrorFeed {
         let (reader, hub, reached) = (mirror.reader(), mirror.hub().clone(), Arc::clone(&self.reached));
         Ok((Arc::new(ServingMirror { reader, hub, reached }), present))
     }
+}
+
+/// Runs work that waits for the disk.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
+) -> Result<T, FileError> {
+    tokio::task::spawn_blocking(work).await.map_err(std::io::Error::from)?
 }
 
 /// Returns the revision at which a new mirror's history should begin.

@@ -13,7 +13,10 @@ use prost::Message as _;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::config::pair;
+use super::{
+    config::pair,
+    file::{FileError, MirrorFile},
+};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::response_reader::{self, ResponsePart},
@@ -44,18 +47,25 @@ pub(super) enum ListError {
     /// The records need more memory than allowed.
     #[error("the list does not fit")]
     TooLarge,
+    #[error(transparent)]
+    File(#[from] FileError),
 }
 
-/// Lists the ranges at `revision`. Fails if the records need more than `max_bytes` of memory.
+/// Lists the ranges at `revision`, also into an empty `file`. Fails if the records need more than `max_bytes` of memory.
 pub(super) async fn list(
     caller: &UpstreamCaller,
     identity: &CallerIdentity,
     ranges: Ranges,
     revision: i64,
     max_bytes: u64,
+    file: Option<&MirrorFile>,
 ) -> Result<MirrorLoader, ListError> {
     let wanted: Vec<KeyRange> = ranges.iter().collect();
-    let mut lister = Lister { caller, identity, load: MirrorLoader::new(ranges, revision), max_bytes };
+    let mut load = MirrorLoader::new(ranges, revision);
+    if let Some(file) = file {
+        load = load.with_file(file.for_list());
+    }
+    let mut lister = Lister { caller, identity, load, max_bytes, file };
     let mut can_stream = caller.can_stream_ranges();
     for range in &wanted {
         if can_stream && !lister.stream(range).await? {
@@ -65,6 +75,9 @@ pub(super) async fn list(
             lister.pages(range).await?;
         }
     }
+    if let Some(file) = file {
+        file.flush().await?;
+    }
     Ok(lister.load)
 }
 
@@ -73,6 +86,7 @@ struct Lister<'a> {
     identity: &'a CallerIdentity,
     load: MirrorLoader,
     max_bytes: u64,
+    file: Option<&'a MirrorFile>,
 }
 
 impl Lister<'_> {
@@ -89,7 +103,7 @@ impl Lister<'_> {
             match reply.map_err(|failure| Status::unavailable(failure.to_string()))? {
                 ResponsePart::Message(message) => {
                     let chunk = RangeStreamResponse::decode(message).map_err(unreadable)?;
-                    self.add(&chunk.range_response.unwrap_or_default().kvs)?;
+                    self.add(&chunk.range_response.unwrap_or_default().kvs).await?;
                 }
                 ResponsePart::End(trailers) => {
                     let status = response_reader::status(&trailers);
@@ -110,7 +124,7 @@ impl Lister<'_> {
             let revision = self.load.revision();
             let request = RangeRequest { key, range_end: range_end.clone(), revision, limit, ..Default::default() };
             let page: RangeResponse = self.caller.unary(RANGE, &request, self.identity, TIMEOUT).await?;
-            self.add(&page.kvs)?;
+            self.add(&page.kvs).await?;
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
             key = [&last.key[..], b"\0"].concat().into();
             let bytes: u64 = page.kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum();
@@ -119,9 +133,12 @@ impl Lister<'_> {
         }
     }
 
-    fn add(&mut self, kvs: &[KeyValue]) -> Result<(), ListError> {
+    async fn add(&mut self, kvs: &[KeyValue]) -> Result<(), ListError> {
         for kv in kvs {
             self.load.add(kv)?;
+        }
+        if let Some(file) = self.file {
+            file.add_listed(self.load.take_journal()).await?;
         }
         if self.load.bytes() > self.max_bytes { Err(ListError::TooLarge) } else { Ok(()) }
     }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use forebay_keyspace::watch::HubStats;
+use forebay_services::db_values::ColdReadMetrics;
 use prometheus::{
     Gauge, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry, exponential_buckets,
 };
 
 /// Reasons why a mirror is rebuilt, as `FeedError::reason` returns them.
-const REBUILDS: [&str; 20] = [
+const REBUILDS: [&str; 21] = [
+    "file",
     "unreachable",
     "unauthorised",
     "too_large",
@@ -40,6 +42,9 @@ pub(crate) struct Metrics {
     freshness_seconds: Histogram,
     serving: IntGauge,
     bytes: IntGauge,
+    pub(super) file_bytes: IntGauge,
+    pub(super) cold_reads: ColdReadMetrics,
+    pub(super) resumes: IntCounter,
     lag_revisions: IntGauge,
     lag_seconds: Gauge,
     watch_streams: IntGauge,
@@ -148,6 +153,15 @@ impl Metrics {
             freshness_seconds,
             serving: gauge("forebay_mirror_serving", "Whether there is a mirror to answer from.")?,
             bytes: gauge("forebay_mirror_bytes", "Bytes of records in the mirror, its history window included.")?,
+            file_bytes: gauge("forebay_mirror_file_bytes", "Size of the mirror's file; 0 without one.")?,
+            cold_reads: ColdReadMetrics {
+                reads: counter("forebay_mirror_cold_reads_total", "Values that were read from the mirror's file.")?,
+                failures: counter(
+                    "forebay_mirror_cold_read_failures_total",
+                    "Reads of the mirror's file that failed.",
+                )?,
+            },
+            resumes: counter("forebay_mirror_resumes_total", "Starts of the mirror from its file, without a list.")?,
             lag_revisions: gauge(
                 "forebay_mirror_lag_revisions",
                 "Revisions that the mirror was behind the upstream at the last heartbeat.",

@@ -128,11 +128,22 @@ pub(super) async fn range(
         return Ok(ReadOutcome::Pass(call, Served::Absent));
     }
     Ok(match result {
+        Ok(EvaluatedRange::Whole(result)) if result.cold.is_some() => {
+            match range::load_at_once(serving.reader.keyspace(), result).boxed().await {
+                Ok(result) => ReadOutcome::answered(range::respond(result, &header(state), &memory)),
+                Err(_) => ReadOutcome::Pass(call, Served::Absent),
+            }
+        }
         Ok(EvaluatedRange::Whole(result)) => ReadOutcome::answered(range::respond(result, &header(state), &memory)),
         Ok(EvaluatedRange::Chunks(chunks)) => {
             let state = Arc::clone(state);
             let at_once = Some(chunks.memory());
-            ReadOutcome::answered(range::respond_stream(chunks.map(Ok), move || header(&state), at_once, memory))
+            let unpinning = chunks.cold_values().map(range::unpin_regularly);
+            let chunks = chunks.map(move |chunk| {
+                let _until_the_stream_ends = &unpinning;
+                Ok(chunk)
+            });
+            ReadOutcome::answered(range::respond_stream(chunks, move || header(&state), at_once, memory))
         }
         Err(Unanswered::Outside { .. }) => ReadOutcome::Pass(call, Served::Window),
         Err(Unanswered::Unmirrored) => ReadOutcome::Pass(call, Served::Uncovered),

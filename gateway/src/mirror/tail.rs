@@ -27,6 +27,7 @@ use super::{
     catch_up::{ask_progress, open},
     config::{MirrorConfig, pair},
     feed::{FeedError, denial},
+    file::{FileError, MirrorFile},
     quorum_read_request::ReadCheck,
     rollback_detector::Rollback,
     state::{MirrorState, ServingMirror},
@@ -48,6 +49,8 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 const STALL_LONGEST: Duration = Duration::from_secs(60);
 /// How long a mirror with history may take to reach the present. It serves nothing until then.
 const PAST_MAX: Duration = Duration::from_secs(5);
+/// The assumed speed of a list. A mirror with a large file may lag for as much longer as a new list would take.
+const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
 /// How long opening a stream may take.
 const OPEN_MAX: Duration = Duration::from_secs(3);
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
@@ -65,6 +68,7 @@ pub(super) enum TailEnd {
     /// The gateway may no longer read.
     Status(Status),
     TooLarge,
+    File(FileError),
     /// The audit found a difference between the mirror and the upstream.
     Audit,
     /// There is so much history that the mirror does not reach the present in time.
@@ -96,22 +100,24 @@ pub(super) async fn follow(
     state: &Arc<MirrorState>,
     own: &mut GatewayUser,
     config: &MirrorConfig,
-    mirror: &mut Mirror,
+    (mirror, file): (&mut Mirror, Option<&MirrorFile>),
     serving: &Arc<ServingMirror>,
     present: i64,
     behind_max: Duration,
 ) -> TailEnd {
     let ranges = mirror.reader().ranges().clone();
+    let list_time = Duration::from_secs(file.map_or(0, MirrorFile::size) / LIST_BYTES_PER_SECOND);
     let mut tail = WatchTail {
         state,
         own,
         config,
         mirror,
+        file,
         serving,
-        due: Some((present, Instant::now() + PAST_MAX)),
+        due: Some((present, Instant::now() + PAST_MAX + list_time)),
         ranges,
         behind: None,
-        behind_max,
+        behind_max: behind_max + list_time,
         heard: Instant::now(),
         patience: STALL_MAX,
         denied: false,
@@ -145,6 +151,7 @@ struct WatchTail<'a> {
     own: &'a mut GatewayUser,
     config: &'a MirrorConfig,
     mirror: &'a mut Mirror,
+    file: Option<&'a MirrorFile>,
     serving: &'a Arc<ServingMirror>,
     /// The revision at which the mirror begins to serve, and the deadline for it. `None` once the mirror serves.
     due: Option<(i64, Instant)>,
@@ -240,6 +247,12 @@ impl WatchTail<'_> {
             if let Err(end) = ended {
                 return end;
             }
+            if let Some(file) = self.file
+                && let Err(error) = file.follow(self.mirror, self.state.rollback_detector.now()).await
+            {
+                return TailEnd::File(error).into();
+            }
+            self.state.metrics.filled(self.file.map_or(self.mirror.bytes(), MirrorFile::memory));
         }
     }
 
@@ -292,7 +305,6 @@ impl WatchTail<'_> {
         if self.behind.is_some_and(|(wanted, _)| wanted <= revision) {
             (self.behind, self.patience) = (None, STALL_MAX);
         }
-        self.state.metrics.filled(self.mirror.bytes());
         if self.mirror.bytes() > self.config.max_bytes {
             return Err(TailEnd::TooLarge.into());
         }

@@ -226,6 +226,11 @@ impl ResultChunks {
         ResultChunks { kvs: kvs.into_iter(), largest_two, rest, pace, request }
     }
 
+    /// The access to cold values that all chunks share.
+    pub fn cold_values(&self) -> Option<&ColdValues> {
+        self.rest.as_ref()?.cold.as_ref()
+    }
+
     /// Memory use in bytes, without the records. The caller must not have more than two chunks written and unsent.
     pub fn memory(&self) -> usize {
         self.kvs.len() * size_of::<Version>() + self.largest_two
@@ -236,14 +241,14 @@ impl Iterator for ResultChunks {
     type Item = RangeChunk;
 
     fn next(&mut self) -> Option<RangeChunk> {
-        let form = self.rest.as_ref()?.form;
+        let (form, cold) = self.rest.as_ref().map(|rest| (rest.form, rest.cold.clone()))?;
         let mut kvs: Vec<Version> = self.kvs.by_ref().take(self.pace.limit).collect();
         sort_without_order(&self.request, &mut kvs);
         if self.kvs.len() == 0 {
             return self.rest.take().map(|rest| RangeChunk::Last(RangeResult { kvs, ..rest }));
         }
         self.pace.sent(kvs_len(&kvs, form));
-        Some(RangeChunk::Some { kvs, form, cold: None })
+        Some(RangeChunk::Some { kvs, form, cold })
     }
 }
 

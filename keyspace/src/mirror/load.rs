@@ -1,9 +1,12 @@
 //! Filling a mirror from a list.
 
+use std::sync::Arc;
+
 use forebay_proto::mvccpb::KeyValue;
 
-use super::{Desync, Key, Ranges};
+use super::{Desync, Journal, KEPT_VALUES, Key, Ranges};
 use crate::{
+    cold::ValueStore,
     record::{Revision, Version},
     store::Keyspace,
     tree::{Chain, Tree},
@@ -12,9 +15,22 @@ use crate::{
 /// Memory for a live key in addition to its record: the version's header and the entries in the tree.
 const KEY_COST: usize = 120;
 
-/// Approximate memory use of a live version.
-pub(super) fn cost(version: &Version) -> u64 {
-    (version.record_len() + KEY_COST) as u64
+/// Approximate memory use of a live version. With a file, a value that can leave memory does not count.
+pub(super) fn cost(version: &Version, has_file: bool) -> u64 {
+    let may_leave = has_file && KEPT_VALUES.allows_cold(version.key(), version.value_len());
+    (version.record_len() + KEY_COST - if may_leave { version.value_len() } else { 0 }) as u64
+}
+
+/// The file into which a list is written.
+#[derive(Debug)]
+pub struct ListFile {
+    /// Reads the values back.
+    pub store: Arc<dyn ValueStore>,
+    /// Values also stay in memory until the records take this many bytes.
+    pub hot_bytes: u64,
+    /// The sub revision of the next record. Begin with a random number, so that a version of an earlier list is not
+    /// mistaken for a record of this file.
+    pub next_sub: u32,
 }
 
 /// Collects the live records of the mirrored ranges, all at one revision.
@@ -25,13 +41,37 @@ pub struct MirrorLoader {
     versions: Vec<Version>,
     bytes: u64,
     scratch: Vec<u8>,
+    file: Option<ListFile>,
+    journal: Journal,
 }
 
 impl MirrorLoader {
     /// Creates an empty loader for a list at `revision`, which must be at least 1.
     pub fn new(ranges: Ranges, revision: i64) -> MirrorLoader {
         assert!(revision > 0, "a store begins at revision 1");
-        MirrorLoader { ranges, revision, versions: Vec::new(), bytes: 0, scratch: Vec::new() }
+        MirrorLoader {
+            ranges,
+            revision,
+            versions: Vec::new(),
+            bytes: 0,
+            scratch: Vec::new(),
+            file: None,
+            journal: Journal::default(),
+        }
+    }
+
+    /// Gives the mirror a file. The file must have all of [`MirrorLoader::take_journal`] before the mirror is filled.
+    pub fn with_file(self, file: ListFile) -> MirrorLoader {
+        MirrorLoader { file: Some(file), ..self }
+    }
+
+    pub(super) fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
+    /// Takes the records that the file does not have yet.
+    pub fn take_journal(&mut self) -> Journal {
+        std::mem::take(&mut self.journal)
     }
 
     /// The revision of the list.
@@ -58,30 +98,46 @@ impl MirrorLoader {
     pub fn add(&mut self, kv: &KeyValue) -> Result<(), Desync> {
         let key = || Key::of(&kv.key);
         // The list does not tell the order of changes within a revision. It is not needed, because all records are
-        // older than any change that follows.
-        let revision = Revision { main: kv.mod_revision, sub: 0 };
+        // older than any change that follows. A file only needs a different number for each.
+        let revision =
+            Revision { main: kv.mod_revision, sub: self.file.as_ref().map_or(0, |file| file.next_sub.into()) };
         let version = Version::of(kv, revision, &mut self.scratch);
-        let version = version.ok_or_else(|| Desync::Malformed { key: key(), revision: kv.mod_revision })?;
+        let mut version = version.ok_or_else(|| Desync::Malformed { key: key(), revision: kv.mod_revision })?;
         if kv.mod_revision > self.revision {
             return Err(Desync::Backwards { revision: self.revision, current: kv.mod_revision });
         }
         if !self.ranges.contains(&kv.key) {
             return Err(Desync::Foreign { key: key(), revision: kv.mod_revision });
         }
-        self.bytes += cost(&version);
+        self.bytes += cost(&version, self.has_file());
+        if let Some(file) = &mut self.file {
+            file.next_sub = file.next_sub.wrapping_add(1);
+            self.journal.added.push(version.clone());
+            file.hot_bytes = file.hot_bytes.saturating_sub(version.memory());
+            if file.hot_bytes == 0 && KEPT_VALUES.evictable(&version) > 0 {
+                version = version.without_value();
+            }
+        }
         self.versions.push(version);
         Ok(())
     }
 
     /// Returns the ranges, the memory use of the records, and a keyspace whose history begins at the list.
     pub(super) fn finish(self) -> Result<(Ranges, u64, Keyspace), Desync> {
-        let MirrorLoader { ranges, revision, mut versions, bytes, .. } = self;
+        let MirrorLoader { ranges, revision, mut versions, bytes, file, .. } = self;
         versions.sort_unstable_by(|a, b| a.key().cmp(b.key()));
         if let Some(twice) = versions.windows(2).find(|pair| pair[0].key() == pair[1].key()) {
             return Err(Desync::Twice { key: Key::of(twice[0].key()) });
         }
+        let has_cold = versions.iter().any(Version::is_cold);
         let chains = versions.into_iter().map(|version| Chain::of([version].into_iter())).collect();
         let keyspace = Keyspace::begun(Tree::build(chains), revision);
+        if let Some(file) = file {
+            keyspace.set_store(file.store);
+        }
+        if has_cold {
+            keyspace.reader().allow_cold(revision);
+        }
         Ok((ranges, bytes, keyspace))
     }
 }

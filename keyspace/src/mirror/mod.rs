@@ -18,6 +18,7 @@
 //! no more changes until it is filled again. Readers still see the state from before the contradiction.
 
 mod desync;
+mod journal;
 mod load;
 mod ranges;
 #[cfg(test)]
@@ -27,11 +28,15 @@ mod window;
 
 use std::sync::Arc;
 
-use forebay_proto::mvccpb::{self, KeyValue, event::EventType};
+use forebay_proto::{
+    KeyRange,
+    mvccpb::{self, KeyValue, event::EventType},
+};
 
 pub use self::{
     desync::{Desync, Key},
-    load::MirrorLoader,
+    journal::{Journal, KEPT_VALUES},
+    load::{ListFile, MirrorLoader},
     ranges::Ranges,
     trim::Limits,
     window::{MirrorReader, Unanswered},
@@ -56,16 +61,42 @@ pub struct Mirror {
     /// Set after a contradiction. The mirror then accepts no changes until it is filled again.
     desync: Option<Desync>,
     scratch: Vec<u8>,
+    /// Set if the mirror has a file.
+    journal: Option<Journal>,
 }
 
 impl Mirror {
     /// Creates a mirror from the loaded records. `max_request_bytes` is the upstream's flag. It decides where watch
     /// responses are split into fragments.
     pub fn new(load: MirrorLoader, limits: Limits, max_request_bytes: usize) -> Result<Mirror, Desync> {
+        let journal = load.has_file().then(Journal::default);
         let (ranges, live_bytes, keyspace) = load.finish()?;
+        Ok(Mirror { live_bytes, journal, ..Mirror::over(keyspace, ranges, limits, max_request_bytes) })
+    }
+
+    /// Creates a mirror from the keyspace in its file. The compacted revision of the keyspace is the floor.
+    pub fn resume(keyspace: Keyspace, ranges: Ranges, limits: Limits, max_request_bytes: usize) -> Mirror {
+        let mut live_bytes = 0;
+        keyspace.for_each_version(&KeyRange::all(), &mut |version, is_newest| {
+            live_bytes += if is_newest && !version.is_tombstone() { load::cost(version, true) } else { 0 };
+        });
+        let window = keyspace.reader().history(keyspace.compacted_revision() + 1, usize::MAX);
+        let journal = Some(Journal::default());
+        let mut mirror = Mirror { live_bytes, journal, ..Mirror::over(keyspace, ranges, limits, max_request_bytes) };
+        let floor = window.iter().map(|batch| mirror.trim.add(batch)).max();
+        mirror.raise_floor(floor.unwrap_or(0));
+        mirror
+    }
+
+    fn over(keyspace: Keyspace, ranges: Ranges, limits: Limits, max_request_bytes: usize) -> Mirror {
         let window = Arc::new(Window::new(keyspace.reader(), ranges));
-        let hub = Hub::new(window.clone(), max_request_bytes);
-        Ok(Mirror { keyspace, window, hub, trim: Trim::new(limits), live_bytes, desync: None, scratch: Vec::new() })
+        let (hub, trim) = (Hub::new(window.clone(), max_request_bytes), Trim::new(limits));
+        Mirror { keyspace, window, hub, trim, live_bytes: 0, desync: None, scratch: Vec::new(), journal: None }
+    }
+
+    /// Takes the changes that the mirror's file does not have yet.
+    pub fn take_journal(&mut self) -> Journal {
+        self.journal.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns a handle for reads.
@@ -83,9 +114,12 @@ impl Mirror {
         self.window.revision()
     }
 
-    /// Approximate memory use of the records and the window.
+    /// Approximate memory use of the records and the window. With a file, live values that can leave memory do not
+    /// count.
     pub fn bytes(&self) -> u64 {
-        self.live_bytes + self.trim.bytes()
+        // The last batch stays whatever its size is. With a file, the values that it replaced can leave memory.
+        let window_max = if self.journal.is_some() { self.trim.limits().bytes } else { u64::MAX };
+        self.live_bytes + self.trim.bytes().min(window_max)
     }
 
     /// The contradiction that stopped the mirror, if any.
@@ -107,9 +141,12 @@ impl Mirror {
         }
         if let Some(batch) = self.keyspace.publish() {
             self.hub.publish_together(&batch);
+            if let Some(journal) = &mut self.journal {
+                journal.added.extend(batch.changes.iter().map(|change| change.version.clone()));
+            }
             let floor = self.trim.add(&batch);
             self.raise_floor(floor);
-            self.trim.step(&mut self.keyspace, batch.changes.len());
+            self.trim.step(&mut self.keyspace, batch.changes.len(), self.journal.as_mut());
         }
         Ok(())
     }
@@ -125,7 +162,7 @@ impl Mirror {
             self.keyspace.advance(revision);
             self.hub.advance(revision);
         }
-        self.trim.step(&mut self.keyspace, 0);
+        self.trim.step(&mut self.keyspace, 0, self.journal.as_mut());
         Ok(())
     }
 
@@ -167,10 +204,11 @@ impl Mirror {
 
     /// Prepares the loaded records, which must have the same ranges, to replace the current keyspace.
     fn loaded(&mut self, load: MirrorLoader) -> Result<Keyspace, Desync> {
+        let journal = load.has_file().then(Journal::default);
         let (ranges, live_bytes, keyspace) = load.finish()?;
         assert_eq!(ranges, *self.window.ranges(), "a mirror is filled anew with the ranges it has");
         self.trim = Trim::new(self.trim.limits());
-        (self.live_bytes, self.desync) = (live_bytes, None);
+        (self.live_bytes, self.desync, self.journal) = (live_bytes, None, journal);
         Ok(keyspace)
     }
 
@@ -204,10 +242,10 @@ impl Mirror {
             Err(_) => return Err(Desync::Malformed { key: key(), revision: main }),
         };
         if !version.is_tombstone() {
-            self.live_bytes += load::cost(&version);
+            self.live_bytes += load::cost(&version, self.journal.is_some());
         }
         if let Some(live) = &live {
-            self.live_bytes -= load::cost(live);
+            self.live_bytes -= load::cost(live, self.journal.is_some());
         }
         self.keyspace.adopt(version, live);
         Ok(revision)

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use super::Journal;
 use crate::{
     compact::CompactStep,
     record::{Batch, Change},
@@ -87,12 +88,19 @@ impl Trim {
     }
 
     /// Removes some of the versions below the floor. `added` is the number of changes just published.
-    pub(super) fn step(&self, keyspace: &mut Keyspace, added: usize) {
+    pub(super) fn step(&self, keyspace: &mut Keyspace, added: usize, mut journal: Option<&mut Journal>) {
         // Each batch can raise the floor once. Process up to two compactions, so that a backlog shrinks.
         for _ in 0..2 {
-            match keyspace.compact_step(2 * added + STEP_CHANGES) {
-                CompactStep::Finished(..) => {}
-                CompactStep::Idle | CompactStep::Waiting | CompactStep::Removed(_) => return,
+            let (removed, is_finished) = match keyspace.compact_step(2 * added + STEP_CHANGES) {
+                CompactStep::Finished(_, removed) => (removed, true),
+                CompactStep::Removed(removed) => (removed, false),
+                CompactStep::Idle | CompactStep::Waiting => return,
+            };
+            if let Some(journal) = &mut journal {
+                journal.removed.extend(removed);
+            }
+            if !is_finished {
+                return;
             }
         }
     }

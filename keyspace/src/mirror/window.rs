@@ -5,13 +5,17 @@ use std::sync::{
     atomic::{AtomicI64, Ordering},
 };
 
-use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
+use forebay_proto::{
+    Error, KeyRange,
+    etcdserverpb::{RangeRequest, range_request::SortTarget},
+};
 
 use super::Ranges;
 use crate::{
+    cold::ColdValues,
     eval::{self, RangeResult, ResultChunks},
     reader::{Reader, Snapshot, View},
-    record::{Batch, Change},
+    record::{Batch, Change, Version},
     watch::History,
 };
 
@@ -75,6 +79,10 @@ impl History for Window {
     fn changes_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
         self.reader.history_of(range, from)
     }
+
+    fn cold_values(&self) -> Option<ColdValues> {
+        self.reader.cold_values()
+    }
 }
 
 /// The reason why the mirror does not serve a read.
@@ -125,6 +133,11 @@ impl MirrorReader {
         self.window.compacted()
     }
 
+    /// The keyspace that holds the mirror's versions.
+    pub fn keyspace(&self) -> &Reader {
+        &self.window.reader
+    }
+
     /// A view of the current state, for more than one read.
     pub fn view(&self) -> View {
         self.window.reader.view()
@@ -151,7 +164,12 @@ impl MirrorReader {
     /// Evaluates a RangeStream at once, at one revision. The revision may leave the window while the client reads.
     /// `target_bytes` is the upstream's `--max-request-bytes`.
     pub fn range_chunks(&self, request: &RangeRequest, target_bytes: usize) -> Result<ResultChunks, Unanswered> {
-        Ok(ResultChunks::new(self.range(&eval::as_range(request))?, request, target_bytes))
+        let result = self.range(&eval::as_range(request))?;
+        // Chunks are sorted before their values are loaded.
+        if request.sort_target() == SortTarget::Value && result.kvs.iter().any(Version::is_cold) {
+            return Err(Unanswered::Unmirrored);
+        }
+        Ok(ResultChunks::new(result, request, target_bytes))
     }
 
     /// Runs an evaluation on the current state. `asked` is the revision that it reads at; zero and negative values mean

@@ -71,18 +71,16 @@ impl Leaf {
         taken
     }
 
-    /// Replaces the chosen versions of the keys from `lower` on by cold ones, see [`super::Tree::evict_from`].
-    pub(super) fn evict(&self, lower: Option<&[u8]>, is_chosen: &mut dyn FnMut(&Version, bool) -> bool) {
+    /// Replaces versions of the keys from `lower` on, see [`super::Tree::rewrite_from`].
+    pub(super) fn rewrite(&self, lower: Option<&[u8]>, copy: &mut dyn FnMut(&Version, bool) -> Option<Version>) {
         let entries = self.read();
-        let mut cold = Vec::new();
+        let mut copies = Vec::new();
         for chain in entries.between(lower, None) {
-            let newest = chain.newest().revision();
-            let chosen = chain.versions().filter(|version| is_chosen(version, version.revision() == newest));
-            cold.extend(chosen.map(Version::without_value));
+            copies.extend(chain.versions().filter_map(|version| copy(version, std::ptr::eq(version, chain.newest()))));
         }
         drop(entries);
-        if !cold.is_empty() {
-            self.replace(cold);
+        if !copies.is_empty() {
+            self.replace(copies);
         }
     }
 

@@ -213,15 +213,15 @@ impl Tree {
         }
     }
 
-    /// Replaces the chosen versions by cold ones, in at most `leaves` leaves from the key `from` on. `is_chosen` gets each
-    /// version, and true for the newest one of a key. Returns the key to go on with, or `None` at the end.
+    /// Replaces versions by copies, in at most `leaves` leaves from the key `from` on. `copy` gets each version, and true
+    /// for the newest one of a key. Returns the key to go on with, or `None` at the end.
     ///
     /// It may run beside the writer. Versions that the writer moves to a new leaf at the same time stay as they are.
-    pub(crate) fn evict_from(
+    pub(crate) fn rewrite_from(
         &self,
         from: &[u8],
         mut leaves: usize,
-        is_chosen: &mut dyn FnMut(&Version, bool) -> bool,
+        copy: &mut dyn FnMut(&Version, bool) -> Option<Version>,
     ) -> Option<Vec<u8>> {
         let bounds = Bounds { lower: Some(from), upper: None };
         let stopped = for_each_leaf(&self.root, bounds, &mut |leaf, bounds| {
@@ -233,7 +233,7 @@ impl Tree {
                     .map_or(ControlFlow::Continue(()), |next| ControlFlow::Break(next.key().to_vec()));
             }
             leaves -= 1;
-            leaf.evict(bounds.lower, is_chosen);
+            leaf.rewrite(bounds.lower, copy);
             ControlFlow::Continue(())
         });
         stopped.break_value()

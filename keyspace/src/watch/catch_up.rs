@@ -60,13 +60,13 @@ impl Slice {
     }
 
     /// Loads the cold values of the events.
-    fn load(&mut self, cold: &ColdValues, prev_kv: bool) -> Result<(), ValueError> {
+    fn load(&mut self, history: &dyn History, cold: &ColdValues, prev_kv: bool) -> Result<(), ValueError> {
         let groups = self.watched.chunk_by(|a, b| a.0 == b.0).map(|events| WatchedChanges {
             batch: self.batches[events[0].0 as usize].clone(),
             events: events.iter().map(|(_, at)| *at as usize).collect(),
         });
         let mut groups: Vec<WatchedChanges> = groups.collect();
-        values::load(cold, &mut groups, prev_kv.then_some(self.compacted))?;
+        values::load(history, cold, &mut groups, prev_kv.then_some(self.compacted))?;
         self.watched.clear();
         self.batches.clear();
         for (WatchedChanges { batch, events }, number) in groups.into_iter().zip(0..) {
@@ -133,10 +133,11 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
             }
         }
     }
-    match cold.map_or(Ok(()), |cold| slice.load(&cold, prev_kv)) {
+    match cold.map_or(Ok(()), |cold| slice.load(history, &cold, prev_kv)) {
         Ok(()) => Read::Slice(slice),
         // A compaction may have removed the values since the check above.
         Err(_) if next < history.compacted() => Read::Compacted(history.compacted()),
+        Err(_) if next < history.retained() => Read::Outside,
         Err(error) => Read::Failed(error),
     }
 }

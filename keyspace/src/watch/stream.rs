@@ -423,6 +423,11 @@ impl WatchStream {
 
     /// Ends a watcher because the value of an event cannot be read.
     fn fail(&mut self, handle: u32, error: &ValueError) {
+        if matches!(error, ValueError::Compacted(_) | ValueError::Unavailable(_)) {
+            // The value may exist elsewhere. Clients resume a stream that ends, but not a watcher that is cancelled.
+            self.is_over = true;
+            return;
+        }
         let revision = self.current();
         self.end_with(handle, |id| WatcherReply::Failed { id, revision, reason: error.to_string().into() });
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::outbox::prev_index;
+use super::{hub::History, outbox::prev_index};
 use crate::{
     cold::{ColdValues, ValueError},
     record::{Batch, Change, Version},
@@ -58,12 +58,18 @@ impl<'w> LoadedPart<'w> {
     }
 
     /// Passes the loaded changes to the watcher. Fails if the record of an event is gone.
-    fn finish(self) -> Result<(), ValueError> {
+    fn finish(self, compacted: i64) -> Result<(), ValueError> {
         let LoadedPart { watched, start, mut changes, prevs } = self;
         watched.events.iter_mut().for_each(|at| *at -= start);
-        // A previous version may be compacted meanwhile. Then it is left out, as in etcd.
+        // A previous version may be compacted meanwhile. Then it is left out, as in etcd. One that has only left a
+        // mirror's window must not be left out, because the upstream still has it.
         for at in prevs {
-            changes[at].prev = changes[at].prev.take().filter(|prev| !prev.is_cold());
+            let Change { version, prev } = &mut changes[at];
+            if let Some(lost) = prev.take_if(|prev| prev.is_cold())
+                && version.mod_revision() > compacted
+            {
+                return Err(ValueError::Compacted(lost.revision()));
+            }
         }
         if let Some(lost) = watched.events.iter().map(|at| &changes[*at].version).find(|version| version.is_cold()) {
             return Err(ValueError::Compacted(lost.revision()));
@@ -75,6 +81,7 @@ impl<'w> LoadedPart<'w> {
 
 /// Loads the values for events, all at once. `prev_since` is the compacted revision if the watcher wants `prev_kv`.
 pub(super) fn load(
+    history: &dyn History,
     cold: &ColdValues,
     watched: &mut [WatchedChanges],
     prev_since: Option<i64>,
@@ -84,5 +91,5 @@ pub(super) fn load(
     if !needed.is_empty() {
         cold.load_existing(&mut needed)?;
     }
-    parts.into_iter().try_for_each(LoadedPart::finish)
+    parts.into_iter().try_for_each(|part| part.finish(history.compacted()))
 }

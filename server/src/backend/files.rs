@@ -56,6 +56,7 @@ fn unreadable(path: &Path, error: StateError) -> StartError {
     let path = path.to_owned();
     match error {
         StateError::Schema(schema::Error::Db(error)) => StartError::Db(error),
+        StateError::Memory { needed_mib, limit_mib } => StartError::Memory { path, needed_mib, limit_mib },
         error @ StateError::Newer { .. } => StartError::Newer { path, reason: error.to_string() },
         error => StartError::Damaged { path, reason: error.to_string() },
     }

@@ -5,7 +5,10 @@
 //! copies the records out of the pages. The result does not depend on the number of threads.
 
 use std::{
-    sync::mpsc::{Receiver, sync_channel},
+    sync::{
+        atomic::{AtomicU64, Ordering},
+        mpsc::{Receiver, sync_channel},
+    },
     thread,
 };
 
@@ -28,8 +31,24 @@ pub(crate) type LoadedKeys = Vec<Piece>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadedValues {
     All,
-    /// Large values stay in the file until they are read.
-    Small,
+    /// Large values stay in the file until they are read. The file is refused if the rest needs more bytes than `limit`.
+    Small {
+        limit: u64,
+    },
+}
+
+impl LoadedValues {
+    /// Fails if keys that need this much memory leave too little for the rest of the member.
+    fn check(self, keys: u64) -> Result<(), StateError> {
+        // Building the tree takes up to a quarter more for a moment.
+        let needed = keys + keys / 4;
+        match self {
+            LoadedValues::Small { limit } if needed > limit => {
+                Err(StateError::Memory { needed_mib: needed.div_ceil(1 << 20), limit_mib: limit >> 20 })
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Calls `open` to open a file, and loads the records of bucket `key` from the leaves that it passes on.
@@ -39,9 +58,10 @@ pub(crate) fn while_opening<T>(
 ) -> Result<(T, LoadedKeys), StateError> {
     let (sender, batches) = sync_channel::<Vec<Leaf>>(BATCHES_MAX);
     let batches = Mutex::new((0, batches));
+    let needed = AtomicU64::new(0);
     thread::scope(|scope| {
         let count = thread::available_parallelism().map_or(1, usize::from);
-        let readers: Vec<_> = (0..count).map(|_| scope.spawn(|| read_batches(&batches, values))).collect();
+        let readers: Vec<_> = (0..count).map(|_| scope.spawn(|| read_batches(&batches, values, &needed))).collect();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let opened = open(&mut |leaf| {
             bytes += leaf.bytes();
@@ -56,6 +76,7 @@ pub(crate) fn while_opening<T>(
         let read = |reader: thread::ScopedJoinHandle<'_, _>| reader.join().expect("a reader does not panic");
         let mut pieces: Vec<(usize, _)> = readers.into_iter().flat_map(read).collect();
         let opened = opened?;
+        values.check(needed.load(Ordering::Relaxed))?;
         pieces.sort_unstable_by_key(|(place, _)| *place);
         let pieces: Result<LoadedKeys, StateError> = pieces.into_iter().map(|(_, piece)| piece).collect();
         Ok((opened, pieces?))
@@ -66,19 +87,25 @@ pub(crate) fn while_opening<T>(
 fn read_batches(
     batches: &Mutex<(usize, Receiver<Vec<Leaf>>)>,
     values: LoadedValues,
+    needed: &AtomicU64,
 ) -> Vec<(usize, Result<Piece, StateError>)> {
     let next = || {
         let (place, batches) = &mut *batches.lock();
         *place += 1;
         batches.recv().ok().map(|batch| (*place, batch))
     };
-    std::iter::from_fn(next).map(|(place, batch)| (place, read(&batch, values))).collect()
+    // Pieces beyond the limit are only counted, so that the error can say how much memory is needed.
+    let count = |piece: Piece| {
+        let bytes = piece.memory();
+        values.check(needed.fetch_add(bytes, Ordering::Relaxed) + bytes).map(|()| piece)
+    };
+    std::iter::from_fn(next).map(|(place, batch)| (place, read(&batch, values).and_then(count))).collect()
 }
 
 fn read(leaves: &[Leaf], values: LoadedValues) -> Result<Piece, StateError> {
     let mut piece = match values {
         LoadedValues::All => Piece::default(),
-        LoadedValues::Small => Piece::cold(KEPT_VALUES),
+        LoadedValues::Small { .. } => Piece::cold(KEPT_VALUES),
     };
     for (key, record) in leaves.iter().flat_map(Leaf::entries) {
         let (revision, tombstone) =

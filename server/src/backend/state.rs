@@ -44,6 +44,8 @@ pub(crate) enum StateError {
     Key(String),
     #[error("expected bucket {}, found none", .0.escape_ascii())]
     Lost(&'static [u8]),
+    #[error("its keys need {needed_mib} MiB of memory, but --memory-limit is {limit_mib} MiB")]
+    Memory { needed_mib: u64, limit_mib: u64 },
     /// A newer release wrote the file, so this release may misunderstand its data.
     #[error("expected a {what} of at most {}, found {found}", Version::server().minor())]
     Newer { what: &'static str, found: Version },

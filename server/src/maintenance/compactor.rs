@@ -60,11 +60,12 @@ impl Compactor {
         backend: Arc<Backend>,
         pace: CompactionPace,
         metrics: CompactionMetrics,
+        release_memory: fn(),
         fail: impl FnOnce(String) + Send + 'static,
     ) -> (Compactor, JoinHandle<()>) {
         let (compactor, compaction) = Compactor::new(keyspace, quotas, backend, pace.limit, metrics);
         let run = move || {
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(compaction, pace.pause))) {
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(compaction, pace.pause, release_memory))) {
                 fail(format!("compaction cannot go on: {}", panic_text(&*panic)));
             }
         };
@@ -96,13 +97,16 @@ impl Compactor {
     }
 }
 
-fn run(mut compaction: Compaction, pause: Duration) {
+fn run(mut compaction: Compaction, pause: Duration, release_memory: fn()) {
     loop {
         // The thread waits for messages during the pause, so that it notices at once when the member stops. The member
         // must not wait for a long compaction, nor for one whose revision will never be published.
         let another = match compaction.step() {
             true => compaction.scheduled.recv_timeout(pause),
-            false => compaction.scheduled.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            false => {
+                release_memory();
+                compaction.scheduled.recv().map_err(|_| RecvTimeoutError::Disconnected)
+            }
         };
         match another {
             Ok(another) => compaction.waiting.push_back(another),
@@ -255,7 +259,7 @@ mod tests {
         let fail = |message| panic!("{message}");
         let pace = backend::CommitInterval { interval: Duration::from_millis(1), limit: 1, bytes_max: usize::MAX };
         let metrics = Metrics::register(&Registry::new()).unwrap();
-        let backend = Arc::new(Backend::start(db, 0, 0, pace, metrics.backend, fail));
+        let backend = Arc::new(Backend::start(db, 0, 0, pace, metrics.backend, || (), fail));
 
         let mut keyspace = Keyspace::new();
         for _ in 0..100 {
@@ -268,7 +272,7 @@ mod tests {
         let pace = CompactionPace { limit: 1, pause: Duration::from_secs(3600) };
         let quotas = Arc::new(Quotas::new(keyspace.clone()));
         let (compactor, thread) =
-            Compactor::start(keyspace.clone(), quotas, backend.clone(), pace, metrics.compaction, fail);
+            Compactor::start(keyspace.clone(), quotas, backend.clone(), pace, metrics.compaction, || (), fail);
         let mut finished = compactor.schedule(101, hash);
         drop(compactor);
         thread.join().unwrap();

@@ -18,6 +18,9 @@ use raft::{
     util::limit_size,
 };
 
+/// The bytes of entries that the only member of a cluster keeps. It has no follower that could need them.
+const ALONE_BYTES_MAX: usize = 1 << 20;
+
 /// The log in memory.
 ///
 /// Invariant: `entries` have no gap and begin at `base_index + 1`; `base_index <= applied_index`.
@@ -107,6 +110,8 @@ impl Log {
     ///
     /// Does nothing until a limit is exceeded by a tenth, so that the work is not repeated for every entry.
     pub(super) fn compact(&mut self, entries_max: u64, bytes_max: usize) {
+        let is_alone = self.conf_state.voters.len() + self.conf_state.learners.len() == 1;
+        let bytes_max = if is_alone { bytes_max.min(ALONE_BYTES_MAX) } else { bytes_max };
         let applied = self.applied_index - self.base_index;
         let (entries_enough, bytes_enough) =
             (entries_max.saturating_add(entries_max / 10), bytes_max.saturating_add(bytes_max / 10));

@@ -47,7 +47,7 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
         range::in_turn(move || measure(&member, &range)).await.map_err(given_up)??
     };
     drop(span);
-    let result = load_at_once(member, result).await?;
+    let result = range::load_at_once(member.reader(), result).await?;
     member.auth().confirm(&caller)?;
     let response = format_args!("range_response_count:{}", result.kvs.len());
     read.end("read-only range ", &describe::Range(&range), &response);
@@ -69,30 +69,6 @@ fn measure(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> 
     member.metrics().range_seconds.observe(result.is_ok(), start.elapsed());
     OperationCounts::range().count(&member.metrics().apply);
     result
-}
-
-/// A result of at most this size is loaded as a whole, and its values stay in memory for the next reader. A larger one
-/// is loaded piece by piece while it is sent.
-const LOADED_BYTES_MAX: usize = 64 << 10;
-
-/// Loads the values of a small result that are not in memory, and of one that is sorted by value.
-async fn load_at_once(member: &Member, mut result: RangeResult) -> Result<RangeResult, Status> {
-    let is_small = || result.encoded_len(&member.header()) <= LOADED_BYTES_MAX;
-    if !result.is_cold() || !(result.is_unsorted() || is_small()) {
-        return Ok(result);
-    }
-    let (reader, is_unsorted) = (member.reader().clone(), result.is_unsorted());
-    let load = move || {
-        result.load().map_err(range::unreadable)?;
-        if !is_unsorted {
-            reader.keep(&result.kvs);
-        }
-        Ok(result)
-    };
-    match is_unsorted {
-        true => range::in_turn(load).await.map_err(given_up)?,
-        false => tokio::task::spawn_blocking(load).await.map_err(given_up)?,
-    }
 }
 
 /// A read request, measured from its arrival.

@@ -21,6 +21,7 @@ use forebay_proto::{
     etcdserverpb::LeaseCheckpoint,
     raftpb::{self, ConfChange, ConfState, Entry, Message},
 };
+use forebay_services::db_values::DbValues;
 use forebay_storage::{
     data_dir::LockedDataDir,
     db,
@@ -37,7 +38,7 @@ use super::{
 use crate::{
     apply::{self, Replica, Restored, StateMachineState},
     auth::{Auth, Passwords, Tokens},
-    backend::{self, Backend, files, values::DbValues},
+    backend::{self, Backend, files},
     clock::Clock,
     config::Config,
     lease::{Lessor, Rules},

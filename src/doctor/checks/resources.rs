@@ -137,7 +137,10 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
         facts.access.ctl(url, &format!("compact {revision}"))
     };
     Some(if failures > 0.0 {
-        let evidence = format!("{url} could not read {failures:.0} values from its db file; its log names the page");
+        let evidence = format!(
+            "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the \
+             member, and refill it from the others with `forebay utl heal`"
+        );
         fail("memory", evidence, ctl(facts, "endpoint hashkv --cluster"))
     } else if pressure >= 2.0 {
         fail("memory", format!("keys use all of the {limit} that {url} may use: new data is refused"), shrink())

@@ -1,6 +1,6 @@
 //! Validates the flags of the mirror, and the upstream user of the gateway.
 
-use std::{fs, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use super::{Problem, Settings};
 use crate::flags::{go, server, syntax::bytes};
@@ -11,6 +11,8 @@ pub struct MirrorFlags {
     /// The prefixes to mirror; empty mirrors all keys.
     pub prefixes: Vec<String>,
     pub max_bytes: u64,
+    /// The directory for the mirror's file, if it has one.
+    pub dir: Option<PathBuf>,
     pub progress_interval: Duration,
 }
 
@@ -25,7 +27,8 @@ pub(super) fn validate(s: &Settings) -> Result<Option<MirrorFlags>, Problem> {
     })?;
     let progress_interval = server::progress_interval(s.watch_progress_notify_interval);
     let prefixes = s.mirror_prefix.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
-    Ok((s.mirror == "on").then_some(MirrorFlags { prefixes, max_bytes, progress_interval }))
+    let dir = (s.mirror == "on" && !s.tls.data_dir.is_empty()).then(|| PathBuf::from(&s.tls.data_dir).join("mirror"));
+    Ok((s.mirror != "off").then_some(MirrorFlags { prefixes, max_bytes, dir, progress_interval }))
 }
 
 /// Returns the upstream user and password. The gateway uses them to fill its mirror and to write its own keys.

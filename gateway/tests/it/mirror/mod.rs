@@ -4,6 +4,7 @@
 
 mod behind;
 mod faults;
+mod file;
 mod identity;
 mod quota_states;
 mod quotas;

@@ -58,7 +58,7 @@ impl WatchStream {
         if let Some(cold) = prev_since.and_then(|_| self.shared.history.cold_values()) {
             let events = range.filter(|at| is_watched(&batch, *at, &watcher.span, watcher.wants)).collect();
             let mut watched = [WatchedChanges { batch, events }];
-            if let Err(error) = values::load(&cold, &mut watched, prev_since) {
+            if let Err(error) = values::load(&*self.shared.history, &cold, &mut watched, prev_since) {
                 return self.fail(*handle, &error);
             }
             let [WatchedChanges { batch: loaded, events }] = watched;

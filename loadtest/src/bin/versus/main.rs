@@ -52,6 +52,9 @@ struct Options {
     /// Path of the forebay binary.
     #[arg(long, value_name = "PATH")]
     forebay: Option<PathBuf>,
+    /// Path of an earlier forebay binary. With it, the only targets are the servers and gateways of both binaries.
+    #[arg(long, value_name = "PATH", requires = "forebay", conflicts_with_all = ["etcd", "members"])]
+    previous: Option<PathBuf>,
     /// Duration of each measurement in each round.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,

@@ -52,6 +52,15 @@ impl Target {
 /// with, because the machine's speed changes during a round.
 pub async fn start(options: &Options, scratch: &Path) -> anyhow::Result<Vec<Target>> {
     let mut starter = Starter { scratch, targets: Vec::new() };
+    if let (Some(previous), Some(forebay)) = (&options.previous, &options.forebay) {
+        starter.server("previous", previous, &["server"], Kind::Server, &[]).await?;
+        starter.server("forebay", forebay, &["server"], Kind::Server, &["previous"]).await?;
+        let store = starter.behind("behind-previous", previous, &["server"]).await?;
+        starter.gateway("old-gateway", previous, store, &[], &[]).await?;
+        let store = starter.behind("behind", forebay, &["server"]).await?;
+        starter.gateway("gateway", forebay, store, &[], &["old-gateway"]).await?;
+        return Ok(starter.targets);
+    }
     if let Some(etcd) = &options.etcd {
         let process = starter.server("etcd", etcd, &[], Kind::Server, &["empty"]).await?;
         let proxy = Arc::new(tiers::grpc_proxy(etcd, process.address, scratch)?);

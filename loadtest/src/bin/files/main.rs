@@ -7,7 +7,10 @@
 //! ```
 //!
 //! The targets take turns in each phase. Each has its own directory on the same disk. Ratios are Forebay's value
-//! divided by etcd's.
+//! divided by etcd's. With `--memory-mib`, they serve more data than they have memory instead, see [`beyond_memory`].
+
+mod beyond_memory;
+mod cgroup;
 
 use std::{
     fs::{self, File},
@@ -68,6 +71,12 @@ struct Options {
     /// Size of its values in bytes; the default is the size of a large Kubernetes object.
     #[arg(long, default_value_t = 16 << 10, value_parser = clap::value_parser!(u64).range(1..))]
     value_bytes: u64,
+    /// Compare reads and writes with only this much memory, page cache included. Needs root, for a cgroup.
+    #[arg(long, conflicts_with = "phases")]
+    memory_mib: Option<u64>,
+    /// With --memory-mib: also compare the memory for this many keys with values of 100 bytes.
+    #[arg(long, requires = "memory_mib")]
+    small_keys: Option<u64>,
     /// Number of revisions to compact.
     #[arg(long, default_value_t = 20_000)]
     revisions: u64,
@@ -114,6 +123,9 @@ fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let names: String = options.targets().iter().map(|(name, _)| format!("{name:>12}")).collect();
     println!("{:36}{names}{:>12}", "", "ratio");
+    if let Some(mib) = options.memory_mib {
+        return runtime.block_on(beyond_memory::compare(&options, mib << 20));
+    }
     for phase in &options.phases {
         let measured = match phase {
             Phase::Open | Phase::Save => rounds(&runtime, &options, *phase)?,
@@ -354,7 +366,7 @@ fn millis(time: Duration) -> f64 {
 
 /// Waits until the server responds to a linearizable read.
 async fn ready(server: &Process) -> anyhow::Result<Connection> {
-    let deadline = Instant::now() + Duration::from_secs(300);
+    let deadline = Instant::now() + Duration::from_secs(1800);
     loop {
         let channel = Target::at(server.address).connect(1).await?.remove(0);
         let answer = KvClient::new(channel.clone()).range(RangeRequest { key: "x".into(), ..Default::default() }).await;

@@ -1,4 +1,4 @@
-//! Reads values from the db file that are not in memory.
+//! Reads values that are not in memory from a member's db file, or from the file of a gateway's mirror.
 
 use std::sync::Arc;
 
@@ -18,16 +18,16 @@ const NEAR: i64 = 4;
 
 /// Counts reads of cold values.
 #[derive(Clone, Debug)]
-pub(crate) struct ColdReadMetrics {
-    pub(crate) reads: IntCounter,
-    pub(crate) failures: IntCounter,
+pub struct ColdReadMetrics {
+    pub reads: IntCounter,
+    pub failures: IntCounter,
 }
 
 /// The db file as the source of cold values.
 #[derive(Debug)]
-pub(crate) struct DbValues {
-    pub(crate) db: Db,
-    pub(crate) metrics: ColdReadMetrics,
+pub struct DbValues {
+    pub db: Db,
+    pub metrics: ColdReadMetrics,
 }
 
 impl ValueStore for DbValues {
@@ -45,11 +45,19 @@ struct PinnedDb {
 impl PinnedRecords for PinnedDb {
     fn read(&self, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError> {
         self.metrics.reads.inc_by(revisions.len() as u64);
-        blocking(|| read(&self.txn, revisions, found)).map_err(|error| {
-            self.metrics.failures.inc();
-            tracing::error!(%error, "cannot read a value from the db file");
-            ValueError::Unreadable(error.to_string())
-        })
+        blocking(|| read(&self.txn, revisions, found)).map_err(|error| self.fail(error.to_string()))
+    }
+
+    fn damaged(&self, reason: String) -> ValueError {
+        self.fail(format!("{} is damaged: {reason}", self.txn.path().display()))
+    }
+}
+
+impl PinnedDb {
+    fn fail(&self, error: String) -> ValueError {
+        self.metrics.failures.inc();
+        tracing::error!(error, "cannot read a value from the db file");
+        ValueError::Unreadable(error)
     }
 }
 

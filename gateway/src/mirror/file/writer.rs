@@ -1,0 +1,196 @@
+//! The thread that writes a mirror's file, and then evicts values that the file has.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+        mpsc::{Receiver, RecvTimeoutError, Sender, channel},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use forebay_keyspace::{
+    Reader, Revision, Version,
+    evict::Evictor,
+    mirror::{Journal, KEPT_VALUES},
+};
+use forebay_storage::{
+    db::{self, Db},
+    schema::{self, RevisionKey},
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{CHECKPOINT_BUCKET, CHECKPOINT_KEY, Checkpoint, FileError};
+use crate::mirror::metrics::Metrics;
+
+/// The longest time for which changes are collected before a commit.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// The longest wait for the disk. Watchers get no events meanwhile, so the file is given up after it.
+const STALL_MAX: Duration = Duration::from_secs(10);
+/// The most bytes that wait for the file, if the mirror has much memory.
+const QUEUE_BYTES_MAX: u64 = 64 << 20;
+
+/// A handle of the thread. When it is dropped, the thread writes what waits, and ends.
+pub(super) struct FileWriter {
+    pub(super) state: Arc<WriterState>,
+    queue: Sender<QueuedChanges>,
+    queue_bytes: u32,
+    thread: JoinHandle<()>,
+}
+
+/// The state that the thread shares with the feed and with readers of the file.
+#[derive(Debug)]
+pub(super) struct WriterState {
+    /// The approximate memory of the mirror.
+    pub(super) memory: AtomicU64,
+    /// One permit for each byte that may wait for the file. It is closed after a failure.
+    room: Arc<Semaphore>,
+    failure: OnceLock<String>,
+}
+
+impl WriterState {
+    /// Makes all further calls of the [`FileWriter`] fail.
+    pub(super) fn fail(&self, reason: String) {
+        self.failure.get_or_init(|| reason);
+        self.room.close();
+    }
+}
+
+struct QueuedChanges {
+    journal: Journal,
+    bytes: u64,
+    /// The state after these changes, and the mirror's keyspace; `None` during a list.
+    reached: Option<(Checkpoint, Reader)>,
+    _room: OwnedSemaphorePermit,
+}
+
+impl FileWriter {
+    /// Starts the thread. `max_bytes` is the memory of the mirror; an eighth of it is for changes that wait.
+    pub(super) fn start(db: Db, max_bytes: u64, metrics: Metrics) -> Result<FileWriter, FileError> {
+        let queue_bytes = QUEUE_BYTES_MAX.min(max_bytes / 8);
+        let room = Arc::new(Semaphore::new(queue_bytes as usize));
+        let state = Arc::new(WriterState { memory: AtomicU64::new(0), room, failure: OnceLock::new() });
+        let (queue, queued) = channel();
+        let shared = state.clone();
+        let thread = thread::Builder::new().name("mirror file".into()).spawn(move || {
+            let (mut written, mut budget) = (None, None);
+            while let Some(group) = collect(&queued, queue_bytes / 2) {
+                let reached = group.last().and_then(|changes| changes.reached.clone());
+                let checkpoint = reached.as_ref().map(|(checkpoint, _)| checkpoint);
+                if let Err(error) = commit(&db, &group, checkpoint.filter(|new| written.as_ref() != Some(*new))) {
+                    return shared.fail(error.to_string());
+                }
+                metrics.file_bytes.set(db.size() as i64);
+                let Some((checkpoint, keyspace)) = reached else { continue };
+                let added = group.iter().map(|changes| changes.bytes).sum();
+                let budget = budget.get_or_insert_with(|| HotBudget::new(keyspace, max_bytes - queue_bytes));
+                shared.memory.store(budget.enforce(added, checkpoint.revision), Ordering::Relaxed);
+                written = Some(checkpoint);
+            }
+        })?;
+        Ok(FileWriter { state, queue, queue_bytes: queue_bytes as u32, thread })
+    }
+
+    /// Queues changes. Waits while the queue is full.
+    pub(super) async fn add(&self, journal: Journal, reached: Option<(Checkpoint, Reader)>) -> Result<(), FileError> {
+        let bytes: u64 = journal.added.iter().map(Version::memory).sum();
+        // At most half of the queue, so that the thread has a reason to commit whenever a caller waits.
+        let _room = self.reserve(bytes.min(u64::from(self.queue_bytes / 2)) as u32).await?;
+        self.queue.send(QueuedChanges { journal, bytes, reached, _room }).map_err(|_| self.failure())
+    }
+
+    /// Waits until all queued versions are committed.
+    pub(super) async fn flush(&self) -> Result<(), FileError> {
+        self.reserve(self.queue_bytes).await.map(drop)
+    }
+
+    /// Waits until the thread has ended.
+    pub(super) fn stop(self) {
+        drop(self.queue);
+        self.thread.join().expect("the writer of the mirror's file does not panic");
+    }
+
+    async fn reserve(&self, bytes: u32) -> Result<OwnedSemaphorePermit, FileError> {
+        match tokio::time::timeout(STALL_MAX, self.state.room.clone().acquire_many_owned(bytes)).await {
+            Ok(reserved) => reserved.map_err(|_| self.failure()),
+            Err(_) => Err(FileError::Failed(format!("the disk has not taken a write for {STALL_MAX:?}"))),
+        }
+    }
+
+    fn failure(&self) -> FileError {
+        FileError::Failed(self.state.failure.get().cloned().unwrap_or_default())
+    }
+}
+
+/// Waits for the changes of the next commit. Returns `None` when the handle is dropped and nothing waits.
+fn collect(queued: &Receiver<QueuedChanges>, bytes_max: u64) -> Option<Vec<QueuedChanges>> {
+    let mut group = vec![queued.recv().ok()?];
+    let (mut bytes, deadline) = (group[0].bytes, Instant::now() + INTERVAL);
+    while bytes < bytes_max {
+        match queued.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(changes) => {
+                bytes += changes.bytes;
+                group.push(changes);
+            }
+            Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
+        }
+    }
+    Some(group)
+}
+
+fn commit(db: &Db, group: &[QueuedChanges], checkpoint: Option<&Checkpoint>) -> db::Result<()> {
+    let key = |revision: Revision, tombstone| RevisionKey::new(revision.main, revision.sub, tombstone);
+    let mut txn = db.begin_write()?;
+    let mut keys = txn.create_bucket_if_missing(schema::KEY)?;
+    keys.set_fill(db::APPEND_FILL);
+    let mut added: Vec<&Version> = group.iter().flat_map(|changes| &changes.journal.added).collect();
+    // A list comes in the order of keys. In the order of the file, each page is written once.
+    added.sort_unstable_by_key(|version| version.revision());
+    for version in added {
+        keys.put(&key(version.revision(), version.is_tombstone()), version.record())?;
+    }
+    for (revision, tombstone) in group.iter().flat_map(|changes| &changes.journal.removed) {
+        keys.delete(&key(*revision, *tombstone))?;
+    }
+    if let Some(checkpoint) = checkpoint {
+        let json = serde_json::to_vec(checkpoint).expect("numbers and lists can be written");
+        txn.create_bucket_if_missing(CHECKPOINT_BUCKET)?.put(CHECKPOINT_KEY, &json)?;
+    }
+    txn.commit()
+}
+
+/// Keeps the memory of a mirror below a limit.
+struct HotBudget {
+    keyspace: Reader,
+    evictor: Evictor,
+    limit: u64,
+    /// The bytes that were added or loaded since the evictor last measured.
+    growth: u64,
+}
+
+impl HotBudget {
+    fn new(keyspace: Reader, limit: u64) -> HotBudget {
+        let evictor = Evictor::new(keyspace.clone(), KEPT_VALUES);
+        // The size of the list is unknown here, so the first step must measure.
+        HotBudget { keyspace, evictor, limit, growth: limit }
+    }
+
+    /// Evicts values up to revision `stored` if memory is short. Returns the memory in use.
+    fn enforce(&mut self, added: u64, stored: i64) -> u64 {
+        self.growth += added + self.keyspace.allow_keeping(0);
+        let step = self.limit / 16;
+        // Each measurement visits all keys, so it waits for some growth even if the keys alone are near the limit.
+        if self.used() > self.limit - step && self.growth >= step {
+            let excess = self.evictor.measure().total().saturating_sub(self.limit - 3 * step);
+            self.evictor.evict(excess, stored);
+            self.growth = 0;
+        }
+        self.keyspace.allow_keeping(self.limit.saturating_sub(self.used()));
+        self.used()
+    }
+
+    fn used(&self) -> u64 {
+        self.evictor.memory().total() + self.growth
+    }
+}

@@ -1,0 +1,61 @@
+//! Decides if a mirror from a file may continue with the upstream.
+//!
+//! While the gateway was down, the upstream may have been restored from a backup, and then written beyond the file's
+//! revision. Its cluster ID and revision do not show that. So the upstream is read at the file's revision. If the two
+//! histories have parted, they differ in the last writes before it.
+
+use std::{collections::BTreeSet, ops::ControlFlow};
+
+use bytes::Bytes;
+use forebay_keyspace::mirror::MirrorReader;
+use forebay_proto::{KeyRange, etcdserverpb::RangeRequest};
+use tonic::Status;
+
+use super::{audit, config::pair};
+use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
+
+/// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
+const SAMPLE_KEYS: usize = 32;
+
+/// Returns true if the upstream had the mirror's content at the mirror's revision, as far as counts and a sample show.
+pub(super) async fn has_same_history(
+    caller: &UpstreamCaller,
+    identity: &CallerIdentity,
+    reader: &MirrorReader,
+) -> Result<bool, Status> {
+    let ranges: Vec<KeyRange> = reader.ranges().iter().chain(sample(reader).into_iter().map(KeyRange::Key)).collect();
+    for range in ranges {
+        let (key, range_end) = pair(&range);
+        let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
+        if audit::compare(caller, identity, reader, &request).await?.0 != audit::AuditResult::Same {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn sample(reader: &MirrorReader) -> BTreeSet<Bytes> {
+    let sampled = reader.evaluate(0, |snapshot| {
+        let (all, at) = (KeyRange::all(), snapshot.revision());
+        let stride = snapshot.count(&all, at).div_ceil(SAMPLE_KEYS);
+        let (mut spread, mut last_written, mut visited) = (BTreeSet::new(), BTreeSet::new(), 0);
+        snapshot.scan(&all, at, &mut |version| {
+            if visited % stride == 0 {
+                spread.insert(Bytes::copy_from_slice(version.key()));
+            }
+            visited += 1;
+            last_written.insert((version.mod_revision(), Bytes::copy_from_slice(version.key())));
+            if last_written.len() > SAMPLE_KEYS {
+                last_written.pop_first();
+            }
+            ControlFlow::Continue(())
+        });
+        spread.extend(last_written.into_iter().map(|(_, key)| key));
+        Ok(spread)
+    });
+    let mut keys = sampled.expect("the current revision can be read");
+    // The last writes may have been deletions.
+    let changes = reader.changes(reader.floor() + 1, reader.revision()).unwrap_or_default();
+    keys.extend(changes.iter().rev().take(SAMPLE_KEYS).map(|change| Bytes::copy_from_slice(change.version.key())));
+    keys
+}

@@ -1,0 +1,138 @@
+//! The thread that frees memory: it evicts values near the limit, and returns what compactions have freed.
+
+use std::{
+    sync::{Arc, Weak, atomic::Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use forebay_keyspace::{Keyspace, evict::Evictor};
+use parking_lot::Mutex;
+
+use super::{EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT, system::resident};
+use crate::backend::Backend;
+
+/// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each
+/// visits all keys.
+const TARGET_PERCENT: u64 = 70;
+/// The parts of the limit that keys may take before the member warns, and before it refuses new data.
+const KEYS_HIGH_PERCENT: u64 = 55;
+const KEYS_FULL_PERCENT: u64 = 70;
+/// The longest time between two steps.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest pause after an eviction that found little, so that more values reach the db file.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+/// Memory also counts as full if the process stays at this part of the limit for this long, because leases and watchers
+/// take memory too.
+const FULL_PERCENT: u64 = 93;
+const SHORTAGE_MAX: Duration = Duration::from_secs(10);
+/// Free memory is returned for this long after a compaction, because shrinking the db file needs buffers again.
+const RELEASE_FOR: Duration = Duration::from_secs(10);
+
+/// The state of the thread.
+pub(super) struct Reclaimer {
+    limit: Arc<MemoryLimit>,
+    keyspace: Weak<Mutex<Keyspace>>,
+    backend: Weak<Backend>,
+    evictor: Evictor,
+    release: fn(),
+    /// The revision at the start. Everything up to it is in the db file.
+    loaded: i64,
+    /// The last compaction whose memory was returned, and when that was.
+    compacted: (i64, Instant),
+    /// The memory in use when the keys were last visited.
+    used_then: u64,
+    /// The beginning of the time at [`FULL_PERCENT`] or above.
+    short_since: Option<Instant>,
+}
+
+impl Reclaimer {
+    pub(super) fn new(
+        limit: Arc<MemoryLimit>,
+        keyspace: &Arc<Mutex<Keyspace>>,
+        backend: &Arc<Backend>,
+        release: fn(),
+    ) -> Reclaimer {
+        let reader = keyspace.lock().reader();
+        Reclaimer {
+            limit,
+            keyspace: Arc::downgrade(keyspace),
+            backend: Arc::downgrade(backend),
+            release,
+            loaded: reader.revision(),
+            compacted: (reader.compacted_revision(), Instant::now()),
+            evictor: Evictor::new(reader, KEPT_VALUES),
+            used_then: 0,
+            short_since: None,
+        }
+    }
+
+    /// Works until the member has stopped. Unparking the thread begins the next step at once.
+    pub(super) fn run(mut self) {
+        while let Some(committed) = self.backend.upgrade().map(|backend| backend.committed_revision()) {
+            self.return_compacted();
+            if let Some(used) = resident() {
+                self.step(used, committed.max(self.loaded));
+            }
+            thread::park_timeout(INTERVAL);
+        }
+    }
+
+    /// `stored` is the last revision that the db file has.
+    fn step(&mut self, used: u64, stored: i64) {
+        let is_short = used >= self.limit.part(THROTTLE_PERCENT);
+        let is_nearly_full = used >= self.limit.part(FULL_PERCENT);
+        self.short_since = is_nearly_full.then(|| self.short_since.unwrap_or_else(Instant::now));
+        // An eviction may free only parts of pages. New values fill those gaps before the process grows again.
+        self.used_then = self.used_then.min(used);
+        let growth = used - self.used_then;
+        if is_short || used >= self.limit.part(EVICT_PERCENT) && growth >= self.limit.part(1) {
+            self.evict(used - self.limit.part(TARGET_PERCENT), stored);
+            self.used_then = resident().unwrap_or(used);
+        } else if used >= self.limit.part(KEYS_HIGH_PERCENT) && growth >= self.limit.part(3) {
+            self.evictor.measure();
+            self.used_then = used;
+        }
+        let keys = self.evictor.memory().keys;
+        let is_stuck = self.short_since.is_some_and(|since| since.elapsed() >= SHORTAGE_MAX);
+        let pressure = match keys {
+            _ if is_stuck || keys >= self.limit.part(KEYS_FULL_PERCENT) => MemoryPressure::Full,
+            _ if keys >= self.limit.part(KEYS_HIGH_PERCENT) => MemoryPressure::High,
+            _ => MemoryPressure::Low,
+        };
+        self.limit.set_pressure(pressure, keys);
+    }
+
+    fn evict(&mut self, wanted: u64, stored: i64) {
+        let began = Instant::now();
+        let evicted = self.evictor.evict(wanted, stored);
+        self.limit.evicted.fetch_add(evicted, Ordering::Relaxed);
+        (self.release)();
+        if evicted < wanted / 10 {
+            thread::sleep(PAUSE_MIN.max(began.elapsed()));
+        }
+    }
+
+    /// Returns the memory of a compaction to the system, once its last version is removed.
+    fn return_compacted(&mut self) {
+        if let Some(revision) = self.finished_compaction().filter(|revision| *revision != self.compacted.0) {
+            (self.release)();
+            let live = self.evictor.measure().total();
+            if resident().is_some_and(|used| used > live + live / 4) {
+                self.evictor.repack();
+            }
+            self.compacted = (revision, Instant::now());
+        }
+        if self.compacted.1.elapsed() < RELEASE_FOR {
+            (self.release)();
+        }
+    }
+
+    /// The compacted revision, unless versions are being removed. It does not wait long, because a throttled apply holds
+    /// the lock while it waits for this thread.
+    fn finished_compaction(&self) -> Option<i64> {
+        let keyspace = self.keyspace.upgrade()?;
+        let keyspace = keyspace.try_lock_for(Duration::from_millis(2))?;
+        (keyspace.compacting().count() == 0).then(|| keyspace.compacted_revision())
+    }
+}
