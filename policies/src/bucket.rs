@@ -1,7 +1,8 @@
 //! A token bucket, implemented as a generic cell rate algorithm: a single instant stores the level.
 //!
-//! `governor`, which limits log lines, has the same algorithm, but it decides and charges in one step. Here a charge comes
-//! after the decision or is corrected: the cost of a request is known after its response, and only a failed login counts.
+//! `governor` has the same algorithm, but it cannot give tokens back. Rules need that: the load of a request is known
+//! only after its response, and a request that one limit refuses must not be charged by the others. So `requests:` uses
+//! this bucket too, and rules have one mechanism.
 
 use std::time::{Duration, Instant};
 

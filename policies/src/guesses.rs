@@ -4,79 +4,83 @@
 //! out a user, and trying one password for every user is limited too. Successful logins are not limited: a thousand
 //! clients of one user may start at once.
 //!
-//! The memory is fixed: two tables of buckets, found by a keyed hash. Different clients may share a bucket, but no
-//! client can know which. One address can only drain as many buckets as its own rate allows.
+//! The memory is bounded: the clients that have not tried for the longest time are forgotten first.
 
 use std::{
-    hash::{BuildHasher, Hash, RandomState},
+    hash::{BuildHasher as _, RandomState},
     net::IpAddr,
+    num::NonZeroU32,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use crate::{
-    bucket::{Bucket, RateLimit},
-    units::Rate,
+use governor::{
+    Quota, RateLimiter,
+    clock::FakeRelativeClock,
+    middleware::StateInformationMiddleware,
+    state::{InMemoryState, NotKeyed},
 };
+use moka::{policy::EvictionPolicy, sync::Cache};
 
-/// Number of buckets in each table.
-const BUCKETS: usize = 8192;
+/// Number of addresses, and of users at addresses, that are remembered.
+const CLIENTS_MAX: u64 = 16_384;
 
 /// Failed logins per second of one user at one address. This is enough for typing errors and for a client with a wrong
 /// password.
-const OF_USER: u64 = 1;
+const OF_USER: u32 = 1;
 /// Failed logins per second of all users at one address.
-const OF_ADDRESS: u64 = 5;
+const OF_ADDRESS: u32 = 5;
 /// The burst, as a number of seconds at the rate.
-const BURST_SECONDS: u64 = 10;
+const BURST_SECONDS: u32 = 10;
+
+type FailureLimiter = RateLimiter<NotKeyed, InMemoryState, FakeRelativeClock, StateInformationMiddleware>;
 
 /// The recent failed logins.
 #[derive(Debug)]
 pub struct FailedLoginLimiter {
-    of_user: RateLimit,
-    of_address: RateLimit,
+    clients: u32,
     hasher: RandomState,
-    users: Box<[Bucket]>,
-    addresses: Box<[Bucket]>,
+    /// The clock of the limiters, and the time that it shows. Only the caller's time moves it.
+    clock: (FakeRelativeClock, Instant),
+    /// For each client: its failures, and the time of its next login.
+    failures: Cache<u64, (Arc<FailureLimiter>, Instant)>,
 }
 
 impl FailedLoginLimiter {
     /// Starts without failed logins. `hasher` must have a secret key. `clients` is the number of clients that one
     /// address may represent. It is more than 1 if requests come through gateways, which limit their own clients first.
-    pub fn new(hasher: RandomState, now: Instant, clients: u64) -> FailedLoginLimiter {
-        let table = || vec![Bucket::new(now); BUCKETS].into();
-        let pace = |failures: u64| {
-            let per_second = failures * clients;
-            RateLimit { rate: Rate::per_second(per_second), burst: per_second * BURST_SECONDS }
-        };
-        let (of_user, of_address) = (pace(OF_USER), pace(OF_ADDRESS));
-        FailedLoginLimiter { of_user, of_address, hasher, users: table(), addresses: table() }
+    pub fn new(hasher: RandomState, now: Instant, clients: u32) -> FailedLoginLimiter {
+        let failures = Cache::builder().max_capacity(CLIENTS_MAX).eviction_policy(EvictionPolicy::lru()).build();
+        FailedLoginLimiter { clients, hasher, clock: (FakeRelativeClock::default(), now), failures }
     }
 
     /// The time until a login of this user from this address is allowed; zero if it is allowed now.
     pub fn wait(&self, now: Instant, address: IpAddr, user: &[u8]) -> Duration {
-        let network = network(address);
-        let of_user = self.users[self.at((network, user))].wait(now, self.of_user, 1);
-        let of_address = self.addresses[self.at(network)].wait(now, self.of_address, 1);
-        of_user.max(of_address)
+        let known = self.keys(address, user).into_iter().filter_map(|(key, _)| self.failures.get(&key));
+        known.map(|(_, allowed)| allowed.saturating_duration_since(now)).max().unwrap_or_default()
     }
 
-    /// Records a failed login. Logins that were already running when the limit was reached count too, up to a maximum
-    /// debt.
+    /// Records a failed login. Logins that were already running when the limit was reached count too: each limiter holds
+    /// two bursts, and the second one is this debt.
     pub fn failed(&mut self, now: Instant, address: IpAddr, user: &[u8]) {
-        let network = network(address);
-        let (user, address) = (self.at((network, user)), self.at(network));
-        fail(&mut self.users[user], now, self.of_user);
-        fail(&mut self.addresses[address], now, self.of_address);
+        self.clock.0.advance(now.saturating_duration_since(self.clock.1));
+        self.clock.1 = self.clock.1.max(now);
+        for (key, rate) in self.keys(address, user) {
+            let burst = rate * BURST_SECONDS;
+            let [rate, capacity] = [rate, 2 * burst].map(|count| NonZeroU32::new(count).unwrap_or(NonZeroU32::MIN));
+            let quota = Quota::per_second(rate).allow_burst(capacity);
+            let new = || Arc::new(RateLimiter::direct_with_clock(quota, self.clock.0.clone()).with_middleware());
+            let limiter = self.failures.get(&key).map_or_else(new, |(limiter, _)| limiter);
+            let left = limiter.check().map_or(0, |state| state.remaining_burst_capacity());
+            self.failures.insert(key, (limiter, now + quota.replenish_interval() * (burst + 1).saturating_sub(left)));
+        }
     }
 
-    fn at(&self, who: impl Hash) -> usize {
-        self.hasher.hash_one(who) as usize % BUCKETS
+    /// The keys of the user at this address and of the address, each with its failures per second.
+    fn keys(&self, address: IpAddr, user: &[u8]) -> [(u64, u32); 2] {
+        [(Some(user), OF_USER), (None, OF_ADDRESS)]
+            .map(|(user, rate)| (self.hasher.hash_one((network(address), user)), rate * self.clients))
     }
-}
-
-/// Takes one token, with a maximum debt of one burst.
-fn fail(bucket: &mut Bucket, now: Instant, pace: RateLimit) {
-    bucket.settle(now, pace, 0, 1);
 }
 
 /// The network of one client. An IPv6 client can choose the second half of its address, so only the first half counts.

@@ -20,7 +20,7 @@ use crate::raft::QueueError;
 const ENTRY_COST: u32 = 10;
 /// The factor by which the limits of [`FailedLoginLimiter`] are raised. An address may be that of a gateway, which limits its
 /// own clients.
-const CLIENTS: u64 = 5;
+const CLIENTS: u32 = 5;
 /// The maximum length of a password. bcrypt ignores all bytes after it.
 const BYTES_MAX: usize = 72;
 
