@@ -152,7 +152,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     let file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
     let told = Config {
         advertise_client_urls: config.advertise_client_urls.iter().map(|url| url.as_str().to_owned()).collect(),
-        endpoints_sync_interval: config.auto_sync,
+        endpoint_sync: config.auto_sync,
         registration: config.registration.clone(),
         max_message_bytes: config.max_request_bytes + forebay_server::GRPC_OVERHEAD_BYTES,
         user: settings::user(&config),

@@ -15,8 +15,8 @@ pub struct Config {
     /// Client URLs of this gateway. If set, MemberList answers with them instead of the members' own URLs, so that
     /// clients that follow the member list stay behind the gateway.
     pub advertise_client_urls: Vec<String>,
-    /// How often the gateway takes its endpoints from the member list. `None` means never.
-    pub endpoints_sync_interval: Option<Duration>,
+    /// How the gateway takes its endpoints from the member list. `None` means never.
+    pub endpoint_sync: Option<EndpointSync>,
     /// Where the gateway registers itself in the upstream. The member list then contains the URLs of all gateways that
     /// are registered there.
     pub registration: Option<Registration>,
@@ -37,11 +37,20 @@ pub struct Config {
     pub admission: AdmissionConfig,
 }
 
+/// The settings for following the member list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EndpointSync {
+    pub interval: Duration,
+    /// True if the operator has asked for it. Otherwise the list is followed only if the endpoints are the members
+    /// themselves, all of them: a load balancer or a choice of members must not be bypassed.
+    pub is_explicit: bool,
+}
+
 impl Default for Config {
     fn default() -> Config {
         Config {
             advertise_client_urls: Vec::new(),
-            endpoints_sync_interval: None,
+            endpoint_sync: None,
             registration: None,
             max_message_bytes: MAX_MESSAGE_BYTES,
             max_hops: 4,

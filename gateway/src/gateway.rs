@@ -4,25 +4,21 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use forebay_edge::Api;
-use forebay_proto::{
-    etcdserverpb::{MemberListRequest, MemberListResponse, StatusRequest},
-    methods::STATUS,
-};
+use forebay_proto::{etcdserverpb::StatusRequest, methods::STATUS};
 use tokio::time;
 use tonic::Code;
 
 use crate::{
     admission::{Admission, GatewayClient, PolicyFile},
-    config::Config,
+    config::{Config, EndpointSync},
+    endpoint_sync,
     gateway_id::GatewayId,
     layers::DrainSwitch,
     metrics::Metrics,
     registration::{ClientUrls, Registrar},
     stack,
-    upstream::{Address, Upstream},
+    upstream::Upstream,
 };
-
-const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 
 /// How often the gateway asks for a member's status as its own user. This is also the time limit for such a call.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,7 +32,7 @@ pub struct Gateway {
     admission: Admission,
     gateway_client: Arc<GatewayClient>,
     registrar: Option<Arc<Registrar>>,
-    endpoints_sync_interval: Option<Duration>,
+    endpoint_sync: Option<EndpointSync>,
     id: GatewayId,
 }
 
@@ -52,7 +48,6 @@ impl Gateway {
         admission.set_gateway_client(Arc::clone(&gateway_client));
         let registrar = config.registration.clone();
         let registrar = registrar.map(|own| Arc::new(Registrar::new(own, gateway_client.clone(), client_urls)));
-        let endpoints_sync_interval = config.endpoints_sync_interval;
         Gateway {
             api,
             upstream,
@@ -60,7 +55,7 @@ impl Gateway {
             admission,
             gateway_client,
             registrar,
-            endpoints_sync_interval,
+            endpoint_sync: config.endpoint_sync,
             id: config.id,
         }
     }
@@ -99,26 +94,8 @@ impl Gateway {
 
     /// Replaces the endpoints with those in the member list, as etcd's clients do.
     async fn follow_members(&self) {
-        let (Some(interval), Upstream::Remote(pool)) = (self.endpoints_sync_interval, &self.upstream) else { return };
-        loop {
-            time::sleep(interval).await;
-            let request = MemberListRequest { linearizable: true };
-            let listed = self.gateway_client.unary::<MemberListResponse>(MEMBER_LIST, &request, STATUS_INTERVAL).await;
-            let members = match listed {
-                Ok(listed) => listed.members,
-                Err(status) => {
-                    tracing::debug!(%status, "the endpoints stay as they are");
-                    continue;
-                }
-            };
-            // A member without a name has not started yet.
-            let serving = members.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
-            let urls = serving.flat_map(|member| &member.client_ur_ls);
-            let mut addresses: Vec<Address> = urls.filter_map(|url| url.parse().ok()).collect();
-            addresses.dedup();
-            if !addresses.is_empty() {
-                pool.replace_endpoints(&addresses);
-            }
+        if let (Some(sync), Upstream::Remote(pool)) = (self.endpoint_sync, &self.upstream) {
+            endpoint_sync::run(sync, pool, &self.gateway_client).await;
         }
     }
 

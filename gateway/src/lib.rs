@@ -5,6 +5,7 @@
 
 mod admission;
 mod config;
+mod endpoint_sync;
 mod error_mapping;
 mod gateway;
 mod gateway_id;
@@ -20,7 +21,7 @@ mod stack;
 pub mod upstream;
 
 pub use admission::{ADMIN, AdminToken, Admission, AdmissionConfig, OwnCall, PolicyError, PolicyFile};
-pub use config::{Config, MAX_MESSAGE_BYTES};
+pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;
 pub use gateway_id::GatewayId;
 pub use metrics::Metrics;

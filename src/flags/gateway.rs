@@ -52,7 +52,7 @@ pub struct GatewayConfig {
     /// The prefix of all clients' keys in the upstream. Clients do not see it.
     pub namespace: Option<String>,
     /// How often the endpoints are updated from the member list.
-    pub auto_sync: Option<time::Duration>,
+    pub auto_sync: Option<forebay_gateway::EndpointSync>,
     /// True if the log contains the lines that scripts for etcd's grpc-proxy wait for.
     pub serves_as_proxy: bool,
     pub listen_metrics_urls: Vec<Url>,
@@ -173,7 +173,7 @@ impl Default for Settings {
             resolver_ttl: 0,
             registered_address: String::new(),
             namespace: String::new(),
-            auto_sync: Duration(0),
+            auto_sync: Duration::from_secs(5),
             grpc_keepalive_min_time: Duration(0),
             grpc_keepalive_interval: Duration::from_secs(2 * 3600),
             grpc_keepalive_timeout: Duration::from_secs(20),
@@ -250,7 +250,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain."),
         flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of these services' names, after a hyphen."),
         flag(UPSTREAM, "insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints without TLS from DNS."),
-        flag(UPSTREAM, "endpoints-auto-sync-interval", Slot::Duration(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never."),
+        flag(UPSTREAM, "endpoints-auto-sync-interval", Slot::Duration(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. Without this flag, it does so only if the endpoints are the advertised URLs of all members."),
         flag(UPSTREAM, "namespace", Text(|s| &mut s.namespace), "Prefix that every client's keys have in the upstream. Clients do not see it. For single clients, use namespaces in a policy file."),
         flag(UPSTREAM, "connections", Uint(|s| &mut s.connections), "Connections to each endpoint."),
         flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "How long connecting may take."),
@@ -272,8 +272,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(CLIENTS, "idle-timeout", Slot::Duration(|s| &mut s.idle_timeout), "How long a client may be connected without requests."),
         flag(CLIENTS, "cors", Origins(|s| &mut s.cors), "Origins of web pages that may read responses; * for any."),
         flag(CLIENTS, "host-whitelist", Set(|s| &mut s.host_whitelist), "Host names that requests without TLS may use; * for any."),
-        flag(MIRROR, "mirror", Choice(|s| &mut s.mirror, &["on", "off"]), "Whether ranges and watches are answered from a mirror of the upstream's keys."),
-        flag(MIRROR, "mirror-max-bytes", Text(|s| &mut s.mirror_max_bytes), "Memory for the mirror and its history, such as 512MiB or 2GiB. The upstream answers requests for keys that do not fit."),
+        flag(MIRROR, "mirror", Choice(|s| &mut s.mirror, &["on", "memory", "off"]), "Whether ranges and watches are answered from a mirror of the upstream's keys. With memory, it has no file, even with --data-dir."),
+        flag(MIRROR, "mirror-max-bytes", Text(|s| &mut s.mirror_max_bytes), "Memory for the mirror and its history, such as 512MiB or 2GiB. With --data-dir, values beyond it stay in a file. The upstream answers requests for keys that do not fit."),
         flag(MIRROR, "mirror-prefix", List(|s| &mut s.mirror_prefix), "Prefixes to mirror if not all keys fit, separated by commas."),
         flag(MIRROR, "watch-progress-notify-interval", Slot::Duration(|s| &mut s.watch_progress_notify_interval), "Interval of progress notifications for watches that request them. Use the upstream's setting."),
         flag(MIRROR, "upstream-user", Text(|s| &mut s.upstream_user), "The upstream's user for the gateway's own calls: it fills the mirror, writes under forebay/gateways/ and tells a cluster of Forebay members which quotas to hold. Without one none of that is done while the upstream has auth enabled."),
@@ -334,7 +334,11 @@ fn finish(
     notices.extend(settings.tls.notices());
     let tells_own_urls = settings.member_list == GATEWAY;
     match validate(settings) {
-        Ok(config) => {
+        Ok(mut config) => {
+            if let Some(sync) = &mut config.auto_sync {
+                let mut given = flags.iter().zip(origins).filter(|(_, origin)| **origin != Origin::Default);
+                sync.is_explicit = given.any(|(flag, _)| flag.name == "endpoints-auto-sync-interval");
+            }
             if tells_own_urls && config.advertise_client_urls.is_empty() {
                 notices.push(Notice::new(
                     Level::Warn,
@@ -466,7 +470,8 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
         advertise_client_urls: own_urls,
         registration: registration.ok().flatten(),
         namespace: (!s.namespace.is_empty()).then_some(s.namespace),
-        auto_sync: (s.auto_sync > Duration(0)).then(|| s.auto_sync.to_std()),
+        auto_sync: (s.auto_sync > Duration(0))
+            .then(|| forebay_gateway::EndpointSync { interval: s.auto_sync.to_std(), is_explicit: false }),
         serves_as_proxy: s.serves_as_proxy,
         grpc_keepalive: GrpcKeepalive {
             min_time: s.grpc_keepalive_min_time.to_std(),

@@ -7,6 +7,11 @@ use forebay_conformance::{
     peers::{self, Release},
     target::Kind,
 };
+use forebay_loadtest::{
+    client::Target,
+    process::{Process, free_address},
+};
+use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 
 const ETCD_3_7: Kind = Kind::Etcd(Release::V3_7);
 
@@ -127,4 +132,47 @@ cluster_test!(a_learner_is_promoted_and_a_removed_member_ends_by_itself(Kind::Se
     cluster.spawn(second)?;
     assert!(!cluster.ended(second).await?, "and does not come back");
     Ok(())
+});
+
+cluster_test!(a_gateway_follows_while_all_members_are_replaced_and_no_call_fails(Kind::Server, ETCD_3_7), async {
+    let mut cluster = Cluster::start(&[ETCD_3_7; 3], &["--strict-reconfig-check=false"]).await?;
+    let (at, endpoints) = (free_address()?, cluster.running().map(|node| node.url()).collect::<Vec<_>>().join(","));
+    let args = ["gateway".into(), format!("--endpoints={endpoints}"), format!("--listen-client-urls=http://{at}")];
+    let log = cluster.scratch().join("gateway.log");
+    let _gateway = Process::start(&peers::forebay().expect("it is not missing"), &args, at, log.clone())?;
+    let mut kv = KvClient::new(Target::at(at).connect(1).await?.remove(0));
+    // A change of the leader may lose a write at any etcd, so the load pauses for it.
+    let pause = tokio::sync::Mutex::new(());
+    let mut call = async || {
+        let _running = pause.lock().await;
+        kv.put(PutRequest { key: "k".into(), ..Default::default() }).await?;
+        kv.range(RangeRequest { key: "k".into(), ..Default::default() }).await
+    };
+    call().await?;
+    let replace = async {
+        for old in 0..3 {
+            let new = cluster.join(old, ETCD_3_7, true).await?;
+            cluster.promote(old, cluster.members[new].id().await?).await?;
+            let url = cluster.members[new].url();
+            cluster.wait("the new endpoint", async |_| Ok(std::fs::read_to_string(&log)?.contains(&url))).await?;
+            let (id, paused) = (cluster.members[old].id().await?, pause.lock().await);
+            cluster.move_leader(new).await?;
+            drop(paused);
+            cluster.stop(old).await?;
+            cluster.replace(new, old, id).await?;
+        }
+        anyhow::Ok(())
+    };
+    let load = async {
+        loop {
+            if let Err(status) = call().await {
+                break status;
+            }
+        }
+    };
+    tokio::select! {
+        replaced = replace => replaced?,
+        failed = load => anyhow::bail!("a call failed: {failed}"),
+    }
+    Ok(call().await.map(drop)?)
 });
