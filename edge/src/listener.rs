@@ -247,7 +247,8 @@ pub async fn serve(port: impl Into<Port>, service: impl Service, limits: Limits,
 /// Accepts a connection as soon as there is room for it.
 async fn accept(listener: &Listener, places: &ConnectionLimiter) -> io::Result<(Stream, SocketAddr)> {
     while !places.has_room() {
-        tokio::time::sleep(ACCEPT_PAUSE).await;
+        // Each attempt visits all connections. The caller begins a new one as soon as a connection ends.
+        tokio::time::sleep(ACCEPT_PAUSE * (1 + places.capacity() / 1000) as u32).await;
     }
     listener.accept().await
 }

@@ -91,6 +91,11 @@ impl ConnectionLimiter {
         u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// The most connections.
+    pub(super) fn capacity(&self) -> usize {
+        self.limits.max_connections
+    }
+
     /// Returns true if one more connection can be accepted, possibly after closing another one.
     pub(super) fn has_room(&self) -> bool {
         let held = self.held.lock();
