@@ -4,15 +4,19 @@
 //! its data from other pages of the same server, and each of those checks the caller's permission itself. The
 //! `Content-Security-Policy` allows no markup, script or style from other servers, and no requests to them.
 
-use bytes::Bytes;
-use forebay_edge::{Body, Request, Response};
+use axum::{
+    Router,
+    response::Redirect,
+    routing::{any, get},
+};
 use http::{
-    HeaderName, HeaderValue, Method, StatusCode,
+    HeaderValue, StatusCode,
     header::{
-        ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+        ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
         X_FRAME_OPTIONS,
     },
 };
+use tower_http::set_header::SetResponseHeaderLayer;
 
 /// The path of the console.
 pub const PATH: &str = "/console/";
@@ -21,80 +25,62 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
 /// Each file: name, content type, content.
-const FILES: [(&str, &str, &str); 3] = [
+const FILES: [(&str, &str, &str); 4] = [
     ("", "text/html; charset=utf-8", include_str!("console/index.html")),
     ("console.js", "text/javascript; charset=utf-8", include_str!("console/console.js")),
+    ("editor.js", "text/javascript; charset=utf-8", include_str!("console/editor.js")),
     ("console.css", "text/css; charset=utf-8", include_str!("console/console.css")),
 ];
 
-/// Responds to a request for the console. Returns `None` for any other path.
-pub fn answer(request: &Request) -> Option<Response> {
-    let path = request.uri().path();
-    if path == PATH.trim_end_matches('/') {
-        let mut response = plain(StatusCode::PERMANENT_REDIRECT, "");
-        response.headers_mut().insert(LOCATION, HeaderValue::from_static(PATH));
-        return Some(response);
+/// The routes of the console.
+pub fn routes() -> Router {
+    let mut routes = Router::new().route(PATH.trim_end_matches('/'), any(Redirect::permanent(PATH)));
+    let wrong_method = (StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "GET, HEAD")], "Method Not Allowed\n");
+    for (name, content_type, text) in FILES {
+        let headers = [
+            (CONTENT_TYPE, content_type),
+            (CONTENT_SECURITY_POLICY, POLICY),
+            (X_FRAME_OPTIONS, "DENY"),
+            (REFERRER_POLICY, "no-referrer"),
+            // Another release may serve a different page at the same address.
+            (CACHE_CONTROL, "no-cache"),
+        ];
+        routes = routes.route(&format!("{PATH}{name}"), get((headers, text)).fallback(wrong_method.clone()));
     }
-    let name = path.strip_prefix(PATH)?;
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return Some(response);
-    }
-    let Some((_, content_type, text)) = FILES.iter().find(|(own, ..)| *own == name) else {
-        return Some(plain(StatusCode::NOT_FOUND, "404 page not found\n"));
-    };
-    let body = if request.method() == Method::HEAD { "" } else { text };
-    let mut response = with_headers(StatusCode::OK, content_type, body);
-    let mut set =
-        |name: HeaderName, value: &'static str| response.headers_mut().insert(name, HeaderValue::from_static(value));
-    set(CONTENT_SECURITY_POLICY, POLICY);
-    set(X_FRAME_OPTIONS, "DENY");
-    set(REFERRER_POLICY, "no-referrer");
-    // Another release may serve a different page at the same address.
-    set(CACHE_CONTROL, "no-cache");
-    Some(response)
-}
-
-fn plain(status: StatusCode, text: &'static str) -> Response {
-    with_headers(status, "text/plain; charset=utf-8", text)
-}
-
-fn with_headers(status: StatusCode, content_type: &'static str, text: &'static str) -> Response {
-    let mut response = Response::new(Body::full(Bytes::from_static(text.as_bytes())));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
+    routes.route_layer(SetResponseHeaderLayer::overriding(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")))
 }
 
 #[cfg(test)]
 mod tests {
+    use http::header::LOCATION;
+
     use super::*;
 
-    fn ask(method: &str, path: &str) -> Option<Response> {
-        answer(&http::Request::builder().method(method).uri(path).body(Body::empty()).expect("a request"))
+    fn ask(method: &str, path: &str) -> forebay_edge::Response {
+        let request = http::Request::builder().method(method).uri(path).body(forebay_edge::Body::empty()).unwrap();
+        futures::FutureExt::now_or_never(forebay_edge::http::serve(&routes(), request)).expect("pages are ready")
     }
 
     #[test]
     fn the_console_is_small_and_lets_nothing_else_in() {
         assert!(FILES.iter().map(|(.., text)| text.len()).sum::<usize>() < 300 << 10);
         for (name, content_type, _) in FILES {
-            let response = ask("GET", &format!("{PATH}{name}")).expect("it is there");
+            let response = ask("GET", &format!("{PATH}{name}"));
             assert_eq!(response.status(), StatusCode::OK, "{name}");
             assert_eq!(response.headers()[CONTENT_TYPE], content_type);
             let policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().expect("text");
             assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
         }
-        assert_eq!(ask("GET", "/console").expect("a redirect").headers()[LOCATION], PATH);
-        assert_eq!(ask("POST", PATH).expect("a refusal").status(), StatusCode::METHOD_NOT_ALLOWED);
-        assert_eq!(ask("GET", "/console/../x").expect("a refusal").status(), StatusCode::NOT_FOUND);
-        assert!(ask("GET", "/consoles").is_none() && ask("GET", "/").is_none());
+        assert_eq!(ask("GET", "/console").headers()[LOCATION], PATH);
+        assert_eq!(ask("POST", PATH).status(), StatusCode::METHOD_NOT_ALLOWED);
+        assert_eq!(ask("GET", "/console/../x").status(), StatusCode::NOT_FOUND);
+        assert!(ask("GET", "/consoles").status() == 404 && ask("GET", "/").status() == 404);
     }
 
     #[test]
     fn nothing_from_elsewhere_is_loaded_and_no_markup_is_made_of_data() {
-        let [(_, _, page), (_, _, script), (_, _, style)] = FILES;
+        let [(_, _, page), (_, _, script), (_, _, editor), (_, _, style)] = FILES;
+        let script = &[script, editor].concat();
         // The SVG namespace looks like an address, but nothing is loaded from it.
         let addresses = |text: &str| text.replace("http://www.w3.org/2000/svg", "").contains("://");
         assert!(!addresses(page) && !addresses(script) && !addresses(style));

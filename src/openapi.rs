@@ -4,10 +4,9 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use bytes::Bytes;
-use forebay_edge::{Body, Request, Response};
+use axum::{Router, routing::get};
 use forebay_proto::json::{Route, routes};
-use http::{HeaderValue, Method, StatusCode, header::CONTENT_TYPE};
+use http::header::CONTENT_TYPE;
 use prost::Message as _;
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
@@ -19,20 +18,14 @@ use crate::version::ETCD_VERSION;
 
 const PATH: &str = "/openapi.json";
 
-static TEXT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(text()));
+/// The meaning of each field, under `Message.field`. A name without a message holds for all other messages.
+const FIELDS: &str = include_str!("openapi/fields.yaml");
 
-/// Responds to a request for the description. Returns `None` for any other path.
-pub fn answer(request: &Request) -> Option<Response> {
-    if request.uri().path() != PATH {
-        return None;
-    }
-    let is_get = request.method() == Method::GET;
-    let mut response = Response::new(Body::full(if is_get { TEXT.clone() } else { Bytes::new() }));
-    if !is_get {
-        *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-    }
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Some(response)
+static TEXT: LazyLock<String> = LazyLock::new(text);
+
+/// The route of the description.
+pub fn route() -> Router {
+    Router::new().route(PATH, get(async || ([(CONTENT_TYPE, "application/json")], TEXT.as_str())))
 }
 
 /// Returns the description as JSON.
@@ -124,6 +117,14 @@ impl<'a> Types<'a> {
 
     /// Returns the schemas of these types, and of all types that they refer to.
     fn schemas(&self, mut wanted: Vec<String>) -> Value {
+        let meanings: BTreeMap<String, String> =
+            yaml_serde::from_str(FIELDS).expect("invariant: a test reads the file");
+        let described = |message: &DescriptorProto, field: &FieldDescriptorProto| {
+            let mut schema = schema(field);
+            let own = meanings.get(&format!("{}.{}", message.name(), field.name()));
+            schema["description"] = own.or_else(|| meanings.get(field.name())).cloned().into();
+            (field.name().to_owned(), schema)
+        };
         let mut schemas = Map::new();
         schemas.insert(
             "Error".to_owned(),
@@ -132,7 +133,7 @@ impl<'a> Types<'a> {
                 "required": ["code", "message"],
                 "properties": {
                     "code": {"type": "integer", "description": "The gRPC code."},
-                    "message": {"type": "string"},
+                    "message": {"type": "string", "description": "The text of the error, as etcd words it."},
                 },
             }),
         );
@@ -144,7 +145,7 @@ impl<'a> Types<'a> {
                 (Some(message), _) => {
                     let named = message.field.iter().filter(|field| !field.type_name().is_empty());
                     wanted.extend(named.map(|field| field.type_name().trim_start_matches('.').to_owned()));
-                    let fields = message.field.iter().map(|field| (field.name().to_owned(), schema(field)));
+                    let fields = message.field.iter().map(|field| described(message, field));
                     json!({"type": "object", "properties": fields.collect::<Map<_, _>>()})
                 }
                 (None, Some(declared)) => {
@@ -187,6 +188,11 @@ mod tests {
             let name = reference.split('"').next().expect("a quote ends it");
             assert!(schemas.contains_key(name), "{name}");
         }
+        for (name, schema) in schemas {
+            for (field, property) in schema["properties"].as_object().into_iter().flatten() {
+                assert!(property["description"].is_string(), "{name}.{field} is missing in fields.yaml");
+            }
+        }
         let range = &schemas["etcdserverpb.RangeRequest"]["properties"];
         assert_eq!(range["key"]["contentEncoding"], "base64");
         assert_eq!(range["limit"]["format"], "int64");
@@ -200,13 +206,11 @@ mod tests {
         assert_eq!(ids.len(), routes().count(), "every operation has an id of its own");
     }
 
-    #[test]
-    fn only_a_get_of_its_path_is_answered() {
-        let ask = |method: &str, path: &str| {
-            answer(&http::Request::builder().method(method).uri(path).body(Body::empty()).expect("a request"))
-        };
-        assert_eq!(ask("GET", PATH).expect("an answer").status(), StatusCode::OK);
-        assert_eq!(ask("POST", PATH).expect("an answer").status(), StatusCode::METHOD_NOT_ALLOWED);
-        assert!(ask("GET", "/openapi").is_none());
+    #[tokio::test]
+    async fn only_a_get_of_its_path_is_answered() {
+        for (method, path, status) in [("GET", PATH, 200), ("POST", PATH, 405), ("GET", "/openapi", 404)] {
+            let request = http::Request::builder().method(method).uri(path).body(forebay_edge::Body::empty()).unwrap();
+            assert_eq!(forebay_edge::http::serve(&route(), request).await.status(), status, "{method} {path}");
+        }
     }
 }

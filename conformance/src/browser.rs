@@ -36,12 +36,23 @@ pub struct Page {
     _profile: TempDir,
 }
 
+/// The flags for a Chromium without a screen that contacts no other machine.
+pub fn flags() -> Vec<&'static str> {
+    let mut flags = vec!["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"];
+    flags.extend(["--disable-background-networking", "--disable-component-update"]);
+    // As root, Chromium does not start with its sandbox.
+    let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
+    flags.extend(is_root.then_some("--no-sandbox"));
+    flags
+}
+
 impl Page {
     /// Opens a page in a window of this size.
     pub async fn open(chromium: &Path, (width, height): (u32, u32), is_dark: bool, url: &str) -> anyhow::Result<Page> {
         let profile = TempDir::with_prefix("conformance-browser-")?;
         let mut browser = Command::new(chromium)
-            .args(["--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--remote-debugging-port=0"])
+            .args(flags())
+            .args(["--hide-scrollbars", "--remote-debugging-port=0"])
             .arg(format!("--user-data-dir={}", profile.path().display()))
             .stdin(Stdio::null())
             .stdout(Stdio::null())

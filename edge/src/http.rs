@@ -1,6 +1,6 @@
 //! The part of a client port that is not gRPC: the JSON API, websockets, health, version and metrics.
 //!
-//! [`HttpHandler::client`] shows all steps of a request, in etcd's order. A JSON request becomes a gRPC call to the
+//! `client_front` shows all steps of a request, in etcd's order. A JSON request becomes a gRPC call to the
 //! [`Api`] of the same port, so it passes the same checks and policies. The endpoints read their data from [`Probes`],
 //! which the member and the gateway implement.
 
@@ -17,19 +17,22 @@ mod websocket;
 use std::sync::Arc;
 
 use ::http::{
-    HeaderValue, Method, StatusCode, Uri,
-    header::{ALLOW, ORIGIN},
+    Method, StatusCode, Uri,
+    header::{ALLOW, CONTENT_LENGTH, ORIGIN, VARY},
 };
 use axum::{
     Router,
     body::to_bytes,
     extract::{Request as PageRequest, State},
     handler::Handler,
+    middleware::map_response,
+    response::{IntoResponse as _, Response as PageResponse},
     routing::{MethodRouter, any, get},
 };
-use futures::FutureExt as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use prometheus::Registry;
 use tokio::sync::Semaphore;
+use tower_http::{CompressionLevel, compression::CompressionLayer};
 use tower_service::Service as _;
 
 use crate::{Api, Body, Request, Response};
@@ -86,12 +89,15 @@ impl Default for HttpOptions {
 /// Handles HTTP requests that are not gRPC. Cheap to clone; one handler serves all listeners of a role.
 #[derive(Clone)]
 pub struct HttpHandler {
-    shared: Arc<Shared>,
-    /// The pages of client ports. Calls of the JSON API go to the [`Api`], as gRPC calls do.
-    client_pages: Router,
-    /// The pages of metrics ports.
-    metrics_pages: Router,
+    /// The router of client ports. Calls of the JSON API go to the [`Api`], as gRPC calls do.
+    pub client_router: Router,
+    /// The router of ports that only have metrics and health (`--listen-metrics-urls`).
+    pub metrics_router: Router,
 }
+
+/// Marks a response whose body is sent as it is made. It must account for its own memory.
+#[derive(Clone, Copy, Debug)]
+pub struct Streamed;
 
 struct Shared {
     api: Api,
@@ -113,57 +119,74 @@ impl HttpHandler {
         let websockets = Arc::new(Semaphore::new(options.max_websockets));
         let shared = Arc::new(Shared { api, probes, options, health, websockets });
         let pages = health::routes().fallback(async || plain_response::not_found());
-        let metrics_pages = pages.clone().route("/metrics", any(operator_metrics)).with_state(Arc::clone(&shared));
-        let client_pages = pages
-            .route("/metrics", any(client_metrics))
+        let metrics_pages = pages.clone().route("/metrics", compressed(any(operator_metrics)));
+        let mut client_pages = pages
+            .route("/metrics", compressed(any(client_metrics)))
             .route("/version", get_only(version))
-            .route("/debug/vars", get_only(debug_vars))
-            .with_state(Arc::clone(&shared));
-        Ok(HttpHandler { shared, client_pages, metrics_pages })
+            .route("/debug/vars", get_only(debug_vars));
+        if shared.options.json {
+            client_pages = client_pages.route("/v3/", any(json)).route("/v3/{*method}", any(json));
+        }
+        let front = |pages: Router<Arc<Shared>>| (Arc::clone(&shared), pages.with_state(Arc::clone(&shared)));
+        Ok(HttpHandler {
+            client_router: Router::new().fallback(client_front).with_state(front(client_pages)),
+            metrics_router: Router::new().fallback(metrics_front).with_state(front(metrics_pages)),
+        })
     }
 
     /// Handles a request on a client port.
-    pub async fn client(&self, mut request: Request) -> Response {
-        let shared = &self.shared;
-        let mut path = shared.path(&request);
-        if let Some(rest) = path.strip_prefix("/v3beta/") {
-            // Clients of etcd 3.3 use this path. The current API serves them too.
-            path = format!("/v3/{rest}");
-        }
-        if let Some(refusal) = shared.refuse_caller(&request, &path) {
-            return refusal;
-        }
-        // Web pages of other origins need no access to the metrics.
-        let cors = (path != "/metrics").then(|| shared.options.origins.headers_for(&request)).flatten();
-        if request.method() == Method::OPTIONS {
-            return access::with_cors(plain_response::empty(StatusCode::OK), cors);
-        }
-        if let Some(redirect) = access::redirect_to_clean_path(&request, shared.options.json) {
-            return access::with_cors(redirect, cors);
-        }
-        let is_json = shared.options.json && path.starts_with("/v3/");
-        if is_json && websocket::is_upgrade(&request) {
-            // The response that switches protocols has no CORS header fields.
-            return websocket::upgrade(Arc::clone(shared), &path, &mut request)
-                .unwrap_or_else(|status| access::with_cors(websocket::refusal(status), cors));
-        }
-        let response =
-            if is_json { shared.json(&path, request).await } else { page(&self.client_pages, &path, request).await };
-        access::with_cors(response, cors)
+    pub async fn client(&self, request: Request) -> Response {
+        serve(&self.client_router, request).await
     }
 
-    /// Handles a request on a port that only has metrics and health (`--listen-metrics-urls`).
+    /// Handles a request on a metrics port.
     pub async fn metrics(&self, request: Request) -> Response {
-        match access::redirect_to_clean_path(&request, false) {
-            Some(redirect) => redirect,
-            None => page(&self.metrics_pages, &self.shared.path(&request), request).await,
-        }
+        serve(&self.metrics_router, request).await
     }
+}
+
+/// Lets a router respond. Unless the body is [`Streamed`], it is collected, so that the listener can account for its
+/// memory.
+pub async fn serve(router: &Router, request: Request) -> Response {
+    let Ok(response) = router.clone().call(request).await;
+    let (mut head, body) = response.into_parts();
+    if head.extensions.get::<Streamed>().is_some() {
+        head.headers.remove(CONTENT_LENGTH);
+        return Response::from_parts(head, Body::new(body));
+    }
+    match to_bytes(body, usize::MAX).await {
+        Ok(page) => Response::from_parts(head, Body::full(page)),
+        Err(error) => plain_response::plain_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+    }
+}
+
+/// The steps before a request of a client port is routed. `CorsLayer` cannot set the CORS fields, because etcd sends all
+/// of them with every response.
+async fn client_front(State((shared, pages)): State<(Arc<Shared>, Router)>, request: PageRequest) -> PageResponse {
+    let mut path = shared.path(&request);
+    if let Some(rest) = path.strip_prefix("/v3beta/") {
+        // Clients of etcd 3.3 use this path. The current API serves them too.
+        path = format!("/v3/{rest}");
+    }
+    if let Some(refusal) = shared.refuse_caller(&request, &path) {
+        return refusal.into_response();
+    }
+    // Web pages of other origins need no access to the metrics.
+    let cors = (path != "/metrics").then(|| shared.options.origins.headers_for(&request)).flatten();
+    let response = match *request.method() {
+        Method::OPTIONS => StatusCode::OK.into_response(),
+        _ => route(pages, &path, shared.options.json, request).await,
+    };
+    (cors.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS), response).into_response()
+}
+
+async fn metrics_front(State((shared, pages)): State<(Arc<Shared>, Router)>, request: PageRequest) -> PageResponse {
+    route(pages, &shared.path(&request), false, request).await
 }
 
 impl Shared {
     /// The path of a request. A gateway also accepts the paths under which etcd's grpc-proxy reports its own state.
-    fn path(&self, request: &Request) -> String {
+    fn path(&self, request: &PageRequest) -> String {
         let path = access::decoded_path(request.uri());
         match path.strip_prefix("/proxy") {
             Some(own @ ("/health" | "/metrics")) if self.options.is_proxy => own.to_owned(),
@@ -171,35 +194,61 @@ impl Shared {
         }
     }
 
-    fn metrics(&self, request: &PageRequest, told_names: bool) -> Response {
+    fn metrics(&self, told_names: bool) -> Response {
         let mut families = self.probes.metrics();
         if told_names {
             families.extend(self.options.names.gather());
             families.sort_by(|one, other| one.name().cmp(other.name()));
         }
-        exposition::page(&families, request.headers())
+        let content_type = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
+        plain_response::with_type(StatusCode::OK, content_type, exposition::encode(&families))
     }
 }
 
-/// Responds with a page. `path` is the path of the request without escapes.
-async fn page(pages: &Router, path: &str, mut request: Request) -> Response {
-    let mut uri = request.uri().clone().into_parts();
-    let query = request.uri().query().unwrap_or_default();
-    uri.path_and_query = format!("{path}?{query}").parse().ok().filter(|_| !path.contains('?'));
-    let Ok(uri) = Uri::from_parts(uri) else { return plain_response::not_found() };
-    *request.uri_mut() = uri;
-    let Ok(response) = pages.clone().call(request).await;
-    // In one piece, so that the listener can account for its memory.
-    let whole = |body| to_bytes(body, usize::MAX).now_or_never().and_then(Result::ok);
-    response.map(|body| Body::full(whole(body).expect("invariant: a page is complete")))
+/// Routes a request as Go's HTTP server does: by `path`, which is its path without escapes.
+async fn route(mut pages: Router, path: &str, has_json: bool, mut request: PageRequest) -> PageResponse {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_');
+    if let Some(redirect) = access::redirect_to_clean_path(&request, has_json) {
+        return redirect.into_response();
+    }
+    if path != request.uri().path() {
+        let mut uri = request.uri().clone().into_parts();
+        let query = request.uri().query().unwrap_or_default();
+        uri.path_and_query = format!("{}?{query}", utf8_percent_encode(path, ESCAPED)).parse().ok();
+        *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
+    }
+    pages.call(request).await.into_response()
 }
 
-async fn operator_metrics(State(shared): State<Arc<Shared>>, request: PageRequest) -> Response {
-    shared.metrics(&request, true)
+/// Serves the JSON API. The websocket extractor of axum would need hyper's server.
+async fn json(State(shared): State<Arc<Shared>>, uri: Uri, request: PageRequest) -> Response {
+    let mut request = request.map(Body::new);
+    let mut response = match websocket::is_upgrade(&request) {
+        true => websocket::upgrade(shared, uri.path(), &mut request).unwrap_or_else(websocket::refusal),
+        false => shared.json(uri.path(), request).await,
+    };
+    if response.body().uncounted() == 0 {
+        response.extensions_mut().insert(Streamed);
+    }
+    response
+}
+
+/// Compresses a page for clients that accept gzip. As in etcd, the response has no `Vary`.
+fn compressed(page: MethodRouter<Arc<Shared>>) -> MethodRouter<Arc<Shared>> {
+    let without_vary = async |mut response: PageResponse| {
+        response.headers_mut().remove(VARY);
+        response
+    };
+    let page: MethodRouter<_> = page.layer(CompressionLayer::new().quality(CompressionLevel::Fastest));
+    page.layer(map_response(without_vary))
+}
+
+async fn operator_metrics(State(shared): State<Arc<Shared>>) -> Response {
+    shared.metrics(true)
 }
 
 async fn client_metrics(State(shared): State<Arc<Shared>>, request: PageRequest) -> Response {
-    shared.metrics(&request, is_local(&request) && !request.headers().contains_key(ORIGIN))
+    shared.metrics(is_local(&request) && !request.headers().contains_key(ORIGIN))
 }
 
 async fn version(State(shared): State<Arc<Shared>>) -> Response {
@@ -232,11 +281,8 @@ pub(crate) fn refused_request(status: StatusCode, fault: &str) -> Response {
 
 /// Serves `GET` alone, without `HEAD`, as etcd does.
 fn get_only<T: 'static>(handler: impl Handler<T, Arc<Shared>>) -> MethodRouter<Arc<Shared>> {
-    let refuse = async || {
-        let mut response = plain_response::plain_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-        response
-    };
+    let refuse =
+        async || ([(ALLOW, "GET")], plain_response::plain_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"));
     get(handler).head(refuse).fallback(refuse)
 }
 

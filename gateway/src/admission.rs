@@ -80,7 +80,7 @@ use self::{
     refusal_log::{RefusalLog, RefusalSummary},
     upstream_quotas::UpstreamQuotas,
 };
-pub use crate::operator::{admin_token::AdminToken, api::ADMIN};
+pub use crate::operator::admin_token::AdminToken;
 pub(crate) use crate::own_calls::gateway_client::GatewayClient;
 use crate::{
     mirror::MirrorView,
@@ -125,6 +125,8 @@ pub(crate) struct Shared {
     /// Limits the logins that run at once.
     logins: LoginLimiter,
     pub(crate) sizes: Mutex<Sizes>,
+    /// The text of the policy file when it was last read.
+    pub(crate) policy_text: Mutex<Option<String>>,
     /// The watches that clients have open, whether the mirror or the upstream serves them.
     pub(crate) watched: Mutex<WatchCounts>,
     pub(crate) memory: MemoryLimiter,
@@ -189,6 +191,7 @@ impl Admission {
             identities: Identities::new(),
             guesses: Mutex::new(FailedLoginLimiter::new(RandomState::new(), self::flowcontrol::seats::now(), 1)),
             logins: LoginLimiter::default(),
+            policy_text: Mutex::default(),
             sizes: Mutex::new(Sizes::new(SIZES)),
             watched: Mutex::default(),
             memory,

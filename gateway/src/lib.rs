@@ -20,7 +20,7 @@ mod request;
 mod stack;
 pub mod upstream;
 
-pub use admission::{ADMIN, AdminToken, Admission, AdmissionConfig, OwnCall, PolicyError, PolicyFile};
+pub use admission::{AdminToken, Admission, AdmissionConfig, OwnCall, PolicyError, PolicyFile};
 pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;
 pub use gateway_id::GatewayId;

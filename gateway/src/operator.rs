@@ -6,6 +6,7 @@ pub(crate) mod draft;
 pub(crate) mod explain;
 pub(crate) mod policy_trial;
 pub(crate) mod recent;
+mod status;
 pub(crate) mod tap;
 pub(crate) mod tap_recording;
 pub(crate) mod top_clients;

@@ -58,7 +58,12 @@ pub enum ClientName<'a> {
 impl Client {
     /// The client's name, from the first source that has a value.
     pub fn name<'a>(&'a self, sources: &[IdentitySource]) -> ClientName<'a> {
-        sources.iter().find_map(|source| self.by(source)).unwrap_or(ClientName::Unknown)
+        // The gateway's own calls have only a listener.
+        sources
+            .iter()
+            .chain(&[IdentitySource::Listener])
+            .find_map(|source| self.by(source))
+            .unwrap_or(ClientName::Unknown)
     }
 
     /// Adds an attribute, written as in a [`Subject`]: `CN=kube-apiserver` or `ip=10.0.0.1`.

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use crate::{Class, Cost, Limits, Mode, OnLimit, Policy, Request, RuleId, units::Rate};
+use crate::{Class, Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, RuleId, units::Rate};
 
 /// The treatment of one request by a policy.
 #[derive(Clone, Debug)]
@@ -20,6 +20,54 @@ pub struct Explanation<'p> {
     pub quotas: Vec<(usize, Vec<u8>)>,
     /// The name of the namespace that the client is restricted to.
     pub namespace: Option<&'p str>,
+    basis: CostBasis,
+}
+
+/// The sizes on which a cost rests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CostBasis {
+    /// The operator gave them, or the cost depends on none.
+    Given,
+    Measured,
+    /// Only the number of objects is known.
+    AssumedSize,
+    Unknown,
+}
+
+/// The mean size of objects if only their number is known.
+const ASSUMED_OBJECT_BYTES: u64 = 1024;
+
+/// The facts about the objects in a request's range.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KnownSizes {
+    /// Their number and mean size, as far as the operator gave them.
+    pub objects: Option<u64>,
+    pub object_bytes: Option<u64>,
+    /// The same from responses that a gateway has seen.
+    pub measured: Option<ExpectedObjects>,
+}
+
+/// Does the same as [`explain`] for the predicted cost, and says which sizes were given, measured or only assumed.
+pub fn explain_with_sizes<'p>(policy: &'p Policy, request: &Request<'_>, known: KnownSizes) -> Explanation<'p> {
+    let objects = known.objects.or(known.measured.map(|measured| measured.objects));
+    let object_bytes = known.object_bytes.or(known.measured.map(|measured| measured.object_bytes));
+    let expected = |objects| ExpectedObjects { objects, object_bytes: object_bytes.unwrap_or(ASSUMED_OBJECT_BYTES) };
+    let cost = Cost::predict(request, objects.map(expected));
+    let basis = match (objects, object_bytes) {
+        _ if cost == Cost::predict(request, Some(expected(0))) => CostBasis::Given,
+        (None, _) => CostBasis::Unknown,
+        (_, None) => CostBasis::AssumedSize,
+        used if used == (known.objects, known.object_bytes) => CostBasis::Given,
+        _ => CostBasis::Measured,
+    };
+    let mut explanation = Explanation { basis, ..explain(policy, request, cost) };
+    if basis == CostBasis::Unknown && request.limit == 0 {
+        let assumed = format!("this has {}", cost.objects);
+        for never in explanation.never.iter_mut().filter(|never| never.contains(".objects ")) {
+            *never = never.replace(&assumed, "and the number in this range is unknown");
+        }
+    }
+    explanation
 }
 
 /// Explains the treatment of a request. Nothing is charged.
@@ -44,6 +92,7 @@ pub fn explain<'p>(policy: &'p Policy, request: &Request<'_>, cost: Cost) -> Exp
         asked,
         never,
         quotas,
+        basis: CostBasis::Given,
         namespace: policy.namespace(request.client).map(|namespace| namespace.name.as_str()),
     }
 }
@@ -71,6 +120,23 @@ impl Explanation<'_> {
         }
     }
 
+    fn write_cost(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Cost { objects, load, units, seats, .. } = self.cost;
+        let basis = match self.basis {
+            CostBasis::Given => String::new(),
+            CostBasis::Measured => ", by the sizes of earlier responses".to_owned(),
+            CostBasis::AssumedSize => format!(", if each object has {ASSUMED_OBJECT_BYTES} bytes"),
+            CostBasis::Unknown => {
+                return writeln!(
+                    f,
+                    "cost      unknown without the number of objects; a first list counts as a large one"
+                );
+            }
+        };
+        let units = format!("{}.{:03}", units / 1_000, units % 1_000);
+        writeln!(f, "cost      {objects} objects, {load} bytes of load, {units} units, {seats} seats{basis}")
+    }
+
     fn limits(&self, f: &mut fmt::Formatter<'_>, name: &str, limits: &Limits, of: &str) -> fmt::Result {
         if limits.is_empty() {
             return Ok(());
@@ -78,6 +144,9 @@ impl Explanation<'_> {
         let rate = |rate: Option<Rate>, burst: Option<crate::units::Quantity>, per: u64, what: &str| {
             let rate = rate?;
             let burst = burst.map_or(rate.amount_per_second(), |burst| burst.0);
+            if self.basis == CostBasis::Unknown && what == "load" {
+                return Some(format!("{what} {rate}, {burst} at once"));
+            }
             let alone = if per == 0 { Duration::ZERO } else { rate.time_for(per) };
             Some(format!("{what} {rate}, {burst} at once (one like this every {alone:?})"))
         };
@@ -99,7 +168,7 @@ impl Explanation<'_> {
 
 impl fmt::Display for Explanation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (policy, cost) = (self.policy, &self.cost);
+        let policy = self.policy;
         let rule = policy.rule(self.class.rule);
         let level = policy.level(rule.level);
         writeln!(f, "verdict   {}", self.verdict())?;
@@ -123,15 +192,7 @@ impl fmt::Display for Explanation<'_> {
                 level.max_wait
             )?,
         }
-        writeln!(
-            f,
-            "cost      {} objects, {} bytes of load, {}.{:03} units, {} seats",
-            cost.objects,
-            cost.load,
-            cost.units / 1_000,
-            cost.units % 1_000,
-            cost.seats
-        )?;
+        self.write_cost(f)?;
         for (quota, budget) in &self.quotas {
             let quota = &policy.quotas[*quota];
             let mode = if quota.mode == Mode::Shadow { " (counts only)" } else { "" };

@@ -1,6 +1,6 @@
 // The console. All data comes from pages of the same port: /metrics, /health, /forebay/v1/ and the JSON API. Keys,
 // values and client names are untrusted, so they are added to the page only as text nodes, never as markup.
-'use strict';
+import { policyEditor } from './editor.js';
 
 const EVERY_MS = 2000;
 const KEPT = 300;
@@ -277,7 +277,9 @@ function loadChart() {
   const history = state.history;
   if (!history) return el('p', { class: 'soft' }, needsGateway());
   const series = [...history.clients.map(({ client, loadBytesPerSecond }) => [client, loadBytesPerSecond]), ['all others', history.otherLoadBytesPerSecond]];
-  const length = history.refused.length, points = 3600 / history.stepSeconds;
+  // The axis is shorter after a start, so that the first minutes can be seen.
+  const length = history.refused.length, minutes = [4, 20].find(span => length * history.stepSeconds <= 60 * span) ?? 60;
+  const points = 60 * minutes / history.stepSeconds;
   if (length < 2) return el('p', { class: 'soft' }, 'the chart begins after half a minute');
   const totals = history.refused.map((_, at) => series.reduce((sum, [, load]) => sum + load[at], 0));
   const top = Math.max(...totals, 1);
@@ -297,12 +299,12 @@ function loadChart() {
     path(`s${index === series.length - 1 ? 'x' : index}`, `M${line.join('L')}L${back.join('L')}Z`);
     below = above;
   });
-  path('refused', history.refused.map((refused, at) => (refused ? `M${x(at)} 203h4` : '')).join('') || 'M0 0');
+  path('refused', history.refused.map((refused, at) => (refused ? `M${x(at)} 203h${-1000 / (points - 1)}` : '')).join('') || 'M0 0');
   const sum = load => load.reduce((all, value) => all + value, 0);
   return el('div', {},
     el('div', { class: 'axis soft' }, el('span', {}, `${bytes(top)}/s`), history.refused.some(refused => refused) ? el('a', { href: '#refusals', class: 'bad' }, 'red: requests were refused') : null),
     svg,
-    el('div', { class: 'axis soft' }, ['1 h ago', '45 min', '30 min', '15 min', 'now'].map(text => el('span', {}, text))),
+    el('div', { class: 'axis soft' }, [4, 3, 2, 1, 0].map(part => el('span', {}, part ? `${minutes * part / 4} min${part === 4 ? ' ago' : ''}` : 'now'))),
     el('ul', { class: 'legend' }, series.map(([name, load], index) => (sum(load) ? el('li', {}, el('i', { class: `s${index === series.length - 1 ? 'x' : index}` }), `${name} `, el('span', { class: 'soft' }, `${bytes(load[length - 1])}/s now, at most ${bytes(Math.max(...load))}/s`)) : null))));
 }
 
@@ -434,7 +436,8 @@ function explainRefusal(row) {
   dialog(`${row.client} was refused`,
     el('p', {}, `${row.rule} refused ${count(row.refused)} requests (${row.reason}). The client was told: ${row.error}`),
     el('p', {}, 'See what the client asks for:'), el('pre', { tabindex: 0 }, `forebay tap --endpoint ${location.host} --client ${word(row.client)}`),
-    el('p', {}, 'To let it pass, raise the limit of the rule or quota in the policy file. The gateway reads the file again at once. ', el('a', { href: '#policy', onclick: () => $('dialog').close() }, 'Rules and quotas')));
+    el('p', {}, 'To let it pass, raise the limit of the rule or quota in the policy file. The gateway reads the file again at once. ', el('a', { href: '#policy', onclick: () => $('dialog').close() }, 'Rules and quotas'), ' · ',
+      el('a', { href: '#editor', onclick: () => $('dialog').close() }, 'Try a change')));
 }
 
 const budgetName = budget => `${budget.quota} ${budget.prefix} ${budget.resource}`;
@@ -472,43 +475,48 @@ function policy() {
   ];
 }
 
-const asked = { client: 'ip=127.0.0.1', rpc: 'Range', key: '/registry/pods/', objects: '1000', file: '' };
+const asked = { client: 'ip=127.0.0.1', rpc: 'Range', key: '/registry/pods/', objects: '', answer: '' };
 
 function dryRun() {
-  const out = el('pre', { id: 'dry-run', tabindex: 0 });
+  const out = el('pre', { id: 'dry-run', tabindex: 0 }, asked.answer);
   const field = (name, label) => el('label', {}, label, el('input', { name, value: asked[name], size: name === 'key' ? 18 : 12, oninput: event => { asked[name] = event.target.value; } }));
   const ask = async event => {
     event.preventDefault();
     const response = await admin(`explain?${new URLSearchParams({ client: asked.client, rpc: asked.rpc, key: asked.key, objects: asked.objects, prefix: 'true' })}`);
-    out.textContent = await response.text();
-  };
-  const file = el('textarea', { rows: 4, cols: 44, 'aria-label': 'policy file', placeholder: 'apiVersion: forebay.dev/v1alpha1 ...', oninput: event => { asked.file = event.target.value; } }, asked.file);
-  const trial = async event => {
-    event.preventDefault();
-    const response = await admin('policy/try', { method: 'POST', body: file.value });
-    const text = await response.text();
-    try { out.textContent = JSON.stringify(JSON.parse(text), null, 2); } catch { out.textContent = text; }
+    out.textContent = asked.answer = await response.text();
   };
   return [
     el('form', { class: 'row', onsubmit: ask }, field('client', 'client'), field('rpc', 'rpc'), field('key', 'prefix'), field('objects', 'objects'), el('button', {}, 'Explain')),
-    el('form', { class: 'row', onsubmit: trial }, file, el('button', {}, 'Try this policy')),
     out,
   ];
+}
+
+// The editor is made once, so that its text stays while the operator looks at other views.
+let editorCards = null;
+
+function editor() {
+  if (!state.policy) return [card('Policy editor', '', el('p', { class: 'soft' }, needsGateway()))];
+  editorCards ??= policyEditor({ el, card, table, lasting, admin });
+  return editorCards;
 }
 
 function watches() {
   const served = name => labels => labels.served === name;
   const all = rate('forebay_mirror_requests_total');
-  const reasons = ['hit', 'absent', 'uncovered', 'lagging', 'window', 'unvouched', 'unavailable'];
+  const reasons = Object.entries({
+    hit: 'by the mirror', absent: 'upstream: no mirror', uncovered: 'upstream: keys not mirrored', lagging: 'upstream: mirror lags',
+    window: 'upstream: revision too old', unvouched: 'upstream: permission not confirmed', unavailable: 'error: upstream unavailable',
+  });
   const ratio = sum('forebay_mirror_watchers') / Math.max(1, sum('forebay_mirror_upstream_watches'));
-  const mirror = now().has('forebay_mirror_serving') ? [
+  const mirror = now().has('forebay_mirror_serving') && isMirroring() ? [
     figure('Client watches', count(sum('forebay_mirror_watchers')), series('forebay_mirror_watchers')),
     figure('Upstream watches', count(sum('forebay_mirror_upstream_watches')), series('forebay_mirror_upstream_watches')),
     figure('Clients for each upstream watch', count(ratio)),
     figure('Behind by', `${count(sum('forebay_mirror_lag_revisions'))} revisions`, series('forebay_mirror_lag_revisions')),
-    card('Reads and watches by how they were answered', 'w6', table(['ANSWERED', '/s', 'SHARE'], reasons.map(name => [name, number(0, count(rate('forebay_mirror_requests_total', served(name)))), number(0, share(all ? rate('forebay_mirror_requests_total', served(name)) / all : 0))]))),
+    card('Reads and watches by how they were answered', 'w6', table(['ANSWERED', '/s', 'SHARE'], reasons.map(([name, text]) => [text, number(0, count(rate('forebay_mirror_requests_total', served(name)))), number(0, share(all ? rate('forebay_mirror_requests_total', served(name)) / all : 0))]))),
     card('The mirror', 'w6', table(['', ''], [
       ['serves', sum('forebay_mirror_serving') ? 'yes' : 'no'], ['memory', bytes(sum('forebay_mirror_bytes'))],
+      ['file', sum('forebay_mirror_file_bytes') ? bytes(sum('forebay_mirror_file_bytes')) : 'none'],
       ['behind for', lasting(sum('forebay_mirror_lag_seconds'))],
       ['99 % of freshness rounds within', shownTime(quantile('forebay_mirror_freshness_seconds', 0.99))],
       ['reads for each round', count(rate('forebay_mirror_freshness_waits_total') / Math.max(1e-9, rate('forebay_mirror_freshness_rounds_total')))],
@@ -810,6 +818,7 @@ const VIEWS = [
   ['overview', 'Overview', overview, true], ['clients', 'Clients', clients, false],
   ['refusals', 'Refusals', refusals, false], ['policy', 'Quotas & policy', policy, false],
   ['watches', 'Watches & mirror', watches, true], ['storage', 'Storage & raft', storage, true], ['keys', 'Keys', keys, false],
+  ['editor', 'Policy editor', editor, false],
 ];
 
 // Links can open a prefix by `#keys:PREFIX` and a key by `#keys=KEY`.
@@ -828,7 +837,7 @@ function draw(all) {
   const [name, , make, isLive] = current();
   document.querySelectorAll('nav a').forEach(link => (link.hash === `#${name}` ? link.setAttribute('aria-current', 'page') : link.removeAttribute('aria-current')));
   const isTyping = $('main').contains(document.activeElement) && /^(INPUT|BUTTON|TEXTAREA)$/.test(document.activeElement.tagName);
-  if (now() && (all || isLive || (name !== 'keys' && !isTyping))) {
+  if (now() && (all || isLive || (name !== 'keys' && name !== 'editor' && !isTyping))) {
     const scrolled = [...document.querySelectorAll('main .scroll')].map(part => part.scrollLeft);
     $('main').replaceChildren(...make().flat());
     document.querySelectorAll('main .scroll').forEach((part, at) => { part.scrollLeft = scrolled[at] || 0; });

@@ -13,10 +13,16 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use forebay_edge::{Body, Response, http::HttpHandler};
+use axum::{
+    Router,
+    extract::{Request, State},
+    middleware::Next,
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use forebay_edge::http::HttpHandler;
 use http::{
-    HeaderValue, StatusCode,
+    StatusCode,
     header::{CONTENT_LENGTH, CONTENT_TYPE},
 };
 use http_body_util::BodyExt as _;
@@ -83,25 +89,30 @@ impl LiveDoctor {
         findings
     }
 
-    /// Returns the page with all problems, for the operator.
-    pub async fn page(&self) -> Response {
-        let is_known = self.0.last.lock().is_some();
-        let problems = if is_known { self.known() } else { self.examine().await };
+    /// The route of the page with all problems, for the operator.
+    pub fn route(&self) -> Router {
+        Router::new().route(PATH, get(LiveDoctor::page)).with_state(self.clone())
+    }
+
+    async fn page(State(doctor): State<LiveDoctor>) -> impl IntoResponse {
+        let is_known = doctor.0.last.lock().is_some();
+        let problems = if is_known { doctor.known() } else { doctor.examine().await };
         let shown = problems.iter().map(|Finding { verdict, check, evidence, next }| {
             json!({"verdict": verdict.word(), "check": check, "evidence": evidence, "next": next})
         });
-        let page = json!({"url": self.0.target.url, "findings": shown.collect::<Vec<Value>>()});
-        let mut response = Response::new(Body::full(Bytes::from(format!("{page}\n"))));
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        response
+        let page = json!({"url": doctor.0.target.url, "findings": shown.collect::<Vec<Value>>()});
+        ([(CONTENT_TYPE, "application/json")], format!("{page}\n"))
     }
 
-    /// Adds the problems of the cluster to a successful response of `/health` or `/readyz`.
-    pub async fn annotate(&self, path: &str, response: Response) -> Response {
-        if response.status() != StatusCode::OK {
+    /// A middleware that adds the problems of the cluster to a successful response of `/health` or `/readyz?verbose`.
+    pub async fn annotate(State(doctor): State<LiveDoctor>, request: Request, next: Next) -> Response {
+        let (uri, is_get) = (request.uri().clone(), request.method() == http::Method::GET);
+        let is_verbose = uri.query().is_some_and(|query| query.split('&').any(|pair| pair.starts_with("verbose")));
+        let (path, response) = (uri.path(), next.run(request).await);
+        if !is_get || response.status() != StatusCode::OK || !(path == "/health" || is_verbose) {
             return response;
         }
-        let problems = self.known();
+        let problems = doctor.known();
         let shown: Vec<(&str, &str)> = problems
             .iter()
             .filter(|finding| STATE.contains(&finding.check))
@@ -120,7 +131,7 @@ impl LiveDoctor {
             format!("{}{lines}ok\n", listed.strip_suffix("ok\n").unwrap_or(&listed))
         };
         head.headers.remove(CONTENT_LENGTH);
-        Response::from_parts(head, Body::full(text))
+        Response::from_parts(head, text.into())
     }
 }
 

@@ -1,7 +1,7 @@
 //! `forebay policy explain`: builds a request from flags and explains how a policy handles it.
 
 use bytes::Bytes;
-use forebay_policies::{Answer, Client, Cost, ExpectedObjects, Request, Rpc, explain, prefix};
+use forebay_policies::{Answer, Client, Request, Rpc, explain, prefix};
 use forebay_proto::KeyRange;
 
 use super::{Report, files::read};
@@ -44,7 +44,7 @@ impl Default for Settings {
             bytes: 256,
             ops: 1,
             objects: 0,
-            object_bytes: 1_024,
+            object_bytes: 0,
         }
     }
 }
@@ -70,7 +70,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(REQUEST, "bytes", Uint(|s| &mut s.bytes), "The size of the request."),
         flag(REQUEST, "ops", Uint(|s| &mut s.ops), "The operations of a txn."),
         flag(KNOWN, "objects", Uint(|s| &mut s.objects), "How many objects there are; 0 when it is not known."),
-        flag(KNOWN, "object-bytes", Uint(|s| &mut s.object_bytes), "Their mean size."),
+        flag(KNOWN, "object-bytes", Uint(|s| &mut s.object_bytes), "Their mean size; 0 when it is not known."),
     ]
 }
 
@@ -100,9 +100,9 @@ pub fn explain(path: &str, args: &[String]) -> Report {
     };
     let keys = keys(&settings);
     let request = settings.request(&client, rpc, &keys);
-    let expected = (settings.objects > 0)
-        .then_some(ExpectedObjects { objects: settings.objects, object_bytes: settings.object_bytes });
-    let explanation = explain::explain(&loaded.policy, &request, Cost::predict(&request, expected));
+    let [objects, object_bytes] = [settings.objects, settings.object_bytes].map(|given| (given > 0).then_some(given));
+    let known = explain::KnownSizes { objects, object_bytes, measured: None };
+    let explanation = explain::explain_with_sizes(&loaded.policy, &request, known);
     Report { page: explanation.to_string(), problems: warnings, status: 0 }
 }
 

@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use axum::{Router, middleware::from_fn_with_state, routing::any_service};
 use forebay_edge::{
     Api, Request, Response, Service,
     grpc::inflated,
@@ -18,20 +19,20 @@ use forebay_edge::{
     listener::{self, Drain, Limits, Listener, Port, is_grpc},
     tls::Acceptor,
 };
-use forebay_gateway::{ADMIN, Admission};
+use forebay_gateway::Admission;
 use forebay_server::PeerPorts;
 use futures::future::BoxFuture;
-use http::Method;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     net::{TcpListener, TcpSocket, UnixListener},
     task::JoinSet,
 };
+use tower_http::catch_panic::CatchPanicLayer;
 
 use super::tls::PeerTls;
 use crate::{
     console,
-    doctor::live::{self, LiveDoctor},
+    doctor::live::LiveDoctor,
     flags::url::{Address, Url},
     openapi,
 };
@@ -208,7 +209,7 @@ impl Ports {
         for BoundPort { listener, serves, is_tls } in bound.0 {
             let tls = is_tls.then(|| tls.cloned().expect("invariant: a certificate was asked for every https URL"));
             let port = Port { listener, tls };
-            let service = PortService { fronts: fronts.clone(), serves };
+            let service = PortService { fronts: fronts.clone(), router: fronts.router(serves), serves };
             serving.spawn(listener::serve(port, service, limits.clone(), drain.clone(), grace));
         }
         Ports { drain, serving }
@@ -221,56 +222,34 @@ impl Ports {
     }
 }
 
-/// The service of one port.
+impl Fronts {
+    /// The router for everything on a port that is not gRPC.
+    fn router(&self, serves: Serves) -> Router {
+        let of_etcd = if serves == Serves::Metrics { &self.http.metrics_router } else { &self.http.client_router };
+        let health = any_service(of_etcd.clone()).layer(from_fn_with_state(self.doctor.clone(), LiveDoctor::annotate));
+        let of_operator = match &self.admission {
+            Some(admission) => admission.operator_routes(self.doctor.route()),
+            None => self.doctor.route(),
+        };
+        let routes = of_etcd.clone().route("/health", health.clone()).route("/readyz", health);
+        // Without this layer, a panic would end all calls of the connection.
+        routes.merge(of_operator).merge(console::routes()).merge(openapi::route()).layer(CatchPanicLayer::new())
+    }
+}
+
+/// The service of one port. gRPC bypasses the router.
 struct PortService {
     fronts: Fronts,
+    router: Router,
     serves: Serves,
 }
 
 impl Service for PortService {
     fn call(&self, request: Request) -> BoxFuture<'_, Response> {
-        let Fronts { grpc, max_message_bytes, http, admission, doctor } = &self.fronts;
-        if self.serves != Serves::Grpc && request.method() == Method::GET {
-            let uri = request.uri();
-            let is_verbose = uri.query().is_some_and(|query| query.split('&').any(|pair| pair.starts_with("verbose")));
-            match uri.path() {
-                live::PATH => {
-                    // It names members, quotas and folders.
-                    return match admission {
-                        Some(admission) if !admission.is_operator(&request) => Box::pin(admission.admin(request)),
-                        _ => Box::pin(doctor.page()),
-                    };
-                }
-                path if path == "/health" || (path == "/readyz" && is_verbose) => {
-                    let path = path.to_owned();
-                    let is_metrics = self.serves == Serves::Metrics;
-                    return Box::pin(async move {
-                        let page = if is_metrics { http.metrics(request).await } else { http.client(request).await };
-                        doctor.annotate(&path, page).await
-                    });
-                }
-                _ => {}
-            }
+        if self.serves == Serves::Grpc || self.serves == Serves::Both && is_grpc(&request) {
+            return self.fronts.grpc.call(inflated(request, self.fronts.max_message_bytes));
         }
-        if self.serves != Serves::Grpc
-            && let Some(admission) = admission
-            && request.uri().path().starts_with(ADMIN)
-        {
-            return Box::pin(admission.admin(request));
-        }
-        let is_grpc = is_grpc(&request);
-        if self.serves != Serves::Grpc
-            && !is_grpc
-            && let Some(page) = console::answer(&request).or_else(|| openapi::answer(&request))
-        {
-            return Box::pin(std::future::ready(page));
-        }
-        match self.serves {
-            Serves::Grpc => grpc.call(inflated(request, *max_message_bytes)),
-            Serves::Both if is_grpc => grpc.call(inflated(request, *max_message_bytes)),
-            Serves::Both | Serves::Http => Box::pin(http.client(request)),
-            Serves::Metrics => Box::pin(http.metrics(request)),
-        }
+        Box::pin(forebay_edge::http::serve(&self.router, request))
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
-    browser::{Page, chromium},
+    browser::{Page, chromium, flags},
     peers, session,
     target::{Kind, Target},
 };
@@ -24,7 +24,8 @@ fn open(chromium: &PathBuf, url: &str, size: &str) -> anyhow::Result<(String, Ve
     let output = Command::new("timeout")
         .arg("60")
         .arg(chromium)
-        .args(["--headless", "--no-sandbox", "--disable-gpu", "--enable-logging=stderr", "--v=0"])
+        .args(flags())
+        .args(["--enable-logging=stderr", "--v=0"])
         .args(["--virtual-time-budget=9000", "--dump-dom"])
         .arg(format!("--window-size={size}"))
         .arg(format!("--user-data-dir={}", profile.path().display()))
@@ -63,6 +64,7 @@ async fn every_view(chromium: &PathBuf) -> anyhow::Result<()> {
         ("", "99 % of unary calls within"),
         ("#clients", "requests × objects × size"),
         ("#policy", "forebay-catch-all"),
+        ("#editor", "The policy is valid."),
         ("#watches", "mirror serves"),
         ("#storage", "CONNECTIONS"),
         ("#keys", "3 keys under everything"),
@@ -212,4 +214,70 @@ async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() {
         println!("{size:?} dark {is_dark}: first contentful paint after {fastest:.0} ms");
         assert!(fastest < PAINT_MS, "first contentful paint after {fastest:.0} ms");
     }
+}
+
+/// Waits until the page shows a text.
+async fn shows(page: &mut Page, text: &str) -> anyhow::Result<()> {
+    page.until(&format!("document.body?.innerText.includes({text:?}) === true")).await
+}
+
+/// Replaces a part of the text in the policy editor.
+async fn edit(page: &mut Page, from: &str, to: &str) -> anyhow::Result<()> {
+    let typed = format!("text.value = text.value.replace({from:?}, {to:?}); text.dispatchEvent(new Event('input'))");
+    page.eval(&format!("{{ const text = document.querySelector('textarea'); {typed} }}")).await.map(drop)
+}
+
+async fn follow_the_manual(chromium: &Path) -> anyhow::Result<()> {
+    let (scratch, program) = (tempfile::tempdir()?, peers::forebay().context(peers::BUILD)?);
+    let policy = scratch.path().join("policy.yaml");
+    fs::write(&policy, Command::new(&program).args(["policy", "default", "--for", "kubernetes"]).output()?.stdout)?;
+    let (member, at) = (Target::start(Kind::Server, &[]).await?, free_address()?);
+    let args = format!("gateway --endpoints={} --listen-client-urls=http://{at} --policy", member.client);
+    let args: Vec<String> = args.split(' ').map(str::to_owned).chain([policy.display().to_string()]).collect();
+    let _gateway = Process::start(&program, &args, at, scratch.path().join("log"))?;
+
+    let (_, example) = include_str!("../../../docs/JSON.md").split_once("```html").context("an example")?;
+    let example = example.split("```").next().unwrap_or_default().replace("127.0.0.1:2379", &at.to_string());
+    let file = scratch.path().join("example.html");
+    fs::write(&file, example)?;
+    let mut page = Page::open(chromium, (390, 800), false, &format!("file://{}", file.display())).await?;
+    shows(&mut page, "PUT app/color = grün").await?;
+
+    // The operator tightens the policy, after a mistake and a dry run.
+    let list = format!(
+        "Promise.all(Array.from({{length: 20}}, () => fetch('http://{at}/v3/kv/range', \
+         {{method: 'POST', body: '{{\"key\":\"YXBwLw==\",\"range_end\":\"YXBwMA==\"}}'}}))).then(() => window.listed = true)"
+    );
+    page.eval(&list).await?;
+    page.until("window.listed === true").await?;
+    let mut page = Page::open(chromium, (390, 800), false, &format!("http://{at}/console/#editor")).await?;
+    shows(&mut page, "The policy is valid.").await?;
+    edit(&mut page, "requests: 200/s, burst: 1000", "reqests: 1/m, burst: 1").await?;
+    shows(&mut page, "A gateway would refuse this file.").await?;
+    page.eval("document.querySelector('#checks button').click()").await?;
+    let selected =
+        "(text => text.value.slice(text.selectionStart, text.selectionEnd))(document.querySelector('textarea'))";
+    page.until(&format!("{selected}.includes('reqests')")).await?;
+    edit(&mut page, "reqests", "requests").await?;
+    shows(&mut page, "The policy is valid.").await?;
+    page.eval(&press("Try on the last hour")).await?;
+    page.until("document.querySelector('#trial tbody tr')?.innerText.includes('ip=127.0.0.1') === true").await?;
+    ensure!(page.eval("document.documentElement.scrollWidth").await? == 390, "the page is wider than a phone");
+
+    fs::write(&policy, page.eval("document.querySelector('textarea').value").await?.as_str().context("a text")?)?;
+    page.eval(&format!("location.hash = 'refusals'; setInterval(() => {list}, 1000)")).await?;
+    shows(&mut page, "what now?").await?;
+    shows(&mut page, "ip=127.0.0.1").await?;
+    ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client() {
+    let test = "console::a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client";
+    let Some(chromium) = chromium() else { return peers::skip_extra(test, INSTALL) };
+    if let Some(missing) = Kind::Server.missing() {
+        return peers::skip(test, missing);
+    }
+    follow_the_manual(&chromium).await.unwrap();
 }

@@ -3,19 +3,20 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ::http::{
-    HeaderMap, HeaderValue, Method, StatusCode, Uri,
+    HeaderName, HeaderValue, Method, StatusCode, Uri,
     header::{
         ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, FORWARDED, HOST,
         LOCATION, ORIGIN,
     },
 };
+use axum::extract::Request;
 
 use super::{
     Shared,
     plain_response::{empty, plain_error, with_type},
 };
 use crate::{
-    Request, Response,
+    Response,
     listener::{Peer, without_default_port},
     tls::TlsPeer,
 };
@@ -31,12 +32,17 @@ pub enum Origins {
 }
 
 impl Origins {
-    /// The value of `Access-Control-Allow-Origin`, if the page may read the response.
-    pub(super) fn headers_for(&self, request: &Request) -> Option<HeaderValue> {
-        match self {
-            Origins::Any => Some(HeaderValue::from_static("*")),
-            Origins::Listed(_) => request.headers().get(ORIGIN).filter(|origin| self.allows(origin)).cloned(),
-        }
+    /// The CORS fields of the response, if the page may read it.
+    pub(super) fn headers_for(&self, request: &Request) -> Option<[(HeaderName, HeaderValue); 3]> {
+        let origin = match self {
+            Origins::Any => HeaderValue::from_static("*"),
+            Origins::Listed(_) => request.headers().get(ORIGIN).filter(|origin| self.allows(origin))?.clone(),
+        };
+        Some([
+            (ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE")),
+            (ACCESS_CONTROL_ALLOW_ORIGIN, origin),
+            (ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization")),
+        ])
     }
 
     fn allows(&self, origin: &HeaderValue) -> bool {
@@ -70,16 +76,6 @@ fn is_same_origin(one: &str, other: &str) -> bool {
         Some([scheme, without_default_port(scheme, host.trim_end_matches('/'))].map(str::to_ascii_lowercase))
     };
     one == other || parts(one).is_some_and(|one| parts(other) == Some(one))
-}
-
-pub(super) fn with_cors(mut response: Response, origin: Option<HeaderValue>) -> Response {
-    if let Some(origin) = origin {
-        let headers: &mut HeaderMap = response.headers_mut();
-        headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
-        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static("accept, content-type, authorization"));
-    }
-    response
 }
 
 impl Shared {

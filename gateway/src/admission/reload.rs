@@ -88,7 +88,7 @@ impl Admission {
     ///
     /// If the file cannot be used, the last good policy stays in force, and the log and a metric report the error.
     pub async fn run(&self, file: Option<PolicyFile>) {
-        let mut seen = file.as_ref().and_then(|file| file.text().ok());
+        *self.0.policy_text.lock() = file.as_ref().and_then(|file| file.text().ok());
         let mut looks = time::interval(LOOK);
         let mut window_parts = time::interval(WINDOW / PARTS as u32);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -104,9 +104,9 @@ impl Admission {
             if let Some(file) = &file {
                 let reading = file.clone();
                 let Ok(read) = tokio::task::spawn_blocking(move || reading.text()).await else { continue };
-                if read.as_ref().ok() != seen.as_ref() {
+                if read.as_ref().ok() != self.0.policy_text.lock().as_ref() {
                     self.load(file, read.as_deref());
-                    seen = read.ok();
+                    *self.0.policy_text.lock() = read.ok();
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! The operator's HTTP API, in JSON: `/forebay/v1/top`, `/history`, `/refusals`, `/policy`, `/quota`,
 //! `/explain`, `/draft` and `/tap`.
 //!
+//! `/forebay/v1/policy/file` has the text of the policy file, and `/policy/check` lists the problems of another one.
 //! `/forebay/v1/policy/try` takes a policy file and shows what it would have done with the requests of the last hour.
 //! `/forebay/v1/policy/mode` lets a rule enforce its limits or only count, until the policy file is loaded again. It
 //! needs an admin token.
@@ -11,273 +12,191 @@
 //!
 //! [`AdmissionConfig::admin_token`]: crate::AdmissionConfig::admin_token
 
-use std::sync::Arc;
+use std::{convert::Infallible, fmt::Display};
 
-use bytes::Bytes;
-use forebay_edge::{
-    Body, Request, Response,
-    http::{is_cross_origin, is_local},
+use axum::{
+    Extension, Router,
+    body::Body,
+    extract::{DefaultBodyLimit, FromRequest, RawQuery, Request, State},
+    middleware::{Next, from_fn_with_state},
+    response::{IntoResponse as _, Response},
+    routing::{get, post},
 };
+use bytes::Bytes;
+use forebay_edge::http::{Streamed, is_cross_origin, is_local};
 use forebay_policies::{
-    LevelId, Mode, RuleId,
-    file::{self, FILE_BYTES_MAX},
+    Mode,
+    file::{self, FILE_BYTES_MAX, LoadedPolicy, Problem},
 };
 use futures::stream;
 use http::{
-    HeaderValue, Method, StatusCode,
-    header::{AUTHORIZATION, CONTENT_TYPE},
+    Method, StatusCode,
+    header::{AUTHORIZATION, CONTENT_TYPE, COOKIE},
 };
-use http_body::Frame;
-use http_body_util::{BodyExt as _, Limited, StreamBody};
 use serde_json::{Value, json};
-use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::sync::broadcast::error::RecvError;
+use tower_http::{sensitive_headers::SetSensitiveRequestHeadersLayer, trace::TraceLayer};
 
-use super::{explain::pairs, policy_trial::PolicyTrialError};
-use crate::admission::{Admission, Shared, WINDOW, now, quotas::Usage};
-
-/// The prefix of all paths of this API.
-pub const ADMIN: &str = "/forebay/v1/";
+use super::{explain::pairs, policy_trial::PolicyTrialError, status};
+use crate::admission::Admission;
 
 impl Admission {
-    /// Handles a request whose path begins with [`ADMIN`].
-    pub async fn admin(&self, request: Request) -> Response {
-        if let Err(refusal) = self.check_access(&request) {
-            return text(StatusCode::FORBIDDEN, refusal);
-        }
-        let path = request.uri().path().strip_prefix(ADMIN).unwrap_or_default().to_owned();
-        match (&path[..], request.method()) {
-            ("policy/try", &Method::POST) => self.policy_trial(request).await,
-            ("policy/mode", &Method::POST) => self.change_mode(request.uri().query().unwrap_or_default()),
-            (_, method) if method != Method::GET => text(StatusCode::METHOD_NOT_ALLOWED, "nothing can be changed here"),
-            ("top", _) => json(&self.0.top()),
-            ("history", _) => json(&self.0.recent.lock().load_json()),
-            ("refusals", _) => json(&self.0.recent.lock().refusals_json()),
-            ("policy", _) => json(&self.0.policy_status()),
-            ("quota", _) => json(&self.0.quota_status(self.usage().await)),
-            ("explain", _) => match self.0.explain(request.uri().query().unwrap_or_default()) {
-                Ok(page) => with_type("text/plain; charset=utf-8", Body::full(page)),
-                Err(error) => text(StatusCode::BAD_REQUEST, error),
-            },
-            ("draft", _) => match self.0.draft(request.uri().query().unwrap_or_default()) {
-                Ok(rule) => json(&rule),
-                Err(error) => text(StatusCode::BAD_REQUEST, error),
-            },
-            ("tap", _) => tap(self.0.tap.open()),
-            _ => text(
-                StatusCode::NOT_FOUND,
-                "there is top, history, refusals, policy, policy/try, policy/mode, quota, explain, draft and tap",
-            ),
-        }
-    }
-
-    /// Returns true if the request may read the pages of this API.
-    pub fn is_operator(&self, request: &Request) -> bool {
-        self.check_access(request).is_ok()
-    }
-
-    fn check_access(&self, request: &Request) -> Result<(), &'static str> {
-        let Some(token) = &self.0.admin_token else {
-            let refusal = "only this machine is told, as 127.0.0.1, ::1 or localhost and not through a proxy; \
-                           --admin-token-file opens this to others";
-            // A browser sends a simple POST of any page without asking first.
-            if request.method() == Method::POST && is_cross_origin(request) {
-                return Err("a web page of another server may not send this");
-            }
-            return is_local(request).then_some(()).ok_or(refusal);
+    /// The routes of the API. `more` has further routes that only the operator may use.
+    pub fn operator_routes(&self, more: Router) -> Router {
+        let page = |page: fn(&Admission) -> Value| get(move |State(admission)| async move { json(&page(&admission)) });
+        let unknown = async || {
+            let known = "top, history, refusals, policy, policy/file, policy/check, policy/try, policy/mode, quota, explain, draft and tap";
+            text(StatusCode::NOT_FOUND, format_args!("there is {known}"))
         };
-        let said = request.headers().get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-        let brings = said.is_some_and(|said| token.is(said));
-        brings.then_some(()).ok_or("only who brings the admin token is told: Authorization: Bearer TOKEN")
-    }
-
-    /// Changes the mode of a rule. The query is `rule=NAME&mode=Enforce` or `rule=NAME&mode=Shadow`.
-    fn change_mode(&self, query: &str) -> Response {
-        if self.0.admin_token.is_none() {
-            return text(StatusCode::FORBIDDEN, "nothing can be changed without an admin token: --admin-token-file");
-        }
-        let (mut name, mut mode) = (None, None);
-        for pair in pairs(query) {
-            match pair {
-                Ok(("rule", value)) => name = Some(value),
-                Ok(("mode", value)) => mode = Some(value),
-                Ok((other, _)) => {
-                    return text(StatusCode::BAD_REQUEST, format_args!("{other:?}: there is rule and mode"));
-                }
-                Err(error) => return text(StatusCode::BAD_REQUEST, error),
-            }
-        }
-        let (Some(name), Some(mode)) = (name, mode) else {
-            return text(StatusCode::BAD_REQUEST, "say which: policy/mode?rule=NAME&mode=Enforce");
+        let log = |request: &Request, _: &tracing::Span| {
+            tracing::debug!(method = %request.method(), uri = %request.uri(), headers = ?request.headers(), "operator API");
         };
-        let mode = match &mode[..] {
-            "Enforce" => Mode::Enforce,
-            "Shadow" => Mode::Shadow,
-            other => return text(StatusCode::BAD_REQUEST, format_args!("{other:?} is no mode: Enforce or Shadow")),
-        };
-        let mut policy = self.0.active_policy.load().policy.clone();
-        let own = policy.rules.iter_mut().find(|rule| rule.name == name && !rule.is_ours());
-        let Some(rule) = own else {
-            return text(StatusCode::NOT_FOUND, format_args!("the policy file has no rule {name:?}"));
-        };
-        rule.mode = mode;
-        tracing::warn!(rule = name, mode = self::mode(mode), "an operator changed the mode of a rule");
-        self.set_policy(policy);
-        json(&self.0.policy_status())
-    }
-
-    async fn policy_trial(&self, request: Request) -> Response {
-        let body = Limited::new(request.into_body(), FILE_BYTES_MAX).collect().await;
-        let Ok(body) = body else { return text(StatusCode::PAYLOAD_TOO_LARGE, "a policy file has a MiB at most") };
-        let file = file::decode(&body.to_bytes()).map_err(|problem| vec![problem]);
-        match file.and_then(|file| file::load(&file)) {
-            Ok(loaded) => match self.try_policy(loaded.policy).await {
-                Ok(comparison) => json(&json!(comparison)),
-                Err(error @ PolicyTrialError::TooSlow) => text(StatusCode::SERVICE_UNAVAILABLE, error),
-                Err(error @ PolicyTrialError::Failed(_)) => text(StatusCode::INTERNAL_SERVER_ERROR, error),
-            },
-            Err(problems) => {
-                let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                let mut response = json(&json!({"problems": problems}));
-                *response.status_mut() = StatusCode::BAD_REQUEST;
-                response
-            }
-        }
+        Router::new()
+            .route("/forebay/v1/top", page(|admission| admission.0.top()))
+            .route("/forebay/v1/history", page(|admission| admission.0.recent.lock().load_json()))
+            .route("/forebay/v1/refusals", page(|admission| admission.0.recent.lock().refusals_json()))
+            .route("/forebay/v1/policy", page(|admission| admission.0.policy_status()))
+            .route("/forebay/v1/policy/file", page(|admission| json!({"text": *admission.0.policy_text.lock()})))
+            .route("/forebay/v1/policy/check", post(policy_check).get(unknown))
+            .route("/forebay/v1/policy/try", post(policy_trial).get(unknown))
+            .route("/forebay/v1/policy/mode", post(change_mode).get(unknown))
+            .route("/forebay/v1/quota", get(quota))
+            .route("/forebay/v1/explain", get(explain))
+            .route("/forebay/v1/draft", get(draft))
+            .route("/forebay/v1/tap", get(tap))
+            .route("/forebay/v1/", get(unknown))
+            .route("/forebay/v1/{*other}", get(unknown))
+            .with_state(self.clone())
+            .merge(more)
+            .method_not_allowed_fallback((StatusCode::METHOD_NOT_ALLOWED, "nothing can be changed here\n"))
+            .route_layer((
+                SetSensitiveRequestHeadersLayer::new([AUTHORIZATION, COOKIE]),
+                TraceLayer::new_for_http().on_request(log).on_failure(()),
+                from_fn_with_state(self.clone(), authorize),
+                DefaultBodyLimit::max(FILE_BYTES_MAX),
+            ))
     }
 }
 
-impl Shared {
-    /// The load by client, prefix and method in the last complete window.
-    fn top(&self) -> Value {
-        let seconds = WINDOW.as_secs_f64();
-        let accounting = self.accounting.lock();
-        let sums = |sums: forebay_policies::heavy::Sums| {
-            json!({
-                "requests": sums.requests,
-                "objects": sums.objects,
-                "bytes": sums.bytes,
-                "queued": sums.queued,
-                "refused": sums.refused,
-                "requestsPerSecond": sums.requests as f64 / seconds,
-                "loadBytesPerSecond": sums.bytes as f64 / seconds,
-            })
-        };
-        let rows = accounting.rows().iter().filter(|row| row.last.requests > 0).map(|row| {
-            let micros = |share| row.latency.quantile(share).map(|latency| latency.as_micros() as u64);
-            let mut shown = sums(row.last);
-            shown["client"] = row.client.as_str().into();
-            shown["prefix"] = row.prefix.escape_ascii().to_string().into();
-            shown["rpc"] = row.rpc.name().into();
-            shown["p50Micros"] = micros(0.5).into();
-            shown["p99Micros"] = micros(0.99).into();
-            shown
-        });
-        let rows: Vec<Value> = rows.collect();
-        let active_policy = self.active_policy.load();
-        let seats = |(limit, taken): (u32, u32)| json!({"limit": limit, "taken": taken});
-        json!({
-            "windowSeconds": seconds,
-            "rows": rows,
-            "other": sums(accounting.other().last),
-            "all": sums(accounting.all().last),
-            "total": sums(accounting.all().total),
-            "seats": {"read": seats(active_policy.reads.seats()), "write": seats(active_policy.writes.seats())},
-            "memory": {"held": self.memory.held(), "limit": self.memory.total()},
-        })
-    }
+/// Lets only the operator through.
+async fn authorize(State(admission): State<Admission>, request: Request, next: Next) -> Response {
+    let said = request.headers().get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+    let refusal = match &admission.0.admin_token {
+        Some(token) if said.is_some_and(|said| token.is(said)) => return next.run(request).await,
+        Some(_) => "only who brings the admin token is told: Authorization: Bearer TOKEN",
+        // A browser sends a simple POST of any page without asking first.
+        None if request.method() == Method::POST && is_cross_origin(&request) => {
+            "a web page of another server may not send this"
+        }
+        None if is_local(&request) => return next.run(request).await,
+        None => {
+            "only this machine is told, as 127.0.0.1, ::1 or localhost and not through a proxy; \
+             --admin-token-file opens this to others"
+        }
+    };
+    text(StatusCode::FORBIDDEN, refusal)
+}
 
-    /// The active policy, with the counters of its rules and levels.
-    fn policy_status(&self) -> Value {
-        let active_policy = self.active_policy.load();
-        let policy = &active_policy.policy;
-        let rules = policy.rules.iter().enumerate().map(|(at, rule)| {
-            json!({
-                "name": rule.name,
-                "mode": mode(rule.mode),
-                "builtIn": rule.is_ours(),
-                "level": policy.level(rule.level).name,
-                "admitted": active_policy.admitted(RuleId(at)),
-                "refused": self.metrics.refused_by(&rule.name),
-                "shadowRefused": self.metrics.shadow_refused_by(&rule.name),
-            })
-        });
-        let rules: Vec<Value> = rules.collect();
-        let levels = policy.levels.iter().enumerate().map(|(at, level)| {
-            let (reads, writes) =
-                (active_policy.reads.occupancy(LevelId(at)), active_policy.writes.occupancy(LevelId(at)));
-            json!({
-                "name": level.name,
-                "exempt": level.exempt,
-                "seats": reads.seats + writes.seats,
-                "nominalSeats": reads.nominal + writes.nominal,
-                "waiting": reads.waiting + writes.waiting,
-                "overloadedQueues": reads.overloaded + writes.overloaded,
-            })
-        });
-        let levels: Vec<Value> = levels.collect();
-        json!({
-            "name": policy.name,
-            "current": self.metrics.policy_is_current.get() == 1,
-            "recordedSeconds": self.recorder.covered(now()).as_secs_f64(),
-            "rules": rules,
-            "levels": levels,
-        })
-    }
+async fn quota(State(admission): State<Admission>) -> Response {
+    json(&admission.0.quota_status(admission.usage().await))
+}
 
-    fn quota_status(&self, usage: Vec<Usage>) -> Value {
-        let active_policy = self.active_policy.load();
-        let quotas = active_policy.policy.quotas.iter().map(|quota| {
-            json!({
-                "quota": quota.name,
-                "prefix": quota.prefix.escape_ascii().to_string(),
-                "mode": mode(quota.mode),
-                "warnAtPercent": quota.warn_at.0,
-                "hardObjects": quota.hard.objects,
-                "hardObjectBytes": quota.hard.object_bytes,
-            })
-        });
-        let quotas: Vec<Value> = quotas.collect();
-        let budgets = usage.into_iter().map(|Usage { quota, prefix, resource, used, hard }| {
-            json!({"quota": &*quota, "prefix": prefix, "resource": resource, "used": used, "hard": hard})
-        });
-        let budgets: Vec<Value> = budgets.collect();
-        json!({"quotas": quotas, "budgets": budgets})
+async fn explain(State(admission): State<Admission>, RawQuery(query): RawQuery) -> Response {
+    admission.0.explain(&query.unwrap_or_default()).map_or_else(bad_request, String::into_response)
+}
+
+async fn draft(State(admission): State<Admission>, RawQuery(query): RawQuery) -> Response {
+    admission.0.draft(&query.unwrap_or_default()).map_or_else(bad_request, |rule| json(&rule))
+}
+
+/// Changes the mode of a rule. The query is `rule=NAME&mode=Enforce` or `rule=NAME&mode=Shadow`.
+async fn change_mode(State(admission): State<Admission>, RawQuery(query): RawQuery) -> Response {
+    if admission.0.admin_token.is_none() {
+        return text(StatusCode::FORBIDDEN, "nothing can be changed without an admin token: --admin-token-file");
+    }
+    let query: Vec<_> = match pairs(query.as_deref().unwrap_or_default()).collect() {
+        Ok(query) => query,
+        Err(error) => return bad_request(error),
+    };
+    if let Some((other, _)) = query.iter().find(|(name, _)| !["rule", "mode"].contains(name)) {
+        return bad_request(format_args!("{other:?}: there is rule and mode"));
+    }
+    let value = |wanted| query.iter().rfind(|(name, _)| *name == wanted).map(|(_, value)| value.as_str());
+    let (name, mode) = match value("rule").zip(value("mode")) {
+        Some((name, "Enforce")) => (name, Mode::Enforce),
+        Some((name, "Shadow")) => (name, Mode::Shadow),
+        Some((_, other)) => return bad_request(format_args!("{other:?} is no mode: Enforce or Shadow")),
+        None => return bad_request("say which: policy/mode?rule=NAME&mode=Enforce"),
+    };
+    let mut policy = admission.0.active_policy.load().policy.clone();
+    let Some(rule) = policy.rules.iter_mut().find(|rule| rule.name == name && !rule.is_ours()) else {
+        return text(StatusCode::NOT_FOUND, format_args!("the policy file has no rule {name:?}"));
+    };
+    rule.mode = mode;
+    tracing::warn!(rule = name, mode = status::mode(mode), "an operator changed the mode of a rule");
+    admission.set_policy(policy);
+    json(&admission.0.policy_status())
+}
+
+/// The policy file in the body of a request, or its problems.
+struct PostedPolicy(Result<LoadedPolicy, Vec<Problem>>);
+
+impl FromRequest<Admission> for PostedPolicy {
+    type Rejection = Response;
+
+    async fn from_request(request: Request, state: &Admission) -> Result<PostedPolicy, Response> {
+        let body = Bytes::from_request(request, state).await;
+        let body = body.map_err(|_| text(StatusCode::PAYLOAD_TOO_LARGE, "a policy file has a MiB at most"))?;
+        // A long file with many problems takes seconds.
+        let load = move || file::load(&file::decode(&body).map_err(|problem| vec![problem])?);
+        let loaded = tokio::task::spawn_blocking(load).await;
+        loaded.map(PostedPolicy).map_err(|error| text(StatusCode::INTERNAL_SERVER_ERROR, error))
     }
 }
 
-fn mode(mode: Mode) -> &'static str {
-    match mode {
-        Mode::Enforce => "Enforce",
-        Mode::Shadow => "Shadow",
+async fn policy_check(PostedPolicy(loaded): PostedPolicy) -> Response {
+    let is_valid = loaded.is_ok();
+    let problems = loaded.map_or_else(|errors| errors, |loaded| loaded.warnings).into_iter();
+    let shown = |Problem { line, column, path, text, hint }| json!({"line": line, "column": column, "path": path, "text": text, "hint": hint});
+    json(&json!({"valid": is_valid, "problems": problems.map(shown).collect::<Value>()}))
+}
+
+async fn policy_trial(State(admission): State<Admission>, PostedPolicy(loaded): PostedPolicy) -> Response {
+    match loaded {
+        Ok(loaded) => match admission.try_policy(loaded.policy).await {
+            Ok(comparison) => json(&json!(comparison)),
+            Err(error @ PolicyTrialError::TooSlow) => text(StatusCode::SERVICE_UNAVAILABLE, error),
+            Err(error @ PolicyTrialError::Failed(_)) => text(StatusCode::INTERNAL_SERVER_ERROR, error),
+        },
+        Err(problems) => {
+            let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+            (StatusCode::BAD_REQUEST, json(&json!({"problems": problems}))).into_response()
+        }
     }
 }
 
 /// Sends every request from now on, one per line, for as long as the client reads. A client that reads too slowly
 /// misses some, and gets their number.
-fn tap(taps: broadcast::Receiver<Arc<Value>>) -> Response {
-    let lines = stream::unfold(taps, |mut taps| async move {
+async fn tap(State(admission): State<Admission>) -> Response {
+    let lines = stream::unfold(admission.0.tap.open(), |mut taps| async move {
         let line = match taps.recv().await {
             Ok(event) => event.to_string(),
             Err(RecvError::Lagged(missed)) => json!({"missed": missed}).to_string(),
             Err(RecvError::Closed) => return None,
         };
-        let frame = Frame::data(Bytes::from(line + "\n"));
-        Some((Ok::<_, std::convert::Infallible>(frame), taps))
+        Some((Ok::<_, Infallible>(line + "\n"), taps))
     });
-    with_type("application/x-ndjson", Body::new(StreamBody::new(lines)))
+    (Extension(Streamed), [(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 
 fn json(value: &Value) -> Response {
-    with_type("application/json", Body::full(format!("{value}\n")))
+    ([(CONTENT_TYPE, "application/json")], format!("{value}\n")).into_response()
 }
 
-fn with_type(content_type: &'static str, body: Body) -> Response {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
+fn text(status: StatusCode, text: impl Display) -> Response {
+    (status, format!("{text}\n")).into_response()
 }
 
-fn text(status: StatusCode, text: impl std::fmt::Display) -> Response {
-    let mut response = with_type("text/plain; charset=utf-8", Body::full(format!("{text}\n")));
-    *response.status_mut() = status;
-    response
+fn bad_request(reason: impl Display) -> Response {
+    text(StatusCode::BAD_REQUEST, reason)
 }

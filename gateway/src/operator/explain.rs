@@ -2,13 +2,15 @@
 //!
 //! This is a dry run. No request is sent, and no client is charged.
 
-use forebay_policies::{Client, Cost, ExpectedObjects, Request, Rpc, explain, prefix};
+use forebay_policies::{
+    Client, Request, Rpc,
+    explain::{KnownSizes, explain_with_sizes},
+    prefix,
+};
 use forebay_proto::KeyRange;
 
 use crate::admission::Shared;
 
-/// The mean size of objects if the query gives only their number.
-const OBJECT_BYTES: u64 = 1024;
 /// The size of the request, which a query cannot set.
 const REQUEST_BYTES: u64 = 256;
 
@@ -30,33 +32,19 @@ impl Shared {
         let watchers = if writes > 0 { self.watched.lock().hear(keys.iter()) } else { 0 };
         let request =
             Request { keys: &keys, bytes: REQUEST_BYTES, writes, watchers, ..Request::new(&summary.client, rpc) };
-        let expected = summary.objects.map(|objects| ExpectedObjects { objects, object_bytes: summary.object_bytes });
-        let active_policy = self.active_policy.load();
-        Ok(explain::explain(&active_policy.policy, &request, Cost::predict(&request, expected)).to_string())
+        let known = KnownSizes { measured: self.sizes.lock().expected(&request), ..summary.sizes };
+        Ok(explain_with_sizes(&self.active_policy.load().policy, &request, known).to_string())
     }
 }
 
 /// The hypothetical request that a query describes.
+#[derive(Default)]
 struct ExplainQuery {
     client: Client,
     rpc: Option<Rpc>,
     key: String,
     prefix: bool,
-    objects: Option<u64>,
-    object_bytes: u64,
-}
-
-impl Default for ExplainQuery {
-    fn default() -> ExplainQuery {
-        ExplainQuery {
-            client: Client::default(),
-            rpc: None,
-            key: String::new(),
-            prefix: false,
-            objects: None,
-            object_bytes: OBJECT_BYTES,
-        }
-    }
+    sizes: KnownSizes,
 }
 
 impl ExplainQuery {
@@ -69,15 +57,15 @@ impl ExplainQuery {
             "key" => value.clone_into(&mut self.key),
             "prefix" => self.prefix = value == "true",
             "objects" if value.is_empty() => {}
-            "objects" => self.objects = Some(number()?),
-            "objectBytes" => self.object_bytes = number()?,
+            "objects" => self.sizes.objects = Some(number()?),
+            "objectBytes" => self.sizes.object_bytes = Some(number()?),
             other => return Err(format!("{other:?}: there is client, rpc, key, prefix, objects and objectBytes")),
         }
         Ok(())
     }
 }
 
-/// The names and decoded values of a query string.
+/// The names and decoded values of a query string. Unlike axum's `Query`, it refuses broken escapes.
 pub(crate) fn pairs(query: &str) -> impl Iterator<Item = Result<(&str, String), String>> {
     query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -120,6 +108,9 @@ mod tests {
         let text =
             explain("client=ip%3D10.0.0.1&rpc=Range&key=%2Fregistry%2Fpods%2F&prefix=true&objects=5000").unwrap();
         assert!(text.contains("rule"), "{text}");
+        assert!(text.contains("5000 objects") && text.contains("if each object has"), "{text}");
+        let text = explain("key=a&prefix=true").unwrap();
+        assert!(text.contains("cost      unknown") && !text.contains("bytes of load"), "{text}");
         assert!(explain("").is_ok());
         for wrong in ["rpc=Rage", "client=nobody", "objects=many", "kye=a", "key=%zz", "key=%ff", "key=%"] {
             assert!(explain(wrong).is_err(), "{wrong}");

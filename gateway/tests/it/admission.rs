@@ -205,7 +205,7 @@ fn from(address: &str, mut request: Request) -> Request {
 /// Fetches a page for operators, as a request from the same machine.
 async fn page(gateway: &Gateway, name: &str) -> Body {
     let request = http::Request::get(format!("/forebay/v1/{name}")).header("host", "127.0.0.1:2379");
-    let response = gateway.admission().admin(from("127.0.0.1", request.body(Body::empty()).unwrap())).await;
+    let response = operate(gateway, from("127.0.0.1", request.body(Body::empty()).unwrap())).await;
     assert_eq!(response.status(), 200);
     response.into_body()
 }
@@ -250,7 +250,7 @@ async fn who_does_what_is_told_to_this_machine_or_if_there_is_a_token_to_who_bri
             request = request.header(name, value);
         }
         let request = from(address, request.body(Body::empty()).unwrap());
-        gateway.admission().admin(request).await.status().as_u16()
+        operate(&gateway, request).await.status().as_u16()
     };
     assert_eq!(asked(None, "127.0.0.1", None).await, 200);
     assert_eq!(asked(None, "127.0.0.1", Some(("x-forwarded-for", "10.0.0.2"))).await, 403, "a proxy asks for another");
@@ -268,7 +268,7 @@ async fn a_web_page_of_another_server_cannot_try_a_policy() {
     let post = async |origin: &str| {
         let request = http::Request::post("/forebay/v1/policy/try").header("host", "127.0.0.1:2379");
         let request = request.header("origin", origin).body(Body::full("no policy")).unwrap();
-        setup.gateway.admission().admin(from("127.0.0.1", request)).await.status().as_u16()
+        operate(&setup.gateway, from("127.0.0.1", request)).await.status().as_u16()
     };
     assert_eq!(post("http://127.0.0.1:2379").await, 400, "the console may; this is only no policy");
     for foreign in ["http://example.com", "http://127.0.0.1:8080", "null"] {
@@ -287,7 +287,7 @@ async fn a_rule_is_enforced_or_only_counted_at_the_word_of_who_brings_the_token(
     let post = async |gateway: &Gateway, query: &str, token: &str| {
         let request = http::Request::post(format!("/forebay/v1/policy/mode?{query}")).header("host", "127.0.0.1:2379");
         let request = request.header("authorization", format!("Bearer {token}")).body(Body::empty()).unwrap();
-        let response = gateway.admission().admin(from("127.0.0.1", request)).await;
+        let response = operate(gateway, from("127.0.0.1", request)).await;
         let status = response.status().as_u16();
         (status, String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().into()).unwrap())
     };
@@ -602,4 +602,9 @@ async fn a_policy_file_is_followed_and_a_broken_one_changes_nothing() {
         while passes(most).await != most || setup.metric("forebay_admission_policy_is_current") != current {}
     }
     assert!(setup.metric("forebay_admission_policy_reloads_total") >= 3.0);
+}
+
+/// Sends a request to the operator's API.
+async fn operate(gateway: &Gateway, request: forebay_edge::Request) -> forebay_edge::Response {
+    forebay_edge::http::serve(&gateway.admission().operator_routes(axum::Router::new()), request).await
 }

@@ -165,3 +165,28 @@ etcd_size_bytes_count 2
 "#;
     assert_eq!(answer.body, expected);
 }
+
+#[tokio::test]
+async fn the_metrics_page_is_compressed_for_clients_that_accept_gzip() {
+    let (front, _) = front();
+    let plain = ask(&front, get("/metrics")).await.body;
+    for (accepted, compressed) in [
+        ("", false),
+        ("gzip", true),
+        ("deflate, gzip;q=1.0, *;q=0.5", true),
+        ("*", true),
+        ("identity", false),
+        ("gzip;q=0", false),
+        ("gzip; q=0.0", false),
+        ("gzipped", false),
+    ] {
+        let response = front.client(with_header(get("/metrics"), "accept-encoding", accepted)).await;
+        assert_eq!(response.headers().contains_key("content-encoding"), compressed, "{accepted}");
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        let text = match compressed {
+            true => std::io::read_to_string(flate2::read::GzDecoder::new(&body[..])),
+            false => std::io::read_to_string(&body[..]),
+        };
+        assert_eq!(text.unwrap(), plain, "{accepted}");
+    }
+}

@@ -58,7 +58,7 @@ async fn predict(gateway: &Gateway, spec: &str) -> Value {
     let text = format!("apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n{spec}");
     let request = http::Request::post("/forebay/v1/policy/try").header("host", "127.0.0.1:2379");
     let request = from("127.0.0.1", request.body(Body::full(text)).unwrap());
-    let response = gateway.admission().admin(request).await;
+    let response = operate(gateway, request).await;
     assert_eq!(response.status(), 200);
     serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
 }

@@ -157,7 +157,7 @@ async fn a_write_is_dearer_the_more_watches_hear_of_it() {
     let seats = async || {
         let asked = http::Request::get("/forebay/v1/explain?rpc=Put&key=%2Fw%2Fa").header("host", "127.0.0.1:2379");
         let asked = from("127.0.0.1", asked.body(Body::empty()).unwrap());
-        let page = setup.gateway.admission().admin(asked).await.into_body().collect().await.unwrap().to_bytes();
+        let page = super::operate(&setup.gateway, asked).await.into_body().collect().await.unwrap().to_bytes();
         let page = String::from_utf8(page.to_vec()).unwrap();
         let cost = page.lines().find_map(|line| line.strip_suffix(" seats")).expect("a cost");
         cost.rsplit(' ').next().unwrap().parse::<u32>().unwrap()

@@ -1,0 +1,112 @@
+//! The current load, policy and quotas, in the JSON of the operator's API.
+
+use forebay_policies::{LevelId, Mode, RuleId};
+use serde_json::{Value, json};
+
+use crate::admission::{Shared, WINDOW, now, quotas::Usage};
+
+impl Shared {
+    /// The load by client, prefix and method in the last complete window.
+    pub(super) fn top(&self) -> Value {
+        let seconds = WINDOW.as_secs_f64();
+        let accounting = self.accounting.lock();
+        let sums = |sums: forebay_policies::heavy::Sums| {
+            json!({
+                "requests": sums.requests,
+                "objects": sums.objects,
+                "bytes": sums.bytes,
+                "queued": sums.queued,
+                "refused": sums.refused,
+                "requestsPerSecond": sums.requests as f64 / seconds,
+                "loadBytesPerSecond": sums.bytes as f64 / seconds,
+            })
+        };
+        let rows = accounting.rows().iter().filter(|row| row.last.requests > 0).map(|row| {
+            let micros = |share| row.latency.quantile(share).map(|latency| latency.as_micros() as u64);
+            let mut shown = sums(row.last);
+            shown["client"] = row.client.as_str().into();
+            shown["prefix"] = row.prefix.escape_ascii().to_string().into();
+            shown["rpc"] = row.rpc.name().into();
+            shown["p50Micros"] = micros(0.5).into();
+            shown["p99Micros"] = micros(0.99).into();
+            shown
+        });
+        let rows: Vec<Value> = rows.collect();
+        let active_policy = self.active_policy.load();
+        let seats = |(limit, taken): (u32, u32)| json!({"limit": limit, "taken": taken});
+        json!({
+            "windowSeconds": seconds,
+            "rows": rows,
+            "other": sums(accounting.other().last),
+            "all": sums(accounting.all().last),
+            "total": sums(accounting.all().total),
+            "seats": {"read": seats(active_policy.reads.seats()), "write": seats(active_policy.writes.seats())},
+            "memory": {"held": self.memory.held(), "limit": self.memory.total()},
+        })
+    }
+
+    /// The active policy, with the counters of its rules and levels.
+    pub(super) fn policy_status(&self) -> Value {
+        let active_policy = self.active_policy.load();
+        let policy = &active_policy.policy;
+        let rules = policy.rules.iter().enumerate().map(|(at, rule)| {
+            json!({
+                "name": rule.name,
+                "mode": mode(rule.mode),
+                "builtIn": rule.is_ours(),
+                "level": policy.level(rule.level).name,
+                "admitted": active_policy.admitted(RuleId(at)),
+                "refused": self.metrics.refused_by(&rule.name),
+                "shadowRefused": self.metrics.shadow_refused_by(&rule.name),
+            })
+        });
+        let rules: Vec<Value> = rules.collect();
+        let levels = policy.levels.iter().enumerate().map(|(at, level)| {
+            let (reads, writes) =
+                (active_policy.reads.occupancy(LevelId(at)), active_policy.writes.occupancy(LevelId(at)));
+            json!({
+                "name": level.name,
+                "exempt": level.exempt,
+                "seats": reads.seats + writes.seats,
+                "nominalSeats": reads.nominal + writes.nominal,
+                "waiting": reads.waiting + writes.waiting,
+                "overloadedQueues": reads.overloaded + writes.overloaded,
+            })
+        });
+        let levels: Vec<Value> = levels.collect();
+        json!({
+            "name": policy.name,
+            "current": self.metrics.policy_is_current.get() == 1,
+            "recordedSeconds": self.recorder.covered(now()).as_secs_f64(),
+            "rules": rules,
+            "levels": levels,
+        })
+    }
+
+    pub(super) fn quota_status(&self, usage: Vec<Usage>) -> Value {
+        let active_policy = self.active_policy.load();
+        let quotas = active_policy.policy.quotas.iter().map(|quota| {
+            json!({
+                "quota": quota.name,
+                "prefix": quota.prefix.escape_ascii().to_string(),
+                "mode": mode(quota.mode),
+                "warnAtPercent": quota.warn_at.0,
+                "hardObjects": quota.hard.objects,
+                "hardObjectBytes": quota.hard.object_bytes,
+            })
+        });
+        let quotas: Vec<Value> = quotas.collect();
+        let budgets = usage.into_iter().map(|Usage { quota, prefix, resource, used, hard }| {
+            json!({"quota": &*quota, "prefix": prefix, "resource": resource, "used": used, "hard": hard})
+        });
+        let budgets: Vec<Value> = budgets.collect();
+        json!({"quotas": quotas, "budgets": budgets})
+    }
+}
+
+pub(super) fn mode(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Enforce => "Enforce",
+        Mode::Shadow => "Shadow",
+    }
+}
