@@ -12,6 +12,7 @@ mod pki;
 mod proxies;
 mod rights;
 mod role;
+mod samples;
 mod snapshots;
 mod sockets;
 mod tls;
