@@ -83,6 +83,16 @@ impl Target {
         Ok(connections)
     }
 
+    /// Waits until the first endpoint listens, for at most the dial timeout. It may have been started a moment ago.
+    pub async fn wait_until_listening(&self) {
+        let listening = async {
+            while self.dial().await.is_err() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let _ = tokio::time::timeout(self.dial_timeout, listening).await;
+    }
+
     /// Opens a TCP connection without sending anything.
     pub async fn dial(&self) -> anyhow::Result<TcpStream> {
         let (_, address) = located(self.endpoints.first().context("a target has an endpoint")?)?;

@@ -1,6 +1,7 @@
 //! Prints the results of calls with etcd-client, one line each, without values that differ between runs.
 //!
 //! Usage: `etcd-client ENDPOINT SECONDS [CERTIFICATE]`. It keeps a connection idle for so many seconds.
+//! `etcd-client bench ENDPOINT SECONDS` measures puts and gets instead, for a comparison with `forebay bench`.
 //!
 //! It also uses elections, users and roles, and maintenance calls. They have no lines, because the programs of other
 //! languages do not make them: an unexpected result ends the program.
@@ -147,9 +148,40 @@ async fn maintenance(client: &mut Client) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints the puts and gets per second of clients that share a connection and never pause.
+async fn bench(endpoint: &str, length: Duration) -> anyhow::Result<()> {
+    const CLIENTS: usize = 100;
+    let client = connect(endpoint, None).await?;
+    for method in ["put", "range"] {
+        let (began, mut clients) = (Instant::now(), tokio::task::JoinSet::new());
+        for number in 0..CLIENTS {
+            let (mut keys, key) = (client.kv_client(), format!("bench/{number:08}"));
+            clients.spawn(async move {
+                let mut calls = 0;
+                while began.elapsed() < length {
+                    match method {
+                        "put" => drop(keys.put(key.as_str(), [7; 256], None).await?),
+                        _ => drop(keys.get(key.as_str(), None).await?),
+                    }
+                    calls += 1;
+                }
+                anyhow::Ok(calls)
+            });
+        }
+        let calls: u32 = clients.join_all().await.into_iter().sum::<anyhow::Result<_>>()?;
+        println!("{method}: {:.0}/s", f64::from(calls) / began.elapsed().as_secs_f64());
+    }
+    Ok(())
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
+    if let [command, endpoint, seconds] = &arguments[..]
+        && command == "bench"
+    {
+        return bench(endpoint, Duration::from_secs(seconds.parse()?)).await;
+    }
     let [endpoint, seconds, certificate @ ..] = &arguments[..] else {
         anyhow::bail!("usage: etcd-client ENDPOINT SECONDS [CERTIFICATE]");
     };

@@ -46,6 +46,7 @@ pub async fn compare(
 ) -> anyhow::Result<Report> {
     for target in targets {
         view.say(&format!("preparing {}", target.name()));
+        target.wait_until_listening().await;
         plan.prepare(target).await.with_context(|| format!("preparing {}", target.name()))?;
     }
     let mut reports: Vec<TargetReport> = targets.iter().map(|target| TargetReport::new(target.name())).collect();

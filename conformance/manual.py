@@ -1,0 +1,183 @@
+#!/usr/bin/env python3
+"""Follows the README and the four pages of the manual: runs their code as it is written, and checks what it prints.
+
+The script runs in a network namespace of its own, whose loopback has the addresses that the pages name. So it needs
+root. Only the length of benchmarks is changed. Standard library only.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from processes import ETCD, PEERS, wait_until
+
+ROOT = Path(__file__).resolve().parent.parent
+FOREBAY = Path(os.environ.get("FOREBAY_BIN", ROOT / "target/release/forebay")).resolve()
+HOSTS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+# How long a command may take, in seconds.
+PATIENCE = 120
+
+
+def code(page: str, part: str) -> str:
+    """The first block of code on a page that contains `part`; or else the first such code within a line."""
+    text = (ROOT / page).read_text()
+    found: list[str] = re.findall(r"^```\w*\n(.*?)^```", text, re.M | re.S) + re.findall(r"`([^`\n]+)`", text)
+    return next(block for block in found if part in block)
+
+
+class Reader:
+    """A reader with an empty folder, and as many terminals as needed."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.terminals: list[subprocess.Popen[bytes]] = []
+
+    def start(self, commands: str, *expected: str) -> Callable[..., None]:
+        """Pastes commands into a new terminal, and waits for output. Returns a function that waits for more."""
+        screen = self.folder / f"terminal-{len(self.terminals)}"
+        with screen.open("wb") as output:
+            shell = ["bash", "-e", "-c", commands]
+            self.terminals.append(
+                subprocess.Popen(shell, cwd=self.folder, stdout=output, stderr=output, start_new_session=True)
+            )
+        terminal = self.terminals[-1]
+
+        def expect(*patterns: str) -> None:
+            def is_shown() -> bool:
+                return all(re.search(pattern, screen.read_text(errors="replace")) for pattern in patterns)
+
+            with contextlib.suppress(TimeoutError):
+                wait_until("output", lambda: is_shown() or terminal.poll() is not None, PATIENCE)
+            if not is_shown():
+                sys.exit(f"{commands}\nshould print {patterns}, but printed:\n{screen.read_text(errors='replace')}")
+
+        expect(*expected)
+        return expect
+
+    def run(self, commands: str, *expected: str) -> None:
+        """Runs commands that end, and must succeed."""
+        self.start(f"{commands}\necho; echo all succeeded", *expected, "all succeeded")
+
+    def until(self, command: str) -> None:
+        self.run(f"until {command}; do sleep 0.2; done")
+
+    def etcd(self, url: str = "http://0.0.0.0:2379", flags: str = "") -> None:
+        urls = f"--listen-client-urls {url} --advertise-client-urls {url.replace('0.0.0.0', '127.0.0.1')}"
+        self.start(f"{ETCD} {urls} {flags}", "serving client traffic")
+
+    def close(self) -> None:
+        for terminal in self.terminals:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(terminal.pid, signal.SIGKILL)
+            terminal.wait()
+        self.terminals.clear()
+        wait_until("all ports are closed", lambda: not subprocess.check_output(["ss", "-Hlt"]))
+
+
+def first_start_and_json(reader: Reader) -> None:
+    reader.start("forebay")
+    reader.until("forebay ctl get none")
+    watch = reader.start(code("README.md", "ctl put greeting"), "greeting\nhello", '"value":"aGVsbG8="')
+    reader.start("while forebay ctl put greeting again; do sleep 0.2; done")
+    watch("PUT\ngreeting\nagain")
+    page = "docs/JSON.md"
+    first = code(page, "b64()")
+    reader.run(first + code(page, "range_end") + code(page, "kv/txn"), "app/color = blue", '"succeeded":true')
+    reader.start(first + code(page, "curl -sN"), '"created":true')
+    (reader.folder / "script.py").write_text(code(page, "import base64"))
+    script = reader.start("python3 -u script.py", "app/color = blue")
+    reader.run(first + code(page, "auth enable"), r'(?s)Enabled.*"Ymx1ZQ==".*Disabled')
+    script("PUT app/color")
+
+
+def a_storm_is_refused_and_the_policy_undone(reader: Reader) -> None:
+    reader.etcd()
+    page, incident = "docs/KUBERNETES.md", "docs/TROUBLESHOOTING.md"
+    reader.run(code(page, "policy check"))
+    storm = reader.start(code(page, "bench storm").replace("30s", "12s"), r"refused a request.*ip=127\.0\.0\.1")
+    reader.until(code(page, "top --endpoint 127.0.0.1:23790") + " | sed -n 2,3p | grep ip=127.0.0.1")
+    gateway = code(incident, "gateway=").splitlines()[0] + "\n"
+    reader.start(gateway + code(incident, "policy status").replace("10.0.0.7", "127.0.0.1"), "Enforce", "retry")
+    reader.run(code(incident, "policy explain"), "verdict")
+    storm("of list requests finish within")
+    reader.run(code(incident, "mode: Shadow"))
+    reader.until("forebay policy status --endpoint 127.0.0.1:23790 | grep Shadow")
+    reader.run("forebay bench put --endpoints 127.0.0.1:23790 --total 3000 --rate 0 --assert 'errors<0.01%'")
+    reader.start(code(incident, "doctor --endpoints"), r"PASS +leader")
+    reader.run(code(incident, "alarm disarm"), "compacted revision", "Finished defragmenting")
+    reader.run(code(page, "dashboards export") + "; test -s monitoring/rules.yaml")
+
+
+def a_gateway_with_tls(reader: Reader) -> None:
+    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    reader.run(f"{new} -subj /CN=ca -keyout ca.key -out etcd-ca.crt")
+    names = ",".join(f"IP:{host}" for host in ["127.0.0.1", *HOSTS])
+    signed = f"-CA etcd-ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName={names}"
+    for file, name in [("server", "etcd"), ("client", "kube-apiserver-etcd-client")]:
+        reader.run(f"{new} {signed} -subj /CN={name} -keyout {file}.key -out {file}.crt")
+    reader.etcd("https://0.0.0.0:2379", "--cert-file server.crt --key-file server.key --trusted-ca-file etcd-ca.crt")
+    page = "docs/KUBERNETES.md"
+    reader.start(code(page, "policy check") + code(page, "--cacert etcd-ca.crt"), "the mirror is filled")
+    client = "--endpoints https://127.0.0.1:23790 --cacert etcd-ca.crt --cert client.crt --key client.key"
+    reader.until(f"forebay ctl {client} put /registry/pods/default/a x")
+    reader.run("sleep 2\n" + code(page, "policy status"), "SHADOW REFUSED", "CN=kube-apiserver-etcd-client")
+
+
+def a_gateway_in_front_of_etcd(reader: Reader) -> None:
+    reader.etcd()
+    reader.start(code("README.md", "forebay gateway"), "the mirror is filled")
+    reader.until("forebay ctl --endpoints 127.0.0.1:23790 put a b")
+    reader.until(code("README.md", "forebay top") + " | grep Put")
+
+
+def a_rust_program(reader: Reader) -> None:
+    """install-peers.sh has compiled the program of the page. `up` has a gateway, and `server` has none."""
+    for role in ["server", "up"]:
+        reader.start(f"forebay {role}")
+        reader.until("forebay ctl get none")
+        reader.start(f"{PEERS}/clients/rust-example", "Put workers/1\nDelete workers/1")
+        reader.run(f"{PEERS}/clients/etcd-client bench 127.0.0.1:2379 1", r"put: [1-9]\d*/s\nrange: [1-9]")
+        reader.close()
+
+
+def a_benchmark(reader: Reader) -> None:
+    reader.etcd()
+    reader.run(code("docs/BENCHMARKS.md", "--report").replace("--duration 30s", "--duration 1s --warm-up 0s"))
+    reader.run("cat report.html", "Through the gateway, 99 % of writes finish within")
+
+
+def main() -> None:
+    if sys.argv[1:] != ["--isolated"]:
+        os.execvp("unshare", ["unshare", "--net", sys.executable, __file__, "--isolated"])
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    for host in HOSTS:
+        subprocess.run(["ip", "address", "add", host, "dev", "lo"], check=True)
+    os.environ["PATH"] = f"{FOREBAY.parent}:{os.environ['PATH']}"
+    os.environ["no_proxy"] = os.environ["NO_PROXY"] = "*"
+    storm = a_storm_is_refused_and_the_policy_undone
+    for steps in [
+        first_start_and_json,
+        a_gateway_in_front_of_etcd,
+        storm,
+        a_gateway_with_tls,
+        a_benchmark,
+        a_rust_program,
+    ]:
+        with (
+            tempfile.TemporaryDirectory(prefix="manual-") as folder,
+            contextlib.closing(Reader(Path(folder))) as reader,
+        ):
+            steps(reader)
+        print(f"ok: {steps.__name__.replace('_', ' ')}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
