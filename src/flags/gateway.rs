@@ -116,7 +116,7 @@ pub struct Settings {
     /// The registered address, if it was not given as a URL.
     registered_address: String,
     namespace: String,
-    auto_sync: Duration,
+    auto_sync: String,
     grpc_keepalive_min_time: Duration,
     grpc_keepalive_interval: Duration,
     grpc_keepalive_timeout: Duration,
@@ -173,7 +173,7 @@ impl Default for Settings {
             resolver_ttl: 0,
             registered_address: String::new(),
             namespace: String::new(),
-            auto_sync: Duration::from_secs(5),
+            auto_sync: "auto".into(),
             grpc_keepalive_min_time: Duration(0),
             grpc_keepalive_interval: Duration::from_secs(2 * 3600),
             grpc_keepalive_timeout: Duration::from_secs(20),
@@ -250,7 +250,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain."),
         flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of these services' names, after a hyphen."),
         flag(UPSTREAM, "insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints without TLS from DNS."),
-        flag(UPSTREAM, "endpoints-auto-sync-interval", Slot::Duration(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. Without this flag, it does so only if the endpoints are the advertised URLs of all members."),
+        flag(UPSTREAM, "endpoints-auto-sync-interval", Text(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. With auto, every 5s if the endpoints are the advertised URLs of all members."),
         flag(UPSTREAM, "namespace", Text(|s| &mut s.namespace), "Prefix that every client's keys have in the upstream. Clients do not see it. For single clients, use namespaces in a policy file."),
         flag(UPSTREAM, "connections", Uint(|s| &mut s.connections), "Connections to each endpoint."),
         flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "How long connecting may take."),
@@ -334,11 +334,7 @@ fn finish(
     notices.extend(settings.tls.notices());
     let tells_own_urls = settings.member_list == GATEWAY;
     match validate(settings) {
-        Ok(mut config) => {
-            if let Some(sync) = &mut config.auto_sync {
-                let mut given = flags.iter().zip(origins).filter(|(_, origin)| **origin != Origin::Default);
-                sync.is_explicit = given.any(|(flag, _)| flag.name == "endpoints-auto-sync-interval");
-            }
+        Ok(config) => {
             if tells_own_urls && config.advertise_client_urls.is_empty() {
                 notices.push(Notice::new(
                     Level::Warn,
@@ -457,6 +453,7 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
     if let Err(problem) = &tracing {
         problems.push(problem.clone());
     }
+    let auto_sync = endpoint_sync(&s.auto_sync).map_err(|problem| problems.push(problem)).unwrap_or_default();
     let (true, Some(level), Some(format), Some(max_request_bytes), Ok(mirror), Ok(user), Ok(memory_limit), Ok(tracing)) =
         (problems.is_empty(), level, format, max_request_bytes, mirror, user, memory_limit, tracing)
     else {
@@ -470,8 +467,7 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
         advertise_client_urls: own_urls,
         registration: registration.ok().flatten(),
         namespace: (!s.namespace.is_empty()).then_some(s.namespace),
-        auto_sync: (s.auto_sync > Duration(0))
-            .then(|| forebay_gateway::EndpointSync { interval: s.auto_sync.to_std(), is_explicit: false }),
+        auto_sync,
         serves_as_proxy: s.serves_as_proxy,
         grpc_keepalive: GrpcKeepalive {
             min_time: s.grpc_keepalive_min_time.to_std(),
@@ -552,149 +548,14 @@ fn endpoint(text: &str, default_scheme: &str, listening: &[Url]) -> Result<Strin
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::flags::Asked;
-
-    fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Asked<GatewayConfig>, Box<Failure>> {
-        let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
-        let env: Vec<_> = env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-        super::load(&args, &env)
-    }
-
-    fn config(args: &[&str], env: &[(&str, &str)]) -> GatewayConfig {
-        match load(args, env) {
-            Ok(Asked::Run(ready)) => ready.config,
-            other => panic!("{args:?} {env:?}: {other:?}"),
-        }
-    }
-
-    fn texts(args: &[&str], env: &[(&str, &str)]) -> Vec<String> {
-        load(args, env).expect_err("refused").problems.into_iter().map(|problem| problem.text).collect()
-    }
-
-    #[test]
-    fn endpoints_are_written_out() {
-        let config = config(&["--endpoints=10.0.0.1,http://h:1/, [::1]:2379,[::2]"], &[]);
-        assert_eq!(config.endpoints, ["http://10.0.0.1:2379", "http://h:1", "http://[::1]:2379", "http://[::2]:2379"]);
-        assert_eq!(config.keepalive_time.as_secs(), 10);
-    }
-
-    #[test]
-    fn a_flag_wins_over_our_variable_and_that_over_etcdctls_and_that_over_the_file() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let path = dir.path().join("gateway.yaml");
-        std::fs::write(
-            &path,
-            "endpoints: [filed:1]\ndial-timeout: 3s\nkeepalive-time: 7000000000\nlisten-client-urls: [http://127.0.0.1:1]",
-        )
-        .expect("a writable file");
-        let file = ("FOREBAY_CONFIG_FILE", path.to_str().expect("a UTF-8 path"));
-        let borrowed = ("ETCDCTL_ENDPOINTS", "borrowed:1");
-        let ours = ("FOREBAY_ENDPOINTS", "ours:1");
-        for (args, env, want) in [
-            (vec!["--endpoints=flagged:1"], vec![file, borrowed, ours], "http://flagged:1"),
-            (vec![], vec![file, borrowed, ours], "http://ours:1"),
-            (vec![], vec![file, borrowed], "http://borrowed:1"),
-            (vec![], vec![file], "http://filed:1"),
-        ] {
-            let config = config(&args, &env);
-            assert_eq!(config.endpoints, [want]);
-            assert_eq!((config.dial_timeout.as_secs(), config.keepalive_time.as_secs()), (3, 7));
-            assert_eq!(config.listen_client_urls[0].as_str(), "http://127.0.0.1:1");
-        }
-    }
-
-    #[test]
-    fn the_printed_configuration_tells_origins_and_can_be_read_again() {
-        let args = ["--endpoints=a:1", "--print-config", "--cors=*", "--log-outputs=stderr,/tmp/a b"];
-        let Ok(Asked::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
-        let line =
-            |key: &str| text.lines().find(|line| line.starts_with(&format!("{key}:"))).expect("a line").to_owned();
-        assert!(line("endpoints").ends_with("# command line"));
-        assert!(line("log-level").ends_with("# FOREBAY_LOG_LEVEL"));
-        assert!(line("dial-timeout").starts_with("dial-timeout: 2s ") && line("dial-timeout").ends_with("# default"));
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let path = dir.path().join("printed.yaml");
-        let keys = text.lines().filter(|line| !line.starts_with("config-file") && !line.starts_with("print-config"));
-        let keys: Vec<&str> = keys.filter(|line| !line.starts_with("version")).collect();
-        std::fs::write(&path, keys.join("\n")).expect("a writable file");
-        let again = config(&[&format!("--config-file={}", path.display())], &[]);
-        assert_eq!(again, config(&[args[0], args[2], args[3]], &[("FOREBAY_LOG_LEVEL", "debug")]));
-    }
-
-    #[test]
-    fn what_cannot_work_is_refused_at_once_and_all_of_it() {
-        assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an etcd to stand in front of"]);
-        assert_eq!(
-            texts(
-                &["--endpoints=unixs://a:1,a:1,a:1", "--keepalive-time=1s", "--log-format=xml", "--connections=0"],
-                &[]
-            ),
-            [
-                "endpoint \"unixs://a:1\": sockets on disk are not supported here",
-                "endpoint a:1 is given twice",
-                "--keepalive-time of 1s is too short: etcd drops clients that ping so often",
-                "--connections must be 1 to 64 (set to 0)",
-                "unknown log format: \"xml\"",
-            ]
-        );
-        assert_eq!(
-            texts(&["--endpoints=127.0.0.1:2379"], &[]),
-            ["endpoint 127.0.0.1:2379 is the gateway itself, which listens on http://localhost:2379"]
-        );
-        assert_eq!(texts(&["--namespaces=x"], &[]), ["flag provided but not defined: -namespaces"]);
-        assert_eq!(texts(&["--endpoints=a", "b"], &[]), ["\"b\" is not a flag"]);
-    }
-
-    #[test]
-    fn endpoints_without_a_scheme_are_encrypted_when_flags_tell_how() {
-        let sure =
-            config(&["--endpoints=a,http://b", "--cacert=ca.pem"], &[("ETCDCTL_CERT", "c"), ("ETCDCTL_KEY", "k")]);
-        assert_eq!(sure.endpoints, ["https://a:2379", "http://b:2379"]);
-        let upstream = sure.tls.upstream;
-        assert_eq!((upstream.authorities, upstream.identity), (Some("ca.pem".into()), Some(("c".into(), "k".into()))));
-        assert_eq!(config(&["--endpoints=https://a"], &[]).tls.upstream, UpstreamTls::default());
-    }
-
-    #[test]
-    fn tls_flags_that_would_protect_nothing_are_refused() {
-        for (args, text) in [
-            (
-                ["--endpoints=http://a", "--cacert=ca"].as_slice(),
-                "--cacert, --cert and --insecure-skip-tls-verify are about https endpoints, and there is none",
-            ),
-            (&["--endpoints=https://a", "--cert=c"], "--cert and --key must both be given, or neither"),
-            (&["--endpoints=a", "--client-crl-file=c"], "--client-crl-file verifies nobody without --trusted-ca-file"),
-            (
-                &["--endpoints=a", "--cert-file=c", "--key-file=k"],
-                "--cert-file and --key-file are given, and nothing is listened on under TLS",
-            ),
-            (
-                &["--endpoints=a", "--listen-metrics-urls=https://127.0.0.1:1"],
-                "TLS key/cert (--cert-file, --key-file) must be provided for https://127.0.0.1:1 with HTTPS scheme",
-            ),
-            (
-                &["--endpoints=a", "--tls-min-version=TLS1.1"],
-                "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)",
-            ),
-        ] {
-            assert_eq!(texts(args, &[]), [text]);
-        }
-    }
-
-    #[test]
-    fn an_unknown_key_is_an_error_and_an_unknown_variable_a_warning() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let path = dir.path().join("g.yaml");
-        std::fs::write(&path, "endpoint: a:1\n").expect("a writable file");
-        let failure = load(&[&format!("--config-file={}", path.display())], &[]).expect_err("refused");
-        assert_eq!(failure.problems[0].text, format!("{}: unknown key \"endpoint\"", path.display()));
-        assert_eq!(failure.problems[0].hint.as_deref(), Some("did you mean endpoints?"));
-        let Ok(Asked::Run(ready)) = load(&["--endpoints=a:1"], &[("FOREBAY_LOGLEVEL", "debug")]) else {
-            panic!("accepted")
-        };
-        assert!(ready.notices[0].fields.contains(&("did-you-mean", "FOREBAY_LOG_LEVEL".to_owned())));
-    }
+/// Reads `--endpoints-auto-sync-interval`.
+fn endpoint_sync(text: &str) -> Result<Option<forebay_gateway::EndpointSync>, Problem> {
+    let is_explicit = text != "auto";
+    let wrong =
+        |_| Problem::new(format!("--endpoints-auto-sync-interval={text} is no duration")).hint("write 30s, 0 or auto");
+    let interval = if is_explicit { Duration::parse(text).map_err(wrong)? } else { Duration::from_secs(5) };
+    Ok((interval > Duration(0)).then(|| forebay_gateway::EndpointSync { interval: interval.to_std(), is_explicit }))
 }
+
+#[cfg(test)]
+mod tests;

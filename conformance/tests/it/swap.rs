@@ -125,12 +125,12 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
             peers::skip("swap::a_directory_that_four_releases_wrote", missing);
             return Ok(());
         }
-        // Without a snapshot after them, etcd 3.6 itself stops at the health checks in the log of 3.4.
+        // Without a snapshot after them, etcd 3.6 and 3.7 stop at the v2 requests in the logs of older releases.
         let mut target = Target::start(etcds[0], &["--snapshot-count=20"]).await?;
         for (etcd, storage) in etcds[1..].iter().zip(["", "3.6.0", "3.7.0"]) {
             write(&target, &format!("before {etcd}")).await?;
             target.stop().await?;
-            target.restart_as(*etcd, &[]).await?;
+            target.restart_as(*etcd, &["--snapshot-count=20"]).await?;
             storage_becomes(&target, storage).await?;
         }
         let downgrade = DowngradeRequest { action: DowngradeAction::Enable as i32, version: "3.6.0".into() };

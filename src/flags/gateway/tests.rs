@@ -1,0 +1,138 @@
+use super::*;
+use crate::flags::Asked;
+
+fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+    let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
+    let env: Vec<_> = env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+    super::load(&args, &env)
+}
+
+fn config(args: &[&str], env: &[(&str, &str)]) -> GatewayConfig {
+    match load(args, env) {
+        Ok(Asked::Run(ready)) => ready.config,
+        other => panic!("{args:?} {env:?}: {other:?}"),
+    }
+}
+
+fn texts(args: &[&str], env: &[(&str, &str)]) -> Vec<String> {
+    load(args, env).expect_err("refused").problems.into_iter().map(|problem| problem.text).collect()
+}
+
+#[test]
+fn endpoints_are_written_out() {
+    let config = config(&["--endpoints=10.0.0.1,http://h:1/, [::1]:2379,[::2]"], &[]);
+    assert_eq!(config.endpoints, ["http://10.0.0.1:2379", "http://h:1", "http://[::1]:2379", "http://[::2]:2379"]);
+    assert_eq!(config.keepalive_time.as_secs(), 10);
+}
+
+#[test]
+fn a_flag_wins_over_our_variable_and_that_over_etcdctls_and_that_over_the_file() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("gateway.yaml");
+    std::fs::write(
+        &path,
+        "endpoints: [filed:1]\ndial-timeout: 3s\nkeepalive-time: 7000000000\nlisten-client-urls: [http://127.0.0.1:1]",
+    )
+    .expect("a writable file");
+    let file = ("FOREBAY_CONFIG_FILE", path.to_str().expect("a UTF-8 path"));
+    let borrowed = ("ETCDCTL_ENDPOINTS", "borrowed:1");
+    let ours = ("FOREBAY_ENDPOINTS", "ours:1");
+    for (args, env, want) in [
+        (vec!["--endpoints=flagged:1"], vec![file, borrowed, ours], "http://flagged:1"),
+        (vec![], vec![file, borrowed, ours], "http://ours:1"),
+        (vec![], vec![file, borrowed], "http://borrowed:1"),
+        (vec![], vec![file], "http://filed:1"),
+    ] {
+        let config = config(&args, &env);
+        assert_eq!(config.endpoints, [want]);
+        assert_eq!((config.dial_timeout.as_secs(), config.keepalive_time.as_secs()), (3, 7));
+        assert_eq!(config.listen_client_urls[0].as_str(), "http://127.0.0.1:1");
+    }
+}
+
+#[test]
+fn the_printed_configuration_tells_origins_and_can_be_read_again() {
+    let args = ["--endpoints=a:1", "--print-config", "--cors=*", "--log-outputs=stderr,/tmp/a b"];
+    let Ok(Asked::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
+    let line = |key: &str| text.lines().find(|line| line.starts_with(&format!("{key}:"))).expect("a line").to_owned();
+    assert!(line("endpoints").ends_with("# command line"));
+    assert!(line("log-level").ends_with("# FOREBAY_LOG_LEVEL"));
+    assert!(line("dial-timeout").starts_with("dial-timeout: 2s ") && line("dial-timeout").ends_with("# default"));
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("printed.yaml");
+    let keys = text.lines().filter(|line| !line.starts_with("config-file") && !line.starts_with("print-config"));
+    let keys: Vec<&str> = keys.filter(|line| !line.starts_with("version")).collect();
+    std::fs::write(&path, keys.join("\n")).expect("a writable file");
+    let again = config(&[&format!("--config-file={}", path.display())], &[]);
+    assert_eq!(again, config(&[args[0], args[2], args[3]], &[("FOREBAY_LOG_LEVEL", "debug")]));
+}
+
+#[test]
+fn what_cannot_work_is_refused_at_once_and_all_of_it() {
+    assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an etcd to stand in front of"]);
+    assert_eq!(
+        texts(&["--endpoints=unixs://a:1,a:1,a:1", "--keepalive-time=1s", "--log-format=xml", "--connections=0"], &[]),
+        [
+            "endpoint \"unixs://a:1\": sockets on disk are not supported here",
+            "endpoint a:1 is given twice",
+            "--keepalive-time of 1s is too short: etcd drops clients that ping so often",
+            "--connections must be 1 to 64 (set to 0)",
+            "unknown log format: \"xml\"",
+        ]
+    );
+    assert_eq!(
+        texts(&["--endpoints=127.0.0.1:2379"], &[]),
+        ["endpoint 127.0.0.1:2379 is the gateway itself, which listens on http://localhost:2379"]
+    );
+    assert_eq!(texts(&["--namespaces=x"], &[]), ["flag provided but not defined: -namespaces"]);
+    assert_eq!(texts(&["--endpoints=a", "b"], &[]), ["\"b\" is not a flag"]);
+}
+
+#[test]
+fn endpoints_without_a_scheme_are_encrypted_when_flags_tell_how() {
+    let sure = config(&["--endpoints=a,http://b", "--cacert=ca.pem"], &[("ETCDCTL_CERT", "c"), ("ETCDCTL_KEY", "k")]);
+    assert_eq!(sure.endpoints, ["https://a:2379", "http://b:2379"]);
+    let upstream = sure.tls.upstream;
+    assert_eq!((upstream.authorities, upstream.identity), (Some("ca.pem".into()), Some(("c".into(), "k".into()))));
+    assert_eq!(config(&["--endpoints=https://a"], &[]).tls.upstream, UpstreamTls::default());
+}
+
+#[test]
+fn tls_flags_that_would_protect_nothing_are_refused() {
+    for (args, text) in [
+        (
+            ["--endpoints=http://a", "--cacert=ca"].as_slice(),
+            "--cacert, --cert and --insecure-skip-tls-verify are about https endpoints, and there is none",
+        ),
+        (&["--endpoints=https://a", "--cert=c"], "--cert and --key must both be given, or neither"),
+        (&["--endpoints=a", "--client-crl-file=c"], "--client-crl-file verifies nobody without --trusted-ca-file"),
+        (
+            &["--endpoints=a", "--cert-file=c", "--key-file=k"],
+            "--cert-file and --key-file are given, and nothing is listened on under TLS",
+        ),
+        (
+            &["--endpoints=a", "--listen-metrics-urls=https://127.0.0.1:1"],
+            "TLS key/cert (--cert-file, --key-file) must be provided for https://127.0.0.1:1 with HTTPS scheme",
+        ),
+        (
+            &["--endpoints=a", "--tls-min-version=TLS1.1"],
+            "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)",
+        ),
+    ] {
+        assert_eq!(texts(args, &[]), [text]);
+    }
+}
+
+#[test]
+fn an_unknown_key_is_an_error_and_an_unknown_variable_a_warning() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("g.yaml");
+    std::fs::write(&path, "endpoint: a:1\n").expect("a writable file");
+    let failure = load(&[&format!("--config-file={}", path.display())], &[]).expect_err("refused");
+    assert_eq!(failure.problems[0].text, format!("{}: unknown key \"endpoint\"", path.display()));
+    assert_eq!(failure.problems[0].hint.as_deref(), Some("did you mean endpoints?"));
+    let Ok(Asked::Run(ready)) = load(&["--endpoints=a:1"], &[("FOREBAY_LOGLEVEL", "debug")]) else {
+        panic!("accepted")
+    };
+    assert!(ready.notices[0].fields.contains(&("did-you-mean", "FOREBAY_LOG_LEVEL".to_owned())));
+}
