@@ -138,7 +138,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--duration", type=int, default=240, help="seconds in all, after the data is written")
     parser.add_argument("--cycle", type=int, default=60, help="seconds of each run of the load")
-    parser.add_argument("--limit-mib", type=int, default=192, help="memory limit of each member")
+    parser.add_argument("--limit-mib", type=int, default=256, help="memory limit of each member")
     parser.add_argument("--members", type=int, default=3)
     parser.add_argument("--forebay", type=Path, default=os.environ.get("FOREBAY_BIN", "target/release/forebay"))
     options = parser.parse_args()

@@ -120,9 +120,17 @@ impl Evictor {
     }
 
     /// Copies versions to new allocations. After a compaction, each page of memory may hold only a few versions that
-    /// remain. The copies lie close together, so those pages become free.
-    pub fn repack(&self) {
-        self.reader.rewrite(&mut |version, _| version.relocated());
+    /// remain. The copies lie close together, so those pages become free. `has_room` is asked before each
+    /// megabyte, which stays where it is if the answer is no.
+    pub fn repack(&self, has_room: &dyn Fn() -> bool) {
+        let (mut left, mut may_copy) = (0_u64, false);
+        self.reader.rewrite(&mut |version, _| {
+            if left == 0 {
+                (left, may_copy) = (1 << 20, has_room());
+            }
+            left = left.saturating_sub(version.memory());
+            may_copy.then(|| version.relocated()).flatten()
+        });
     }
 
     /// Measures the memory, and calls `visit` for each version that may be evicted.

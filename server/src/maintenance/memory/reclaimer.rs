@@ -119,7 +119,8 @@ impl Reclaimer {
             (self.release)();
             let live = self.evictor.measure().total();
             if resident().is_some_and(|used| used > live + live / 4) {
-                self.evictor.repack();
+                // The copies take memory before the old pages are returned.
+                self.evictor.repack(&|| resident().is_some_and(|used| used < self.limit.part(THROTTLE_PERCENT)));
             }
             self.compacted = (revision, Instant::now());
         }
