@@ -33,7 +33,7 @@ impl<S: Handler> Handler for Deadline<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let Some(deadline) = call.deadline else { return self.inner.handle(call).boxed().await };
         let response = match time::timeout_at(deadline, self.inner.handle(call).boxed()).await {
-            Ok(answered) => answered?,
+            Ok(answered) => answered.map_err(|failure| failure.or_timeout(deadline))?,
             Err(_elapsed) => return Err(CallFailure::DeadlineExceeded),
         };
         if http_body::Body::is_end_stream(response.body()) || response.body().whole().is_some() {
@@ -57,10 +57,11 @@ impl http_body::Body for TimedBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
-        if let Poll::Ready(frame) = Pin::new(&mut this.inner).poll_frame(cx) {
-            return Poll::Ready(frame);
-        }
         let deadline = this.deadline;
+        let frame = Pin::new(&mut this.inner).poll_frame(cx);
+        if frame.is_ready() {
+            return frame.map_err(|error| CallFailure::from_body(error).or_timeout(deadline).into());
+        }
         let sleep = this.sleep.get_or_insert_with(|| Box::pin(time::sleep_until(deadline)));
         sleep.as_mut().poll(cx).map(|()| Some(Err(CallFailure::DeadlineExceeded.into())))
     }

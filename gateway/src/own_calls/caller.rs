@@ -9,10 +9,10 @@ use forebay_proto::{
     etcdserverpb::TxnRequest,
     methods::{Effect, METHODS, Method, Rpc, Scope},
 };
-use http::{HeaderValue, header::CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use prost::Message;
 use tokio::time::{self, Instant};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::identity::CallerIdentity;
 use crate::{
@@ -96,14 +96,15 @@ impl UpstreamCaller {
             let mut replies = self.send(method, request, Some(deadline)).await?;
             let mut message = None;
             loop {
-                match replies.next().await.map_err(unavailable)? {
+                match replies.next().await? {
                     ResponsePart::Message(bytes) => message = Some(bytes),
-                    ResponsePart::End(trailers) => return message.ok_or_else(|| response_reader::status(&trailers)),
+                    ResponsePart::End(trailers) => return message.ok_or_else(|| failure_of(&trailers)),
                 }
             }
         })
         .await;
-        let message: Bytes = answered.unwrap_or_else(|_| Err(Error::Timeout.into()))?;
+        let answered = answered.unwrap_or(Err(CallFailure::DeadlineExceeded));
+        let message: Bytes = answered.map_err(|failure| unavailable(failure.or_timeout(deadline)))?;
         M::decode(message).map_err(|error| Status::internal(format!("the upstream's answer cannot be read: {error}")))
     }
 
@@ -134,7 +135,7 @@ impl UpstreamCaller {
         if method.effect == Effect::Stream {
             request.extensions_mut().insert(OwnStream(Scope::Cluster));
         }
-        self.send(method, request, None).await
+        self.send(method, request, None).await.map_err(unavailable)
     }
 
     async fn send(
@@ -142,9 +143,8 @@ impl UpstreamCaller {
         method: &'static Method,
         request: Request,
         deadline: Option<Instant>,
-    ) -> Result<ResponseReader, Status> {
-        let call = Call::new(method, deadline, None, request);
-        let response = self.upstream.handle(call).await.map_err(unavailable)?;
+    ) -> Result<ResponseReader, CallFailure> {
+        let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
         Ok(ResponseReader::with_limit(response, MESSAGE_BYTES_MAX))
     }
 }
@@ -160,10 +160,17 @@ fn request(path: &'static str, body: Body, identity: &CallerIdentity) -> Request
 /// User agent of the gateway's own calls, as it appears in the upstream's logs.
 const USER_AGENT: &str = concat!("forebay-gateway/", env!("CARGO_PKG_VERSION"));
 
+/// Reads the status of a call that ended without a message. The deadline is the gateway's, and no concern of a client.
+fn failure_of(trailers: &HeaderMap) -> CallFailure {
+    match response_reader::status(trailers) {
+        status if status.code() == Code::DeadlineExceeded => CallFailure::DeadlineExceeded,
+        status => CallFailure::Refused(status),
+    }
+}
+
 fn unavailable(failure: CallFailure) -> Status {
     match failure {
         CallFailure::Refused(status) => status,
-        // The upstream layer's timer and the one in `ask` have the same deadline, and either can fire first.
         CallFailure::DeadlineExceeded => Error::Timeout.into(),
         failure => {
             tracing::debug!(%failure, "a call of the mirror failed");

@@ -1,6 +1,6 @@
 //! The types that pass through the stack: a call on the way in, a response or a failure on the way out.
 
-use std::{future::Future, sync::Arc};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{BoxError, Request, Response};
@@ -98,9 +98,20 @@ impl CallFailure {
             Err(error) => CallFailure::Broken(error),
         }
     }
-}
 
-impl CallFailure {
+    /// Turns a stream that broke at the deadline into a timeout.
+    ///
+    /// The upstream gets the deadline too. etcd 3.7 resets the stream when it passes, and that reset can arrive before
+    /// the gateway's own timer fires.
+    pub(crate) fn or_timeout(self, deadline: Instant) -> CallFailure {
+        // `grpc-timeout` is rounded down, so the upstream's deadline can be a little earlier.
+        const ROUNDING: Duration = Duration::from_millis(1);
+        match self {
+            CallFailure::Broken(_) if Instant::now() + ROUNDING >= deadline => CallFailure::DeadlineExceeded,
+            failure => failure,
+        }
+    }
+
     /// Copies the failure for another caller that waited for the same response.
     pub(crate) fn again(&self) -> CallFailure {
         match self {

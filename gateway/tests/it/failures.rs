@@ -110,6 +110,20 @@ async fn a_read_that_runs_out_of_time_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_that_the_upstream_resets_at_the_deadline_has_timed_out() {
+    let limit = Duration::from_millis(300);
+    for (path, expected) in [(PUT, (UNAVAILABLE, TIMED_OUT)), (RANGE, (4, "etcdserver: context deadline exceeded"))] {
+        for has_head in [false, true] {
+            let setup = Setup::new(1).await;
+            // The upstream's timer fires first.
+            setup.fakes[0].then(Act::Expire(limit - Duration::from_millis(1), has_head)).then(Act::Stall);
+            let answer = call(&setup.gateway.api(), within(request(path, "m"), limit)).await;
+            assert_eq!(answer.status(), (expected.0, expected.1.into()), "{path}, head: {has_head}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_whose_response_has_not_begun_is_retried_within_the_budget() {
     let setup = Setup::new(2).await;
     for fake in &setup.fakes {

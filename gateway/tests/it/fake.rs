@@ -47,6 +47,8 @@ pub(crate) enum Act {
     Reset(Reason),
     /// Sends the head and one message, then resets the stream.
     ResetAfter(&'static str, Reason),
+    /// Resets the stream after a delay, as etcd 3.7 does at a deadline. With `true`, it first sends the head.
+    Expire(Duration, bool),
     /// Never answers.
     Stall,
     /// Sends the head, then nothing.
@@ -292,6 +294,11 @@ impl Fake {
                 stream.send_data(grpc::framed(&Bytes::from(message)), false).unwrap();
                 time::sleep(Duration::from_millis(1)).await;
                 stream.send_reset(reason);
+            }
+            Act::Expire(pause, has_head) => {
+                let _stream = has_head.then(|| respond.send_response(head_of(200), false).unwrap());
+                time::sleep(pause).await;
+                respond.send_reset(Reason::CANCEL);
             }
             Act::Stall => self.until_reset(|cx| respond.poll_reset(cx)).await,
             Act::StallAfterHead => {
