@@ -1,8 +1,8 @@
-//! A small DNS client that queries SRV records (RFC 1035, RFC 2782). It sends one query to the machine's own DNS
-//! servers, by UDP, and repeats it by TCP if the response is truncated.
+//! Queries SRV records (RFC 2782) from the machine's DNS servers: by UDP, and again by TCP if the response is truncated.
 
 use std::{io, net::SocketAddr, time::Duration};
 
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, SimpleDnsError, TYPE, header_buffer, rdata::RData};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpStream, UdpSocket},
@@ -10,15 +10,11 @@ use tokio::{
 };
 
 /// The timeout of one query to one server.
-const PATIENCE: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times each server is queried, because UDP may lose a query or its response.
 const TRIES: usize = 2;
 /// The longest UDP response without EDNS.
 const UDP_BYTES_MAX: usize = 512;
-
-const HEADER: usize = 12;
-const SRV: u16 = 33;
-const INTERNET: u16 = 1;
 
 /// One host and port of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,16 +29,22 @@ pub struct Srv {
 /// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{0:?} is no name in DNS")]
+    #[error("{0:?} is not a valid DNS name")]
     Name(String),
     #[error("no such name")]
     NoSuchName,
-    #[error("the server answers with code {0}")]
-    Refused(u8),
-    #[error("the answer is malformed: {0}")]
-    Malformed(&'static str),
+    #[error("the server answers with {0:?}")]
+    Refused(RCODE),
+    #[error("the response is malformed: {0}")]
+    Malformed(String),
     #[error("no server answers: {0}")]
     Io(#[from] io::Error),
+}
+
+impl From<SimpleDnsError> for Error {
+    fn from(error: SimpleDnsError) -> Error {
+        Error::Malformed(error.to_string())
+    }
 }
 
 /// Sends queries to DNS servers.
@@ -97,10 +99,10 @@ async fn ask(server: SocketAddr, question: &[u8]) -> Result<Vec<Srv>, Error> {
             }
         }
     };
-    match timeout(PATIENCE, answered).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? {
+    match timeout(QUERY_TIMEOUT, answered).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? {
         Answer::Records(records) => Ok(records),
         Answer::Truncated => {
-            let asked = timeout(PATIENCE, ask_by_tcp(server, question));
+            let asked = timeout(QUERY_TIMEOUT, ask_by_tcp(server, question));
             asked.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
         }
     }
@@ -114,26 +116,18 @@ async fn ask_by_tcp(server: SocketAddr, question: &[u8]) -> Result<Vec<Srv>, Err
     stream.read_exact(&mut message).await?;
     match answer(question, &message)? {
         Answer::Records(records) => Ok(records),
-        Answer::Truncated => Err(Error::Malformed("cut off where there is room")),
+        Answer::Truncated => Err(Error::Malformed("it is truncated even over TCP".into())),
     }
 }
 
 /// Encodes a query for the SRV records of a name.
 pub fn question(id: u16, name: &str) -> Result<Vec<u8>, Error> {
-    let bad = || Error::Name(name.to_owned());
-    // Flags: recursion desired. Counts: one question.
-    let mut message = [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
-    for label in name.trim_end_matches('.').split('.') {
-        let len = u8::try_from(label.len()).ok().filter(|len| (1..=63).contains(len) && label.is_ascii());
-        message.push(len.ok_or_else(bad)?);
-        message.extend(label.as_bytes());
-    }
-    message.push(0);
-    if message.len() > HEADER + 255 {
-        return Err(bad());
-    }
-    message.extend([SRV.to_be_bytes(), INTERNET.to_be_bytes()].concat());
-    Ok(message)
+    let qname = Name::new(name).ok().filter(|_| name.is_ascii() && !name.contains(".."));
+    let qname = qname.ok_or_else(|| Error::Name(name.to_owned()))?;
+    let mut query = Packet::new_query(id);
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    query.questions.push(Question::new(qname, TYPE::SRV.into(), CLASS::IN.into(), false));
+    Ok(query.build_bytes_vec()?)
 }
 
 /// The content of a response.
@@ -146,105 +140,34 @@ pub enum Answer {
 
 /// Decodes the response to a query.
 pub fn answer(question: &[u8], message: &[u8]) -> Result<Answer, Error> {
-    let (asked, rest) =
-        message.split_at_checked(question.len()).ok_or(Error::Malformed("shorter than its question"))?;
-    let [_, _, flags, code, _, _, a, b, ..] = asked else { return Err(Error::Malformed("no header")) };
-    // A response repeats its query's question. Another spelling means that it belongs to another query.
-    if flags & 0xf8 != 0x80 || asked[..2] != question[..2] || asked[HEADER..] != question[HEADER..] {
-        return Err(Error::Malformed("not to what was asked"));
-    }
-    match code & 0xf {
-        0 => {}
-        3 => return Err(Error::NoSuchName),
-        code => return Err(Error::Refused(code)),
-    }
-    if flags & 2 != 0 {
+    // The records of a truncated response may be incomplete, so only its header is read.
+    if header_buffer::has_flags(message, PacketFlag::TRUNCATION)? && message.starts_with(&question[..2]) {
         return Ok(Answer::Truncated);
     }
-    let mut reader = Reader { message, at: message.len() - rest.len() };
-    let mut records = Vec::new();
-    for _ in 0..u16::from_be_bytes([*a, *b]) {
-        reader.name()?;
-        let [kind, class] = [reader.u16()?, reader.u16()?];
-        reader.skip(4)?;
-        let len = usize::from(reader.u16()?);
-        let end = reader.at + len;
-        if kind == SRV && class == INTERNET {
-            let [priority, _weight, port] = [reader.u16()?, reader.u16()?, reader.u16()?];
-            let host = reader.name()?;
-            if reader.at != end {
-                return Err(Error::Malformed("a record of another length than it says"));
-            }
-            // The root as target means that the service does not exist (RFC 2782).
-            if !host.is_empty() {
-                records.push(Srv { priority, host, port });
-            }
-        } else {
-            reader.skip(len)?;
-        }
+    let (query, response) = (Packet::parse(question)?, Packet::parse(message)?);
+    let names = |packet: &Packet| packet.questions.iter().map(|asked| asked.qname.to_string()).collect::<Vec<_>>();
+    if !response.has_flags(PacketFlag::RESPONSE) || response.id() != query.id() || names(&response) != names(&query) {
+        return Err(Error::Malformed("it belongs to another query".into()));
     }
-    if records.is_empty() {
-        return Err(Error::NoSuchName);
+    match response.rcode() {
+        RCODE::NoError => {}
+        RCODE::NameError => return Err(Error::NoSuchName),
+        code => return Err(Error::Refused(code)),
+    }
+    let mut records = Vec::new();
+    for record in response.answers.iter().filter(|record| record.class == CLASS::IN) {
+        let RData::SRV(srv) = &record.rdata else { continue };
+        if !srv.target.as_bytes().flatten().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)) {
+            return Err(Error::Malformed(format!("{:?} is not a host name", srv.target.to_string())));
+        }
+        // The root as target means that the service does not exist (RFC 2782).
+        if !srv.target.get_labels().is_empty() {
+            records.push(Srv { priority: srv.priority, host: srv.target.to_string(), port: srv.port });
+        }
     }
     records.sort();
     records.dedup();
-    Ok(Answer::Records(records))
-}
-
-struct Reader<'m> {
-    message: &'m [u8],
-    at: usize,
-}
-
-impl Reader<'_> {
-    fn skip(&mut self, len: usize) -> Result<&[u8], Error> {
-        let bytes = self.message.get(self.at..self.at + len).ok_or(Error::Malformed("cut off"))?;
-        self.at += len;
-        Ok(bytes)
-    }
-
-    fn u16(&mut self) -> Result<u16, Error> {
-        let bytes = self.skip(2)?;
-        Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
-    }
-
-    /// Reads a name without its final dot. A compressed name continues earlier in the message. Pointers must lead
-    /// backwards, so every name ends.
-    fn name(&mut self) -> Result<String, Error> {
-        let mut name = String::new();
-        let mut reader = Reader { message: self.message, at: self.at };
-        let mut begins_before = self.at;
-        let mut end = None;
-        loop {
-            let len = reader.skip(1)?[0];
-            match len >> 6 {
-                0 if len == 0 => break,
-                0 => {
-                    let label = reader.skip(len.into())?;
-                    let is_host = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-                    if !label.iter().all(is_host) || name.len() + label.len() > 255 {
-                        return Err(Error::Malformed("a name that no host has"));
-                    }
-                    if !name.is_empty() {
-                        name.push('.');
-                    }
-                    name.extend(label.iter().map(|byte| char::from(*byte)));
-                }
-                3 => {
-                    let low = reader.skip(1)?[0];
-                    let target = usize::from(u16::from_be_bytes([len & 0x3f, low]));
-                    if target >= begins_before {
-                        return Err(Error::Malformed("a name that goes on where it does not end"));
-                    }
-                    end = end.or(Some(reader.at));
-                    (reader.at, begins_before) = (target, target);
-                }
-                _ => return Err(Error::Malformed("a label of an unknown kind")),
-            }
-        }
-        self.at = end.unwrap_or(reader.at);
-        Ok(name)
-    }
+    if records.is_empty() { Err(Error::NoSuchName) } else { Ok(Answer::Records(records)) }
 }
 
 #[cfg(test)]

@@ -1,14 +1,8 @@
 //! Finds the position of a node in a file.
 //!
-//! The YAML reader reports the position only for errors. So the file is read again with a deserializer that fails at
-//! the wanted node.
+//! `yaml_serde` reports positions only for errors, so the text is read again as a stream of events.
 
-use std::fmt;
-
-use serde::{
-    Deserializer,
-    de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor},
-};
+use saphyr_parser::{Event, Marker, Parser};
 
 /// A step of a path in a document.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,18 +14,63 @@ pub(super) enum Step {
 /// Line and column of a node, counted from 1. If the node has a key, it is the position of the key. Returns `None` if
 /// there is no such node.
 pub(super) fn locate(text: &str, path: &[Step]) -> Option<(usize, usize)> {
-    find(text, Refuse { path, by_key: true })
+    find(text, path).map(|(key, _)| position(key))
 }
 
 /// Line and column of a value, counted from 1.
 pub(super) fn locate_value(text: &str, path: &[Step]) -> Option<(usize, usize)> {
-    find(text, Refuse { path, by_key: false })
+    find(text, path).map(|(_, value)| position(value))
 }
 
-fn find(text: &str, refuse: Refuse<'_>) -> Option<(usize, usize)> {
-    let error = refuse.deserialize(yaml_serde::Deserializer::from_str(text)).err()?;
-    let place = error.location()?;
-    Some((place.line(), place.column()))
+fn position(marker: Marker) -> (usize, usize) {
+    (marker.line(), marker.col() + 1)
+}
+
+/// Returns where the node's key and its value begin. A path that leads through an alias ends at the alias.
+fn find(text: &str, path: &[Step]) -> Option<(Marker, Marker)> {
+    let events = Parser::new_from_str(text).map_while(Result::ok).map(|(event, span)| (event, span.start));
+    // The first two events begin the stream and the document.
+    let mut events = events.skip(2);
+    let (mut node, mut start) = events.next()?;
+    let mut key_start = start;
+    for step in path {
+        match (&node, step) {
+            (Event::Alias(_), _) => break,
+            (Event::MappingStart(..), Step::Key(wanted)) => loop {
+                let key;
+                (key, key_start) = events.next()?;
+                skip_node(&key, &mut events)?;
+                (node, start) = events.next()?;
+                if matches!(key, Event::Scalar(name, ..) if name == *wanted) {
+                    break;
+                }
+                skip_node(&node, &mut events)?;
+            },
+            (Event::SequenceStart(..), Step::Index(index)) => {
+                for _ in 0..*index {
+                    skip_node(&events.next()?.0, &mut events)?;
+                }
+                (node, start) = events.next().filter(|(event, _)| *event != Event::SequenceEnd)?;
+                key_start = start;
+            }
+            _ => return None,
+        }
+    }
+    Some((key_start, start))
+}
+
+/// Skips the rest of the node that begins with `first`. Returns `None` if `first` ends a collection instead.
+fn skip_node<'t>(first: &Event<'t>, events: &mut impl Iterator<Item = (Event<'t>, Marker)>) -> Option<()> {
+    let depth_after = |depth: usize, event: &Event| match event {
+        Event::MappingStart(..) | Event::SequenceStart(..) => Some(depth + 1),
+        Event::MappingEnd | Event::SequenceEnd => depth.checked_sub(1),
+        _ => Some(depth),
+    };
+    let mut depth = depth_after(0, first)?;
+    while depth > 0 {
+        depth = depth_after(depth, &events.next()?.0)?;
+    }
+    Some(())
 }
 
 /// Formats a path, such as `spec.flowRules[2].limits`.
@@ -49,117 +88,6 @@ pub(super) fn write_path(path: &[Step]) -> String {
         }
     }
     written
-}
-
-/// A deserializer that fails at the node with this path.
-#[derive(Clone, Copy)]
-struct Refuse<'p> {
-    path: &'p [Step],
-    /// If true, it fails at the key of an entry instead of its value.
-    by_key: bool,
-}
-
-/// A deserializer for a key that fails if this is the wanted one.
-struct RefuseKey<'p>(Option<&'p str>);
-
-impl<'de> DeserializeSeed<'de> for Refuse<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Refuse<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("what leads to the node")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let (wanted, rest) = match self.path {
-            [] => return Err(A::Error::custom("found")),
-            [Step::Key(key), rest @ ..] => (Some(key.as_str()), rest),
-            [Step::Index(_), ..] => (None, [].as_slice()),
-        };
-        while let Some(key) = map.next_key_seed(RefuseKey(wanted.filter(|_| self.by_key && rest.is_empty())))? {
-            if Some(key.as_str()) == wanted {
-                map.next_value_seed(Refuse { path: rest, ..self })?;
-            } else {
-                map.next_value::<IgnoredAny>()?;
-            }
-        }
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<(), A::Error> {
-        let (wanted, rest) = match self.path {
-            [] => return Err(A::Error::custom("found")),
-            [Step::Index(index), rest @ ..] => (Some(*index), rest),
-            [Step::Key(_), ..] => (None, [].as_slice()),
-        };
-        for at in 0.. {
-            let more = match wanted == Some(at) {
-                true => seq.next_element_seed(Refuse { path: rest, ..self })?.is_some(),
-                false => seq.next_element::<IgnoredAny>()?.is_some(),
-            };
-            if !more {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn visit_bool<E: Error>(self, _: bool) -> Result<(), E> {
-        self.scalar()
-    }
-
-    fn visit_i64<E: Error>(self, _: i64) -> Result<(), E> {
-        self.scalar()
-    }
-
-    fn visit_u64<E: Error>(self, _: u64) -> Result<(), E> {
-        self.scalar()
-    }
-
-    fn visit_f64<E: Error>(self, _: f64) -> Result<(), E> {
-        self.scalar()
-    }
-
-    fn visit_str<E: Error>(self, _: &str) -> Result<(), E> {
-        self.scalar()
-    }
-
-    fn visit_unit<E: Error>(self) -> Result<(), E> {
-        self.scalar()
-    }
-}
-
-impl Refuse<'_> {
-    fn scalar<E: Error>(&self) -> Result<(), E> {
-        if self.path.is_empty() { Err(E::custom("found")) } else { Ok(()) }
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for RefuseKey<'_> {
-    type Value = String;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<String, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for RefuseKey<'_> {
-    type Value = String;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a key")
-    }
-
-    fn visit_str<E: Error>(self, key: &str) -> Result<String, E> {
-        if self.0 == Some(key) { Err(E::custom("found")) } else { Ok(key.to_owned()) }
-    }
 }
 
 #[cfg(test)]
@@ -186,6 +114,8 @@ mod tests {
         ] {
             assert_eq!(locate(text, &path(steps)), place, "{steps}");
         }
+        assert_eq!(locate_value(text, &path("b.0.d")), Some((4, 8)));
+        assert_eq!(locate("a: &x {b: 1}\nc: *x\n", &path("c.b")), Some((2, 1)));
         assert_eq!(write_path(&path("spec.flowRules.2.limits")), "spec.flowRules[2].limits");
     }
 }
