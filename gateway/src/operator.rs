@@ -5,6 +5,7 @@ pub(crate) mod api;
 pub(crate) mod draft;
 pub(crate) mod explain;
 pub(crate) mod policy_trial;
+mod query;
 pub(crate) mod recent;
 mod status;
 pub(crate) mod tap;

@@ -12,12 +12,12 @@
 //!
 //! [`AdmissionConfig::admin_token`]: crate::AdmissionConfig::admin_token
 
-use std::{convert::Infallible, fmt::Display};
+use std::{convert::Infallible, fmt::Display, num::NonZeroU32, sync::Arc};
 
 use axum::{
     Extension, Router,
     body::Body,
-    extract::{DefaultBodyLimit, FromRequest, RawQuery, Request, State},
+    extract::{DefaultBodyLimit, FromRequest, Request, State},
     middleware::{Next, from_fn_with_state},
     response::{IntoResponse as _, Response},
     routing::{get, post},
@@ -29,16 +29,21 @@ use forebay_policies::{
     file::{self, FILE_BYTES_MAX, LoadedPolicy, Problem},
 };
 use futures::stream;
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use http::{
-    Method, StatusCode,
-    header::{AUTHORIZATION, CONTENT_TYPE, COOKIE},
+    Method, StatusCode, Uri,
+    header::{AUTHORIZATION, CONTENT_TYPE, COOKIE, RETRY_AFTER},
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::broadcast::error::RecvError;
 use tower_http::{sensitive_headers::SetSensitiveRequestHeadersLayer, trace::TraceLayer};
 
-use super::{explain::pairs, policy_trial::PolicyTrialError, status};
+use super::{draft::DraftQuery, policy_trial::PolicyTrialError, query::StrictQuery, status};
 use crate::admission::Admission;
+
+/// The limit for policy files that are checked or tried. Each can take seconds of CPU time, which clients' calls need.
+const POSTED_FILES: Quota = Quota::per_second(NonZeroU32::new(5).unwrap()).allow_burst(NonZeroU32::new(100).unwrap());
 
 impl Admission {
     /// The routes of the API. `more` has further routes that only the operator may use.
@@ -46,19 +51,20 @@ impl Admission {
         let page = |page: fn(&Admission) -> Value| get(move |State(admission)| async move { json(&page(&admission)) });
         let unknown = async || {
             let known = "top, history, refusals, policy, policy/file, policy/check, policy/try, policy/mode, quota, explain, draft and tap";
-            text(StatusCode::NOT_FOUND, format_args!("there is {known}"))
+            text(StatusCode::NOT_FOUND, format_args!("no such route; there are {known}"))
         };
         let log = |request: &Request, _: &tracing::Span| {
             tracing::debug!(method = %request.method(), uri = %request.uri(), headers = ?request.headers(), "operator API");
         };
+        let limit = from_fn_with_state(Arc::new(RateLimiter::direct(POSTED_FILES)), limit_rate);
         Router::new()
             .route("/forebay/v1/top", page(|admission| admission.0.top()))
             .route("/forebay/v1/history", page(|admission| admission.0.recent.lock().load_json()))
             .route("/forebay/v1/refusals", page(|admission| admission.0.recent.lock().refusals_json()))
             .route("/forebay/v1/policy", page(|admission| admission.0.policy_status()))
             .route("/forebay/v1/policy/file", page(|admission| json!({"text": *admission.0.policy_text.lock()})))
-            .route("/forebay/v1/policy/check", post(policy_check).get(unknown))
-            .route("/forebay/v1/policy/try", post(policy_trial).get(unknown))
+            .route("/forebay/v1/policy/check", post(policy_check).layer(limit.clone()).get(unknown))
+            .route("/forebay/v1/policy/try", post(policy_trial).layer(limit).get(unknown))
             .route("/forebay/v1/policy/mode", post(change_mode).get(unknown))
             .route("/forebay/v1/quota", get(quota))
             .route("/forebay/v1/explain", get(explain))
@@ -68,7 +74,7 @@ impl Admission {
             .route("/forebay/v1/{*other}", get(unknown))
             .with_state(self.clone())
             .merge(more)
-            .method_not_allowed_fallback((StatusCode::METHOD_NOT_ALLOWED, "nothing can be changed here\n"))
+            .method_not_allowed_fallback((StatusCode::METHOD_NOT_ALLOWED, "this route does not accept this method\n"))
             .route_layer((
                 SetSensitiveRequestHeadersLayer::new([AUTHORIZATION, COOKIE]),
                 TraceLayer::new_for_http().on_request(log).on_failure(()),
@@ -80,53 +86,61 @@ impl Admission {
 
 /// Lets only the operator through.
 async fn authorize(State(admission): State<Admission>, request: Request, next: Next) -> Response {
-    let said = request.headers().get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+    let sent = request.headers().get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
     let refusal = match &admission.0.admin_token {
-        Some(token) if said.is_some_and(|said| token.is(said)) => return next.run(request).await,
-        Some(_) => "only who brings the admin token is told: Authorization: Bearer TOKEN",
+        Some(token) if sent.is_some_and(|sent| token.is(sent)) => return next.run(request).await,
+        Some(_) => "this route needs the admin token: send Authorization: Bearer TOKEN",
         // A browser sends a simple POST of any page without asking first.
         None if request.method() == Method::POST && is_cross_origin(&request) => {
             "a web page of another server may not send this"
         }
         None if is_local(&request) => return next.run(request).await,
         None => {
-            "only this machine is told, as 127.0.0.1, ::1 or localhost and not through a proxy; \
-             --admin-token-file opens this to others"
+            "this route answers only local requests to 127.0.0.1, ::1 or localhost, without a proxy; \
+             --admin-token-file opens it to other machines"
         }
     };
     text(StatusCode::FORBIDDEN, refusal)
+}
+
+async fn limit_rate(State(limiter): State<Arc<DefaultDirectRateLimiter>>, request: Request, next: Next) -> Response {
+    if limiter.check().is_err() {
+        let refusal = text(StatusCode::TOO_MANY_REQUESTS, "too many policy files; try again in a second");
+        return ([(RETRY_AFTER, "1")], refusal).into_response();
+    }
+    next.run(request).await
 }
 
 async fn quota(State(admission): State<Admission>) -> Response {
     json(&admission.0.quota_status(admission.usage().await))
 }
 
-async fn explain(State(admission): State<Admission>, RawQuery(query): RawQuery) -> Response {
-    admission.0.explain(&query.unwrap_or_default()).map_or_else(bad_request, String::into_response)
+async fn explain(
+    State(admission): State<Admission>,
+    StrictQuery(query): StrictQuery<Vec<(String, String)>>,
+) -> Response {
+    admission.0.explain(&query).map_or_else(bad_request, String::into_response)
 }
 
-async fn draft(State(admission): State<Admission>, RawQuery(query): RawQuery) -> Response {
-    admission.0.draft(&query.unwrap_or_default()).map_or_else(bad_request, |rule| json(&rule))
+async fn draft(State(admission): State<Admission>, StrictQuery(query): StrictQuery<DraftQuery>) -> Response {
+    admission.0.draft(query).map_or_else(bad_request, |rule| json(&rule))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ModeQuery {
+    rule: String,
+    mode: Mode,
 }
 
 /// Changes the mode of a rule. The query is `rule=NAME&mode=Enforce` or `rule=NAME&mode=Shadow`.
-async fn change_mode(State(admission): State<Admission>, RawQuery(query): RawQuery) -> Response {
+async fn change_mode(State(admission): State<Admission>, uri: Uri) -> Response {
     if admission.0.admin_token.is_none() {
-        return text(StatusCode::FORBIDDEN, "nothing can be changed without an admin token: --admin-token-file");
+        return text(StatusCode::FORBIDDEN, "changes need an admin token: start the gateway with --admin-token-file");
     }
-    let query: Vec<_> = match pairs(query.as_deref().unwrap_or_default()).collect() {
+    let ModeQuery { rule: name, mode } = match StrictQuery::parse(&uri) {
         Ok(query) => query,
-        Err(error) => return bad_request(error),
-    };
-    if let Some((other, _)) = query.iter().find(|(name, _)| !["rule", "mode"].contains(name)) {
-        return bad_request(format_args!("{other:?}: there is rule and mode"));
-    }
-    let value = |wanted| query.iter().rfind(|(name, _)| *name == wanted).map(|(_, value)| value.as_str());
-    let (name, mode) = match value("rule").zip(value("mode")) {
-        Some((name, "Enforce")) => (name, Mode::Enforce),
-        Some((name, "Shadow")) => (name, Mode::Shadow),
-        Some((_, other)) => return bad_request(format_args!("{other:?} is no mode: Enforce or Shadow")),
-        None => return bad_request("say which: policy/mode?rule=NAME&mode=Enforce"),
+        Err(reason) => return bad_request(reason),
     };
     let mut policy = admission.0.active_policy.load().policy.clone();
     let Some(rule) = policy.rules.iter_mut().find(|rule| rule.name == name && !rule.is_ours()) else {
@@ -146,7 +160,7 @@ impl FromRequest<Admission> for PostedPolicy {
 
     async fn from_request(request: Request, state: &Admission) -> Result<PostedPolicy, Response> {
         let body = Bytes::from_request(request, state).await;
-        let body = body.map_err(|_| text(StatusCode::PAYLOAD_TOO_LARGE, "a policy file has a MiB at most"))?;
+        let body = body.map_err(|_| text(StatusCode::PAYLOAD_TOO_LARGE, "a policy file may have 1 MiB at most"))?;
         // A long file with many problems takes seconds.
         let load = move || file::load(&file::decode(&body).map_err(|problem| vec![problem])?);
         let loaded = tokio::task::spawn_blocking(load).await;

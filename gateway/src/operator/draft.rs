@@ -10,9 +10,9 @@ use forebay_policies::{
     builtin::{CATCH_ALL, EXEMPT},
     file, prefix,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::explain::pairs;
 use crate::admission::{Shared, WINDOW};
 
 /// Traffic as the accounting knows it.
@@ -25,16 +25,18 @@ struct Traffic {
     bytes: u64,
 }
 
+/// A row of `/forebay/v1/top`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct DraftQuery {
+    client: String,
+    prefix: String,
+    rpc: String,
+}
+
 impl Shared {
-    /// Drafts a rule for a row of `/forebay/v1/top`. The query has its `client`, `prefix` and `rpc`.
-    pub(crate) fn draft(&self, query: &str) -> Result<Value, String> {
-        let mut asked = [("client", String::new()), ("prefix", String::new()), ("rpc", String::new())];
-        for pair in pairs(query) {
-            let (name, value) = pair?;
-            let field = asked.iter_mut().find(|(own, _)| *own == name);
-            field.ok_or_else(|| format!("{name:?}: there is client, prefix and rpc"))?.1 = value;
-        }
-        let [(_, client), (_, prefix), (_, rpc)] = asked;
+    /// Drafts a rule for the traffic of a row.
+    pub(crate) fn draft(&self, DraftQuery { client, prefix, rpc }: DraftQuery) -> Result<Value, String> {
         let traffic = {
             let accounting = self.accounting.lock();
             let row = accounting.rows().iter().find(|row| {
@@ -58,8 +60,8 @@ impl Shared {
 /// Returns the rule as an entry of `flowRules`, and a complete file with it.
 fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
     let subject = subject(&traffic.client)?;
-    let prefix =
-        std::str::from_utf8(&traffic.prefix).map_err(|_| "a policy file cannot have this prefix: it is no text")?;
+    let prefix = std::str::from_utf8(&traffic.prefix)
+        .map_err(|_| "a policy file cannot have this prefix, because it is not UTF-8")?;
     // Texts of JSON are texts of YAML too.
     let quoted = |text: &str| Value::from(text).to_string();
     // `keys` keeps the rule from matching requests for wider ranges. `touching` says that this is intended.

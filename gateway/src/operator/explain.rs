@@ -16,11 +16,10 @@ const REQUEST_BYTES: u64 = 256;
 
 impl Shared {
     /// The explanation as text. The error names the part of the query that is not valid.
-    pub(crate) fn explain(&self, query: &str) -> Result<String, String> {
+    pub(crate) fn explain(&self, query: &[(String, String)]) -> Result<String, String> {
         let mut summary = ExplainQuery::default();
-        for pair in pairs(query) {
-            let (name, value) = pair?;
-            summary.set(name, &value)?;
+        for (name, value) in query {
+            summary.set(name, value)?;
         }
         let keys: Vec<KeyRange> = match (summary.key.is_empty(), summary.prefix) {
             (true, _) => Vec::new(),
@@ -49,7 +48,7 @@ struct ExplainQuery {
 
 impl ExplainQuery {
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let number = || value.parse::<u64>().map_err(|_| format!("{name}: {value:?} is no number"));
+        let number = || value.parse::<u64>().map_err(|_| format!("{name}: {value:?} is not a number"));
         match name {
             "client" if value.is_empty() => {}
             "client" => self.client = std::mem::take(&mut self.client).with(value)?,
@@ -59,37 +58,12 @@ impl ExplainQuery {
             "objects" if value.is_empty() => {}
             "objects" => self.sizes.objects = Some(number()?),
             "objectBytes" => self.sizes.object_bytes = Some(number()?),
-            other => return Err(format!("{other:?}: there is client, rpc, key, prefix, objects and objectBytes")),
+            other => {
+                return Err(format!("unknown field {other:?}; use client, rpc, key, prefix, objects or objectBytes"));
+            }
         }
         Ok(())
     }
-}
-
-/// The names and decoded values of a query string. Unlike axum's `Query`, it refuses broken escapes.
-pub(crate) fn pairs(query: &str) -> impl Iterator<Item = Result<(&str, String), String>> {
-    query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Ok((name, unescaped(value)?))
-    })
-}
-
-/// Decodes the escapes in a query value.
-fn unescaped(text: &str) -> Result<String, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
-                let (high, low) = (digit(rest.next()), digit(rest.next()));
-                let value = high.zip(low).map(|(high, low)| high * 16 + low);
-                value.and_then(|value| u8::try_from(value).ok()).ok_or("an escape is not two hexadecimal digits")?
-            }
-            byte => byte,
-        });
-    }
-    String::from_utf8(bytes).map_err(|_| "a value is no text".to_owned())
 }
 
 #[cfg(test)]
@@ -97,14 +71,15 @@ mod tests {
     use forebay_policies::Policy;
     use prometheus::Registry;
 
-    use crate::{AdmissionConfig, Metrics, admission::Admission};
+    use crate::{AdmissionConfig, Metrics, admission::Admission, operator::query::StrictQuery};
 
     #[test]
-    fn a_request_that_nobody_made_is_explained_and_nonsense_is_refused() {
+    fn a_hypothetical_request_is_explained_and_invalid_queries_are_refused() {
         let metrics = Metrics::new(&Registry::new()).expect("fresh names");
         let config = AdmissionConfig { policy: Policy::builtin(), ..AdmissionConfig::default() };
         let admission = Admission::new(config, metrics.admission.clone());
-        let explain = |query: &str| admission.0.explain(query);
+        let explain =
+            |query: &str| admission.0.explain(&StrictQuery::<Vec<_>>::parse(&format!("/?{query}").parse().unwrap())?);
         let text =
             explain("client=ip%3D10.0.0.1&rpc=Range&key=%2Fregistry%2Fpods%2F&prefix=true&objects=5000").unwrap();
         assert!(text.contains("rule"), "{text}");

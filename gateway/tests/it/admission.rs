@@ -263,6 +263,20 @@ async fn who_does_what_is_told_to_this_machine_or_if_there_is_a_token_to_who_bri
 }
 
 #[tokio::test]
+async fn a_flood_of_policy_files_is_refused_and_other_routes_still_answer() {
+    let setup = Setup::new(Store::default(), Policy::builtin());
+    let router = setup.gateway.admission().operator_routes(axum::Router::new());
+    let send = async |request: http::request::Builder| {
+        let request = request.header("host", "127.0.0.1:2379").body(Body::full("{}")).unwrap();
+        forebay_edge::http::serve(&router, from("127.0.0.1", request)).await.status().as_u16()
+    };
+    let statuses = join_all((0..300).map(|_| send(http::Request::post("/forebay/v1/policy/check")))).await;
+    assert_eq!(statuses[..100], [200; 100]);
+    assert!(statuses.contains(&429));
+    assert_eq!(send(http::Request::get("/forebay/v1/top")).await, 200);
+}
+
+#[tokio::test]
 async fn a_web_page_of_another_server_cannot_try_a_policy() {
     let setup = Setup::new(Store::default(), Policy::builtin());
     let post = async |origin: &str| {

@@ -11,8 +11,9 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    num::NonZeroU32,
     ops::ControlFlow,
-    sync::OnceLock,
+    sync::{LazyLock, OnceLock},
     time::Duration,
 };
 
@@ -24,6 +25,7 @@ use forebay_policies::{
     quota::{self, BudgetId, Exceeded, Ledger, Objects, Verdict, Writes},
 };
 use forebay_proto::{Error, KeyRange};
+use governor::{DefaultDirectRateLimiter, RateLimiter};
 use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
@@ -45,8 +47,9 @@ const UNHEARD: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(10);
 /// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
 const FOLLOW: Duration = Duration::from_secs(1);
-/// The time between two warnings about quotas that are not enforced.
-const TELL: Duration = Duration::from_secs(60);
+/// Limits warnings about quotas that are not enforced.
+static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
+    LazyLock::new(|| RateLimiter::direct(governor::Quota::per_minute(NonZeroU32::MIN)));
 
 /// The bytes in each budget.
 #[derive(Default)]
@@ -54,8 +57,6 @@ pub(in crate::admission) struct ByteQuotas {
     enforced: Mutex<MirroredUsage>,
     /// Usage of quotas in Shadow mode, which only count what they would refuse.
     shadowed: Mutex<MirroredUsage>,
-    /// The time of the last warning about quotas that are not enforced.
-    told: Mutex<Option<Instant>>,
     /// The mirror whose bytes are counted, if there is one.
     mirror_view: OnceLock<MirrorView>,
 }
@@ -184,10 +185,8 @@ impl<S> QuotaLayer<S> {
                 _ => {}
             }
         }
-        let mut told = self.admission.0.byte_quotas.told.lock();
-        if told.is_none_or(|told| told.elapsed() >= TELL) {
-            *told = Some(Instant::now());
-            tracing::warn!(quota = quota.name, "the mirror does not have these keys, and their bytes are not held");
+        if WARNINGS.check().is_ok() {
+            tracing::warn!(quota = quota.name, "the quota's bytes are not enforced, because its keys are not mirrored");
         }
         Ok(None)
     }
