@@ -4,6 +4,10 @@ import { policyEditor } from './editor.js';
 
 const EVERY_MS = 2000;
 const KEPT = 300;
+// Table cells with more characters may be broken into lines.
+const LONG = 28;
+// The overview names the refusals of this many seconds.
+const RECENT_SECONDS = 300;
 
 // --- making elements -------------------------------------------------------------------------------------------------
 
@@ -28,10 +32,11 @@ function table(head, rows, empty) {
   // On narrow screens, a row becomes a block, and each cell shows its column's name.
   const cell = (value, at) => {
     const text = value instanceof Node ? value : value?.text ?? (typeof value === 'number' ? count(value) : String(value));
-    return el('td', { class: numeric[at] ? 'n' : '', 'data-name': at ? head[at] : undefined, hidden: text === '' && at > 0 }, text);
+    const isLong = (text.textContent ?? text).length > LONG;
+    return el('td', { class: numeric[at] ? 'n' : isLong ? 'wrap' : '', 'data-name': at ? head[at] : undefined, hidden: text === '' && at > 0 }, text);
   };
   return el('div', { class: 'scroll', tabindex: 0, role: 'region', 'aria-label': head.join(', ') },
-    el('table', {},
+    el('table', { class: head.length === 2 && 'pairs' },
       el('thead', {}, el('tr', {}, head.map((name, at) => el('th', { scope: 'col', class: numeric[at] ? 'n' : '' }, name)))),
       el('tbody', {}, rows.map(row => el('tr', {}, row.map(cell))))));
 }
@@ -60,6 +65,8 @@ function figure(title, value, series, width = 'w3') {
 }
 
 const number = (value, text) => ({ n: value, text });
+/** A number that stands out unless it is zero. */
+const alarming = value => number(value, el('span', { class: value > 0 && 'bad' }, count(value)));
 const finite = value => (Number.isFinite(value) ? value : 0);
 
 function bytes(value) {
@@ -79,6 +86,11 @@ function lasting(seconds) {
   if (seconds < 1) return `${(seconds * 1000).toFixed(1)} ms`;
   if (seconds < 90) return `${seconds.toFixed(1)} s`;
   return seconds < 5400 ? `${Math.round(seconds / 60)} min` : `${(seconds / 3600).toFixed(1)} h`;
+}
+
+function ago(unixSeconds) {
+  const seconds = Math.max(0, Math.round(Date.now() / 1000 - unixSeconds));
+  return `${seconds < 90 ? `${seconds} s` : lasting(seconds)} ago`;
 }
 
 const share = part => `${(finite(part) * 100).toFixed(part < 0.1 ? 1 : 0)} %`;
@@ -259,15 +271,37 @@ const DETAILS = { mirror: 'watches', quotas: 'policy', policy: 'policy', load: '
 function problems() {
   const doctor = state.doctor;
   if (!doctor) return card('Current problems', '', el('p', { class: 'soft' }, 'not known: this port does not report them'));
-  if (!doctor.findings.length) return el('section', { class: 'fine' }, el('span', { class: 'good' }, 'Everything is fine.'), ' ', el('span', { class: 'soft' }, 'No member is down, and space, quotas, mirror and backups raise no concern.'));
-  return card('Current problems', 'problems', el('ul', {}, doctor.findings.map(finding => {
-    const view = DETAILS[finding.check] || 'storage';
-    const title = VIEWS.find(([name]) => name === view)[1];
-    // The console may be open at another address than the one that the process knows.
-    const command = finding.next?.replaceAll(doctor.url, location.origin);
-    return el('li', {}, el('span', { class: finding.verdict === 'FAIL' ? 'bad' : 'warn' }, finding.verdict === 'FAIL' ? 'Failure' : 'Warning'), ` ${finding.check}: ${finding.evidence}. `,
-      el('a', { href: `#${view}` }, title), command ? el('pre', { tabindex: 0, title: 'Run this to see more' }, command) : null);
-  })));
+  const refused = recentRefusals();
+  if (!doctor.findings.length && !refused.length) return el('section', { class: 'fine' }, el('span', { class: 'good' }, 'Everything is fine.'), ' ', el('span', { class: 'soft' }, 'No member is down, and space, quotas, mirror and backups raise no concern.'));
+  const items = isFailure => doctor.findings.filter(finding => (finding.verdict === 'FAIL') === isFailure).map(finding => problem(finding, true));
+  return problemCard('Current problems', doctor.findings, [...items(true), ...refused, ...items(false)]);
+}
+
+const detailsOf = finding => DETAILS[finding.check] || 'storage';
+
+function problemCard(title, findings, items) {
+  return card(title, findings.some(finding => finding.verdict === 'FAIL') ? 'problems failing' : 'problems', el('ul', {}, items));
+}
+
+function problem(finding, isLinked) {
+  const [view, title] = VIEWS.find(([name]) => name === detailsOf(finding));
+  // The console may be open at another address than the one that the process knows.
+  const command = finding.next?.replaceAll(state.doctor.url, location.origin);
+  return el('li', {}, el('span', { class: finding.verdict === 'FAIL' ? 'bad' : 'warn' }, finding.verdict === 'FAIL' ? 'Failure' : 'Warning'), ` ${finding.check}: ${finding.evidence}. `,
+    isLinked && el('a', { href: `#${view}` }, title), command ? el('pre', { tabindex: 0, title: 'Run this to see more' }, command) : null);
+}
+
+/** Repeats the problems that link to a view at its top, so that a link never leads to a page where all looks well. */
+function problemsOf(view) {
+  const findings = (state.doctor?.findings || []).filter(finding => detailsOf(finding) === view);
+  return findings.length ? [problemCard('Problems', findings, findings.map(finding => problem(finding, false)))] : [];
+}
+
+/** Names the clients with the most refusals, of those that were refused in the last minutes. */
+function recentRefusals() {
+  const rows = (state.refusals?.refusals || []).filter(row => Date.now() / 1000 - row.lastUnixSeconds < RECENT_SECONDS);
+  return rows.sort((a, b) => b.refused - a.refused).slice(0, 3).map(row => el('li', {}, el('span', { class: 'warn' }, 'Refused'),
+    ` ${row.client}: ${count(row.refused)} ${row.refused === 1 ? 'request' : 'requests'} by ${row.rule}, the last ${ago(row.lastUnixSeconds)}. `, el('a', { href: '#refusals' }, 'Refusals')));
 }
 
 const SVG = 'http://www.w3.org/2000/svg';
@@ -315,6 +349,9 @@ function methods() {
   return table(['METHOD', 'REQ/s'], rows.map(([name, value]) => [name, number(value, count(value))]), 'no calls lately');
 }
 
+/** Lets a key be broken into lines behind its slashes. */
+const breakable = key => key.split(/(?<=.\/)/).flatMap(part => [part, el('wbr')]);
+
 function heatMap() {
   const rows = state.top?.rows || [];
   if (!rows.length) return el('p', { class: 'soft' }, state.top ? 'nobody asked anything in the last seconds' : needsGateway());
@@ -329,11 +366,11 @@ function heatMap() {
   const cell = (value, prefix) => {
     const td = el('td', { class: 'n', 'data-name': prefix || '(none)', hidden: !value }, value ? `${bytes(value)}/s` : '');
     // Content-Security-Policy allows styles that are set by script. The square root makes small loads visible.
-    td.style.backgroundColor = value ? `rgba(var(--heat), ${(0.08 + 0.55 * Math.sqrt(value / top)).toFixed(2)})` : '';
+    td.style.backgroundColor = value ? `rgba(var(--heat), ${(0.08 + 0.32 * Math.sqrt(value / top)).toFixed(2)})` : '';
     return td;
   };
-  return el('div', { class: 'scroll', tabindex: 0, role: 'region', 'aria-label': 'load map' }, el('table', {},
-    el('thead', {}, el('tr', {}, el('th', { scope: 'col' }, 'CLIENT'), prefixes.map(prefix => el('th', { scope: 'col', class: 'n' }, prefix || '(none)')))),
+  return el('div', { class: 'scroll', tabindex: 0, role: 'region', 'aria-label': 'load map' }, el('table', { class: 'map' },
+    el('thead', {}, el('tr', {}, el('th', { scope: 'col' }, 'CLIENT'), prefixes.map(prefix => el('th', { scope: 'col', class: 'n' }, breakable(prefix || '(none)'))))),
     el('tbody', {}, clients.map(client => el('tr', {}, el('th', { scope: 'row' }, client), prefixes.map(prefix => cell(load(client, prefix), prefix)))))));
 }
 
@@ -396,7 +433,7 @@ function clients() {
     list.replaceChildren(state.top ? table(
       ['CLIENT', 'LOAD/s', 'REQ/s', 'REFUSED', 'PREFIX', 'RPC', 'OBJ/req', 'B/obj', 'p50', 'p99', 'QUEUED', ''],
       rows.map(row => [row.client, number(0, `${bytes(row.loadBytesPerSecond)}`),
-        number(row.requestsPerSecond, count(row.requestsPerSecond)), row.refused, row.prefix, row.rpc, number(0, count(per(row.objects, row.requests))),
+        number(row.requestsPerSecond, count(row.requestsPerSecond)), alarming(row.refused), row.prefix, row.rpc, number(0, count(per(row.objects, row.requests))),
         number(0, bytes(per(row.bytes, row.objects || row.requests))), micros(row.p50Micros), micros(row.p99Micros), row.queued,
         el('button', { class: 'link', onclick: () => draft(row) }, 'draft rule')]), 'nobody in the last seconds') : el('p', { class: 'soft' }, needsGateway()));
   };
@@ -410,19 +447,18 @@ async function draft({ client, prefix, rpc }) {
   if (!response.ok) return dialog('No rule for this traffic', el('p', {}, await response.text()));
   const { rule, file } = await response.json();
   dialog(`A rule for ${rpc} of ${client}`,
-    el('p', {}, 'Add it under flowRules of the policy file. It matches nothing else, and only counts until you change its mode to Enforce.'), el('pre', { tabindex: 0 }, rule),
+    el('p', {}, `Add it under flowRules of the policy file. ${prefix ? 'It matches nothing else' : `This traffic has no prefix, so the rule matches every ${rpc} of this client`}. It only counts until you change its mode to Enforce.`), el('pre', { tabindex: 0 }, rule),
     el('details', {}, el('summary', {}, 'There is no policy file yet'), el('p', {}, 'Save this as policy.yaml, and start the gateway with --policy policy.yaml.'), el('pre', { tabindex: 0 }, file)));
 }
 
 /** Lists who was refused in the last hour, by which rule, and why. */
 function refusals() {
   const rows = state.refusals?.refusals || [];
-  const ago = seconds => `${lasting(Math.max(0, Date.now() / 1000 - seconds))} ago`;
   const totals = (now().page.get('forebay_admission_refused_total') || []).filter(([, value]) => value > 0).sort((a, b) => b[1] - a[1]);
   return [
     card('Refused in the last hour', '', table(['CLIENT', 'REFUSED', 'RULE OR QUOTA', 'REASON', 'LAST', 'FIRST', 'RPC', 'PREFIX', 'RETRY AFTER', 'ERROR', ''],
-      rows.map(row => [row.client, row.refused, row.rule, row.reason, ago(row.lastUnixSeconds), ago(row.firstUnixSeconds), row.rpc, row.prefix,
-        row.retryAfterMillis === null ? 'never as it is' : lasting(row.retryAfterMillis / 1000), row.error,
+      rows.map(row => [row.client, alarming(row.refused), row.rule, row.reason, ago(row.lastUnixSeconds), ago(row.firstUnixSeconds), row.rpc, row.prefix,
+        row.retryAfterMillis === null ? 'waiting does not help' : lasting(row.retryAfterMillis / 1000), row.error,
         el('button', { class: 'link', onclick: () => explainRefusal(row) }, 'what now?')]), state.refusals ? 'nobody was refused' : needsGateway())),
     card('Refused since the start, by rule', 'w6', table(['RULE OR QUOTA', 'REASON', 'REFUSED', 'NOW/s'], totals.map(([{ rule, reason }, value]) => [rule, reason, value,
       number(0, count(rate('forebay_admission_refused_total', labels => labels.rule === rule && labels.reason === reason)))]), 'nobody was refused')),
@@ -463,15 +499,18 @@ function policy() {
   const budgets = (state.quota?.budgets || []).sort((a, b) => b.used / b.hard - a.used / a.hard).slice(0, 50);
   // The operator's own rules come first, because only they can be changed.
   const rules = (state.policy?.rules || []).toSorted((a, b) => a.builtIn - b.builtIn);
+  const amount = (budget, value) => (/bytes/i.test(budget.resource) ? number(value, bytes(value)) : value);
+  const unused = [...warn.keys()].filter(name => !state.quota.budgets.some(budget => budget.quota === name));
+  const quotas = table(['QUOTA', 'PREFIX', 'USED', 'HARD', 'RESOURCE', '', 'FULL'],
+    budgets.map(budget => [budget.quota, budget.prefix, amount(budget, budget.used), amount(budget, budget.hard), budget.resource, meter(budget.used / Math.max(budget.hard, 1), warn.get(budget.quota)), timeToFull(budget)]),
+    state.quota ? 'the policy has no quotas' : needsGateway());
   return [
-    card('Quotas', 'w6', table(['QUOTA', 'PREFIX', 'RESOURCE', 'USED', 'HARD', '', 'FULL'],
-      budgets.map(budget => [budget.quota, budget.prefix, budget.resource, budget.used, budget.hard, meter(budget.used / Math.max(budget.hard, 1), warn.get(budget.quota)), timeToFull(budget)]),
-      state.quota ? 'no quota has been counted since the gateway began' : needsGateway())),
-    card('What would happen to a request?', 'w6', dryRun()),
-    card(`Rules of ${state.policy?.name ?? 'the policy'}`, 'w6', state.policy && !state.policy.current ? el('p', { class: 'bad' }, 'The policy file cannot be used; the last good one is in force.') : null,
-      table(['RULE', 'MODE', 'LEVEL', 'LET IN', 'REFUSED', 'WOULD REFUSE', ...(adminToken ? [''] : [])], rules.map(rule => [rule.builtIn ? `${rule.name} (built in)` : rule.name, rule.mode, rule.level, rule.admitted, rule.refused, rule.shadowRefused,
+    card('Quotas', '', (budgets.length > 0 || !unused.length) && quotas, unused.length > 0 && el('p', { class: 'soft' }, `Nothing is counted yet for ${unused.join(', ')}.`)),
+    card(`Rules of ${state.policy?.name ?? 'the policy'}`, 'w8', state.policy && !state.policy.current ? el('p', { class: 'bad' }, 'The policy file cannot be used; the last good one is in force.') : null,
+      table(['RULE', 'MODE', 'LEVEL', 'LET IN', 'REFUSED', 'WOULD REFUSE', ...(adminToken ? [''] : [])], rules.map(rule => [rule.builtIn ? `${rule.name} (built in)` : rule.name, rule.mode, rule.level, rule.admitted, alarming(rule.refused), rule.shadowRefused,
         ...(adminToken ? [rule.builtIn ? '' : el('button', { class: 'link', onclick: () => changeMode(rule) }, rule.mode === 'Enforce' ? 'only count' : 'enforce')] : [])]), needsGateway())),
-    card('Priority levels', 'w6', table(['LEVEL', 'SEATS', 'NOMINAL', 'WAITING'], (state.policy?.levels || []).map(level => [level.name + (level.exempt && level.name !== 'exempt' ? ' (exempt)' : ''), level.seats, level.nominalSeats, level.waiting]), needsGateway())),
+    card('Priority levels', 'w4', table(['LEVEL', 'SEATS', 'NOMINAL', 'WAITING'], (state.policy?.levels || []).map(level => [level.name + (level.exempt && level.name !== 'exempt' ? ' (exempt)' : ''), level.seats, level.nominalSeats, level.waiting]), needsGateway())),
+    card('What would happen to a request?', '', dryRun()),
   ];
 }
 
@@ -780,6 +819,8 @@ function keys() {
     try {
       Object.assign(view, { key, versions: await versionsOf(key), against: null });
       draw();
+      // The value may be above the screen or, on a phone, below a long list.
+      detail.scrollIntoView({ block: 'nearest' });
     } catch (error) { fail(detail, error); }
   };
   const draw = (at = 0) => {
@@ -837,15 +878,17 @@ function draw(all) {
   const [name, , make, isLive] = current();
   document.querySelectorAll('nav a').forEach(link => (link.hash === `#${name}` ? link.setAttribute('aria-current', 'page') : link.removeAttribute('aria-current')));
   const isTyping = $('main').contains(document.activeElement) && /^(INPUT|BUTTON|TEXTAREA)$/.test(document.activeElement.tagName);
-  if (now() && (all || isLive || (name !== 'keys' && name !== 'editor' && !isTyping))) {
+  // Drawing would remove the selection, for example of a command that is about to be copied.
+  const isSelecting = !getSelection().isCollapsed && $('main').contains(getSelection().anchorNode);
+  if (now() && (all || (!isSelecting && (isLive || (name !== 'keys' && name !== 'editor' && !isTyping))))) {
     const scrolled = [...document.querySelectorAll('main .scroll')].map(part => part.scrollLeft);
-    $('main').replaceChildren(...make().flat());
+    $('main').replaceChildren(...problemsOf(name), ...make().flat());
     document.querySelectorAll('main .scroll').forEach((part, at) => { part.scrollLeft = scrolled[at] || 0; });
   } else if (!now() && state.error) {
     $('main').replaceChildren(card('No answer', '', el('p', { class: 'bad' }, state.error.message)));
   }
   $('operator').textContent = adminToken ? 'stop acting as operator' : 'operator';
-  $('age').textContent = state.paused ? 'paused' : state.error ? `no answer: ${state.error.message}` : `as of ${new Date().toLocaleTimeString()}`;
+  $('age').textContent = state.paused ? 'paused' : state.error ? `no answer: ${state.error.message}` : isSelecting ? 'paused while text is selected' : `as of ${new Date().toLocaleTimeString()}`;
 }
 
 /** Asks for the admin token, or removes it. */

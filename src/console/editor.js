@@ -50,7 +50,7 @@ export function policyEditor(ui) {
   const checks = el('div', { id: 'checks', 'aria-live': 'polite' });
   const trial = el('div', { id: 'trial', 'aria-live': 'polite' });
   const done = el('span', { class: 'soft', role: 'status' });
-  const tryButton = el('button', { onclick: () => show(trial, tryText), disabled: true }, 'Try on the last hour');
+  const tryButton = el('button', { class: 'primary', onclick: () => show(trial, tryText), disabled: true }, 'Try on the last hour');
   let timer = 0;
 
   /**
@@ -88,7 +88,7 @@ export function policyEditor(ui) {
     /** @type {{valid: boolean, problems: Problem[]}} */
     const { valid, problems } = await ask('policy/check', file);
     if (file === text.value) tryButton.disabled = !valid;
-    const items = problems.map(problem => el('li', {},
+    const items = problems.toSorted((a, b) => a.line - b.line).map(problem => el('li', {},
       el('button', { class: 'link', onclick: () => selectLine(text, problem.line) }, `line ${problem.line}`), ' ',
       el('span', { class: valid ? 'warn' : 'bad' }, problem.text),
       el('div', { class: 'soft' }, [problem.path, problem.hint].filter(Boolean).join(': '))));
@@ -153,17 +153,19 @@ function selectLine(text, line) {
 function comparisonTables({ el, table, lasting }, comparison) {
   const { requests, windowSeconds, refusedNow, refusedThen, shadowRefusedThen } = comparison;
   const time = (/** @type {number} */ micros) => new Date(micros / 1000).toLocaleTimeString();
+  const count = (/** @type {number} */ value) => value.toLocaleString('en');
   return [
-    el('p', {}, `Of ${requests} requests in the last ${lasting(windowSeconds)}, `,
-      el('strong', {}, `this policy would have refused ${refusedThen}`), `. The active one refused ${refusedNow}.`,
-      shadowRefusedThen > 0 && ` Rules and quotas in Shadow mode would refuse ${shadowRefusedThen} more if enforced.`),
+    el('p', {}, `Of ${count(requests)} requests in the last ${lasting(windowSeconds)}, `,
+      el('strong', {}, `this policy would have refused ${count(refusedThen)}`), `. The active one refused ${count(refusedNow)}.`,
+      shadowRefusedThen > 0 && ` Rules and quotas in Shadow mode would refuse ${count(shadowRefusedThen)} more if enforced.`),
     table(['CLIENT', 'WOULD REFUSE', 'DID REFUSE', 'RULE OR QUOTA', 'REASON', 'MODE', 'FIRST', 'LAST', 'RPC', 'PREFIX'],
       comparison.refusals.map(row => [row.client, row.refusedThen, row.refusedNow, row.by, row.reason, row.mode,
         time(row.firstMicros), time(row.lastMicros), row.rpc, row.prefix]), 'No client would be refused.'),
-    el('p', {}, 'Traffic that another rule would handle:'),
+    el('h3', {}, 'Traffic that another rule would handle'),
     table(['CLIENT', 'NEW RULE', 'ACTIVE RULE', 'RPC', 'PREFIX'],
       comparison.changes.filter(row => row.ruleNow !== row.ruleThen)
         .map(row => [row.client, row.ruleThen, row.ruleNow, row.rpc, row.prefix]), 'None.'),
-    ...comparison.notes.map(note => el('p', { class: 'soft' }, note)),
+    ...(comparison.notes.length ? [el('h3', {}, 'Limits of this prediction')] : []),
+    el('ul', { class: 'notes soft' }, comparison.notes.map(note => el('li', {}, note))),
   ];
 }
