@@ -48,7 +48,7 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let fleet = (bench.processes > 1).then(|| -> anyhow::Result<Fleet> {
-        let program = std::env::current_exe().context("cannot find this program")?;
+        let program = std::env::current_exe().context("cannot find the path of this program")?;
         let arguments = [&["bench".to_owned()], args].concat();
         Ok(Fleet { program, arguments, processes: bench.processes })
     });
@@ -57,7 +57,7 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
     if let Some(recording) = &bench.plan.shape.recording {
         let (clients, sent) = (recording.clients, recording.times().count());
         view.say(&format!(
-            "{sent} requests of {clients} clients; {} calls are left out, {} were not recorded",
+            "{sent} requests from {clients} clients; {} calls are skipped, {} were not recorded",
             recording.left_out, recording.missed
         ));
     }
@@ -128,7 +128,7 @@ fn shown(report: &Report, form: &str) -> anyhow::Result<String> {
         "html" => report::html(report),
         "hgrm" => {
             let main = report.targets.first().map(TargetReport::main_latencies);
-            report::hgrm(&main.filter(|main| !main.0.is_empty()).context("nothing was answered")?)
+            report::hgrm(&main.filter(|main| !main.0.is_empty()).context("no request got a response")?)
         }
         _ => report::text(report),
     })
@@ -153,7 +153,7 @@ fn tls(settings: &Settings) -> anyhow::Result<Tls> {
     Ok(Arc::new(move |stream, host| {
         let connector = connector.clone();
         Box::pin(async move {
-            let connector = connector.ok_or_else(|| std::io::Error::other("no endpoint has the scheme https"))?;
+            let connector = connector.ok_or_else(|| std::io::Error::other("no endpoint uses https"))?;
             Ok(Stream::new(connector.connect(stream, &host).await?))
         })
     }))

@@ -103,9 +103,8 @@ impl Command<'_> {
         let is_command = |word| COMMANDS.contains(&word) || ["--version", "--help", "-h"].contains(&word);
         if !name.starts_with("forebay") && !first.is_some_and(is_command) {
             let tools = TOOLS.map(|(tool, _)| tool).join(", ");
-            let hint =
-                format!("it is forebay, etcd, etcdctl, {tools}, or any name before a command, as in `{name} up`");
-            return Err((2, Problem::new(format!("nothing is called {}", quote(name))).hint(hint)));
+            let hint = format!("name the binary forebay, etcd, etcdctl, {tools}, or give a command, as in `{name} up`");
+            return Err((2, Problem::new(format!("unknown program name {}", quote(name))).hint(hint)));
         }
         let Some((first, after)) = rest.split_first() else { return Ok(Command::Up(rest)) };
         // etcdctl has a page for each of its commands.
@@ -123,7 +122,7 @@ impl Command<'_> {
             "grpc-proxy" if after.is_empty() => Ok(Command::Help(Some("grpc-proxy"))),
             "grpc-proxy" => {
                 let problem = Problem::new(format!("unexpected {}", quote(&after[0])));
-                Err((2, problem.hint("it begins with `forebay grpc-proxy start`")))
+                Err((2, problem.hint("use `forebay grpc-proxy start`")))
             }
             "top" => Ok(Command::Top(after)),
             "quota" => Ok(Command::Quota(after)),
@@ -207,7 +206,7 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
             None => {
                 let hint = match suggest::nearest(topic, help::TOPICS.iter().copied()) {
                     Some(near) => format!("did you mean `forebay help {near}`?"),
-                    None => format!("there is {}", help::TOPICS.join(", ")),
+                    None => format!("choose one of {}", help::TOPICS.join(", ")),
                 };
                 complain("forebay", &[Problem::new(format!("no help on {}", quote(topic))).hint(hint)]);
                 ExitCode::from(2)
@@ -438,7 +437,7 @@ mod tests {
             let line = words(line);
             let (status, problem) = Command::read(&line).expect_err("no such name");
             assert_eq!(status, 2);
-            assert!(problem.text.starts_with("nothing is called \""), "{}", problem.text);
+            assert!(problem.text.starts_with("unknown program name \""), "{}", problem.text);
             let hint = problem.hint.expect("a hint");
             for name in ["forebay", "etcd", "etcdctl", "etcdutl", "etcd-dump-db", "etcd-dump-logs"] {
                 assert!(hint.contains(name), "{hint}");

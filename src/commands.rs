@@ -109,16 +109,16 @@ pub fn all() -> Vec<Command> {
         command("gateway", "the gateway alone, in front of any etcd 3.4 to 3.7", &[], described(&gateway::flags())),
         command(
             "grpc-proxy",
-            "the gateway by the flags of etcd's gRPC proxy",
+            "the gateway with the flags of etcd's gRPC proxy",
             &["start"],
             described(&gateway::proxy::flags()),
         ),
-        command("top", "who does how much through a gateway of this machine", &[], described(&observe::flags())),
-        command("quota", "the quotas that a gateway keeps", &[], described(&observe::flags())),
-        command("tap", "every request of a gateway, as it ends", &[], described(&observe::flags())),
+        command("top", "the load on a local gateway, by client", &[], described(&observe::flags())),
+        command("quota", "a gateway's quotas and their usage", &[], described(&observe::flags())),
+        command("tap", "print each request of a gateway when it completes", &[], described(&observe::flags())),
         command(
             "policy",
-            "what a policy file says",
+            "check, explain and compare policy files",
             &["check", "explain", "diff", "try", "apply", "status", "default", "schema"],
             described(&explain::flags()),
         ),
@@ -130,13 +130,13 @@ pub fn all() -> Vec<Command> {
         ),
         command(
             "utl",
-            "etcd's files without a member: snapshots, hashes, checks, dumps, space",
+            "work on etcd's files offline: snapshots, hashes, checks, dumps, space",
             &["snapshot", "hashkv", "check", "heal", "space", "dump-logs", "dump-db", "defrag", "migrate"],
             utl_flags(),
         ),
         command(
             "bench",
-            "load on any etcd, and how long it really took",
+            "put load on any etcd and measure its latency",
             &[
                 "put",
                 "range",
@@ -154,14 +154,19 @@ pub fn all() -> Vec<Command> {
             ],
             described(&bench::flags::flags()),
         ),
-        command("doctor", "what is wrong with an etcd, and what to run next", &[], described(&doctor::flags())),
-        command("demo", "a storm of lists at a cluster, without and with a policy", &[], described(&demo::flags())),
-        command("dashboards", "Grafana boards and Prometheus rules", &["export"], plain(&["--dir", "--datasource"])),
+        command("doctor", "diagnose an etcd and suggest what to run next", &[], described(&doctor::flags())),
+        command("demo", "show a list storm on a cluster, without and with a policy", &[], described(&demo::flags())),
+        command(
+            "dashboards",
+            "Grafana dashboards and Prometheus rules",
+            &["export"],
+            plain(&["--dir", "--datasource"]),
+        ),
         command("completion", "completions for a shell", &["bash", "zsh", "fish", "powershell"], Vec::new()),
         command("man", "man pages", &[], plain(&["--dir"])),
-        command("openapi", "the description of the JSON API", &[], Vec::new()),
-        command("version", "which etcd we are compatible with, and our own version", &[], Vec::new()),
-        command("help", "more on a command or a topic", &crate::help::TOPICS, Vec::new()),
+        command("openapi", "the OpenAPI description of the JSON API", &[], Vec::new()),
+        command("version", "print the compatible etcd version and Forebay's version", &[], Vec::new()),
+        command("help", "help on a command or a topic", &crate::help::TOPICS, Vec::new()),
     ]
 }
 

@@ -28,7 +28,7 @@ pub fn run(args: &[String]) -> Report {
             let text = args
                 .first()
                 .map_or("completion needs a shell".to_owned(), |shell| format!("no completion for {}", quote(shell)));
-            let hint = format!("there is {}, as in: source <(forebay completion bash)", SHELLS.join(", "));
+            let hint = format!("choose one of {}, as in: source <(forebay completion bash)", SHELLS.join(", "));
             Report { status: 2, problems: vec![Problem::new(text).hint(hint)], ..Report::default() }
         }
     }

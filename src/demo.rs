@@ -57,11 +57,11 @@ pub fn flags() -> Vec<Flag<Settings>> {
     use Slot::{Bool, Uint};
     let flag = Flag::<Settings>::new;
     vec![
-        flag("Storm", "objects", Uint(|s| &mut s.objects), "Objects that are listed; the talk's cluster had 320186."),
+        flag("Storm", "objects", Uint(|s| &mut s.objects), "Number of objects to list; the real cluster that the demo imitates had 320186."),
         flag("Storm", "object-bytes", Uint(|s| &mut s.object_bytes), "Their size."),
-        flag("Storm", "listers", Uint(|s| &mut s.listers), "Clients that list them, each again as soon as it has its answer."),
-        flag("Storm", "rate", Uint(|s| &mut s.rate), "Writes of the API server in a second."),
-        flag("Storm", "duration", Slot::Duration(|s| &mut s.duration), "How long each half lasts."),
+        flag("Storm", "listers", Uint(|s| &mut s.listers), "Number of clients that list them in a loop."),
+        flag("Storm", "rate", Uint(|s| &mut s.rate), "Writes per second of the API server."),
+        flag("Storm", "duration", Slot::Duration(|s| &mut s.duration), "Duration of each of the two phases."),
         flag("Afterwards", "keep", Bool(|s| &mut s.keep), "Leave cluster and gateway running until Ctrl-C."),
         flag("Afterwards", "json", Bool(|s| &mut s.json), "Print the outcome as JSON."),
     ]
@@ -158,7 +158,7 @@ async fn show(settings: &Settings) -> anyhow::Result<()> {
 /// Runs the load against one address and returns what the API server measured.
 async fn half(settings: &Settings, cluster: &Cluster, at: &str, duration: Duration) -> anyhow::Result<Outcome> {
     if let Err(error) = cluster.forget_memory_peak() {
-        say(&format!("{error:#}: the most memory is counted from the start of the processes"));
+        say(&format!("{error:#}: peak memory is measured from the start of the processes"));
     }
     let (felt, lists) =
         tokio::join!(load::api_server(at, settings.rate, duration), load::storm(at, settings.listers, duration),);

@@ -72,7 +72,7 @@ impl Default for Settings {
 }
 
 const WHAT: &str = "What to examine";
-const HOW: &str = "How to ask";
+const HOW: &str = "Connection and output";
 
 /// The flags. Where etcdctl has the same flag, the name is the same.
 #[rustfmt::skip] // keeps one flag per row
@@ -80,8 +80,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
     use Slot::{Bool, Choice, List, Text};
     let flag = Flag::<Settings>::new;
     vec![
-        flag(WHAT, "endpoints", List(|s| &mut s.endpoints), "Members or gateways, with commas. Metrics are read from the same ports."),
-        flag(WHAT, "data-dir", Text(|s| &mut s.data_dir), "The data directory of a member that is stopped."),
+        flag(WHAT, "endpoints", List(|s| &mut s.endpoints), "Members or gateways, separated by commas. Metrics are read from the same ports."),
+        flag(WHAT, "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
         flag(WHAT, "log", Text(|s| &mut s.log), "A member's log, as JSON or text."),
         flag(WHAT, "policy", Text(|s| &mut s.policy), "A policy file."),
         flag(WHAT, "backups", Text(|s| &mut s.backups), "Directory with saved snapshots."),
@@ -180,7 +180,7 @@ fn table(findings: &[Finding]) -> String {
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
     let _ = writeln!(
         page,
-        "\n{} passed, {} warnings, {} failures, {} not looked at",
+        "\n{} passed, {} warnings, {} failures, {} skipped",
         count(Verdict::Pass),
         count(Verdict::Warn),
         count(Verdict::Fail),
@@ -244,6 +244,6 @@ mod tests {
         };
         let page = table(&[finding]);
         assert!(page.starts_with("WARN  space       a\\nb\n                → next: forebay ctl defrag\n"), "{page}");
-        assert!(page.ends_with("0 passed, 1 warnings, 0 failures, 0 not looked at\n"));
+        assert!(page.ends_with("0 passed, 1 warnings, 0 failures, 0 skipped\n"));
     }
 }

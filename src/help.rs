@@ -52,27 +52,26 @@ Usage:
   forebay [up] [flags]         a server and the gateway in one process, clients at 127.0.0.1:2379
   forebay server [flags]       the server alone, with etcd's flags, variables and configuration file
   forebay gateway [flags]      the gateway alone, in front of any etcd 3.4 to 3.7
-  forebay grpc-proxy start     the gateway by the flags of etcd's gRPC proxy
-  forebay gateway start        a port whose bytes are forwarded, by the flags of etcd's gateway
-  forebay top                  who does how much through a gateway of this machine, live
-  forebay quota                the quotas that a gateway keeps, and how much of them is used
-  forebay tap                  every request of a gateway, as it ends
-  forebay policy VERB ...      what a policy says and does: check, explain, diff, status
+  forebay grpc-proxy start     the gateway with the flags of etcd's gRPC proxy
+  forebay gateway start        a TCP proxy with the flags of etcd's gateway
+  forebay top                  the load on a local gateway, by client, live
+  forebay quota                a gateway's quotas and their usage
+  forebay tap                  print each request of a gateway when it completes
+  forebay policy VERB ...      work with policy files: check, explain, diff, status
   forebay ctl COMMAND ...      etcdctl: keys, leases, members, users, backups of any etcd
-  forebay utl COMMAND ...      etcd's files without a member: snapshots, hashes, checks, dumps, space
-  forebay bench LOAD           load on any etcd, and how long it really took
-  forebay doctor               what is wrong with an etcd, and what to run next
-  forebay demo                 a storm of lists at a cluster, without and with a policy, in half a minute
-  forebay dashboards export    Grafana boards, Prometheus rules and their runbooks
+  forebay utl COMMAND ...      work on etcd's files offline: snapshots, hashes, checks, dumps, space
+  forebay bench LOAD           put load on any etcd and measure its latency
+  forebay doctor               diagnose an etcd and suggest what to run next
+  forebay demo                 show a list storm on a cluster, without and with a policy, in half a minute
+  forebay dashboards export    Grafana dashboards, Prometheus rules and their runbooks
   forebay completion SHELL     completions for bash, zsh, fish or powershell
   forebay man                  man pages
-  forebay openapi              the description of the JSON API, as served at /openapi.json
-  forebay version              which etcd we are compatible with, and our own version
-  forebay help [topic]         more on {topics}
+  forebay openapi              the OpenAPI description of the JSON API, as served at /openapi.json
+  forebay version              print the compatible etcd version and Forebay's version
+  forebay help [topic]         help on {topics}
 
-Called by the name of etcd, as through a symbolic link, it is `forebay server`, `etcd grpc-proxy` and
-`etcd gateway`; by those of etcdctl,
-etcdutl, etcd-dump-db and etcd-dump-logs, what these are.
+Called as etcd, for example through a symbolic link, it acts as `forebay server`, `etcd grpc-proxy` and
+`etcd gateway`. Called as etcdctl, etcdutl, etcd-dump-db or etcd-dump-logs, it acts as that tool.
 
 Try it:
   forebay
@@ -87,7 +86,7 @@ pub fn up() -> String {
     let usage = "Usage: forebay [up] [flags]
 
 A server and the gateway in one process. Clients connect at http://127.0.0.1:2379, data is kept in
-./default.etcd. A flag wins over its FOREBAY_ or ETCD_ variable, and that over the configuration file.
+./default.etcd. A flag overrides its FOREBAY_ or ETCD_ variable, which overrides the configuration file.
 ";
     page(usage, &up_flags::flags(), server_flags::Settings::default())
 }
@@ -95,8 +94,8 @@ A server and the gateway in one process. Clients connect at http://127.0.0.1:237
 pub fn server() -> String {
     let usage = "Usage: forebay server [flags]
 
-The server alone, with every flag of etcd 3.7. Each may be given as an ETCD_ variable instead, not as
-well. With --config-file (or ETCD_CONFIG_FILE), flags and variables other than that are ignored.
+The server alone, with every flag of etcd 3.7. Each can be given as a flag or as an ETCD_ variable, but
+not both. With --config-file (or ETCD_CONFIG_FILE), all other flags and variables are ignored.
 ";
     page(usage, &server_flags::flags(), server_flags::Settings::default())
 }
@@ -104,8 +103,9 @@ well. With --config-file (or ETCD_CONFIG_FILE), flags and variables other than t
 pub fn gateway() -> String {
     let usage = "Usage: forebay gateway --endpoints=HOST:PORT,... [flags]
 
-The gateway alone, in front of an etcd. `forebay gateway start` forwards bytes, as `etcd gateway start` does. A flag wins over its FOREBAY_ variable, and that over the
-configuration file; ETCDCTL_ENDPOINTS and etcdctl's timeouts are understood too.
+The gateway alone, in front of an etcd. A flag overrides its FOREBAY_ variable, which overrides the
+configuration file. ETCDCTL_ENDPOINTS and etcdctl's timeout variables are read too. For a plain TCP proxy
+like `etcd gateway start`, use `forebay gateway start`.
 ";
     page(usage, &gateway_flags::flags(), gateway_flags::Settings::default())
 }
@@ -114,8 +114,8 @@ pub fn grpc_proxy() -> String {
     let usage = "Usage: forebay grpc-proxy start [flags]
        etcd grpc-proxy start [flags]
 
-The gateway by the flags of etcd's gRPC proxy, of 3.4 to 3.7. Those of `forebay gateway` work beside them.
-Where clients are served and endpoints reached without TLS, the files for it are ignored.
+The gateway with the flags of etcd's gRPC proxy, 3.4 to 3.7. The flags of `forebay gateway` work too.
+TLS files are ignored for a side, clients or endpoints, that does not use TLS.
 ";
     page(usage, &gateway_flags::proxy::flags(), gateway_flags::Settings::default())
 }
@@ -124,8 +124,8 @@ pub fn gateway_start() -> String {
     let usage = "Usage: forebay gateway start [flags]
        etcd gateway start [flags]
 
-Forwards the bytes of connections to an etcd, by the flags of etcd's gateway. TLS passes through, so no
-certificate is needed. If all endpoints are given as http://, requests can be read: then it is
+Forwards TCP connections to an etcd, with the flags of etcd's gateway. TLS passes through, so no
+certificate is needed. If all endpoints are given as http://, requests can be read, so it acts as
 `forebay grpc-proxy start`.
 ";
     page(usage, &forward::flags(), forward::Settings::default())
@@ -137,11 +137,11 @@ fn observe() -> String {
        forebay tap [flags]
 
 top shows the requests of the last 10 seconds by client, prefix and method, with the factors of their
-load: requests per second, objects per request, bytes per object. On a terminal it is drawn again every
-second. quota shows how much of each quota is used, of those that were counted since the gateway started. tap
-prints a line for each request when it ends. If it reads too slowly, it says how many requests it missed.
+load: requests per second, objects per request, bytes per object. On a terminal it refreshes every second.
+quota shows the usage of each quota that the gateway has counted since it started.
+tap prints a line for each request when it completes. If tap falls behind, it says how many requests it missed.
 
-Exit status: 0; 1 if the gateway does not answer; 2 if the command line cannot be read.
+Exit status: 0; 1 if the gateway does not answer; 2 if the command line is invalid.
 ";
     page(usage, &observe_command::flags(), observe_command::Settings::default())
 }
@@ -155,14 +155,17 @@ pub fn policy() -> String {
        forebay policy default [--for kubernetes]
        forebay policy schema
 
-Reads policy files. `try` shows which clients a file would have refused in the last hour, how often, and by which
-rule or quota. It asks a gateway, or reads a recording of `forebay tap -o json`. `apply --dry-run` is its old name.
-`status` shows what the policy of a gateway does; the other commands need no gateway. `check` finds everything wrong with a file. `explain` says what
-would happen to a request, by which rule, and why. `diff` says what two files say differently. `default`
-prints the policy that holds without a file, or a complete one for the etcd of a Kubernetes control plane, to begin
-your own with. `schema` prints the JSON schema.
+`check` reports all errors in a policy file.
+`explain` shows what would happen to a request, by which rule, and why.
+`diff` shows the differences between two files.
+`try` shows which clients a file would have refused in the last hour, how often, and by which rule or quota. It
+asks a gateway, or reads a recording of `forebay tap -o json`. `apply --dry-run` is its old name.
+`status` shows the effect of a gateway's active policy. Only `try` and `status` use a gateway.
+`default` prints the built-in policy, or a complete policy for the etcd of a Kubernetes control plane, as a
+starting point for your own.
+`schema` prints the JSON schema.
 
-Exit status: 0; 1 if a file is wrong, or `diff` found a difference; 2 if the command line cannot be read.
+Exit status: 0; 1 if a file is invalid, or `diff` found a difference; 2 if the command line is invalid.
 ";
     page(usage, &policy_command::explain::flags(), policy_command::explain::Settings::default())
 }
@@ -181,22 +184,21 @@ pub fn utl() -> String {
        forebay utl defrag --data-dir DIR
        forebay utl migrate --data-dir DIR --target-version X.Y
 
-What is done to etcd's files, or to ours, which are the same, while no member uses them. PATH is a data
-directory or a db file, FILE also a saved snapshot. Nothing but save, restore, heal, defrag and migrate
-writes anything. dump-logs reads the log of a running member too; space asks one for a snapshot.
+Works on the files of a stopped member; etcd and Forebay use the same formats. PATH is a data directory or
+a db file. FILE can also be a saved snapshot. Only save, restore, heal, defrag and migrate write anything.
+dump-logs can also read the log of a running member, and space can fetch a snapshot from one.
 
 space prints objects, average size, uncompacted revisions and their product, which is the space they take;
 its share of the db; and CHURN, the share of the writes since the last compaction. `verify` restores a
-snapshot, checks every file and compares the history. `check` names what is wrong, where, and what repairs it.
+snapshot, checks every file and compares the history. `check` reports damage and how to repair it.
 
-heal is for a damaged member of a cluster that works without it: the cluster removes it and adds another in its
-place, whose id has promised nothing; its files are set aside, and when it is started, as before, the leader
-sends it everything. Alone, there is nobody to heal from: restore a snapshot.
+heal repairs a damaged member of a cluster that still has a quorum without it. It removes the member, adds one
+with a new ID, and sets the old files aside. Start the member as before, and the leader sends it all data.
+A single member cannot be healed: restore a snapshot.
 
   -w, --write-out simple|table|json|fields
 
-Exit status: 0; 1 if it cannot be done: the last lines say why, and what repairs it; 2 if the command line
-cannot be read.
+Exit status: 0; 1 on failure (the last lines give the cause and the fix); 2 if the command line is invalid.
 ";
     [
         page(usage, &snapshot::flags(), snapshot::Settings::default()),
@@ -218,14 +220,14 @@ k8s (what API servers do), storm (lists of everything, and a bystander), abuse [
 huge-txn, big-values, lease-churn, key-spray, slow-readers, connection-flood, open-streams, rapid-reset,
 frame-flood, and a bystander) or replay FILE (what `forebay tap -o json > FILE` recorded).
 
-Requests are sent when they are due, whatever the answers do, and latency counts from then: a server that
-stalls is seen to. Works against any etcd; etcd's benchmark tool has many of these flags.
+Requests are sent on schedule, without waiting for responses. Latency counts from the scheduled time, so
+server stalls show in the results. Works against any etcd; etcd's benchmark tool has many of these flags.
 
   forebay bench put --rate 2000/s --duration 30s --report out.html
   forebay bench range --compare 127.0.0.1:2379,127.0.0.1:23790 --assert 'p99<20ms'
   forebay bench abuse --all --assert 'bystander.p99<50ms'
 
-Exit status: 0; 1 if it could not run, or a condition does not hold; 2 if the command line cannot be read.
+Exit status: 0; 1 if it could not run, or a condition does not hold; 2 if the command line is invalid.
 ";
     page(usage, &bench_flags::flags(), bench_flags::Settings::default())
 }
@@ -234,10 +236,9 @@ pub fn doctor() -> String {
     let usage = "Usage: forebay doctor [flags]
 
 Examines members of any etcd from 3.4 on, gateways, a stopped member's data directory, a log, a policy file
-and backups, in the order in which one debugs: is it running, do members agree, what does the log say, is
-there space, where does time go, what lies in it, who asks for how much. Each line is a check with its
-evidence, and below it the command to run next. Nothing is changed. A gateway with --admin-token-file is asked
-with the token in FOREBAY_ADMIN_TOKEN.
+and backups. The checks run in the usual order of debugging: health, agreement between members, log, space,
+latency, stored data, and load by client. Each line is a check with its evidence, followed by the command to
+run next. Nothing is changed. For a gateway with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its token.
 
 Exit status: 0 if all passed; 1 with warnings; 2 with failures, or if nothing could be examined.
 ";
@@ -247,25 +248,25 @@ Exit status: 0 if all passed; 1 with warnings; 2 with failures, or if nothing co
 pub fn demo() -> String {
     let usage = "Usage: forebay demo [flags]
 
-Three members and a gateway on this machine, in a temporary folder. A controller lists all its objects from
-several places at once, while an API server writes at a steady pace and keeps a lease alive: first at a member,
-then through a gateway whose policy knows the storm. A table tells what the API server felt of it.
+Runs three members and a gateway on this machine, in a temporary folder. Several clients of a controller list
+all its objects at once, while an API server writes at a steady rate and keeps a lease alive. The load goes first
+to a member, then through a gateway whose policy limits the lists. A table compares the API server's latency.
 ";
     page(usage, &demo_command::flags(), demo_command::Settings::default())
 }
 
 const DASHBOARDS: &str = "Usage: forebay dashboards export [--dir dashboards] [--datasource UID]
 
-Writes what a monitoring system needs into a folder: Grafana boards (Overview, Clients & Load, Watches &
+Writes monitoring configuration into a folder: Grafana dashboards (Overview, Clients & Load, Watches &
 Mirror, Quotas & Policy, Storage & Raft), recording and alerting rules for Prometheus with their unit
-tests, and a runbook for each alert. --datasource is the uid of the Prometheus that boards show at first;
-they let you choose another one. Scrape the members as job etcd, so that etcd's own boards and alerts
+tests, and a runbook for each alert. --datasource is the uid of the Prometheus that dashboards use by default;
+you can choose another one there. Scrape the members as job etcd, so that etcd's own dashboards and alerts
 find them too.
 ";
 
 const COMPLETION: &str = "Usage: forebay completion bash|zsh|fish|powershell
 
-Prints what the shell needs to complete commands, flags and their values. Its first lines say where to put it.
+Prints a script that completes commands, flags and their values. Its first lines say how to install it.
 ";
 
 const MAN: &str = "Usage: forebay man [--dir DIR]
@@ -280,21 +281,21 @@ Prints the description of the JSON API, OpenAPI 3.1. Every client port serves it
 
 const VERSION: &str = "Usage: forebay version
 
-Prints the lines of `etcd --version`, the first with the release of etcd that we are compatible with,
-and one more with our own version.
+Prints the lines of `etcd --version`, starting with the etcd release that Forebay is compatible with,
+and one more line with Forebay's own version.
 ";
 
 const ENVIRONMENT: &str = "Environment variables
 
 `forebay server` reads ETCD_ and the flag's name in capitals, with _ for -: ETCD_DATA_DIR is
---data-dir. A variable that is set while its flag is given is an error, as in etcd; one that belongs
-to no flag is named in the log.
+--data-dir. Setting both a variable and its flag is an error, as in etcd. A variable that matches
+no flag is logged.
 
 `forebay up` and `forebay gateway` read FOREBAY_ and the name in the same way. `forebay up` takes
 ETCD_ too; `forebay gateway` takes ETCDCTL_ENDPOINTS, ETCDCTL_DIAL_TIMEOUT, ETCDCTL_KEEPALIVE_TIME
-and ETCDCTL_KEEPALIVE_TIMEOUT. Here a flag wins over its variable.
+and ETCDCTL_KEEPALIVE_TIMEOUT. For these commands, a flag overrides its variable.
 
-NO_COLOR keeps console logs plain; they are anyway when they do not go to a terminal.
+NO_COLOR disables colors in console logs. Logs that do not go to a terminal never have colors.
 ";
 
 const CONFIG_FILE: &str = "Configuration file
@@ -310,18 +311,18 @@ YAML or JSON with the flags' names as keys:
     key-file: /etc/etcd/server.key
 
 `forebay server` reads it as etcd does: it replaces flags and variables altogether, durations are
-nanoseconds (5000000000 for 5s), and unknown keys are ignored, with a word in the log.
+nanoseconds (5000000000 for 5s), and unknown keys are logged and ignored.
 
-`forebay up` and `forebay gateway` let flags and variables win over it, take durations such as 5s too,
+`forebay up` and `forebay gateway` let flags and variables override it, take durations such as 5s too,
 and refuse unknown keys. Their --print-config shows every value and where it came from.
 ";
 
 const EXIT_STATUS: &str = "Exit status
 
   0    help or version was printed, or the server left its cluster
-  1    the configuration is wrong, or the role cannot run: the last lines say why
-  2    the command line cannot be read: an unknown command or flag, or a value that cannot be
-  SIGINT and SIGTERM stop it in order, after which it ends by that signal (130 and 143 in a shell).
+  1    the configuration is invalid, or the role cannot run: the last lines say why
+  2    the command line is invalid: an unknown command or flag, or an invalid value
+  SIGINT and SIGTERM stop it gracefully; it then exits with that signal (130 and 143 in a shell).
 ";
 
 /// Writes the usage and the flags under their headings, in the table's order.

@@ -42,7 +42,7 @@ fn say(state: &str) {
     if let Some(path) = env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(path.as_bytes(), state)
     {
-        tracing::debug!(%error, "systemd was not told");
+        tracing::debug!(%error, "failed to notify systemd");
     }
 }
 

@@ -149,7 +149,7 @@ pub fn policy_status(args: &[String]) -> Result<String, Problem> {
     }
     let status: PolicyStatus = read(&text)?;
     let mut rules = Table::new(&["RULE", "MODE", "LEVEL", "ADMITTED", "REFUSED", "SHADOW REFUSED"]);
-    let stale = if status.current { "" } else { " (its file cannot be used; this is the last good one)" };
+    let stale = if status.current { "" } else { " (the policy file is invalid; this is the last valid version)" };
     rules.title = format!("policy {}{stale}", status.name);
     for rule in status.rules {
         let counts = [rule.admitted, rule.refused, rule.shadow_refused].map(|count| count.to_string());
@@ -242,7 +242,7 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
     let asked = Arguments::read(args)?;
     for line in request::stream(&asked.endpoint, "tap")?.lines() {
-        let line = line.map_err(|error| Problem::new(format!("the gateway went away: {error}")))?;
+        let line = line.map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
         let event: Value = read(&line)?;
         if !asked.wants(&event) {
             continue;
@@ -257,7 +257,8 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
 
 fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Problem> {
     serde_json::from_str(text).map_err(|error| {
-        Problem::new(format!("the gateway answered what cannot be read: {error}")).hint("is it as new as this command?")
+        Problem::new(format!("cannot parse the gateway's response: {error}"))
+            .hint("check that the gateway is not older than this command")
     })
 }
 

@@ -60,8 +60,8 @@ fn describe() -> Value {
         "info": {
             "title": "etcd's JSON API, as Forebay serves it",
             "version": ETCD_VERSION,
-            "description": "Numbers of 64 bits are strings, bytes are base64, and fields that have their default \
-                value are left out. With auth on, the token of /v3/auth/authenticate goes into the header Authorization.",
+            "description": "64-bit numbers are strings, bytes are base64, and fields with their default value are omitted. With \
+                auth enabled, send the token from /v3/auth/authenticate in the Authorization header.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
@@ -133,7 +133,7 @@ impl<'a> Types<'a> {
                 "required": ["code", "message"],
                 "properties": {
                     "code": {"type": "integer", "description": "The gRPC code."},
-                    "message": {"type": "string", "description": "The text of the error, as etcd words it."},
+                    "message": {"type": "string", "description": "The error message, the same as etcd's."},
                 },
             }),
         );

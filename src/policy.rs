@@ -35,7 +35,7 @@ impl Report {
     }
 
     fn usage(text: impl Into<String>) -> Report {
-        Report::failed(2, vec![Problem::new(text).hint("`forebay help policy` tells how")])
+        Report::failed(2, vec![Problem::new(text).hint("see `forebay help policy`")])
     }
 }
 
@@ -43,7 +43,7 @@ const VERBS: [&str; 8] = ["check", "explain", "diff", "try", "apply", "status", 
 
 /// Runs `forebay policy` with its arguments.
 pub fn run(args: &[String]) -> Report {
-    let Some((verb, rest)) = args.split_first() else { return Report::usage("policy needs a verb") };
+    let Some((verb, rest)) = args.split_first() else { return Report::usage("policy needs a subcommand") };
     match (verb.as_str(), rest) {
         ("-h" | "--help" | "-help" | "help", _) => Report::page(help::policy()),
         ("check", [path]) if !path.starts_with('-') => check(path),
@@ -63,16 +63,16 @@ pub fn run(args: &[String]) -> Report {
         ("explain", _) => Report::usage("policy explain takes a file, and flags after it"),
         ("diff", _) => Report::usage("policy diff takes two files"),
         ("default", _) => Report::usage("policy default takes only --for kubernetes"),
-        ("schema", _) => Report::usage("policy schema takes nothing more"),
+        ("schema", _) => Report::usage("policy schema takes no arguments"),
         (other, _) => match suggest::nearest(other, VERBS) {
             Some(near) => Report::failed(
                 2,
                 vec![
-                    Problem::new(format!("unknown verb {}", quote(other)))
+                    Problem::new(format!("unknown subcommand {}", quote(other)))
                         .hint(format!("did you mean `policy {near}`?")),
                 ],
             ),
-            None => Report::usage(format!("unknown verb {}", quote(other))),
+            None => Report::usage(format!("unknown subcommand {}", quote(other))),
         },
     }
 }
@@ -82,7 +82,7 @@ fn default_for(purpose: &str) -> Report {
         "kubernetes" => Report::page(Policy::kubernetes_text()),
         other => Report::failed(
             2,
-            vec![Problem::new(format!("no policy is made for {}", quote(other))).hint("there is kubernetes")],
+            vec![Problem::new(format!("there is no default policy for {}", quote(other))).hint("use --for kubernetes")],
         ),
     }
 }
@@ -100,7 +100,7 @@ fn apply(rest: &[String]) -> Report {
     let (dry_run, rest): (Vec<_>, Vec<_>) = rest.iter().cloned().partition(|word| word == "--dry-run");
     if dry_run.is_empty() {
         return Report::usage(
-            "a policy is applied by changing the file that --policy of the gateway names; ask with --dry-run before",
+            "to apply a policy, change the file given to the gateway's --policy; preview the effect with --dry-run",
         );
     }
     try_policy("apply --dry-run", &rest)
@@ -144,7 +144,7 @@ fn check(path: &str) -> Report {
     let own = policy.rules.iter().filter(|rule| !rule.is_ours());
     let shadow = own.clone().filter(|rule| rule.mode == forebay_policies::Mode::Shadow).count();
     let page = format!(
-        "{path}: good: {} levels, {} rules ({shadow} of them count only), {} quotas, {} namespaces, {} warnings\n",
+        "{path}: good: {} levels, {} rules ({shadow} in Shadow mode), {} quotas, {} namespaces, {} warnings\n",
         policy.levels.len(),
         own.count(),
         policy.quotas.len(),

@@ -244,8 +244,8 @@ async fn with_cluster(mut config: ServerConfig) -> anyhow::Result<ServerConfig> 
     }
     if let Some(flag) = config.discovery_service {
         anyhow::bail!(
-            "--{flag} names a discovery service, which is not built in: name the members of the new cluster in \
-             --initial-cluster, or let DNS name them by --discovery-srv"
+            "--{flag} names a discovery service, which is not built in: list the members of the new cluster in \
+             --initial-cluster, or use DNS with --discovery-srv"
         );
     }
     if let Some(discovery) = &config.discovery {
@@ -269,11 +269,11 @@ async fn with_endpoints(mut config: GatewayConfig) -> anyhow::Result<GatewayConf
         let (verified, rest): (Vec<String>, Vec<String>) =
             found.into_iter().partition(|endpoint| endpoint.starts_with("https:"));
         for endpoint in rest {
-            tracing::warn!(endpoint, "passed over an endpoint without TLS; --insecure-discovery would take it");
+            tracing::warn!(endpoint, "skipped an endpoint without TLS; --insecure-discovery would accept it");
         }
         found = verified;
     }
-    anyhow::ensure!(!found.is_empty(), "DNS names no endpoint under {} that may be used", discovery.domain);
+    anyhow::ensure!(!found.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     tracing::info!(endpoints = found.join(","), domain = discovery.domain, "found the endpoints by DNS");
     // The endpoints' certificates must be valid for the configured domain, not for the host names from DNS.
     config.tls.upstream.server_name.get_or_insert_with(|| discovery.domain.clone());
@@ -339,7 +339,7 @@ async fn until_told_or_failed(member: &Member) -> anyhow::Result<Ended> {
         stop = signals::stop(None) => Ok(Ended::Told(stop?)),
         reason = member.ended() => match reason {
             forebay_server::MemberEnd::Removed => {
-                tracing::warn!("the member was removed from its cluster, and ends");
+                tracing::warn!("the member was removed from its cluster; exiting");
                 Ok(Ended::Stopped)
             }
             forebay_server::MemberEnd::Failed(reason) => Err(anyhow::anyhow!(reason)),

@@ -73,8 +73,8 @@ impl SpanExporter for Collector {
         let exported = self.otlp.export(batch).await;
         let was_away = self.is_away.swap(exported.is_err(), Ordering::Relaxed);
         match &exported {
-            Err(error) if !was_away => tracing::warn!(%error, "the collector takes no spans"),
-            Ok(()) if was_away => tracing::info!("the collector takes spans again"),
+            Err(error) if !was_away => tracing::warn!(%error, "cannot send spans to the collector"),
+            Ok(()) if was_away => tracing::info!("the collector accepts spans again"),
             _ => {}
         }
         exported

@@ -36,7 +36,7 @@ pub enum Failure {
 
 impl Failure {
     fn usage(text: impl Into<String>) -> Failure {
-        Failure::Usage(vec![Problem::new(text).hint("`forebay help utl` tells how")])
+        Failure::Usage(vec![Problem::new(text).hint("see `forebay help utl`")])
     }
 }
 
@@ -117,7 +117,7 @@ fn dispatch(args: &[String], out: Out<'_>) -> Done {
 fn unknown(what: &str, word: &str, words: &[&str]) -> Failure {
     let hint = match suggest::nearest(word, words.iter().copied()) {
         Some(near) => format!("did you mean {near}?"),
-        None => format!("there is {}", words.join(", ")),
+        None => format!("choose one of {}", words.join(", ")),
     };
     Failure::Usage(vec![Problem::new(format!("unknown {what} {}", quote(word))).hint(hint)])
 }

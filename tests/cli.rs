@@ -115,7 +115,7 @@ fn a_variable_beside_its_flag_is_fatal_for_the_server() {
 fn our_own_roles_answer_in_sentences() {
     let ran = run(&["gateway"]);
     assert_eq!((ran.status, ran.stdout.as_str()), (Some(1), ""));
-    assert_eq!(first(&ran.stderr), "gateway: --endpoints is missing: the gateway needs an etcd to stand in front of");
+    assert_eq!(first(&ran.stderr), "gateway: --endpoints is missing: the gateway needs an upstream etcd");
     let ran = run(&["gatway"]);
     assert_eq!(ran.status, Some(2));
     assert_eq!(first(&ran.stderr), "forebay: unknown command \"gatway\"");

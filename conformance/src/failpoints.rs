@@ -83,7 +83,7 @@ pub fn names() -> anyhow::Result<Vec<String>> {
     let said = command.env("FOREBAY_FAILPOINT", "no-such-place").output()?;
     let text = [said.stdout, said.stderr].concat();
     let text = String::from_utf8_lossy(&text);
-    let names = text.split_once("there are ").with_context(|| format!("no names in {text}"))?.1;
+    let names = text.split_once("choose one of ").with_context(|| format!("no names in {text}"))?.1;
     let names = names.split(|c: char| !(c.is_ascii_lowercase() || c == '-' || c == ' ' || c == ',')).next();
     Ok(names
         .unwrap_or_default()

@@ -155,7 +155,7 @@ impl Keyspace {
 
 fn remove(tree: &mut Tree, version: &Version) -> (Revision, bool) {
     let taken = tree.take(version.key(), version.revision());
-    assert!(taken, "what is removed is a version that its key has: {version:?}");
+    assert!(taken, "a version that is removed belongs to its key: {version:?}");
     (version.revision(), version.is_tombstone())
 }
 

@@ -70,13 +70,13 @@ pub enum RecordError {
     #[error("revision {0:?}: the record has no key")]
     NoKey(Revision),
     /// The record's numbers contradict each other or the revision in the entry's key.
-    #[error("revision {0:?}: the record is of modification {1}, version {2}, created at {3}")]
+    #[error("revision {0:?}: the record has inconsistent mod_revision {1}, version {2}, create_revision {3}")]
     Contradicts(Revision, i64, i64, i64),
     /// The record is longer than 4 GiB, or its sub revision is above 2^32.
     #[error("revision {0:?}: the record is too large")]
     TooLarge(Revision),
     /// The main revision is below 1, or it is the highest `i64`, which no revision can follow.
-    #[error("revision {0:?}: no store is ever there")]
+    #[error("revision {0:?}: not a valid revision")]
     Impossible(Revision),
     /// The records were not in ascending order of revision.
     #[error("revision {0:?} comes after revision {1:?}")]
@@ -561,7 +561,7 @@ impl Batch {
     /// # Panics
     /// If there are no changes, or if they are not in order.
     pub fn new(changes: Vec<Change>) -> Batch {
-        assert!(!changes.is_empty(), "a batch makes something visible");
+        assert!(!changes.is_empty(), "a batch is not empty");
         let ascends = changes.is_sorted_by(|a, b| a.version.revision() < b.version.revision());
         assert!(ascends, "the changes of a batch ascend by revision");
         Batch { revisions: narrow(revisions(&changes)), changes: changes.into() }

@@ -645,7 +645,7 @@ impl Member {
 
 /// The error if such work panics.
 pub(crate) fn given_up(error: tokio::task::JoinError) -> Status {
-    Status::internal(format!("the work was given up: {error}"))
+    Status::internal(format!("the background task failed: {error}"))
 }
 
 pub(crate) fn refused(error: QueueError) -> Status {

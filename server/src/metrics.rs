@@ -88,10 +88,10 @@ impl Metrics {
             apply: ApplyMetrics::register(registry)?,
             compaction: CompactionMetrics {
                 keys: make
-                    .counter("etcd_debugging_mvcc_db_compaction_keys_total", "Versions that compactions removed.")?,
+                    .counter("etcd_debugging_mvcc_db_compaction_keys_total", "Key versions removed by compactions.")?,
                 last: make.gauge(
                     "etcd_debugging_mvcc_db_compaction_last",
-                    "When the last compaction ended, in seconds since 1970; 0 before the first.",
+                    "Unix time in seconds at which the last compaction ended; 0 before the first.",
                 )?,
                 step_millis: make.histogram(
                     "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
@@ -100,7 +100,7 @@ impl Metrics {
                 )?,
                 total_millis: make.histogram(
                     "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-                    "How long compactions take, rests included.",
+                    "How long compactions take, including pauses.",
                     (100.0, 14),
                 )?,
                 index_millis: make.histogram(
@@ -116,7 +116,7 @@ impl Metrics {
                 )?,
                 failures: make.counter(
                     "forebay_server_cold_read_failures_total",
-                    "Reads of such values that failed. The log names the damaged page.",
+                    "Failed reads of values from the db file. The log names the damaged page.",
                 )?,
             },
             request_seconds: ByKind::register(
@@ -137,21 +137,23 @@ impl Metrics {
                 "How long hashing the keyspace at a revision takes.",
                 (0.01, 15),
             )?,
-            leases_renewed: make.counter("etcd_debugging_lease_renewed_total", "Renewals of leases.")?,
-            leases_expired: make.counter("etcd_debugging_server_lease_expired_total", "Leases that ran out.")?,
+            leases_renewed: make.counter("etcd_debugging_lease_renewed_total", "Lease renewals.")?,
+            leases_expired: make.counter("etcd_debugging_server_lease_expired_total", "Expired leases.")?,
             slow_read_indexes: make.counter(
                 "etcd_server_slow_read_indexes_total",
-                "Linearizable reads that waited too long for their index.",
+                "Linearizable reads that waited too long for their read index.",
             )?,
-            read_indexes_failed: make
-                .counter("etcd_server_read_indexes_failed_total", "Linearizable reads that got no index.")?,
+            read_indexes_failed: make.counter(
+                "etcd_server_read_indexes_failed_total",
+                "Linearizable reads that failed to get a read index.",
+            )?,
             stream_failures: make.family(IntCounterVec::new(
-                Opts::new("etcd_network_server_stream_failures_total", "Streams of clients that broke."),
+                Opts::new("etcd_network_server_stream_failures_total", "Client streams that failed."),
                 &["Type", "API"],
             )?)?,
             client_requests: ClientRequests::register(registry)?,
             features: make.family(IntGaugeVec::new(
-                Opts::new("etcd_server_feature_enabled", "Whether a feature is switched on."),
+                Opts::new("etcd_server_feature_enabled", "1 if the feature is enabled, else 0."),
                 &["name", "stage"],
             )?)?,
         })
@@ -196,11 +198,11 @@ impl BackendMetrics {
             )?,
             spill_seconds: phase(
                 "etcd_debugging_disk_backend_commit_spill_duration_seconds",
-                "How long a commit puts changes into pages.",
+                "How long a commit takes to put changes into pages.",
             )?,
             write_seconds: phase(
                 "etcd_debugging_disk_backend_commit_write_duration_seconds",
-                "How long a commit writes pages, syncs included.",
+                "How long a commit takes to write pages, including syncs.",
             )?,
             defragment_seconds: make.histogram(
                 "etcd_disk_backend_defrag_duration_seconds",
@@ -235,9 +237,10 @@ impl ApplyMetrics {
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put.")?,
             deletes: make.counter("etcd_mvcc_delete_total", "Deletions of a key or a range.")?,
             ranges: make.counter("etcd_mvcc_range_total", "Ranges.")?,
-            txns: make.counter("etcd_mvcc_txn_total", "Requests of more than one operation.")?,
+            txns: make.counter("etcd_mvcc_txn_total", "Transactions.")?,
             leases_granted: make.counter("etcd_debugging_lease_granted_total", "Leases that were granted.")?,
-            leases_revoked: make.counter("etcd_debugging_lease_revoked_total", "Leases that ended.")?,
+            leases_revoked: make
+                .counter("etcd_debugging_lease_revoked_total", "Leases that were revoked or expired.")?,
             lease_ttl: make.histogram(
                 "etcd_debugging_lease_ttl_total",
                 "TTLs that were granted, in seconds.",

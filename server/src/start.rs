@@ -80,7 +80,9 @@ pub struct PeerPorts {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A directory of the member cannot be created or used.
-    #[error("cannot use the data directory {path}: {source}; give one that this user may write with --data-dir")]
+    #[error(
+        "cannot use the data directory {path}: {source}; set --data-dir to a directory that this user can write to"
+    )]
     Directory {
         /// The file or directory.
         path: PathBuf,
@@ -89,8 +91,8 @@ pub enum StartError {
     },
     /// Another process uses the directory.
     #[error(
-        "{0}, so another member, or a tool, runs on this data directory. Nothing was changed. Stop it first, or give this \
-         member a --data-dir of its own"
+        "{0}: another member or a tool is using this data directory. Nothing was changed. Stop it first, or give \
+         this member a --data-dir of its own"
     )]
     Locked(#[from] LockError),
     /// The db file cannot be used.
@@ -106,8 +108,8 @@ pub enum StartError {
     },
     /// A newer release wrote the db file.
     #[error(
-        "the db file {path} is of a newer release: {reason}; start the release that wrote it, run `etcdctl downgrade enable \
-         {}.{}`, and stop it once `etcdctl downgrade` is done", Version::server().major, Version::server().minor
+        "the db file {path} was written by a newer release: {reason}; start that release, run `etcdctl downgrade \
+         enable {}.{}`, and stop it once `etcdctl downgrade` is done", Version::server().major, Version::server().minor
     )]
     Newer {
         /// The file or directory.
@@ -118,7 +120,7 @@ pub enum StartError {
     /// The keys do not fit into memory.
     #[error(
         "the keys in {path} need {needed_mib} MiB of memory, but the limit is {limit_mib} MiB; start with \
-         --memory-limit={}MiB or more, on a machine that has as much", 2 * needed_mib
+         --memory-limit={}MiB or more, on a machine with that much memory", 2 * needed_mib
     )]
     Memory {
         /// The db file.
@@ -136,7 +138,7 @@ pub enum StartError {
     Bootstrap(#[from] BootstrapError),
     /// The files belong to a member that was removed from its cluster.
     #[error(
-        "member {0} was removed from its cluster and can never come back; add a new member, and start it with a new \
+        "member {0} was removed from its cluster and cannot rejoin; add a new member, and start it with a new \
          --data-dir"
     )]
     Removed(String),
@@ -158,9 +160,9 @@ pub enum StartError {
 fn remedy(is_damage: bool) -> &'static str {
     match is_damage {
         true => {
-            "; `forebay utl check` says what else is wrong. In a cluster it heals from the others: forebay utl heal \
-             --data-dir DIR --endpoints HOST:PORT of another member, then start it again. Alone, restore a backup: \
-             forebay utl snapshot restore FILE --data-dir DIR"
+            "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
+             utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
+             member, restore a backup: forebay utl snapshot restore FILE --data-dir DIR"
         }
         false => "",
     }
@@ -227,7 +229,7 @@ pub async fn start_on(
     let fail = {
         let failed = failed.clone();
         move |message: String| {
-            tracing::error!(error = message, "the member cannot go on");
+            tracing::error!(error = message, "the member cannot continue");
             end(&failed, MemberEnd::Failed(message));
         }
     };
@@ -441,7 +443,7 @@ fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, memb
         if let Listener::Tcp(listener) = &port.listener
             && let Err(error) = timeouts.bound(listener)
         {
-            tracing::warn!(%error, "members that acknowledge nothing are noticed late");
+            tracing::warn!(%error, "cannot set timeouts on the peer port; unresponsive members will be detected late");
         }
         let closing = member.0.peers_closing.clone();
         tokio::spawn(listener::serve(port, service.clone(), Limits::default(), closing, PEER_GRACE));

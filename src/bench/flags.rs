@@ -140,9 +140,9 @@ impl Default for Settings {
     }
 }
 
-const TARGET: &str = "What is under load";
-const LOAD: &str = "How much of it";
-const REPORT: &str = "What is told";
+const TARGET: &str = "Target";
+const LOAD: &str = "Load";
+const REPORT: &str = "Report";
 const KEYS: &str = "Keys and values";
 const RANGE: &str = "range, range-stream, txn-mixed, storm";
 const TXN: &str = "txn-put, txn-mixed, stm";
@@ -156,7 +156,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
     let flag = Flag::new;
     vec![
         flag(TARGET, "endpoints", List(|s| &mut s.endpoints), "Endpoints of the target. Connections are spread over all of them."),
-        flag(TARGET, "compare", List(|s| &mut s.compare), "Targets to compare with the first one, measured in turns: HOST:PORT, or NAME=HOST:PORT. Replaces --endpoints."),
+        flag(TARGET, "compare", List(|s| &mut s.compare), "Targets to compare with the first one, measured alternately: HOST:PORT, or NAME=HOST:PORT. Replaces --endpoints."),
         flag(TARGET, "cacert", Text(|s| &mut s.cacert), "File with the CAs that sign the certificates of https endpoints."),
         flag(TARGET, "cert", Text(|s| &mut s.cert), "File with the client certificate."),
         flag(TARGET, "key", Text(|s| &mut s.key), "File with the certificate's key. Default: the certificate's file."),
@@ -166,61 +166,61 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(TARGET, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "Time limit for opening a connection."),
         flag(TARGET, "timeout", Slot::Duration(|s| &mut s.timeout), "Time limit for a response. Later responses count as errors."),
         flag(LOAD, "rate", Text(|s| &mut s.rate), "Requests per second: 2000/s, 100..5000 for a ramp, 500,1000,2000 for steps; 0 for a closed loop."),
-        flag(LOAD, "closed-loop", Bool(|s| &mut s.closed_loop), "Each client sends its next request after the response. Such latencies are too good: a slow server also delays the requests."),
-        flag(LOAD, "duration", Slot::Duration(|s| &mut s.duration), "Time of a measurement, for each target and turn."),
+        flag(LOAD, "closed-loop", Bool(|s| &mut s.closed_loop), "Each client sends its next request after the response. This understates latency: a slow server also delays the requests."),
+        flag(LOAD, "duration", Slot::Duration(|s| &mut s.duration), "Duration of a measurement, for each target and round."),
         flag(LOAD, "total", Uint(|s| &mut s.total), "Number of requests instead of a duration, without a warm-up; 0 to use --duration."),
-        flag(LOAD, "warm-up", Slot::Duration(|s| &mut s.warm_up), "Time before the measurement begins."),
-        flag(LOAD, "rounds", Uint(|s| &mut s.rounds), "Turns for each target; 0 for 3 with --compare and 1 without."),
+        flag(LOAD, "warm-up", Slot::Duration(|s| &mut s.warm_up), "Warm-up time before the measurement."),
+        flag(LOAD, "rounds", Uint(|s| &mut s.rounds), "Rounds for each target; 0 for 3 with --compare and 1 without."),
         flag(LOAD, "conns", Uint(|s| &mut s.conns), "Connections."),
         flag(LOAD, "clients", Uint(|s| &mut s.clients), "Clients, which is also the maximum of concurrent requests."),
         flag(LOAD, "processes", Uint(|s| &mut s.processes), "Processes that share the load."),
         flag(LOAD, "seed", Uint(|s| &mut s.seed), "Seed of the random numbers."),
-        flag(REPORT, "output", Choice(|s| &mut s.output, &["text", "json", "html", "hgrm"]), "The form of the report on stdout."),
+        flag(REPORT, "output", Choice(|s| &mut s.output, &["text", "json", "html", "hgrm"]), "Format of the report on stdout."),
         flag(REPORT, "o", Choice(|s| &mut s.output, &["text", "json", "html", "hgrm"]), "The same."),
         flag(REPORT, "report", List(|s| &mut s.report), "Files for the report. The extension is the format: .html, .json, .hgrm, .txt."),
         flag(REPORT, "assert", List(|s| &mut s.assert), "Conditions; the exit status is 1 if one is not met: 'p99<20ms', 'bystander.p99.9<50ms', 'rate>1000', 'errors<0.1%'."),
         flag(REPORT, "check", Bool(|s| &mut s.check), "Record a history during the load, and check that it is linearizable and that watches missed and repeated nothing."),
-        flag(REPORT, "check-rate", Uint(|s| &mut s.check_rate), "Requests a second of the clients whose history is checked; 0 for as many as they get answered."),
+        flag(REPORT, "check-rate", Uint(|s| &mut s.check_rate), "Requests per second of the clients whose history is checked; 0 for no limit."),
         flag(REPORT, "quiet", Bool(|s| &mut s.quiet), "Print nothing during the run."),
         flag(KEYS, "key-prefix", Text(|s| &mut s.key_prefix), "Prefix of all keys."),
-        flag(KEYS, "key-size", Uint(|s| &mut s.key_size), "Bytes of a key."),
+        flag(KEYS, "key-size", Uint(|s| &mut s.key_size), "Key size in bytes."),
         flag(KEYS, "key-space-size", Uint(|s| &mut s.key_space_size), "Number of keys."),
         flag(KEYS, "keys", Uint(|s| &mut s.key_space_size), "The same."),
-        flag(KEYS, "val-size", Uint(|s| &mut s.val_size), "Bytes of a value."),
+        flag(KEYS, "val-size", Uint(|s| &mut s.val_size), "Value size in bytes."),
         flag(KEYS, "sequential-keys", Bool(|s| &mut s.sequential_keys), "Use keys in order instead of at random."),
         flag(RANGE, "prefix", Bool(|s| &mut s.prefix), "All keys with the given key as prefix."),
         flag(RANGE, "limit", Int(|s| &mut s.limit), "Maximum number of keys; 0 for all."),
         flag(RANGE, "keys-only", Bool(|s| &mut s.keys_only), "Keys without values."),
         flag(RANGE, "count-only", Bool(|s| &mut s.count_only), "Only the number of keys."),
         flag(RANGE, "consistency", Choice(|s| &mut s.consistency, &["l", "s"]), "Linearizable, or serializable."),
-        flag(RANGE, "stream", Bool(|s| &mut s.stream), "range is range-stream."),
+        flag(RANGE, "stream", Bool(|s| &mut s.stream), "Run range as range-stream."),
         flag(TXN, "txn-ops", Uint(|s| &mut s.txn_ops), "Puts in each txn."),
-        flag(TXN, "rw-ratio", Text(|s| &mut s.rw_ratio), "Reading txns for each writing one."),
+        flag(TXN, "rw-ratio", Text(|s| &mut s.rw_ratio), "Read transactions per write transaction."),
         flag(TXN, "keys-per-txn", Uint(|s| &mut s.keys_per_txn), "Keys that a transaction of stm reads."),
         flag(TXN, "txn-wr-percent", Uint(|s| &mut s.write_percent), "Percentage of those keys that it writes."),
-        flag(WATCH, "streams", Uint(|s| &mut s.streams), "Streams that watch."),
+        flag(WATCH, "streams", Uint(|s| &mut s.streams), "Number of watch streams."),
         flag(WATCH, "watch-per-stream", Uint(|s| &mut s.watch_per_stream), "Watchers of each stream; 0 for 100 with watch and 10 with watch-latency."),
         flag(WATCH, "watchers-per-stream", Uint(|s| &mut s.watch_per_stream), "The same."),
         flag(WATCH, "watched-key-total", Uint(|s| &mut s.watched_key_total), "How many keys are watched."),
         flag(WATCH, "prevkv", Bool(|s| &mut s.prev_kv), "Watchers request previous values."),
         flag(WATCH, "put-rate", Text(|s| &mut s.rate), "As --rate."),
         flag(WATCH, "put-total", Uint(|s| &mut s.total), "As --total."),
-        flag(STORM, "objects", Uint(|s| &mut s.objects), "Keys that are listed, all of them each time; abuse does more of everything where there are more."),
+        flag(STORM, "objects", Uint(|s| &mut s.objects), "Number of keys that each list returns; a larger number also makes abuse heavier."),
         flag(STORM, "bystander-rate", Uint(|s| &mut s.bystander_rate), "Puts per second of another client, which the load should not disturb."),
-        flag(STORM, "all", Bool(|s| &mut s.all), "All kinds of abuse in turn. This is the default."),
+        flag(STORM, "all", Bool(|s| &mut s.all), "Run all kinds of abuse, one after the other. This is the default."),
         flag(REPLAY, "speed", Text(|s| &mut s.speed), "Speed of the replay, as a multiple of the recording's."),
         flag("", "sample", Unused(Kind::Bool, SECONDS), ""),
         flag("", "precise", Unused(Kind::Bool, DIGITS), ""),
         flag("", "report-perfdash", Unused(Kind::Bool, JSON), ""),
-        flag("", "auto-sync-interval", Unused(Kind::Duration, "endpoints are those that are named"), ""),
-        flag("", "isolation", Unused(Kind::Choice(&["c", "r", "s", "ss"]), "transactions of stm compare all that they read"), ""),
-        flag("", "stm-locker", Unused(Kind::Choice(&["stm", "lock-client", "lock-rpc"]), "transactions of stm compare all that they read"), ""),
+        flag("", "auto-sync-interval", Unused(Kind::Duration, "only the given endpoints are used"), ""),
+        flag("", "isolation", Unused(Kind::Choice(&["c", "r", "s", "ss"]), "stm transactions always compare everything they read"), ""),
+        flag("", "stm-locker", Unused(Kind::Choice(&["stm", "lock-client", "lock-rpc"]), "stm transactions always compare everything they read"), ""),
         flag("", "share", Slot::Text(|s| &mut s.share), ""),
     ]
 }
 
-const SECONDS: &str = "every second is in the report";
-const DIGITS: &str = "every figure has its digits";
+const SECONDS: &str = "the report always has a sample for every second";
+const DIGITS: &str = "figures always have full precision";
 const JSON: &str = "-o json has every figure";
 
 /// The validated settings of a run.
@@ -306,7 +306,10 @@ impl Settings {
         let rate = parsed_rate.map_err(|error| wrong(Problem::new(error))).ok();
         let ratio = self.rw_ratio.parse::<f64>().ok().filter(|ratio| ratio.is_finite() && *ratio >= 0.0);
         if ratio.is_none() {
-            wrong(Problem::new(format!("--rw-ratio={} is no ratio", self.rw_ratio)).hint("write a number such as 0.5"));
+            wrong(
+                Problem::new(format!("--rw-ratio={} is not a valid ratio", self.rw_ratio))
+                    .hint("write a number such as 0.5"),
+            );
         }
         let assertions = self
             .assert
@@ -407,15 +410,17 @@ impl Settings {
             return Ok(Misuse::default());
         }
         if self.total > 0 {
-            return Err(Problem::new("--total says nothing of abuse").hint("--duration is how long each kind goes on"));
+            return Err(
+                Problem::new("--total does not apply to abuse").hint("use --duration to set how long each kind runs")
+            );
         }
         let named = |word: &String| {
             Abuse::named(word).ok_or_else(|| {
                 let names = Abuse::ALL.map(Abuse::name);
                 let near = suggest::nearest(word, names);
-                let hint =
-                    near.map_or_else(|| format!("there is {}", names.join(", ")), |n| format!("did you mean {n}?"));
-                Problem::new(format!("there is no abuse {}", go::quote(word))).hint(hint)
+                let hint = near
+                    .map_or_else(|| format!("choose one of {}", names.join(", ")), |n| format!("did you mean {n}?"));
+                Problem::new(format!("unknown kind of abuse {}", go::quote(word))).hint(hint)
             })
         };
         let mut entries = words[1..].iter().map(named).collect::<Result<Vec<_>, _>>()?;
@@ -435,13 +440,15 @@ impl Settings {
                 .hint("write replay FILE, with a file that `forebay tap -o json > FILE` wrote"));
         };
         if self.closed_loop {
-            return Err(Problem::new("a replay has the pace of its recording").hint("--speed 10 is ten times as fast"));
+            return Err(Problem::new("a replay runs at the rate of its recording")
+                .hint("use --speed, such as --speed 10 for ten times as fast"));
         }
         let speed = self.speed.parse::<f64>().ok().filter(|speed| speed.is_finite() && *speed > 0.0);
-        let speed = speed.ok_or_else(|| Problem::new(format!("--speed={} is no speed", self.speed)))?;
+        let speed = speed.ok_or_else(|| Problem::new(format!("--speed={} is not a valid speed", self.speed)))?;
         let file = File::open(path).map_err(|error| Problem::new(format!("cannot read {path}: {error}")))?;
-        let recording = Recording::read(BufReader::new(file))
-            .map_err(|error| Problem::new(format!("{path}: {error:#}")).hint("`forebay tap -o json` writes them"))?;
+        let recording = Recording::read(BufReader::new(file)).map_err(|error| {
+            Problem::new(format!("{path}: {error:#}")).hint("create a recording with `forebay tap -o json`")
+        })?;
         Ok(Some(Arc::new(recording.at_speed(speed))))
     }
 
@@ -454,7 +461,7 @@ impl Settings {
             [key] if takes_range && self.prefix => Ok(Some((key.clone().into(), prefix_end(key)))),
             [key] if takes_range => Ok(Some((key.clone().into(), Bytes::new()))),
             [key, end] if takes_range => Ok(Some((key.clone().into(), end.clone().into()))),
-            [.., word] => Err(Problem::new(format!("{scenario} takes no word {}", go::quote(word)))),
+            [.., word] => Err(Problem::new(format!("{scenario} does not take the argument {}", go::quote(word)))),
         }
     }
 }
@@ -468,14 +475,15 @@ const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 fn scenario(words: &[String], stream: bool) -> Result<Scenario, Problem> {
     let names = || SCENARIOS.map(|(name, _)| name).join(", ");
     let Some(word) = words.first() else {
-        return Err(Problem::new("bench needs to know which load").hint(format!("write one of {}", names())));
+        return Err(Problem::new("bench needs the name of a load").hint(format!("write one of {}", names())));
     };
     match word.parse() {
         Ok(Scenario::Range) if stream => Ok(Scenario::RangeStream),
         Ok(scenario) => Ok(scenario),
         Err(error) => {
             let near = suggest::nearest(word, SCENARIOS.map(|(name, _)| name));
-            let hint = near.map_or_else(|| format!("there is {}", names()), |near| format!("did you mean {near}?"));
+            let hint =
+                near.map_or_else(|| format!("choose one of {}", names()), |near| format!("did you mean {near}?"));
             Err(Problem::new(error).hint(hint))
         }
     }

@@ -91,7 +91,7 @@ impl Cluster {
     fn spawn(&mut self, mut command: Command, log: &Path) -> anyhow::Result<()> {
         let log = fs::File::create(log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.processes.push(command.spawn().context("cannot start this binary again")?);
+        self.processes.push(command.spawn().context("cannot start another process of this binary")?);
         Ok(())
     }
 }

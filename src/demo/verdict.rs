@@ -67,13 +67,13 @@ impl Verdict {
     fn sentence(&self) -> String {
         match (self.gain(0.99), self.gain(0.5)) {
             (gain, _) if gain >= 1.5 => {
-                format!("with the policy, 99 % of the API server's writes took {gain:.1} times less long")
+                format!("with the policy, the p99 latency of the API server's writes was {gain:.1} times lower")
             }
             (rarest, gain) if rarest > 0.8 && gain >= 1.5 => {
-                format!("with the policy, half of the API server's writes took {gain:.1} times less long")
+                format!("with the policy, the median latency of the API server's writes was {gain:.1} times lower")
             }
             (gain, _) if gain > 0.8 => {
-                "the storm was too small for this machine to be felt; try --objects or --listers".to_owned()
+                "the storm was too small to slow this machine down; try --objects or --listers".to_owned()
             }
             _ => "this machine is too small or too busy for the storm, the cluster and the gateway together".to_owned(),
         }
@@ -96,7 +96,7 @@ impl fmt::Display for Verdict {
             ("  its lease", kept(bare), kept(guarded)),
             ("Storm: lists answered", rate(bare.lists_answered, bare), rate(guarded.lists_answered, guarded)),
             ("  refused, after a wait", bare.lists_refused.to_string(), guarded.lists_refused.to_string()),
-            ("Most memory, all processes", bytes(bare.memory_peak as f64), bytes(guarded.memory_peak as f64)),
+            ("Peak memory, all processes", bytes(bare.memory_peak as f64), bytes(guarded.memory_peak as f64)),
         ];
         for (name, bare, guarded) in rows {
             writeln!(f, "{name:<34}{bare:>16}{guarded:>16}")?;
@@ -120,15 +120,15 @@ mod tests {
         let page = verdict.to_string();
         let words = page.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(words.contains("99 % of them within 990.0 ms 9.0 ms"), "{page}");
-        assert!(page.contains("110.0 times less long"), "{page}");
+        assert!(page.contains("110.0 times lower"), "{page}");
         assert_eq!(verdict.json()["guarded"]["writeP99Ms"], 9.0);
         let calm = Verdict { bare: outcome(10), guarded: outcome(10) };
-        assert!(calm.sentence().contains("too small for this machine to be felt"));
+        assert!(calm.sentence().contains("too small to slow this machine down"));
         // The slowest writes are as slow as before, but most writes are faster.
         let mut mostly = outcome(1000);
         mostly.latencies = [vec![Duration::from_millis(50); 90], vec![Duration::from_secs(1); 10]].concat();
         let mostly = Verdict { bare: outcome(1000), guarded: mostly };
-        assert!(mostly.sentence().contains("half of the API server's writes took 10.0 times"), "{mostly}");
+        assert!(mostly.sentence().contains("median latency of the API server's writes was 10.0 times"), "{mostly}");
         let busy = Verdict { bare: outcome(10), guarded: outcome(100) };
         assert!(busy.sentence().contains("too busy"));
         assert_eq!(Outcome::default().quantile(0.99), Duration::ZERO);

@@ -52,9 +52,9 @@ impl Target {
     /// Parses `host:port` or a URL. Without a scheme, `is_tls` selects https.
     pub(super) fn parse(text: &str, is_tls: bool, tls: &ClientOptions, patience: Duration) -> anyhow::Result<Target> {
         let (scheme, rest) = text.split_once("://").unwrap_or((if is_tls { "https" } else { "http" }, text));
-        ensure!(scheme == "http" || scheme == "https", "{text}: an endpoint begins with http:// or https://");
+        ensure!(scheme == "http" || scheme == "https", "{text}: an endpoint must begin with http:// or https://");
         let (host, port) = rest.trim_end_matches('/').rsplit_once(':').unwrap_or((rest.trim_end_matches('/'), "2379"));
-        let port = port.parse().with_context(|| format!("{text}: {port:?} is no port"))?;
+        let port = port.parse().with_context(|| format!("{text}: {port:?} is not a valid port"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         ensure!(!host.is_empty(), "{text}: no host");
         let tls = (scheme == "https").then(|| Connector::new(tls.clone())).transpose()?;
@@ -133,8 +133,8 @@ async fn over<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, request: &str) -
         Err(error) => return Err(error.into()),
     }
     let text = String::from_utf8_lossy(&received);
-    let (head, body) = text.split_once("\r\n\r\n").context("that is no HTTP")?;
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("that is no HTTP")?;
+    let (head, body) = text.split_once("\r\n\r\n").context("the response is not HTTP")?;
+    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("the response is not HTTP")?;
     Ok((status, body.to_owned()))
 }
 

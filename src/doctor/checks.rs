@@ -85,7 +85,7 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
     }
     findings.push(match &facts.log {
         Some(found) => log(found),
-        None => skip("log", "no log was named", "journalctl -u etcd -p err -n 50"),
+        None => skip("log", "no --log file was given", "journalctl -u etcd -p err -n 50"),
     });
     let is_told = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
     if is_told {

@@ -51,7 +51,7 @@ pub(super) fn look(path: &Path) -> DataDir {
             return found;
         }
         _ => {
-            found.missing = Some(format!("there is no {}", db.display()));
+            found.missing = Some(format!("{} does not exist", db.display()));
             return found;
         }
     }

@@ -28,7 +28,7 @@ pub async fn identify(endpoint: &str, tls: &ClientOptions) -> Option<Identity> {
     let metrics = target.get("/metrics").await.map(|(_, page)| page).unwrap_or_default();
     let is_gateway = is_forebay && metrics.contains("forebay_gateway_upstream_connections{");
     Some(match (is_gateway, is_forebay) {
-        (true, _) => Identity { name: "gateway", version: format!("Forebay's gateway before version {version}") },
+        (true, _) => Identity { name: "gateway", version: format!("Forebay's gateway in front of version {version}") },
         (_, true) => Identity { name: "Forebay", version: format!("Forebay, compatible with etcd {version}") },
         _ => Identity { name: "etcd", version: format!("etcd {version}") },
     })

@@ -33,7 +33,7 @@ pub fn load(
     }
     if let Some(word) = said.rest.first() {
         let problem = Problem::new(format!("{} is not a valid flag", quote(word)))
-            .hint("a switch takes its value after an equals sign, as in --pre-vote=false");
+            .hint("a boolean flag takes its value after an equals sign, as in --pre-vote=false");
         return Err(fail(FailureKind::Invalid, vec![problem], Vec::new()));
     }
     if settings.version {

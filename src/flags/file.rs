@@ -45,7 +45,7 @@ pub fn read(path: &Path) -> Result<Node, String> {
     match node {
         Node::Map(_) => Ok(node),
         Node::Null => Ok(Node::Map(Vec::new())),
-        other => Err(format!("{}: must hold keys and values, not {}", path.display(), other.describe())),
+        other => Err(format!("{}: must be a map of keys and values, not {}", path.display(), other.describe())),
     }
 }
 
@@ -78,7 +78,7 @@ pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool
                 Node::Map(_) => false,
                 Node::Null => true,
                 other => {
-                    applied.wrong.push(format!("{path}: must hold keys and values, not {}", other.describe()));
+                    applied.wrong.push(format!("{path}: must be a map of keys and values, not {}", other.describe()));
                     true
                 }
             };
@@ -123,7 +123,7 @@ impl Node {
             Node::Null => "nothing".to_owned(),
             Node::Bool(value) => value.to_string(),
             Node::Number(number) => format!("the number {number}"),
-            Node::Text(text) => format!("the text {}", super::go::quote(text)),
+            Node::Text(text) => format!("the string {}", super::go::quote(text)),
             Node::List(_) => "a list".to_owned(),
             Node::Map(_) => "keys and values".to_owned(),
         }
@@ -245,7 +245,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("c.yaml");
         std::fs::write(&path, "- a\n- b\n").expect("writable");
-        assert!(read(&path).is_err_and(|error| error.ends_with("must hold keys and values, not a list")));
+        assert!(read(&path).is_err_and(|error| error.ends_with("must be a map of keys and values, not a list")));
         std::fs::write(&path, "").expect("writable");
         assert_eq!(read(&path), Ok(Node::Map(Vec::new())));
         assert_eq!(

@@ -67,7 +67,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag("listen-addr", Text(|s| &mut s.listen_addr), "Host and port where clients connect."),
         flag("endpoints", Other(Kind::Text, endpoints), "Endpoints to forward to, separated by commas or given several times; 127.0.0.1:2379 when empty."),
         flag("discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints."),
-        flag("discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of these services' names, after a hyphen."),
+        flag("discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag("insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints from DNS without verifying them."),
         flag("trusted-ca-file", Text(|s| &mut s.trusted_ca_file), "File with the CAs that sign the certificates of endpoints from DNS."),
         flag("retry-delay", Slot::Duration(|s| &mut s.retry_delay), "Pause before an unreachable endpoint is tried again, while others can be reached."),

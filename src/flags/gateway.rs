@@ -248,27 +248,27 @@ pub fn flags() -> Vec<Flag<Settings>> {
     let mut flags = vec![
         flag(UPSTREAM, "endpoints", List(|s| &mut s.endpoints), "Endpoints of the etcd behind the gateway, separated by commas: 10.0.0.1:2379,http://10.0.0.2:2379."),
         flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain."),
-        flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of these services' names, after a hyphen."),
+        flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag(UPSTREAM, "insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints without TLS from DNS."),
         flag(UPSTREAM, "endpoints-auto-sync-interval", Text(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. With auto, every 5s if the endpoints are the advertised URLs of all members."),
         flag(UPSTREAM, "namespace", Text(|s| &mut s.namespace), "Prefix that every client's keys have in the upstream. Clients do not see it. For single clients, use namespaces in a policy file."),
         flag(UPSTREAM, "connections", Uint(|s| &mut s.connections), "Connections to each endpoint."),
-        flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "How long connecting may take."),
+        flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "Time limit for opening a connection."),
         flag(UPSTREAM, "keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often a connection is pinged; 6s at least, or etcd drops it."),
         flag(UPSTREAM, "keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long a ping may go unanswered."),
         flag(CLIENTS, "listen-client-urls", Urls(|s| &mut s.listen_client_urls), "URLs where clients connect, for gRPC and JSON."),
         flag(CLIENTS, "advertise-client-urls", Urls(|s| &mut s.advertise_client_urls), "URLs in the member list, where clients reach the gateway. Default: the listen URL, unless it means all interfaces."),
-        flag(CLIENTS, "member-list", Choice(|s| &mut s.member_list, &[GATEWAY, "members"]), "Whose URLs the member list has. With the gateway's, clients that follow the list stay with it."),
-        flag(CLIENTS, "resolver-prefix", Text(|s| &mut s.resolver_prefix), "Register below this prefix in the upstream, as etcd's grpc-proxy: clients that resolve names by etcd find the gateway, and the member list has all that are registered."),
-        flag(CLIENTS, "resolver-ttl", Int(|s| &mut s.resolver_ttl), "Seconds for which the entry stays when the gateway is gone; to be given with --resolver-prefix."),
+        flag(CLIENTS, "member-list", Choice(|s| &mut s.member_list, &[GATEWAY, "members"]), "Which URLs the member list shows. With the gateway's own, clients that sync their endpoints stay with the gateway."),
+        flag(CLIENTS, "resolver-prefix", Text(|s| &mut s.resolver_prefix), "Register below this prefix in the upstream, as etcd's grpc-proxy does. Clients that resolve names through etcd then find the gateway, and the member list shows all registered gateways."),
+        flag(CLIENTS, "resolver-ttl", Int(|s| &mut s.resolver_ttl), "Seconds for which the registration outlives the gateway; use with --resolver-prefix."),
         flag(CLIENTS, "listen-metrics-urls", Urls(|s| &mut s.listen_metrics_urls), "Additional URLs for /metrics and the health pages."),
-        flag(CLIENTS, "max-request-bytes", Uint(|s| &mut s.max_request_bytes), "Largest request a client may send; as the upstream has it."),
-        flag(CLIENTS, "max-concurrent-streams", Uint32(|s| &mut s.max_concurrent_streams), "Most streams a client may have open on a connection; 100000 at most."),
+        flag(CLIENTS, "max-request-bytes", Uint(|s| &mut s.max_request_bytes), "Largest request a client may send. Use the upstream's setting."),
+        flag(CLIENTS, "max-concurrent-streams", Uint32(|s| &mut s.max_concurrent_streams), "Maximum number of open streams per client connection; 100000 at most."),
         flag(CLIENTS, "grpc-keepalive-min-time", Slot::Duration(|s| &mut s.grpc_keepalive_min_time), "Shortest interval between a client's pings. Clients that ping more often are disconnected; 0 allows any."),
         flag(CLIENTS, "grpc-keepalive-interval", Slot::Duration(|s| &mut s.grpc_keepalive_interval), "How often idle connections are pinged; 2h when 0."),
         flag(CLIENTS, "grpc-keepalive-timeout", Slot::Duration(|s| &mut s.grpc_keepalive_timeout), "How long such a ping may go unanswered; 20s when 0."),
-        flag(CLIENTS, "max-connections", Uint(|s| &mut s.max_connections), "Most client connections. A further one replaces a connection without requests."),
-        flag(CLIENTS, "max-connections-per-address", Uint(|s| &mut s.max_connections_per_address), "Most connections from one address; 0 is any number."),
+        flag(CLIENTS, "max-connections", Uint(|s| &mut s.max_connections), "Maximum number of client connections. At the limit, a new connection replaces an idle one."),
+        flag(CLIENTS, "max-connections-per-address", Uint(|s| &mut s.max_connections_per_address), "Maximum number of connections from one address; 0 for no limit."),
         flag(CLIENTS, "idle-timeout", Slot::Duration(|s| &mut s.idle_timeout), "How long a client may be connected without requests."),
         flag(CLIENTS, "cors", Origins(|s| &mut s.cors), "Origins of web pages that may read responses; * for any."),
         flag(CLIENTS, "host-whitelist", Set(|s| &mut s.host_whitelist), "Host names that requests without TLS may use; * for any."),
@@ -276,7 +276,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(MIRROR, "mirror-max-bytes", Text(|s| &mut s.mirror_max_bytes), "Memory for the mirror and its history, such as 512MiB or 2GiB. With --data-dir, values beyond it stay in a file. The upstream answers requests for keys that do not fit."),
         flag(MIRROR, "mirror-prefix", List(|s| &mut s.mirror_prefix), "Prefixes to mirror if not all keys fit, separated by commas."),
         flag(MIRROR, "watch-progress-notify-interval", Slot::Duration(|s| &mut s.watch_progress_notify_interval), "Interval of progress notifications for watches that request them. Use the upstream's setting."),
-        flag(MIRROR, "upstream-user", Text(|s| &mut s.upstream_user), "The upstream's user for the gateway's own calls: it fills the mirror, writes under forebay/gateways/ and tells a cluster of Forebay members which quotas to hold. Without one none of that is done while the upstream has auth enabled."),
+        flag(MIRROR, "upstream-user", Text(|s| &mut s.upstream_user), "Upstream user for the gateway's own calls: filling the mirror, writing under forebay/gateways/ and sending quotas to a cluster of Forebay members. If the upstream has auth enabled, the gateway does none of that without a user."),
         flag(MIRROR, "upstream-password-file", Text(|s| &mut s.upstream_password_file), "File with that user's password."),
         flag(ADMISSION, "policy", Text(|s| &mut s.policy), "Policy file with limits and quotas. The gateway reads it again when it changes. `forebay policy check` checks a file."),
         flag(ADMISSION, "shadow", Bool(|s| &mut s.shadow), "Count the requests that the policy file would refuse, but let them pass."),
@@ -286,12 +286,12 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(ADMISSION, "slow-request", Slot::Duration(|s| &mut s.slow_request), "Requests that take longer are logged, with the time that they waited."),
         flag(LOGGING, "log-level", Text(|s| &mut s.log_level), "debug, info, warn, error, panic or fatal."),
         flag(LOGGING, "log-format", Text(|s| &mut s.log_format), "json or console."),
-        flag(LOGGING, "log-outputs", Set(|s| &mut s.log_outputs), "stderr, stdout or files, with commas; default is stderr."),
+        flag(LOGGING, "log-outputs", Set(|s| &mut s.log_outputs), "stderr, stdout or files, separated by commas; default is stderr."),
         flag(TRACING, "enable-distributed-tracing", Bool(|s| &mut s.tracing.enabled), "Send spans of calls to an OpenTelemetry collector."),
         flag(TRACING, "distributed-tracing-address", Text(|s| &mut s.tracing.address), "Host and port of the collector, for OTLP over gRPC."),
-        flag(TRACING, "distributed-tracing-service-name", Text(|s| &mut s.tracing.service_name), "The name under which spans are sent."),
+        flag(TRACING, "distributed-tracing-service-name", Text(|s| &mut s.tracing.service_name), "Service name in the spans."),
         flag(TRACING, "distributed-tracing-instance-id", Text(|s| &mut s.tracing.instance_id), "ID of this instance of the service."),
-        flag(TRACING, "distributed-tracing-sampling-rate", Int(|s| &mut s.tracing.sampling_rate), "How many of a million calls begin a trace. Calls that belong to a sampled trace are always part of it."),
+        flag(TRACING, "distributed-tracing-sampling-rate", Int(|s| &mut s.tracing.sampling_rate), "Calls per million that start a trace. Calls that belong to a sampled trace are always traced."),
         flag(SELF, "config-file", Text(|s| &mut s.config_file), "YAML or JSON file with these flags as keys.").not_in_file(),
         flag(SELF, "from-kubeadm", Text(|s| &mut s.from_kubeadm), "Take missing settings from a control plane made by kubeadm, in /etc/kubernetes."),
         flag(SELF, "print-config", Bool(|s| &mut s.print_config), "Print every setting and where it came from, and exit.").not_in_file(),
@@ -338,8 +338,8 @@ fn finish(
             if tells_own_urls && config.advertise_client_urls.is_empty() {
                 notices.push(Notice::new(
                     Level::Warn,
-                    "clients that follow the member list will leave this gateway: say where they reach it with \
-                     --advertise-client-urls",
+                    "clients that sync their endpoints from the member list will bypass this gateway: set \
+                     --advertise-client-urls to the URLs where they reach it",
                 ));
             }
             Ok(Asked::Run(Box::new(Ready { config, notices })))
@@ -353,19 +353,19 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
     let given: Vec<&str> = s.endpoints.iter().map(|text| text.trim()).filter(|text| !text.is_empty()).collect();
     let discovery = Discovery::new(s.discovery_srv.clone(), s.discovery_srv_name.clone());
     if discovery.is_some() && !given.is_empty() {
-        problems.push(Problem::new("--endpoints and --discovery-srv are two ways to say the same").hint("keep one"));
+        problems.push(Problem::new("--endpoints and --discovery-srv cannot be used together").hint("keep one"));
     }
     if given.is_empty() && discovery.is_none() {
         problems.push(
-            Problem::new("--endpoints is missing: the gateway needs an etcd to stand in front of")
-                .hint("for an etcd on this machine write --endpoints=127.0.0.1:2379, and another port to listen on"),
+            Problem::new("--endpoints is missing: the gateway needs an upstream etcd")
+                .hint("for an etcd on this machine, use --endpoints=127.0.0.1:2379 and listen on another port"),
         );
     }
     let mut endpoints = Vec::new();
     for text in given {
         match endpoint(text, if s.tls.is_about_upstream() { "https" } else { "http" }, &s.listen_client_urls) {
             Ok(endpoint) if endpoints.contains(&endpoint) => {
-                problems.push(Problem::new(format!("endpoint {text} is given twice")).hint("name it once"));
+                problems.push(Problem::new(format!("endpoint {text} is given twice")).hint("remove the duplicate"));
             }
             Ok(endpoint) => endpoints.push(endpoint),
             Err(problem) => problems.push(problem),
@@ -403,7 +403,7 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
         ("slow-request", s.slow_request),
     ] {
         if duration <= Duration(0) {
-            problems.push(Problem::new(format!("--{flag} must be more than nothing (set to {duration})")));
+            problems.push(Problem::new(format!("--{flag} must be greater than 0 (set to {duration})")));
         }
     }
     if !(1..=64).contains(&s.connections) {
@@ -416,13 +416,13 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
     if max_request_bytes.is_none() {
         problems.push(
             Problem::new(format!("--max-request-bytes must be 1 to {MAX_REQUEST} (set to {})", s.max_request_bytes))
-                .hint("the default of etcd is 1572864"),
+                .hint("etcd's default is 1572864"),
         );
     }
     problems.extend(registration.as_ref().err().cloned());
     if !s.namespace.is_empty() && !s.policy.is_empty() {
         problems.push(
-            Problem::new("--namespace is for gateways without --policy")
+            Problem::new("--namespace cannot be used with --policy")
                 .hint("put it into the policy file: namespaces: [{name: all, subjects: ['*'], prefix: PREFIX}]"),
         );
     }
@@ -432,7 +432,7 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
     }
     if s.shadow && s.policy.is_empty() {
         problems.push(
-            Problem::new("--shadow without --policy has nothing to count").hint("name a policy file, or leave it out"),
+            Problem::new("--shadow requires --policy").hint("give a policy file with --policy, or remove --shadow"),
         );
     }
     let level = Level::parse(&s.log_level);
@@ -516,7 +516,8 @@ fn memory_limit(text: &str) -> Result<usize, Problem> {
     let bytes = text.parse::<Quantity>().map_err(|error| Problem::new(format!("--memory-limit: {error}")))?.0;
     let enough = usize::try_from(bytes).ok().filter(|_| bytes >= MEMORY_MIN);
     enough.ok_or_else(|| {
-        Problem::new(format!("--memory-limit of {text} is too little")).hint("64MiB is the least, 1GiB the default")
+        Problem::new(format!("--memory-limit of {text} is too small"))
+            .hint("the minimum is 64MiB, and the default is 1GiB")
     })
 }
 
@@ -535,10 +536,10 @@ fn endpoint(text: &str, default_scheme: &str, listening: &[Url]) -> Result<Strin
     };
     let url = Url::parse(&format!("{scheme}://{authority}{port}")).map_err(malformed)?;
     let Address::Tcp { host, port } = url.address() else {
-        return Err(malformed("sockets on disk are not supported here".to_owned()));
+        return Err(malformed("unix sockets are not supported as endpoints".to_owned()));
     };
     if host.is_empty() || *port == 0 {
-        return Err(malformed("host and port must both be there".to_owned()));
+        return Err(malformed("both host and port are required".to_owned()));
     }
     let local = |host: &str| if host == "localhost" { "127.0.0.1".to_owned() } else { host.to_owned() };
     match listening.iter().find(|own| own.host().map(local) == Some(local(host)) && own.port() == Some(*port)) {
@@ -551,8 +552,10 @@ fn endpoint(text: &str, default_scheme: &str, listening: &[Url]) -> Result<Strin
 /// Reads `--endpoints-auto-sync-interval`.
 fn endpoint_sync(text: &str) -> Result<Option<forebay_gateway::EndpointSync>, Problem> {
     let is_explicit = text != "auto";
-    let wrong =
-        |_| Problem::new(format!("--endpoints-auto-sync-interval={text} is no duration")).hint("write 30s, 0 or auto");
+    let wrong = |_| {
+        Problem::new(format!("--endpoints-auto-sync-interval={text} is not a valid duration"))
+            .hint("write 30s, 0 or auto")
+    };
     let interval = if is_explicit { Duration::parse(text).map_err(wrong)? } else { Duration::from_secs(5) };
     Ok((interval > Duration(0)).then(|| forebay_gateway::EndpointSync { interval: interval.to_std(), is_explicit }))
 }

@@ -75,7 +75,7 @@ pub fn load<S: Default>(
     }
     if let Some(word) = given.rest.first() {
         let problem = Problem::new(format!("{} is not a flag", quote(word)))
-            .hint("a switch takes its value after an equals sign, as in --print-config=false");
+            .hint("a boolean flag takes its value after an equals sign, as in --print-config=false");
         return Err(Box::new(Failure { problems: vec![problem], notices, kind: FailureKind::Usage }));
     }
     if given.help || given.set.iter().any(|&index| flags[index].name == "version") {

@@ -236,7 +236,7 @@ impl<S> Slot<S> {
             (_, Node::Text(text)) => self.set(settings, text),
             (Slot::List(_) | Slot::Set(_), _) => wrong("a list"),
             (_, Node::Number(_) | Node::Bool(_)) => {
-                Err(format!("must be a text, not {}: put it in quotes", node.describe()))
+                Err(format!("must be a string, not {}: put it in quotes", node.describe()))
             }
             _ => wrong("a text"),
         }
@@ -290,7 +290,7 @@ fn texts(items: &[Node]) -> Result<Vec<String>, String> {
         .iter()
         .map(|item| match item {
             Node::Text(text) => Ok(text.clone()),
-            other => Err(format!("must be a list of texts, not of {}", other.describe())),
+            other => Err(format!("must be a list of strings, not of {}", other.describe())),
         })
         .collect()
 }

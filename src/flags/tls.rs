@@ -33,7 +33,7 @@ pub fn versions(
     if oldest == Some(TlsVersion::Tls13) && !cipher_suites.is_empty() {
         problem(
             "cipher suites cannot be configured when only TLS1.3 is enabled".to_owned(),
-            "leave --cipher-suites out, TLS 1.3 has only good ones",
+            "leave --cipher-suites out, all TLS 1.3 cipher suites are secure",
         );
     }
     (oldest.unwrap_or(TlsVersion::Tls12), newest)
@@ -53,8 +53,8 @@ pub fn passed_over(weak_suites: &[&str]) -> Notice {
 pub fn without_authority(prefix: &str, restrictions: &[(&str, bool)], problems: &mut Vec<Problem>) {
     for (flag, _) in restrictions.iter().filter(|(_, given)| *given) {
         problems.push(
-            Problem::new(format!("--{flag} verifies nobody without --{prefix}trusted-ca-file"))
-                .hint(format!("name the authority that signs the certificates in --{prefix}trusted-ca-file")),
+            Problem::new(format!("--{flag} cannot verify certificates without --{prefix}trusted-ca-file"))
+                .hint(format!("set --{prefix}trusted-ca-file to the CA that signs the certificates")),
         );
     }
 }

@@ -44,7 +44,7 @@ impl TracingSettings {
             Problem::new(format!(
                 "distributed tracing configurition is not valid: (tracing sampling rate must be {what})"
             ))
-            .hint("--distributed-tracing-sampling-rate is of a million calls: 0 to 1000000")
+            .hint("--distributed-tracing-sampling-rate is in calls per million: 0 to 1000000")
         };
         let per_million = match self.sampling_rate {
             ..0 => return Err(wrong("positive")),

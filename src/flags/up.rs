@@ -25,7 +25,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         "Security",
         "admin-token-file",
         Slot::Text(|s: &mut Settings| &mut s.admin_token_file),
-        "File with a secret: who brings it (Authorization: Bearer) may look at the admin pages from everywhere, and nobody else.",
+        "File with the admin token. Requests with it (Authorization: Bearer) may open the admin pages from any address; all others are refused.",
     );
     let security = flags.iter().rposition(|flag| flag.group == "Security").map_or(flags.len(), |last| last + 1);
     flags.insert(security, admin_token);

@@ -50,13 +50,13 @@ pub fn flags() -> Vec<Flag<Settings>> {
     use Slot::{Bool, Choice, List, Text};
     let flag = |name, slot, help| Flag::new("Flags", name, slot, help);
     vec![
-        flag("endpoint", Text(|s| &mut s.endpoint), "A gateway: its client or metrics port, without TLS."),
+        flag("endpoint", Text(|s| &mut s.endpoint), "The gateway's client or metrics port, without TLS."),
         flag("output", Choice(|s| &mut s.output, &["table", "json", "csv"]), "The format; also -o."),
-        flag("once", Bool(|s| &mut s.once), "top: print one table and end, also on a terminal."),
+        flag("once", Bool(|s| &mut s.once), "top: print one table and exit, even on a terminal."),
         flag("sort", Choice(|s| &mut s.sort, &["load", "req", "obj", "size", "p99"]), "top: the column by which rows are sorted."),
-        flag("by", List(|s| &mut s.by), "top: columns by which rows are grouped, of client, prefix and rpc."),
+        flag("by", List(|s| &mut s.by), "top: columns by which rows are grouped: client, prefix and rpc."),
         flag("client", Text(|s| &mut s.client), "tap: only requests of this client."),
-        flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys that begin so."),
+        flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys with this prefix."),
         flag("rpc", Text(|s| &mut s.rpc), "tap: only requests of this method."),
         flag("slower", Slot::Duration(|s| &mut s.slower), "tap: only requests that took at least this long."),
     ]
@@ -112,7 +112,7 @@ impl Arguments {
             return Err(error.into());
         }
         if let Some(word) = rest.first() {
-            return Err(Problem::new(format!("unexpected {}", go::quote(word))).hint("only flags are read here"));
+            return Err(Problem::new(format!("unexpected {}", go::quote(word))).hint("this command takes only flags"));
         }
         let given = |text: String| (!text.is_empty()).then_some(text);
         let endpoint = settings.endpoint.strip_prefix("http://").unwrap_or(&settings.endpoint);
@@ -166,7 +166,7 @@ impl By {
     fn read(words: &[String]) -> Result<By, Problem> {
         if let Some(other) = words.iter().find(|word| !COLUMNS.contains(&word.as_str())) {
             let problem = Problem::new(format!("--by cannot be {}", go::quote(other)));
-            return Err(problem.hint("it may be client, prefix and rpc, with commas"));
+            return Err(problem.hint("use client, prefix or rpc, separated by commas"));
         }
         let has = |column: &str| words.iter().any(|word| word == column);
         Ok(By { client: has("client"), prefix: has("prefix"), rpc: has("rpc") })

@@ -46,7 +46,7 @@ fn exchange(
     patience: Option<Duration>,
 ) -> Result<BufReader<TcpStream>, Problem> {
     let mut addresses = endpoint.to_socket_addrs().map_err(|error| failed(endpoint, &error.to_string()))?;
-    let address = addresses.next().ok_or_else(|| failed(endpoint, "the name has no address"))?;
+    let address = addresses.next().ok_or_else(|| failed(endpoint, "the host name has no address"))?;
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
         stream.set_read_timeout(patience)?;
@@ -80,7 +80,7 @@ pub(crate) fn authorization() -> String {
 
 fn failed(endpoint: &str, error: &str) -> Problem {
     Problem::new(format!("no answer from {endpoint}: {error}")).hint(
-        "name a gateway of this machine: --endpoint=127.0.0.1:2379, its client or its metrics port without TLS; one \
-             of another machine, or with --admin-token-file, wants its admin token in FOREBAY_ADMIN_TOKEN",
+        "give the client or metrics port of a local gateway, without TLS: --endpoint=127.0.0.1:2379. For a \
+             remote gateway, or one with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its admin token",
     )
 }

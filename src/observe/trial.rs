@@ -47,19 +47,21 @@ fn missing_facts(policy: &Policy, recording: &Recording) -> Vec<&'static str> {
     let mut missing = Vec::new();
     let clients = || recording.shapes.iter().map(|shape| &shape.client);
     if policy.uses_agents() && clients().all(|client| client.agent.is_none()) {
-        missing.push("the recording has no user agents: a tap has them if the gateway's policy uses them");
+        missing.push("the recording has no user agents: tap records them only if the gateway's policy uses them");
     }
     if policy.uses_metadata() && clients().all(|client| client.metadata.is_none()) {
-        missing.push("the recording has no names in metadata: a tap has them if the gateway's policy uses them");
+        missing.push("the recording has no names in metadata: tap records them only if the gateway's policy uses them");
     }
     if !policy.quotas.is_empty() {
-        missing.push("a recording does not say what was stored before, so the budgets of all quotas begin empty");
+        missing.push("a recording does not include existing data, so all quotas start with no usage");
     }
     if !policy.namespaces.is_empty() {
         missing.push("namespaces: the recorded keys have the prefixes of the policy that was active");
     }
     if policy.has_limit(|limits| limits.watches.or(limits.streams).is_some()) {
-        missing.push("watches and streams: a recording has no single watches, and no streams that are still open");
+        missing.push(
+            "watches and streams: a recording contains neither individual watches nor streams that are still open",
+        );
     }
     missing
 }
@@ -91,7 +93,7 @@ fn shown(comparison: &PolicyComparison, output: Output) -> String {
     }
     let PolicyComparison { requests, window_seconds, refused_now, refused_then, left_out, .. } = comparison;
     let mut text = format!(
-        "{requests} requests of {} from {} UTC on: {refused_now} refused now, {refused_then} with this policy\n",
+        "{requests} requests in {} since {} UTC: {refused_now} refused now, {refused_then} with this policy\n",
         lasting(*window_seconds),
         clock(comparison.from_micros)
     );
@@ -100,7 +102,7 @@ fn shown(comparison: &PolicyComparison, output: Output) -> String {
         text += &format!("{more} more if its rules and quotas in Shadow mode were enforced\n");
     }
     if *left_out > 0 {
-        text += &format!("{left_out} more requests of this time were not recorded\n");
+        text += &format!("{left_out} more requests in this period were not recorded\n");
     }
     for note in &comparison.notes {
         text += &format!("note: {note}\n");
@@ -165,7 +167,7 @@ mod tests {
         };
         let text = shown(&comparison, Output::Table);
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines[0], "1000 requests of 60 minutes from 00:00:00 UTC on: 0 refused now, 120 with this policy");
+        assert_eq!(lines[0], "1000 requests in 60 minutes since 00:00:00 UTC: 0 refused now, 120 with this policy");
         assert_eq!(lines[1], "note: quota a: bytes is not predicted");
         let words: Vec<&str> = lines[4].split_whitespace().collect();
         let wanted =

@@ -50,7 +50,7 @@ impl Default for Settings {
 }
 
 const REQUEST: &str = "Request";
-const KNOWN: &str = "What is known of the keys";
+const KNOWN: &str = "Stored keys";
 
 /// The flags. Where etcdctl has the same flag, the name is the same.
 #[rustfmt::skip]
@@ -58,17 +58,17 @@ pub fn flags() -> Vec<Flag<Settings>> {
     use Slot::{Bool, List, Text, Uint};
     let flag = Flag::new;
     vec![
-        flag(REQUEST, "client", List(|s| &mut s.client), "Who asks: CN=, user=, metadata=, agent=, listener=, ip=, with commas."),
-        flag(REQUEST, "rpc", Text(|s| &mut s.rpc), "The method, as Range, Put or Txn."),
+        flag(REQUEST, "client", List(|s| &mut s.client), "The client: CN=, user=, metadata=, agent=, listener=, ip=, separated by commas."),
+        flag(REQUEST, "rpc", Text(|s| &mut s.rpc), "The method, such as Range, Put or Txn."),
         flag(REQUEST, "key", Text(|s| &mut s.key), "The key."),
         flag(REQUEST, "range-end", Text(|s| &mut s.range_end), "The end of the range."),
-        flag(REQUEST, "prefix", Bool(|s| &mut s.prefix), "Every key that begins with the key."),
-        flag(REQUEST, "from-key", Bool(|s| &mut s.from_key), "Every key from the key on."),
+        flag(REQUEST, "prefix", Bool(|s| &mut s.prefix), "All keys with the key as prefix."),
+        flag(REQUEST, "from-key", Bool(|s| &mut s.from_key), "All keys from the key on."),
         flag(REQUEST, "limit", Uint(|s| &mut s.limit), "The limit of a range; 0 for none."),
-        flag(REQUEST, "count-only", Bool(|s| &mut s.count_only), "Ask for the count alone."),
-        flag(REQUEST, "keys-only", Bool(|s| &mut s.keys_only), "Ask for keys without values."),
+        flag(REQUEST, "count-only", Bool(|s| &mut s.count_only), "Request only the count."),
+        flag(REQUEST, "keys-only", Bool(|s| &mut s.keys_only), "Request keys without values."),
         flag(REQUEST, "bytes", Uint(|s| &mut s.bytes), "The size of the request."),
-        flag(REQUEST, "ops", Uint(|s| &mut s.ops), "The operations of a txn."),
+        flag(REQUEST, "ops", Uint(|s| &mut s.ops), "The number of operations in a txn."),
         flag(KNOWN, "objects", Uint(|s| &mut s.objects), "How many objects there are; 0 when it is not known."),
         flag(KNOWN, "object-bytes", Uint(|s| &mut s.object_bytes), "Their mean size; 0 when it is not known."),
     ]

@@ -31,7 +31,7 @@ fn a_good_file_is_called_good_and_a_wrong_one_has_its_lines_told() {
     assert_eq!(report.status, 0);
     assert_eq!(
         report.page,
-        format!("{good}: good: 2 levels, 1 rules (0 of them count only), 0 quotas, 0 namespaces, 0 warnings\n")
+        format!("{good}: good: 2 levels, 1 rules (0 in Shadow mode), 0 quotas, 0 namespaces, 0 warnings\n")
     );
     let wrong = file(&dir, "wrong.yaml", &GOOD.replace("limits:", "limit:"));
     let report = run(&format!("check {wrong}"));
@@ -73,7 +73,7 @@ fn complete_policies_are_printed_for_a_purpose() {
     assert_eq!(run("default").page, Policy::builtin_text());
     let report = run("default --for kubernets");
     assert_eq!(report.status, 2);
-    assert_eq!(report.problems[0].hint.as_deref(), Some("there is kubernetes"));
+    assert_eq!(report.problems[0].hint.as_deref(), Some("use --for kubernetes"));
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn a_policy_is_tried_on_a_recording_without_a_gateway() {
     let report = run(&format!("try {strict} --recording {recording}"));
     assert_eq!((report.status, report.problems.as_slice()), (0, [].as_slice()));
     let first = report.page.lines().next();
-    assert_eq!(first, Some("5 requests of 8 seconds from 00:00:01 UTC on: 0 refused now, 2 with this policy"));
+    assert_eq!(first, Some("5 requests in 8 seconds since 00:00:01 UTC: 0 refused now, 2 with this policy"));
     for command in ["try", "apply --dry-run"] {
         let report = run(&format!("{command} {strict} --recording={recording} -o json"));
         let comparison: serde_json::Value = serde_json::from_str(&report.page).expect("JSON");

@@ -68,7 +68,7 @@ impl Endpoints {
         let Some(mut endpoint) = self.connect().await else { return };
         let _ = (client.set_nodelay(true), endpoint.set_nodelay(true));
         if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut endpoint).await {
-            tracing::debug!(%error, "a forwarded connection broke");
+            tracing::debug!(%error, "a forwarded connection failed");
         }
     }
 
@@ -124,7 +124,7 @@ async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<String>> {
             Err(error) => tracing::warn!(endpoint, %error, "failed to validate a discovered endpoint"),
         }
     }
-    anyhow::ensure!(!usable.is_empty(), "DNS names no endpoint under {} that may be used", discovery.domain);
+    anyhow::ensure!(!usable.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     Ok(usable)
 }
 

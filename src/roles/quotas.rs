@@ -22,7 +22,7 @@ pub async fn hold(member: Member, file: PolicyFile, mut policy: Policy) {
         let reading = file.clone();
         match tokio::task::spawn_blocking(move || reading.load()).await {
             Ok(Ok(read)) => policy = read,
-            Ok(Err(error)) => tracing::debug!(%error, "the policy file cannot be used"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot load the policy file"),
             Err(_) => continue,
         }
         if told.as_ref().is_some_and(|told| *told == policy) {
@@ -32,10 +32,10 @@ pub async fn hold(member: Member, file: PolicyFile, mut policy: Policy) {
         let name = if policy.name.is_empty() { NAMELESS } else { &policy.name };
         match member.hold_quotas(name, &enforced).await {
             Ok(()) => {
-                tracing::info!(policy = name, quotas = enforced.len(), "quotas are held");
+                tracing::info!(policy = name, quotas = enforced.len(), "quotas are enforced");
                 told = Some(policy.clone());
             }
-            Err(status) => tracing::warn!(policy = name, error = status.message(), "quotas cannot be held yet"),
+            Err(status) => tracing::warn!(policy = name, error = status.message(), "cannot store the quotas yet"),
         }
     }
 }

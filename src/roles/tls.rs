@@ -145,7 +145,7 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     };
     let options =
         ClientOptions { verify, identity: Some(shown), server_name: None, protocol: member_protocol(config), speaks };
-    let connector = Some(Connector::new(options).context("cannot set up TLS towards peers")?);
+    let connector = Some(Connector::new(options).context("cannot set up TLS for connections to peers")?);
     Ok(PeerTls { acceptor, connector })
 }
 
@@ -192,20 +192,21 @@ pub(super) fn upstream(config: &GatewayConfig) -> anyhow::Result<Arc<dyn upstrea
     {
         anyhow::ensure!(
             tls.allow_common_name,
-            "the certificate {} has the common name {name:?}: an etcd with auth would take every call without a token \
-             for that user's; use one without, or say --allow-cert-common-name if that is meant",
+            "the certificate {} has the common name {name:?}: an etcd with auth enabled would treat every call \
+             without a token as that user's; use a certificate without a common name, or set \
+             --allow-cert-common-name if this is intended",
             identity.certificate.display()
         );
         tracing::warn!(
             common_name = name,
-            "the upstream's certificate has a common name: with auth on, every call without a token is that user's"
+            "the client certificate for the upstream has a common name: with auth enabled, every call without a token runs as that user"
         );
     }
     warn([(&identity.as_ref().map(|identity| identity.certificate.clone()), None)]);
     let verify = match (&tls.authorities, tls.insecure_skip_verify) {
         (_, true) => {
             tracing::warn!(
-                "--insecure-skip-tls-verify is set: endpoints are not verified, and whoever answers is believed"
+                "--insecure-skip-tls-verify is set: endpoints are not verified, so any server can impersonate them"
             );
             ServerVerification::InsecureSkip
         }

@@ -44,7 +44,7 @@ pub(super) fn read<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> R
     loop {
         let Given { rest: left, errors, help, .. } = syntax::parse(flags, settings, &rest);
         if help {
-            return Err(Failure::usage("this needs more words"));
+            return Err(Failure::usage("missing arguments"));
         }
         if !errors.is_empty() {
             let problem = |UsageError { text, hint }| Problem { text, hint };

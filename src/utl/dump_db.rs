@@ -34,7 +34,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
     vec![
         flag(GROUP, "limit", Uint(|s| &mut s.limit), "How many entries to print; 0 for all."),
         flag(GROUP, "decode", Bool(|s| &mut s.decode), "Print decoded values instead of bytes."),
-        flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for the lock of a file; 0 for ever."),
+        flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ]
 }
 
@@ -42,7 +42,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
     let mut settings = Settings::default();
     let words = read(&flags(), &mut settings, args)?;
     let Some((verb, words)) = words.split_first() else {
-        return Err(Failure::usage(format!("dump-db needs a verb: {}", VERBS.join(", "))));
+        return Err(Failure::usage(format!("dump-db needs a subcommand: {}", VERBS.join(", "))));
     };
     let wait = settings.timeout.to_std();
     match (verb.as_str(), words) {
@@ -57,8 +57,9 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
             })?)
         }
         ("scan-keys", [path, revision]) => {
-            let start = go::parse_int(revision)
-                .map_err(|error| Failure::usage(format!("{revision:?} is no revision: {}", error.flag_text())))?;
+            let start = go::parse_int(revision).map_err(|error| {
+                Failure::usage(format!("{revision:?} is not a valid revision: {}", error.flag_text()))
+            })?;
             let path = files::db_path(Path::new(path));
             Ok(buckets::scan_keys(&path, start, &mut |line| Ok(writeln!(out, "{line}")?), &mut |complaint| {
                 eprintln!("{complaint}");
@@ -69,7 +70,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
             let db = files::open_read_only(&path, wait)?;
             Ok(out.write_all(buckets::hash(&db, &path)?.as_bytes())?)
         }
-        (verb, _) if VERBS.contains(&verb) => Err(Failure::usage(format!("dump-db {verb}: wrong number of words"))),
+        (verb, _) if VERBS.contains(&verb) => Err(Failure::usage(format!("dump-db {verb}: wrong number of arguments"))),
         (other, _) => Err(unknown("verb", other, &VERBS)),
     }
 }

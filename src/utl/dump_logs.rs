@@ -81,7 +81,9 @@ pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
     let data_dir = only("dump-logs", read(&flags(), &mut settings, args)?)?;
     let start_index = match &settings.start_index[..] {
         "" => None,
-        text => Some(text.parse().map_err(|_| Failure::usage(format!("--start-index: {text:?} is no index")))?),
+        text => {
+            Some(text.parse().map_err(|_| Failure::usage(format!("--start-index: {text:?} is not a valid index")))?)
+        }
     };
     let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let part = Part {
@@ -164,7 +166,7 @@ fn entries(mut log: Log, filter: &Filter, settings: &Settings, out: Out<'_>) -> 
     }
     if log.is_torn() {
         // etcd reports this as an unexpected end of file. Both servers repair it at the next start.
-        let _ = writeln!(io::stderr(), "the log ends with a part of a record: torn, or being written");
+        let _ = writeln!(io::stderr(), "the log ends with an incomplete record: it is torn, or still being written");
     }
     Ok(out.write_all(logs::foot(&settings.entry_type, count).as_bytes())?)
 }

@@ -63,7 +63,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(GROUP, "member", Text(|s| &mut s.member), "The member's ID, as `forebay ctl member list` shows it. Required if the log no longer contains it."),
         flag(GROUP, "initial-advertise-peer-urls", Urls(|s| &mut s.peer_urls), "URLs where other members reach it. Required if the cluster no longer lists the member."),
         flag(GROUP, "force", Bool(|s| &mut s.force), "Continue although the files are undamaged, for a member whose keys differ (alarm CORRUPT)."),
-        flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for the lock of a file; 0 for ever."),
+        flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ];
     flags.extend(live::flags());
     flags
@@ -73,7 +73,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
     let mut settings = Settings::default();
     let words = read(&flags(), &mut settings, args)?;
     if settings.data_dir.is_empty() || settings.live.endpoints.is_empty() || !words.is_empty() {
-        return Err(Failure::usage("heal needs --data-dir, and --endpoints of the members that work"));
+        return Err(Failure::usage("heal needs --data-dir, and the --endpoints of healthy members"));
     }
     let files = Files {
         data_dir: PathBuf::from(&settings.data_dir),
@@ -84,7 +84,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
         None if settings.force => {}
         None => {
             let problem = Problem::new(format!("nothing is wrong with {}", settings.data_dir));
-            return Err(Failure::Failed(problem.hint("start the member; --force replaces it all the same")));
+            return Err(Failure::Failed(problem.hint("start the member, or use --force to replace it anyway")));
         }
     }
     // The files are locked before the cluster removes the member, so that nobody can start the member in between.
@@ -95,8 +95,8 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
     let aside: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
     writeln!(
         out,
-        "{} is now that of member {:x}, which takes the place of {old:x}; what was there is in {}. Start it as before: \
-         the leader sends it everything",
+        "{} now belongs to member {:x}, which replaces {old:x}; the old files are in {}. Start it as before: the \
+         leader sends it all data",
         settings.data_dir,
         new.member_id,
         if aside.is_empty() { "nothing".to_owned() } else { aside.join(" and ") }
@@ -117,7 +117,7 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
     if let Some(logged) = logged {
         ensure!(
             logged.cluster_id == cluster_id,
-            "{} is of cluster {:x}, the members at {} are of {cluster_id:x}",
+            "{} belongs to cluster {:x}, but the members at {} belong to {cluster_id:x}",
             settings.data_dir,
             logged.cluster_id,
             settings.live.endpoints.join(",")
@@ -126,13 +126,13 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
     let old = match (&settings.member[..], logged) {
         ("", Some(logged)) => logged.member_id,
         ("", None) => {
-            bail!("the log does not tell any more whose it is: give --member, as `etcdctl member list` shows it")
+            bail!("the log no longer contains the member's ID: give --member, as `etcdctl member list` shows it")
         }
         (member, logged) => {
             let id = u64::from_str_radix(member, 16).context("--member: write the id in hexadecimal digits")?;
             ensure!(
                 logged.is_none_or(|logged| logged.member_id == id),
-                "{} is of another member than {member}; leave --member out",
+                "{} does not belong to member {member}; leave --member out",
                 settings.data_dir
             );
             id
@@ -141,7 +141,7 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
             for url in &member.client_ur_ls {
-                ensure!(settings.live.at(url).await.is_err(), "member {old:x} runs: it answers at {url}");
+                ensure!(settings.live.at(url).await.is_err(), "member {old:x} is still running: it answers at {url}");
             }
             cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await.context("member remove")?;
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
@@ -179,7 +179,7 @@ async fn added(
     let began = Instant::now();
     loop {
         match cluster.member_add(session.request(add.clone())).await {
-            Ok(answer) => return Ok(answer.into_inner().member.context("no member in the answer")?.id),
+            Ok(answer) => return Ok(answer.into_inner().member.context("the response contains no member")?.id),
             Err(status) if status.code() == tonic::Code::Unavailable && began.elapsed() < PATIENCE => {
                 tokio::time::sleep(PAUSE).await;
             }

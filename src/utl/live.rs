@@ -96,7 +96,7 @@ impl Settings {
                 .into_inner();
             let next = async || {
                 let piece = tokio::time::timeout(PATIENCE, pieces.message()).await;
-                anyhow::Ok(piece.context("the member sends no more")??)
+                anyhow::Ok(piece.context("timed out waiting for snapshot data from the member")??)
             };
             Ok(snapshot::save(path, next, |_, _| {}).await?)
         })
@@ -116,7 +116,7 @@ impl Settings {
 
     /// Connects to the member at this URL, and logs in.
     pub async fn at(&self, url: &str) -> anyhow::Result<Session> {
-        let [endpoint] = &Address::list(url)?[..] else { anyhow::bail!("{url} is not one address") };
+        let [endpoint] = &Address::list(url)?[..] else { anyhow::bail!("{url} is not a single address") };
         self.open(endpoint).await
     }
 

@@ -48,12 +48,12 @@ pub fn flags() -> Vec<Flag<Settings>> {
     use Slot::{Bool, Duration, Int, Text};
     let flag = Flag::new;
     vec![
-        flag("utl migrate", "target-version", Text(|s| &mut s.target_version), "The release to make the file for: 3.5, 3.6 or 3.7."),
-        flag("utl migrate", "force", Bool(|s| &mut s.force), "Even if the log holds what that release cannot apply."),
+        flag("utl migrate", "target-version", Text(|s| &mut s.target_version), "The target release: 3.5, 3.6 or 3.7."),
+        flag("utl migrate", "force", Bool(|s| &mut s.force), "Migrate even if the log has entries that the target release cannot apply."),
         flag("utl defrag, utl migrate", "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
         flag("utl hashkv FILE", "rev", Int(|s| &mut s.rev), "The revision to hash up to; 0 for the last."),
         flag("utl check PATH, utl defrag, utl migrate", "wal-dir", Text(|s| &mut s.wal_dir), "Directory of the log, if it is not in the data directory."),
-        flag("All", "timeout", Duration(|s| &mut s.timeout), "How long to wait for the lock of a file; 0 for ever."),
+        flag("All", "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ]
 }
 
@@ -78,7 +78,7 @@ pub(super) fn defrag(args: &[String], out: Out<'_>) -> Done {
     let mut settings = Settings::default();
     let words = read(&flags(), &mut settings, args)?;
     if settings.data_dir.is_empty() || !words.is_empty() {
-        return Err(Failure::usage("defrag needs --data-dir, and no other word"));
+        return Err(Failure::usage("defrag needs --data-dir, and takes no other arguments"));
     }
     let path = PathBuf::from(&settings.data_dir);
     let (db, _locked) = files::open_member(&path, settings.wal_dir(), settings.wait())?;
@@ -131,7 +131,7 @@ pub(super) fn migrate(args: &[String], out: Out<'_>) -> Done {
     let mut settings = Settings::default();
     let words = read(&flags(), &mut settings, args)?;
     if settings.data_dir.is_empty() || settings.target_version.is_empty() || !words.is_empty() {
-        return Err(Failure::usage("migrate needs --data-dir and --target-version, and no other word"));
+        return Err(Failure::usage("migrate needs --data-dir and --target-version, and takes no other arguments"));
     }
     let target = migrate::parse(&settings.target_version)?;
     let dir = PathBuf::from(&settings.data_dir);

@@ -19,7 +19,7 @@ const VERBS: [&str; 4] = ["save", "status", "restore", "verify"];
 
 pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
     let Some((verb, rest)) = args.split_first() else {
-        return Err(Failure::usage(format!("snapshot needs a verb: {}", VERBS.join(", "))));
+        return Err(Failure::usage(format!("snapshot needs a subcommand: {}", VERBS.join(", "))));
     };
     match verb.as_str() {
         "status" => {
@@ -72,14 +72,14 @@ pub fn flags() -> Vec<Flag<Settings>> {
     let flag = Flag::new;
     vec![
         flag(RESTORE, "data-dir", Text(|s| &mut s.data_dir), "The new data directory; NAME.etcd if none is given."),
-        flag(RESTORE, "wal-dir", Text(|s| &mut s.wal_dir), "Where the log goes, if not into the data directory."),
+        flag(RESTORE, "wal-dir", Text(|s| &mut s.wal_dir), "Directory of the log, if it is not in the data directory."),
         flag(RESTORE, "name", Text(|s| &mut s.name), "The name of this member."),
         flag(RESTORE, "initial-cluster", Text(|s| &mut s.initial_cluster), "All members of the new cluster, as name=url,name=url."),
-        flag(RESTORE, "initial-cluster-token", Text(|s| &mut s.token), "Keeps clusters of the same URLs apart."),
+        flag(RESTORE, "initial-cluster-token", Text(|s| &mut s.token), "Distinguishes clusters that have the same URLs."),
         flag(RESTORE, "initial-advertise-peer-urls", Urls(|s| &mut s.peer_urls), "This member's URLs in the new cluster."),
-        flag(RESTORE, "skip-hash-check", Bool(|s| &mut s.skip_hash_check), "Take a file whose hash is missing, as one copied from a data directory, or wrong."),
-        flag(RESTORE, "bump-revision", Uint(|s| &mut s.bump_revision), "How much later new revisions begin than the snapshot ends."),
-        flag(RESTORE, "mark-compacted", Bool(|s| &mut s.mark_compacted), "End all watches from before the bump; goes with --bump-revision."),
+        flag(RESTORE, "skip-hash-check", Bool(|s| &mut s.skip_hash_check), "Accept a file whose hash is wrong or missing, such as one copied from a data directory."),
+        flag(RESTORE, "bump-revision", Uint(|s| &mut s.bump_revision), "Amount to add to the snapshot's revision."),
+        flag(RESTORE, "mark-compacted", Bool(|s| &mut s.mark_compacted), "Mark all revisions before the bump as compacted, which ends old watches; use with --bump-revision."),
         flag(RESTORE, "initial-memory-map-size", Unused(Kind::Uint, "files are not mapped into memory"), "Accepted."),
     ]
 }
@@ -90,7 +90,7 @@ fn restore(args: &[String], out: Out<'_>) -> Done {
     let Settings { data_dir, wal_dir, name, token, skip_hash_check, bump_revision, mark_compacted, .. } = settings;
     if mark_compacted != (bump_revision > 0) {
         let problem = Problem::new("--mark-compacted required if --bump-revision > 0");
-        return Err(Failure::Usage(vec![problem.hint("give both, or none")]));
+        return Err(Failure::Usage(vec![problem.hint("give both, or neither")]));
     }
     let mut peer_urls: Vec<String> = settings.peer_urls.iter().map(Url::to_string).collect();
     peer_urls.sort_unstable();
@@ -143,8 +143,8 @@ pub struct VerifySettings {
 pub fn verify_flags() -> Vec<Flag<VerifySettings>> {
     const GROUP: &str = "utl snapshot verify FILE";
     vec![
-        Flag::new(GROUP, "tmp-dir", Slot::Text(|s| &mut s.tmp_dir), "Where it is restored to and removed again; the directory of temporary files if none is given."),
-        Flag::new(GROUP, "skip-hash-check", Slot::Bool(|s| &mut s.skip_hash_check), "Take a file whose hash is missing or wrong."),
+        Flag::new(GROUP, "tmp-dir", Slot::Text(|s| &mut s.tmp_dir), "Directory for the temporary restore; the system's temporary directory by default."),
+        Flag::new(GROUP, "skip-hash-check", Slot::Bool(|s| &mut s.skip_hash_check), "Accept a file whose hash is missing or wrong."),
     ]
 }
 
@@ -159,7 +159,7 @@ fn verify(args: &[String], shape: Shape, out: Out<'_>) -> Done {
     out.write_all(status::facts(&verified.status).print(shape).as_bytes())?;
     out.write_all(hashkv::facts(&verified.hash).print(shape).as_bytes())?;
     if shape == Shape::Simple {
-        writeln!(out, "{} restores, and what is restored is what was saved", path.display())?;
+        writeln!(out, "{} can be restored, and the restored data matches the snapshot", path.display())?;
     }
     Ok(())
 }

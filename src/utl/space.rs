@@ -52,12 +52,12 @@ pub fn flags() -> Vec<Flag<Settings>> {
     const GROUP: &str = "utl space [PATH]";
     let flag = Flag::<Settings>::new;
     let mut flags: Vec<Flag<Settings>> = vec![
-        flag(GROUP, "prefix", Text(|s| &mut s.prefix), "Only keys that begin with this."),
-        flag(GROUP, "depth", Uint(|s| &mut s.depth), "How many names of a key make a prefix."),
-        flag(GROUP, "by", Choice(|s| &mut s.by, &["prefix", "kind", "namespace"]), "What keys are put together by; kinds are those of Kubernetes."),
-        flag(GROUP, "auger", Bool(|s| &mut s.auger), "A line for each key: bytes of all its values, its versions, itself; as auger prints all-versions-value-size,version-count,key."),
-        flag(GROUP, "tmp-dir", Text(|s| &mut s.tmp_dir), "Where the snapshot of a running member goes while it is read."),
-        flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for the lock of a file; 0 for ever."),
+        flag(GROUP, "prefix", Text(|s| &mut s.prefix), "Only keys with this prefix."),
+        flag(GROUP, "depth", Uint(|s| &mut s.depth), "Number of segments of a key that form a prefix."),
+        flag(GROUP, "by", Choice(|s| &mut s.by, &["prefix", "kind", "namespace"]), "How keys are grouped; kinds and namespaces are those of Kubernetes."),
+        flag(GROUP, "auger", Bool(|s| &mut s.auger), "Print a line for each key: the size of all its values, its number of versions, and the key; like auger's all-versions-value-size,version-count,key."),
+        flag(GROUP, "tmp-dir", Text(|s| &mut s.tmp_dir), "Directory for the temporary snapshot of a running member."),
+        flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ];
     flags.extend(live::flags());
     flags

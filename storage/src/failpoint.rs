@@ -36,8 +36,8 @@ macro_rules! points {
 }
 
 points! {
-    WalCreateBuilt = "wal-create-built": "A new log is complete, and has not its name yet.",
-    WalCreated = "wal-created": "A new log has its name, perhaps not durably.",
+    WalCreateBuilt = "wal-create-built": "A new log is complete, but not renamed yet.",
+    WalCreated = "wal-created": "A new log is renamed, perhaps not durably.",
     WalOpenRead = "wal-open-read": "A log is read; its tail is not cut yet.",
     WalOpenCut = "wal-open-cut": "The tail is cut, not durably.",
     WalAppend = "wal-append": "Before records are written.",
@@ -46,17 +46,17 @@ points! {
     WalMark = "wal-mark": "Before a snapshot is marked.",
     WalMarked = "wal-marked": "A snapshot is marked, durably.",
     WalCut = "wal-cut": "Before a segment ends.",
-    WalCutEnded = "wal-cut-ended": "A segment has ended; the next has no head.",
-    WalCutHead = "wal-cut-head": "The next segment has its head, and not its name.",
-    WalCutNamed = "wal-cut-named": "The next segment has its name, perhaps not durably.",
-    WalCutDone = "wal-cut-done": "The next segment is there.",
-    WalRelease = "wal-release": "Before segments are let go.",
+    WalCutEnded = "wal-cut-ended": "A segment has ended; the next has no header.",
+    WalCutHead = "wal-cut-head": "The next segment has its header, but is not renamed yet.",
+    WalCutNamed = "wal-cut-named": "The next segment is renamed, perhaps not durably.",
+    WalCutDone = "wal-cut-done": "The next segment is ready.",
+    WalRelease = "wal-release": "Before segments are released.",
     WalRemove = "wal-remove": "Before a segment is removed.",
     SnapSave = "snap-save": "Before a snapshot file is made.",
     SnapWritten = "snap-written": "A snapshot file is written and not synced.",
     SnapSynced = "snap-synced": "A snapshot file is durable under another name.",
-    SnapNamed = "snap-named": "A snapshot file has its name, perhaps not durably.",
-    SnapSaved = "snap-saved": "A snapshot file is there.",
+    SnapNamed = "snap-named": "A snapshot file is renamed, perhaps not durably.",
+    SnapSaved = "snap-saved": "A snapshot file is saved.",
     SnapPurge = "snap-purge": "Before a snapshot file is removed.",
     DbCreated = "db-created": "A db file has its first pages.",
     DbCommit = "db-commit": "Before the pages of a commit are written.",
@@ -67,11 +67,11 @@ points! {
     DefragOpen = "defrag-open": "Before the new file of a defragmentation is made.",
     DefragCopied = "defrag-copied": "The content is copied and not synced.",
     DefragSynced = "defrag-synced": "The new file is durable under another name.",
-    DbSwitched = "db-switched": "A file has the place of the db, perhaps not durably.",
-    DbSwitchedDurably = "db-switched-durably": "A file has the place of the db.",
-    RaftStart = "raft-start": "Before what is known to be committed is applied.",
-    RaftTurn = "raft-turn": "Before what came in is stepped.",
-    RaftSendFirst = "raft-send-first": "Before messages that wait for no disk are sent.",
+    DbSwitched = "db-switched": "A file has replaced the db, perhaps not durably.",
+    DbSwitchedDurably = "db-switched-durably": "A file has replaced the db.",
+    RaftStart = "raft-start": "Before the committed entries are replayed.",
+    RaftTurn = "raft-turn": "Before the inbox is processed.",
+    RaftSendFirst = "raft-send-first": "Before the messages that need no sync are sent.",
     RaftPersist = "raft-persist": "Before anything is persisted.",
     RaftPersistSnapshot = "raft-persist-snapshot": "The file of a received snapshot is saved; the log has no mark.",
     RaftPersisted = "raft-persisted": "Everything is persisted.",
@@ -81,32 +81,32 @@ points! {
     RaftApplied = "raft-applied": "Entries are applied.",
     RaftConfChange = "raft-conf-change": "Before a membership change takes effect.",
     RaftConfChanged = "raft-conf-changed": "A membership change took effect and is not recorded.",
-    RaftRestore = "raft-restore": "Before a received snapshot takes the place of the state.",
+    RaftRestore = "raft-restore": "Before a received snapshot replaces the state.",
     RaftRestored = "raft-restored": "It has.",
     RaftSnapshot = "raft-snapshot": "Before a snapshot is begun.",
-    RaftSnapshotDurable = "raft-snapshot-durable": "The db holds what the snapshot says.",
+    RaftSnapshotDurable = "raft-snapshot-durable": "The db file has everything up to the snapshot's index.",
     RaftSnapshotSend = "raft-snapshot-send": "Before a snapshot is sent.",
-    RaftRest = "raft-rest": "Before a commit index is written that nothing took along.",
-    ApplyEntry = "apply-entry": "Before an entry is carried out.",
-    ApplyPublish = "apply-publish": "Entries are carried out, and nobody sees it.",
-    ApplyPublished = "apply-published": "Readers see it; watchers and waiters do not know.",
-    ApplyWatched = "apply-watched": "Watchers know; waiters do not.",
+    RaftRest = "raft-rest": "Before a commit index is written that no append included.",
+    ApplyEntry = "apply-entry": "Before an entry is applied.",
+    ApplyPublish = "apply-publish": "Entries are applied, but not published yet.",
+    ApplyPublished = "apply-published": "The batch is published to readers, but not to watchers and waiters.",
+    ApplyWatched = "apply-watched": "The batch is published to watchers, but not to waiters.",
     ApplyAnswered = "apply-answered": "Everybody knows.",
     ApplyMembership = "apply-membership": "Before a membership change is recorded.",
-    BackendCommit = "backend-commit": "What waits for the file is taken.",
-    BackendCommitted = "backend-committed": "It is in the file, and not noted.",
-    BackendReplace = "backend-replace": "Before another file takes the place of the db.",
+    BackendCommit = "backend-commit": "The pending changes are taken for a commit.",
+    BackendCommitted = "backend-committed": "The changes are in the file, but the durable index is not updated.",
+    BackendReplace = "backend-replace": "Before another file replaces the db.",
     CompactStep = "compact-step": "Before versions are removed.",
-    CompactStepped = "compact-stepped": "Versions are removed from memory; the file was told.",
-    CompactFinish = "compact-finish": "The file was told that a compaction is finished.",
+    CompactStepped = "compact-stepped": "Versions are removed from memory, and their removal is queued for the file.",
+    CompactFinish = "compact-finish": "The end of a compaction is queued for the file.",
     LeaseGrant = "lease-grant": "Before a lease is granted.",
     LeaseRevoke = "lease-revoke": "Before a lease ends.",
     LeaseRevoked = "lease-revoked": "A lease has ended; its keys are still there.",
-    LeaseCheckpoint = "lease-checkpoint": "Before what is left of leases is noted.",
+    LeaseCheckpoint = "lease-checkpoint": "Before the remaining TTLs of leases are recorded.",
     LeasePromote = "lease-promote": "Before a leader takes the leases over.",
-    LeaseDemote = "lease-demote": "Before a leader that is none any more lets them go.",
+    LeaseDemote = "lease-demote": "Before a former leader gives up the leases.",
     StartOpened = "start-opened": "The db is open and read.",
-    StartInstall = "start-install": "Before a received db takes the place of the old one, at a start.",
+    StartInstall = "start-install": "Before a received db replaces the old one, at a start.",
 }
 
 static WATCHED: AtomicBool = AtomicBool::new(false);
@@ -157,8 +157,9 @@ pub fn arm_from_environment() -> Result<(), String> {
     let (name, count) = text.split_once(':').unwrap_or((&text, "1"));
     let point = Point::ALL.iter().find(|point| point.name() == name);
     let names = || Point::ALL.iter().map(|point| point.name()).collect::<Vec<_>>().join(", ");
-    let point = point.ok_or_else(|| format!("FOREBAY_FAILPOINT={text} names no place; there are {}", names()))?;
-    let count = count.parse().map_err(|_| format!("FOREBAY_FAILPOINT={text} has no count behind the colon"))?;
+    let point =
+        point.ok_or_else(|| format!("FOREBAY_FAILPOINT={text} is not a failpoint; choose one of {}", names()))?;
+    let count = count.parse().map_err(|_| format!("FOREBAY_FAILPOINT={text} has no count after the colon"))?;
     if ARMED.set((*point, AtomicU64::new(count))).is_ok() {
         WATCHED.store(true, Ordering::Relaxed);
     }

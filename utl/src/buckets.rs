@@ -38,7 +38,7 @@ pub fn iterate(
         let names: Vec<_> = txn.buckets()?.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         return Err(Error::refused_with(
             format!("got nil bucket for {bucket}"),
-            format!("there is {}", names.join(", ")),
+            format!("choose one of {}", names.join(", ")),
         ));
     };
     let mut entries = entries.backward();

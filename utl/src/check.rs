@@ -92,7 +92,7 @@ fn digest(path: &Path) -> Result<String> {
         return Ok(format!("sha256 matches {len} bytes"));
     }
     Err(Error::refused_with(
-        format!("{}: expected the sha256 in its last {} bytes, found another", path.display(), files::DIGEST),
+        format!("{}: the sha256 in its last {} bytes does not match its content", path.display(), files::DIGEST),
         "the file was changed after it was saved: use another copy of it, or an older snapshot",
     ))
 }
@@ -106,7 +106,7 @@ fn buckets(txn: &ReadTxn, path: &Path) -> Result<String> {
     if let Some(missing) = BUCKETS.iter().find(|bucket| !names.iter().any(|name| name == *bucket)) {
         return Err(Error::refused_with(
             format!("{}: expected bucket {}, found none", path.display(), missing.escape_ascii()),
-            "this is no etcd database",
+            "this is not an etcd database",
         ));
     }
     let wrong = || Error::schema(path);
@@ -150,7 +150,7 @@ fn keys(txn: &ReadTxn, path: &Path) -> Result<String> {
     if let Some((key, why)) = wrong {
         return Err(Error::refused_with(
             format!("{}: bucket key, key {key}: {why}", path.display()),
-            "a member of a cluster heals when it is removed, emptied and added anew; alone, restore a snapshot",
+            "in a cluster, remove the member, empty its data directory and add it again; for a single member, restore a snapshot",
         ));
     }
     Ok(format!("{} keys, {versions} versions, revision {last}, compacted at {compacted}", live.len()))
@@ -284,7 +284,7 @@ fn agreement(path: &Path, index: u64, first: u64, last: u64) -> Result<String> {
     }
     Err(Error::refused_with(
         format!("{}: expected an index that the log knows, {first} to {last}, found {index}", path.display()),
-        "the db file and the log are not of the same member, or one of them is older than the other: restore a snapshot \
-         into a new --data-dir, or add the member to its cluster anew",
+        "the db file and the log belong to different members, or one of them is older than the other: restore a \
+         snapshot into a new --data-dir, or add the member to its cluster again",
     ))
 }

@@ -75,9 +75,9 @@ impl Error {
     /// Returns advice for this error, if possible as a command to run.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
-        const RESTORE: &str = "in a cluster it heals from the others: forebay utl heal --data-dir DIR --endpoints \
-                               HOST:PORT of another member. Alone, restore a snapshot: forebay utl snapshot restore FILE \
-                               --data-dir DIR";
+        const RESTORE: &str = "in a cluster, repair the member from the others: forebay utl heal --data-dir DIR \
+                               --endpoints HOST:PORT of another member. For a single member, restore a snapshot: \
+                               forebay utl snapshot restore FILE --data-dir DIR";
         match self {
             Self::Refused { hint, .. } => hint.clone(),
             Self::Lock(LockError::Locked { .. })
@@ -87,13 +87,13 @@ impl Error {
                     .to_owned(),
             ),
             Self::Db(db::Error::NoMeta { .. }) => {
-                Some(format!("this is no db file, or one that lost its head: {RESTORE}"))
+                Some(format!("this is not a db file, or its meta pages are damaged: {RESTORE}"))
             }
             Self::Schema { .. } => Some(RESTORE.to_owned()),
             Self::Db(error) if error.is_damage() => Some(RESTORE.to_owned()),
             Self::Wal(error) if error.is_damage() => Some(RESTORE.to_owned()),
             Self::Snap(SnapError::Broken { .. }) => {
-                Some("an older snapshot file is used in its place if there is one; the member sets it aside".to_owned())
+                Some("the member sets this file aside, and uses an older snapshot file if there is one".to_owned())
             }
             _ => None,
         }

@@ -144,7 +144,7 @@ pub(crate) fn must_be_empty(dir: &Path) -> Result<()> {
             None => Ok(()),
             Some(_) => Err(Error::refused_with(
                 format!("data-dir {dir:?} not empty or could not be read"),
-                "name a directory that does not exist yet; nothing is ever written over",
+                "choose a directory that does not exist yet; existing data is never overwritten",
             )),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),

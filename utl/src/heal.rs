@@ -58,7 +58,7 @@ impl Files {
     /// the files.
     pub fn damage(&self, wait: Duration) -> Result<Option<Error>> {
         if !self.data_dir.is_dir() {
-            return Err(Error::refused(format!("{} is no directory", self.data_dir.display())));
+            return Err(Error::refused(format!("{} is not a directory", self.data_dir.display())));
         }
         let wrong = check::check(&self.data_dir, Some(&self.wal_dir()), wait).into_iter().filter_map(|c| c.found.err());
         let (unseen, damage): (Vec<_>, Vec<_>) = wrong.partition(is_no_damage);

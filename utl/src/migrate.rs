@@ -27,7 +27,7 @@ pub fn parse(text: &str) -> Result<Version> {
     let version: Version = numbers
         .ok_or_else(|| Error::refused(format!("wrong target version format, expected \"X.Y\", got {text:?}")))?;
     if !(OLDEST..=NEWEST).contains(&version) {
-        return Err(Error::refused_with(format!("target version {text:?} not supported"), "it may be 3.5, 3.6 or 3.7"));
+        return Err(Error::refused_with(format!("target version {text:?} not supported"), "use 3.5, 3.6 or 3.7"));
     }
     Ok(version)
 }

@@ -82,7 +82,7 @@ impl Restore {
         if self.wal_dir.is_some() && wal_dir.exists() {
             return Err(Error::refused_with(
                 format!("wal-dir {wal_dir:?} exists"),
-                "name a directory that does not exist yet; nothing is ever written over",
+                "choose a directory that does not exist yet; existing data is never overwritten",
             ));
         }
         let existed = self.data_dir.exists();
@@ -134,7 +134,7 @@ impl Restore {
                 .ok()
                 .and_then(|bump| revision.checked_add(bump))
                 .filter(|bumped| *bumped < i64::MAX)
-                .ok_or_else(|| Error::refused(format!("revision {revision} cannot be raised so far")))?;
+                .ok_or_else(|| Error::refused(format!("revision {revision} cannot be bumped that far")))?;
             let placeholder = schema::RevisionKey::new(revision, 0, false);
             Value { bucket: schema::KEY, key: placeholder.to_vec(), value: Vec::new() }.put(&mut txn)?;
             schema::scheduled_compaction(revision).put(&mut txn)?;
@@ -169,7 +169,7 @@ impl Cluster {
             if let Some(url) = peer_urls.iter().find(|url| members.iter().any(|other| other.peer_urls.contains(url))) {
                 return Err(Error::refused_with(
                     format!("initial cluster has duplicate url {url}"),
-                    "give each member of --initial-cluster its own",
+                    "give each member of --initial-cluster its own URL",
                 ));
             }
             let id = identity::member_id(&peer_urls, &restore.token);
@@ -179,7 +179,7 @@ impl Cluster {
         let own = members.iter().find(|member| member.name == restore.name).ok_or_else(|| {
             Error::refused_with(
                 format!("couldn't find local name {:?} in the initial cluster configuration", restore.name),
-                "add it to --initial-cluster, or say with --name which of them this member is",
+                "add it to --initial-cluster, or set --name to one of the members listed there",
             )
         })?;
         let mut advertised = restore.peer_urls.clone();
@@ -241,8 +241,8 @@ pub(crate) fn copy_verified(from: &Path, to: &Path, skip_hash_check: bool) -> Re
     if digest.is_none() && !skip_hash_check {
         return Err(Error::refused_with(
             "snapshot missing hash but --skip-hash-check=false",
-            "a file copied from a data directory has none: give --skip-hash-check. A saved snapshot that lost it is cut \
-             short: save it again",
+            "a file copied from a data directory has no hash: give --skip-hash-check. A saved snapshot without a \
+             hash is truncated: save it again",
         ));
     }
     let mut source = File::open(from).context("open", from)?;

@@ -46,7 +46,7 @@ pub fn verify(snapshot: &Path, scratch: &Path, skip_hash_check: bool) -> Result<
     let after = hashkv::hash(&txn, &path, 0)?;
     let restored = schema::read_status(&txn).map_err(Error::schema(&path))?;
     if (after, restored.total_keys, restored.revision) != (before, status.total_keys, status.revision) {
-        return Err(Error::refused(format!("restored is {after:?}, saved was {before:?}")));
+        return Err(Error::refused(format!("the restored data has {after:?}, but the snapshot has {before:?}")));
     }
     Ok(VerifiedSnapshot { status, hash: after })
 }

@@ -72,7 +72,7 @@ async fn heals(test: &str, others: Kind, is_log: bool) -> anyhow::Result<()> {
     cluster.put(0, "meanwhile", "the others go on").await?;
     cluster.members[0].get("meanwhile", false).await?;
     let done = heal.run(&words)?;
-    assert!(done.contains(&format!("takes the place of {id:x}")), "{done}");
+    assert!(done.contains(&format!("which replaces {id:x}")), "{done}");
     cluster.restart_as(2, Kind::Server).await?;
     assert_ne!(cluster.members[2].id().await?, id, "what was promised under the old id is not known any more");
     cluster.put(2, "again", "there are three").await?;

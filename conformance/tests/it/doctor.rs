@@ -93,7 +93,7 @@ async fn a_member_that_died_is_missed_and_the_others_are_well() {
     let well = examine(&[&endpoints]).unwrap();
     well.expect("running", "PASS", "3 of 3").unwrap();
     well.expect("leader", "PASS", "all follow").unwrap();
-    well.expect("members", "PASS", "3 voters bear the loss of 1").unwrap();
+    well.expect("members", "PASS", "3 voters tolerate the loss of 1").unwrap();
     well.expect("versions", "PASS", "3.7").unwrap();
     let victim = (cluster.leader().await.unwrap() + 1) % 3;
     cluster.kill(victim);
@@ -145,7 +145,7 @@ async fn old_etcds_and_gateways_are_examined_as_well() {
             Kind::Etcd(_) => examined.expect("versions", "PASS", "3.4").unwrap(),
             _ => {
                 examined.expect("members", "PASS", "1 voters").unwrap();
-                examined.expect("policy", "PASS", "is in force").unwrap();
+                examined.expect("policy", "PASS", "is active").unwrap();
             }
         }
     }
@@ -169,7 +169,7 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() {
         db.write_all_at(&[0xff; 4096], page * 4096).unwrap();
     }
     examine(&[&dir]).unwrap().expect("data-dir", "FAIL", "damaged").unwrap();
-    examine(&["--data-dir=/nonexistent"]).unwrap().expect("data-dir", "FAIL", "there is no").unwrap();
+    examine(&["--data-dir=/nonexistent"]).unwrap().expect("data-dir", "FAIL", "does not exist").unwrap();
 }
 
 /// Three members that change their leader again and again, get one more that never starts, and lose two.
@@ -213,12 +213,12 @@ async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_fou
     let alone = format!("--endpoints={}", cluster.members[2].url());
     let mut left = examine(&[&alone, "--timeout=2s"]).unwrap();
     for _ in 0..50 {
-        if left.expect("leader", "FAIL", "knows no leader").is_ok() {
+        if left.expect("leader", "FAIL", "has no leader").is_ok() {
             break;
         }
         left = examine(&[&alone, "--timeout=2s"]).unwrap();
     }
-    left.expect("leader", "FAIL", "knows no leader").unwrap();
+    left.expect("leader", "FAIL", "has no leader").unwrap();
 }
 
 /// A gateway that refuses somebody, loses its policy file, and tells its operator alone.
@@ -241,11 +241,11 @@ async fn a_gateway_is_examined_with_its_admin_token() {
 
     for token in ["", "wrong"] {
         let examined = examine_as(&[&endpoint], token).unwrap();
-        examined.expect("load", "SKIP", "its operator alone").unwrap();
-        examined.expect("policy", "SKIP", "its operator alone").unwrap();
+        examined.expect("load", "SKIP", "only to the operator").unwrap();
+        examined.expect("policy", "SKIP", "only to the operator").unwrap();
     }
     let mut kv = KvClient::new(channel(format!("http://{client}")).await);
-    examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "PASS", "control-plane is in force").unwrap();
+    examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "PASS", "control-plane is active").unwrap();
     // Nearly all are refused, for as long as it takes until a window of accounts has ended.
     let patience = Instant::now() + PATIENCE;
     loop {
@@ -260,7 +260,7 @@ async fn a_gateway_is_examined_with_its_admin_token() {
     fs::write(&policy, "apiVersion: nonsense").unwrap();
     let patience = Instant::now() + PATIENCE;
     loop {
-        match examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "WARN", "its file cannot be used") {
+        match examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "WARN", "its policy file is invalid") {
             Ok(()) => break,
             other => assert!(Instant::now() < patience, "{other:?}"),
         }
@@ -303,12 +303,12 @@ fn logs_backups_and_policy_files_are_examined() {
     let well = r#"{"level":"info","ts":"2026-01-01T00:00:00Z","msg":"ready to serve client requests"}"#;
     examine(&["--log", &file("well.log", well)]).expect("log", "PASS", "no errors").unwrap();
     examine(&["--policy", &file("good.yaml", POLICY)]).expect("policy", "PASS", "is good").unwrap();
-    examine(&["--policy", &file("bad.yaml", "kind: Nothing")]).expect("policy", "FAIL", "is wrong").unwrap();
+    examine(&["--policy", &file("bad.yaml", "kind: Nothing")]).expect("policy", "FAIL", "errors").unwrap();
 
     let backups = scratch.path().join("backups");
     fs::create_dir(&backups).unwrap();
     let dir = backups.display().to_string();
-    examine(&["--backups", &dir]).expect("backups", "FAIL", "holds none").unwrap();
+    examine(&["--backups", &dir]).expect("backups", "FAIL", "contains no backup").unwrap();
     let backup = fs::File::create(backups.join("a.db")).unwrap();
     examine(&["--backups", &dir]).expect("backups", "PASS", "a.db").unwrap();
     backup.set_modified(SystemTime::now() - Duration::from_secs(72 * 3600)).unwrap();

@@ -24,7 +24,7 @@ pub enum Desync {
         current: i64,
     },
     /// A deletion of a key that does not exist.
-    #[error("key {key} is deleted at revision {revision} but was not there")]
+    #[error("key {key} is deleted at revision {revision} but did not exist")]
     Unknown {
         /// The key.
         key: Key,
@@ -33,7 +33,7 @@ pub enum Desync {
     },
     /// A put whose create revision or version does not continue the live record.
     #[error(
-        "key {key} at revision {revision} is (create_revision, version) {told:?}, but {expected:?} would follow what is known"
+        "key {key} at revision {revision} has (create_revision, version) {told:?}, but the mirror expected {expected:?}"
     )]
     Discontinuous {
         /// The key.
@@ -52,7 +52,7 @@ pub enum Desync {
         key: Key,
     },
     /// A record or an event that no store can contain: no key, no version, or impossible revisions.
-    #[error("key {key} at revision {revision} is nothing that a store can hold")]
+    #[error("key {key} at revision {revision} is malformed: it has no key, no version or impossible revisions")]
     Malformed {
         /// The key.
         key: Key,

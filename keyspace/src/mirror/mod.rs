@@ -206,7 +206,7 @@ impl Mirror {
     fn loaded(&mut self, load: MirrorLoader) -> Result<Keyspace, Desync> {
         let journal = load.has_file().then(Journal::default);
         let (ranges, live_bytes, keyspace) = load.finish()?;
-        assert_eq!(ranges, *self.window.ranges(), "a mirror is filled anew with the ranges it has");
+        assert_eq!(ranges, *self.window.ranges(), "a mirror is reloaded with the same ranges");
         self.trim = Trim::new(self.trim.limits());
         (self.live_bytes, self.desync, self.journal) = (live_bytes, None, journal);
         Ok(keyspace)

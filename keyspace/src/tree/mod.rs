@@ -158,7 +158,7 @@ impl Tree {
             visit(chain);
             ControlFlow::Continue(())
         });
-        debug_assert!(walked.is_continue(), "nobody breaks off");
+        debug_assert!(walked.is_continue(), "the visitor never stops early");
     }
 
     fn walk(&self, range: &KeyRange, visit: &mut dyn FnMut(&Chain) -> ControlFlow<()>) -> ControlFlow<()> {

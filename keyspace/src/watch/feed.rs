@@ -83,7 +83,7 @@ pub struct Events {
 
 /// An event that no store can send, or that is not in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the event at revision {revision} is nothing that a store can send")]
+#[error("the event at revision {revision} is malformed")]
 pub struct BadEvent {
     /// The revision of the event.
     pub revision: i64,

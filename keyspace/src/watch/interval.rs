@@ -246,7 +246,7 @@ impl<G: Default> IntervalIndex<G> {
 
     /// Removes the node `gone` from the subtree at `at`. Returns the new root of the subtree.
     fn unlink(&mut self, at: u32, gone: u32) -> u32 {
-        assert_ne!(at, NIL, "a range group stands in the tree");
+        assert_ne!(at, NIL, "a range group is in the interval tree");
         let (left, right) = (self.nodes[at].left, self.nodes[at].right);
         match self.nodes[gone].span.cmp(&self.nodes[at].span) {
             Ordering::Less => self.nodes[at].left = self.unlink(left, gone),

@@ -146,7 +146,7 @@ impl Mailbox {
     /// Takes all items and lagging watchers in one step. So the items of a lagging watcher are written before the
     /// history that it reads. Returns false if the mailbox was empty; then the next item wakes the stream.
     pub(super) fn take(&self, items: &mut VecDeque<Item>, lagging: &mut Vec<Lagging>) -> bool {
-        assert!(items.is_empty(), "a stream takes its mailbox when it has handled what it took before");
+        assert!(items.is_empty(), "a stream empties its mailbox only after it has handled the previous items");
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && queue.lagging.is_empty() {
             queue.awake = false;

@@ -16,10 +16,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// The entry is not a request of either API.
-    #[error("it is no request: {0}")]
+    #[error("it cannot be decoded as a request: {0}")]
     NoRequest(NestingError),
     /// The entry writes to the store of etcd 2, which no longer exists.
-    #[error("it is a request of etcd 2 ({method} {path}), whose store is gone; clients must have moved to v3 before")]
+    #[error(
+        "it is an etcd v2 request ({method} {path}), and the v2 store is not supported; migrate clients to v3 first"
+    )]
     Store2 {
         /// The HTTP method.
         method: String,
@@ -27,7 +29,7 @@ pub enum EntryError {
         path: String,
     },
     /// The entry announces a member, but not in etcd's format.
-    #[error("it announces a member at {path}, but not as etcd does")]
+    #[error("it announces a member at {path}, but not in etcd's format")]
     Announcement {
         /// The path with the member's ID.
         path: String,

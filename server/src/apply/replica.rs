@@ -94,9 +94,8 @@ impl StateMachine for Replica {
             let kind = Kind::of(&request);
             self.applying = Some((entry.index(), entry.term(), kind));
             let applied = self.machine.apply(&request, entry.index(), now);
-            let outcome = applied.ok_or_else(|| {
-                unapplied(entry, kind.name(), &"this version does not carry out requests of its kind")
-            })?;
+            let outcome = applied
+                .ok_or_else(|| unapplied(entry, kind.name(), &"this version does not support this kind of request"))?;
             self.applying = None;
             let took = self.clock.now() - now;
             now += took;
@@ -195,7 +194,7 @@ impl StateMachine for Replica {
         let (index, term) = (metadata.index(), metadata.term());
         let prepared = self.prepared.lock().take().filter(|prepared| prepared.index == index);
         let Some(PreparedSnapshot { replacement, state, .. }) = prepared else {
-            return Err(format!("invariant: the db of an accepted snapshot is there (entry {index})").into());
+            return Err(format!("invariant: an accepted snapshot has a db file (entry {index})").into());
         };
         let backend = &self.backend;
         let told = Membership::from_snapshot_data(snapshot.data.as_deref().unwrap_or_default());

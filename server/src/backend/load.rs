@@ -178,7 +178,7 @@ mod tests {
             .try_fold((), |(), piece| forebay_keyspace::Restore::new(None).piece(piece).map(drop));
         assert_eq!(restored, Ok(()));
         let path = file(dir.path(), 5, |keys| keys.put(b"no revision", b"x").unwrap());
-        assert_eq!(load(&path).unwrap_err(), "no revision is no revision");
+        assert_eq!(load(&path).unwrap_err(), "no revision is not a valid revision");
         std::fs::remove_file(&path).unwrap();
         let path = file(dir.path(), 5, |keys| keys.put(&RevisionKey::new(9, 0, false), b"x").unwrap());
         assert!(load(&path).unwrap_err().contains('9'));

@@ -40,7 +40,7 @@ pub(crate) enum StateError {
     Schema(#[from] schema::Error),
     #[error("{0}")]
     Record(#[from] RecordError),
-    #[error("{0} is no revision")]
+    #[error("{0} is not a valid revision")]
     Key(String),
     #[error("expected bucket {}, found none", .0.escape_ascii())]
     Lost(&'static [u8]),

@@ -66,7 +66,7 @@ impl Compactor {
         let (compactor, compaction) = Compactor::new(keyspace, quotas, backend, pace.limit, metrics);
         let run = move || {
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(compaction, pace.pause, release_memory))) {
-                fail(format!("compaction cannot go on: {}", panic_text(&*panic)));
+                fail(format!("compaction failed: {}", panic_text(&*panic)));
             }
         };
         let thread = std::thread::Builder::new().name("compactor".into()).spawn(run).expect("a thread can be started");
@@ -185,7 +185,7 @@ impl Compaction {
         // Shrink the db file, but keep some free space for the writes until the next compaction. This rewrites at most
         // a few times as much data as was freed, and no request waits for it.
         if let Err(status) = self.backend.give_back() {
-            tracing::warn!(error = status.message(), "cannot give free space of the db file back");
+            tracing::warn!(error = status.message(), "cannot release the free space of the db file");
         }
     }
 }

@@ -39,7 +39,12 @@ async fn ask(client: &Client, identity: &Identity, others: &[MemberRecord], revi
                 Ok(answer) if answer.status == StatusCode::OK => {
                     return (other.id, serde_json::from_slice(&answer.body).ok());
                 }
-                Ok(answer) => tracing::debug!(url, revision, answer = answer.text(), "a member has no such hash"),
+                Ok(answer) => tracing::debug!(
+                    url,
+                    revision,
+                    answer = answer.text(),
+                    "a member returned no hash for this revision"
+                ),
                 Err(error) => tracing::debug!(url, %error, "failed to ask a member for its hash"),
             }
         }
@@ -202,7 +207,7 @@ fn compare(leader: u64, own: &RevisionHash, answers: &Answers) -> Comparison {
 }
 
 async fn raise(member: &Member, id: u64) {
-    tracing::error!(corrupted_member_id = id_text(id), "members hold different data; raising the CORRUPT alarm");
+    tracing::error!(corrupted_member_id = id_text(id), "members have different data; raising the CORRUPT alarm");
     let is_raised = |alarm: &forebay_proto::etcdserverpb::AlarmMember| {
         alarm.member_id == id && alarm.alarm == AlarmType::Corrupt as i32
     };

@@ -164,7 +164,7 @@ impl MemoryLimit {
         }
         let limit = self.limit;
         match pressure {
-            MemoryPressure::Low => tracing::info!(keys, limit, "there is memory for new data again"),
+            MemoryPressure::Low => tracing::info!(keys, limit, "enough memory is free; new data is accepted again"),
             MemoryPressure::High => tracing::warn!(
                 keys,
                 limit,

@@ -22,7 +22,7 @@ pub enum BootstrapError {
     #[error("couldn't find local name {0:?} in the initial cluster configuration; add it to --initial-cluster")]
     NotListed(String),
     /// Two members in the list have the same URL.
-    #[error("initial cluster has duplicate url {0}; give each member of --initial-cluster its own")]
+    #[error("initial cluster has duplicate url {0}; give each member of --initial-cluster its own URL")]
     DuplicateUrl(String),
     /// This member advertises other peer URLs than those in the list.
     #[error(
@@ -38,7 +38,7 @@ pub enum BootstrapError {
     },
     /// The cluster already has this member, and it has been started before.
     #[error(
-        "member {0} has already been bootstrapped; remove it from the cluster and add it anew, then start it with \
+        "member {0} has already been bootstrapped; remove it from the cluster and add it again, then start it with \
          --initial-cluster-state=existing"
     )]
     AlreadyBootstrapped(String),
@@ -60,7 +60,7 @@ pub enum BootstrapError {
     Incompatible(String),
     /// No member reports the version of the running cluster.
     #[error(
-        "incompatible with current running cluster: no member says its cluster version; wait until it has a leader"
+        "incompatible with current running cluster: no member reports a cluster version; wait until the cluster has a leader"
     )]
     NoVersion,
 }
@@ -189,7 +189,7 @@ async fn ask_members(
 /// Members are compared by their peer URLs. A member that was never started has no name in the cluster yet.
 fn match_members(listed: &[MemberRecord], members: &[MemberRecord], own: &MemberRecord) -> Result<u64, BootstrapError> {
     if listed.len() != members.len() {
-        let text = format!("it has {} members, the list {}", members.len(), listed.len());
+        let text = format!("the cluster has {} members, the flag lists {}", members.len(), listed.len());
         return Err(BootstrapError::Unlike(text));
     }
     let sorted = |member: &MemberRecord| {
@@ -199,12 +199,14 @@ fn match_members(listed: &[MemberRecord], members: &[MemberRecord], own: &Member
     };
     for member in members {
         if !listed.iter().any(|listed| listed.peer_urls == sorted(member)) {
-            let text = format!("its member {} at {} is missing", id_text(member.id), member.peer_urls.join(","));
+            let text = format!("member {} at {} is missing", id_text(member.id), member.peer_urls.join(","));
             return Err(BootstrapError::Unlike(text));
         }
     }
     let found = members.iter().find(|member| sorted(member) == own.peer_urls);
-    found.map(|member| member.id).ok_or_else(|| BootstrapError::Unlike(format!("{} is none of it", own.name)))
+    found
+        .map(|member| member.id)
+        .ok_or_else(|| BootstrapError::Unlike(format!("{} is not a member of the cluster", own.name)))
 }
 
 /// Checks the cluster version. At least one member must report a version, and this member must support every reported
@@ -268,8 +270,12 @@ mod tests {
         let matched =
             |members: &[MemberRecord]| match_members(&listed, members, own).map_err(|error| error.to_string());
         assert_eq!(matched(&[member(7, &["http://b:2", "http://b:1"]), member(9, &["http://a:2380"])]), Ok(9));
-        assert!(matched(&[member(9, &["http://a:2380"])]).unwrap_err().contains("it has 1 members, the list 2"));
+        assert!(
+            matched(&[member(9, &["http://a:2380"])])
+                .unwrap_err()
+                .contains("the cluster has 1 members, the flag lists 2")
+        );
         let error = matched(&[member(7, &["http://b:2"]), member(9, &["http://a:2380"])]).unwrap_err();
-        assert!(error.contains("its member 7 at http://b:2 is missing"), "{error}");
+        assert!(error.contains("member 7 at http://b:2 is missing"), "{error}");
     }
 }

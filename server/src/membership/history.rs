@@ -88,7 +88,7 @@ pub(crate) fn repair(state: &mut StoredState, told: &Membership) -> Vec<BackendO
     state.membership.members.retain(|member| {
         let is_told = told.members.iter().any(|told| told.id == member.id);
         if !is_told {
-            tracing::warn!(member = ?member, "removed a member from the db file that the log does not know");
+            tracing::warn!(member = ?member, "removed a member from the db file because it is not in the log");
             ops.push(BackendOp::Delete { bucket: schema::MEMBERS, key: schema::member_key(member.id) });
         }
         is_told
@@ -106,7 +106,7 @@ pub(crate) fn repair(state: &mut StoredState, told: &Membership) -> Vec<BackendO
         if stored.as_deref() == Some(&repaired) {
             continue;
         }
-        tracing::warn!(member = ?repaired, "repaired a member of the db file by what the log says");
+        tracing::warn!(member = ?repaired, "repaired a member in the db file from the log");
         ops.push(BackendOp::Put(schema::member(&repaired)));
         match stored {
             Some(stored) => *stored = repaired,

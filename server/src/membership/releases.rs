@@ -26,41 +26,38 @@ const fn release(minor: u64, patch: u64) -> Version {
 
 /// All known faults, the worst first.
 const FAULTS: [KnownFault; 16] = [
-    KnownFault { what: "can have other data than the others after a crash", mended: &[(5, 3)] },
-    KnownFault { what: "decides by old permissions after a snapshot from its leader", mended: &[(4, 22), (5, 6)] },
-    KnownFault { what: "can lose revisions when it ends during a defragmentation", mended: &[(5, 6)] },
+    KnownFault { what: "can diverge from the other members after a crash", mended: &[(5, 3)] },
+    KnownFault { what: "uses stale permissions after a snapshot from its leader", mended: &[(4, 22), (5, 6)] },
+    KnownFault { what: "can lose revisions if it crashes during a defragmentation", mended: &[(5, 6)] },
     KnownFault {
-        what: "can damage its data when a snapshot meets a defragmentation",
+        what: "can corrupt its data if a snapshot arrives during a defragmentation",
         mended: &[(4, 38), (5, 23), (6, 5)],
     },
     KnownFault { what: "forgets leases with negative ids when it restarts", mended: &[(4, 20), (5, 5)] },
     KnownFault { what: "can lose or regain leases when it restarts during or after an alarm", mended: &[(4, NEVER)] },
-    KnownFault { what: "revokes leases although another member leads", mended: &[(4, 31), (5, 13)] },
+    KnownFault { what: "revokes leases although it is no longer the leader", mended: &[(4, 31), (5, 13)] },
     KnownFault {
-        what: "keeps permissions that name no keys, and orders others differently",
+        what: "keeps permissions with empty key ranges, and orders other permissions differently",
         mended: &[(4, 25), (5, 9)],
     },
-    KnownFault {
-        what: "does not check every right of transactions inside transactions",
-        mended: &[(4, 44), (5, 30), (6, 11)],
-    },
+    KnownFault { what: "does not check all permissions in nested transactions", mended: &[(4, 44), (5, 30), (6, 11)] },
     KnownFault { what: "lists promoted learners as learners", mended: &[(5, 20)] },
-    KnownFault { what: "lists members of the cluster that its backup came from", mended: &[(5, 26)] },
+    KnownFault { what: "lists members of the cluster that its backup was taken from", mended: &[(5, 26)] },
     KnownFault {
         what: "lists a learner as a voter once its URLs are changed",
         mended: &[(4, NEVER), (5, 31), (6, 12)],
     },
     KnownFault {
-        what: "stores puts of transactions inside transactions while there is no space",
+        what: "accepts puts in nested transactions although there is no space",
         mended: &[(4, NEVER), (5, 33), (6, 14), (7, 1)],
     },
-    KnownFault { what: "checks no rights while an alarm is raised", mended: &[(4, NEVER), (5, NEVER)] },
+    KnownFault { what: "checks no permissions while an alarm is raised", mended: &[(4, NEVER), (5, NEVER)] },
     KnownFault {
         what: "forgets that an alarm is raised when another one is raised or cleared",
         mended: &[(4, NEVER), (5, NEVER)],
     },
     KnownFault {
-        what: "alone refuses transactions that write and read at a revision that is not there",
+        what: "refuses, unlike other releases, transactions that write and also read at an unavailable revision",
         mended: &[(4, NEVER), (5, NEVER), (6, NEVER)],
     },
 ];
@@ -93,7 +90,7 @@ mod tests {
         assert_eq!([count("3.7.1"), count("3.7.0"), count("3.6.14"), count("3.8.0"), count("4.0.0")], [0, 1, 1, 0, 0]);
         assert!(count("3.5.1") > count("3.5.19") && count("3.5.19") > count("3.5.33"));
         let first = faults(Version::parse("3.5.2").unwrap()).next().unwrap();
-        assert_eq!(first.what, "can have other data than the others after a crash");
+        assert_eq!(first.what, "can diverge from the other members after a crash");
     }
 
     #[test]

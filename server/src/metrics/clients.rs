@@ -23,8 +23,10 @@ pub(crate) struct ClientRequests {
 
 impl ClientRequests {
     pub(super) fn register(registry: &Registry) -> prometheus::Result<ClientRequests> {
-        let options =
-            Opts::new("etcd_server_client_requests_total", "Requests, by the version that the client says it has.");
+        let options = Opts::new(
+            "etcd_server_client_requests_total",
+            "Client requests, by the API version that the client reports.",
+        );
         let vec = IntCounterVec::new(options, &["type", "client_api_version"])?;
         registry.register(Box::new(vec.clone()))?;
         Ok(ClientRequests { vec, known: Arc::default() })

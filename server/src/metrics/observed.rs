@@ -40,7 +40,7 @@ impl MemberCollector {
             ("etcd_mvcc_db_open_read_transactions", "Read transactions open on the db file.", |member| {
                 member.backend().db().open_readers() as i64
             }),
-            ("etcd_server_quota_backend_bytes", "Bytes that the db file may take; 0 without a quota.", |member| {
+            ("etcd_server_quota_backend_bytes", "Maximum size of the db file in bytes; 0 without a quota.", |member| {
                 member.config().quota_backend_bytes.unwrap_or(0) as i64
             }),
             ("etcd_server_proposals_pending", "Proposals that wait for their outcome.", |member| {
@@ -55,7 +55,7 @@ impl MemberCollector {
             ("etcd_debugging_mvcc_compact_revision", "The revision of the last compaction.", |member| {
                 member.reader().compacted_revision().max(0)
             }),
-            ("etcd_debugging_mvcc_keys_total", "Keys that are there.", |member| member.key_count()),
+            ("etcd_debugging_mvcc_keys_total", "Number of keys.", |member| member.key_count()),
             ("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.", |member| {
                 member.watches().hub.stats().streams as i64
             }),
@@ -68,13 +68,13 @@ impl MemberCollector {
             ("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent.", |member| {
                 member.watches().hub.stats().pending as i64
             }),
-            ("forebay_server_leases", "Leases that are there.", |member| member.lessor().count() as i64),
+            ("forebay_server_leases", "Number of leases.", |member| member.lessor().count() as i64),
             ("forebay_server_memory_limit_bytes", "The process's memory limit; 0 for none.", |member| {
                 member.0.memory.bytes() as i64
             }),
             (
                 "forebay_server_memory_pressure",
-                "1 if keys use most of that memory, 2 if new data is refused, else 0.",
+                "1 if keys use most of the memory limit, 2 if new data is refused, else 0.",
                 |member| member.0.memory.pressure().into(),
             ),
         ];
@@ -86,13 +86,13 @@ impl MemberCollector {
         let evicted: Lookup = |member| member.0.memory.evicted() as i64;
         let counters = vec![
             (IntCounter::new("etcd_debugging_mvcc_events_total", "Events that were sent to watchers.")?, events),
-            (IntCounter::new("forebay_server_evicted_bytes_total", "Bytes of values that left memory.")?, evicted),
+            (IntCounter::new("forebay_server_evicted_bytes_total", "Bytes of values evicted from memory.")?, evicted),
         ];
         let constants = vec![
             constant("etcd_server_id", "The member's id.", "server_id", &format!("{:x}", member.id()))?,
             constant(
                 "etcd_server_version",
-                "The release that the member behaves as.",
+                "The etcd release that the member is compatible with.",
                 "server_version",
                 version::SERVER,
             )?,

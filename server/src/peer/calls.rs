@@ -172,7 +172,7 @@ async fn propose(member: &Member, request: Request) -> Result<Response, ErrorRes
     let id = forwarded(&request, most_ops).map_err(|text| bad(&text))?;
     match member.propose_for_peer(&request, id, data).await {
         Ok(ForwardedProposal::Proposed) => Ok(json("{}\n".into())),
-        Ok(ForwardedProposal::NotHere) => Err((StatusCode::CONFLICT, "not decided here".into())),
+        Ok(ForwardedProposal::NotHere) => Err((StatusCode::CONFLICT, "this member cannot decide the proposal".into())),
         Err(status) => Err((peer_status(&status), status.message().to_owned())),
     }
 }
@@ -182,13 +182,13 @@ async fn propose(member: &Member, request: Request) -> Result<Response, ErrorRes
 /// Only a put or a transaction is allowed. It is checked again here, because all members apply each entry of the log,
 /// and crash if they cannot.
 fn forwarded(request: &InternalRaftRequest, max_ops: usize) -> Result<u64, String> {
-    let id = request.header.as_ref().map(|header| header.id).filter(|id| *id != 0).ok_or("a request has an id")?;
+    let id = request.header.as_ref().map(|header| header.id).filter(|id| *id != 0).ok_or("the request has no ID")?;
     let InternalRaftRequest { header, put, txn, .. } = request;
     let rest = InternalRaftRequest { header: header.clone(), put: put.clone(), txn: txn.clone(), ..Default::default() };
     let checked = match (put, txn) {
         (Some(put), None) if rest == *request => check::put(put),
         (None, Some(txn)) if rest == *request => check::txn(txn, max_ops),
-        _ => return Err("neither a put nor a txn".into()),
+        _ => return Err("the request is neither a put nor a txn".into()),
     };
     checked.map(|()| id).map_err(|error| error.message().into())
 }

@@ -77,13 +77,13 @@ impl Answer {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     /// This member cannot use the URL.
-    #[error("{0} is not the URL of a peer")]
+    #[error("{0} is not a valid peer URL")]
     Url(String),
     /// The connection failed.
     #[error("{0}")]
     Connection(BoxError),
     /// There was no response in time.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The response cannot be read.
     #[error("{0}")]
@@ -209,8 +209,10 @@ async fn shake_hands(
 
 /// Connects from the local address `from` to an address of `host` of the same IP version.
 async fn connect_from(from: IpAddr, host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last =
-        io::Error::new(io::ErrorKind::AddrNotAvailable, format!("{host} has no address of the kind of {from}"));
+    let mut last = io::Error::new(
+        io::ErrorKind::AddrNotAvailable,
+        format!("{host} has no address of the same IP version as {from}"),
+    );
     for address in lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == from.is_ipv4()) {
         let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.bind((from, 0).into())?;
@@ -238,9 +240,9 @@ pub(crate) async fn get_members(
 ) -> Result<(u64, Vec<MemberRecord>), ClientError> {
     let answer = client.get(base, "/members", limit).await?;
     let cluster_id = text_of(&answer.headers, &CLUSTER_ID).and_then(id_of);
-    let cluster_id = cluster_id.ok_or_else(|| ClientError::Nonsense("it does not name its cluster".into()))?;
+    let cluster_id = cluster_id.ok_or_else(|| ClientError::Nonsense("the response has no cluster ID".into()))?;
     let members = members_from_json(&answer.body);
-    Ok((cluster_id, members.ok_or_else(|| ClientError::Nonsense("its list of members is none".into()))?))
+    Ok((cluster_id, members.ok_or_else(|| ClientError::Nonsense("the response is not a valid member list".into()))?))
 }
 
 /// The versions that a member reports.
@@ -257,12 +259,12 @@ pub(crate) struct Versions {
 
 /// Asks a member for its versions. Tries `urls` in order.
 pub(crate) async fn get_version(client: &Client, urls: &[String], limit: Duration) -> Result<Versions, ClientError> {
-    let mut last = ClientError::Nonsense("it has no peer URL".into());
+    let mut last = ClientError::Nonsense("the member has no peer URL".into());
     for url in urls {
         match client.get(url, "/version", limit).await {
             Ok(answer) => {
                 return serde_json::from_slice(&answer.body)
-                    .map_err(|error| ClientError::Nonsense(format!("its version is none: {error}")));
+                    .map_err(|error| ClientError::Nonsense(format!("the response is not a valid version: {error}")));
             }
             Err(error) => last = error,
         }

@@ -53,19 +53,19 @@ pub enum StreamError {
     #[error("{0}")]
     Connection(#[from] crate::raft::BoxError),
     /// Nothing was received in time, not even a heartbeat of the stream.
-    #[error("nothing was heard for {0:?}")]
+    #[error("nothing was received for {0:?}")]
     Silent(Duration),
     /// The stream ended within a message.
-    #[error("the stream has ended within a message")]
+    #[error("the stream ended in the middle of a message")]
     Truncated,
     /// The stated length is too large for any message.
-    #[error("a message of {0} bytes or entries")]
+    #[error("message too large: {0} bytes or entries")]
     TooLarge(u64),
     /// The message cannot be decoded.
     #[error("{0}")]
     Decode(#[from] prost::DecodeError),
     /// The type byte is unknown.
-    #[error("unknown type {0} of a message")]
+    #[error("unknown message type {0}")]
     Unknown(u8),
 }
 
@@ -365,9 +365,9 @@ mod tests {
             (Kind::Message, &b"\xff\xff\xff\xff\xff\xff\xff\xff"[..], "bytes or entries"),
             (Kind::MsgApp, b"\x01\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),
             (Kind::MsgApp, b"\x01\0\0\0\0\0\0\0\x02\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),
-            (Kind::MsgApp, b"\x07", "unknown type 7"),
-            (Kind::Message, b"\0\0\0\0\0\0\0\x05ab", "within a message"),
-            (Kind::MsgApp, b"\x02\0\0", "within a message"),
+            (Kind::MsgApp, b"\x07", "unknown message type 7"),
+            (Kind::Message, b"\0\0\0\0\0\0\0\x05ab", "in the middle of a message"),
+            (Kind::MsgApp, b"\x02\0\0", "in the middle of a message"),
             (Kind::Message, b"\0\0\0\0\0\0\0\x02\x08\xff", "varint"),
         ] {
             let error = decode_all(kind, bytes).await.unwrap_err().to_string();

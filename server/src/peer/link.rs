@@ -106,7 +106,7 @@ impl Link {
         self.tasks.lock().drain(..).for_each(|task| task.abort());
         self.msgapp.detach();
         self.message.detach();
-        self.deactivate("it is no member any more");
+        self.deactivate("the peer is no longer a member");
     }
 
     pub(super) fn set_urls(&self, urls: &[String]) {

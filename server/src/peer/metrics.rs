@@ -24,7 +24,7 @@ impl PeerMetrics {
             registry.register(Box::new(counter.clone()))?;
             prometheus::Result::Ok(counter)
         };
-        let active = Opts::new("etcd_network_active_peers", "1 while the member is reached.");
+        let active = Opts::new("etcd_network_active_peers", "1 while the member is reachable, else 0.");
         let active = IntGaugeVec::new(active, &["Local", "Remote"])?;
         registry.register(Box::new(active.clone()))?;
         let round_trip =
@@ -35,10 +35,14 @@ impl PeerMetrics {
         Ok(PeerMetrics {
             active,
             sent_bytes: counter("etcd_network_peer_sent_bytes_total", "Bytes sent to the member.", "To")?,
-            received_bytes: counter("etcd_network_peer_received_bytes_total", "Bytes from the member.", "From")?,
+            received_bytes: counter(
+                "etcd_network_peer_received_bytes_total",
+                "Bytes received from the member.",
+                "From",
+            )?,
             sent_failures: counter(
                 "etcd_network_peer_sent_failures_total",
-                "Messages to the member that were lost here.",
+                "Messages that could not be sent to the member.",
                 "To",
             )?,
             received_failures: counter(
@@ -47,10 +51,14 @@ impl PeerMetrics {
                 "From",
             )?,
             round_trip_seconds,
-            snapshots_sent: counter("etcd_network_snapshot_send_success", "Snapshots that the member took.", "To")?,
+            snapshots_sent: counter(
+                "etcd_network_snapshot_send_success",
+                "Snapshots sent to the member successfully.",
+                "To",
+            )?,
             snapshots_sent_failures: counter(
                 "etcd_network_snapshot_send_failures",
-                "Snapshots that the member did not take.",
+                "Snapshots that could not be sent to the member.",
                 "To",
             )?,
             snapshots_received: counter(
@@ -60,7 +68,7 @@ impl PeerMetrics {
             )?,
             snapshots_received_failures: counter(
                 "etcd_network_snapshot_receive_failures",
-                "Snapshots from the member that were not taken.",
+                "Snapshots from the member that could not be received.",
                 "From",
             )?,
         })

@@ -56,7 +56,7 @@ pub(super) enum RejectedMessage {
     #[error("cannot process message to mismatch member")]
     Mismatch,
     /// Too many messages are waiting.
-    #[error("too many messages wait")]
+    #[error("too many messages are queued")]
     Busy,
 }
 
@@ -87,7 +87,7 @@ impl Network {
                 remote_member_id = id_text(id),
                 remote_member_version = %release,
                 upgrade_to = upgrade_of(release).map(tracing::field::display),
-                "members can come to different data, because this one {}",
+                "members can diverge, because this peer's release {}",
                 faults.join("; ")
             );
         }

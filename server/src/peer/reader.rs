@@ -78,7 +78,7 @@ async fn dial(link: &Link, url: &str, kind: Kind) -> Result<Incoming, ClientErro
     }
     let version = text_of(&parts.headers, &SERVER_VERSION).and_then(Version::parse);
     let version = version.filter(|version| *version >= STREAMS_SINCE);
-    let version = version.ok_or_else(|| ClientError::Nonsense("its version has no such streams".into()))?;
+    let version = version.ok_or_else(|| ClientError::Nonsense("the peer's version does not support streams".into()))?;
     network.learn_release(link.id, version);
     Ok(body)
 }
@@ -96,12 +96,12 @@ async fn take(link: &Link, kind: Kind, body: Incoming) -> StreamError {
         };
         // A snapshot comes with its db in a request of its own, not in a stream.
         let received = match message.r#type() {
-            MessageType::MsgSnap => Err("a snapshot without its db".to_owned()),
+            MessageType::MsgSnap => Err("a snapshot message without a db file".to_owned()),
             _ => network.receive(message).map_err(|refused| refused.to_string()),
         };
         if let Err(reason) = received {
             network.count_dropped(link.id);
-            tracing::debug!(remote_peer_id = id_text(link.id), reason, "dropped a message of a peer");
+            tracing::debug!(remote_peer_id = id_text(link.id), reason, "dropped a message from a peer");
         }
     }
 }

@@ -115,7 +115,7 @@ impl SnapshotReceiver {
             (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
         };
         let Ok(_turn) = self.turn.try_lock() else {
-            return Err(unsaved(&"another one is being received"));
+            return Err(unsaved(&"another snapshot is being received"));
         };
         let from = id_text(message.from());
         tracing::info!(remote_snapshot_sender_id = from, index = metadata.index(), "receiving database snapshot");
@@ -203,7 +203,7 @@ pub(crate) enum SaveError {
     Stream(#[from] StreamError),
     #[error("{0}")]
     State(#[from] crate::backend::state::StateError),
-    #[error("the db is at entry {file}, the message at {message}")]
+    #[error("the db file is at entry {file}, but the message is at entry {message}")]
     Index { file: u64, message: u64 },
 }
 

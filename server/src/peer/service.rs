@@ -116,7 +116,7 @@ impl PeerService {
         let from = text_of(&parts.headers, &identity::SERVER_FROM).and_then(id_of).map_or_else(String::new, id_text);
         let received = self.0.receiver.receive(network, Bounded::new(body, receive::PATIENCE)).await;
         received.inspect_err(|(_, reason)| {
-            tracing::warn!(remote_snapshot_sender_id = from, reason, "failed to take a database snapshot");
+            tracing::warn!(remote_snapshot_sender_id = from, reason, "failed to receive a database snapshot");
             network.metrics.snapshots_received_failures.with_label_values(&[&from]).inc();
         })?;
         network.metrics.snapshots_received.with_label_values(&[&from]).inc();
@@ -157,7 +157,7 @@ pub(super) fn greet(peers: &Peers, headers: &HeaderMap) -> Result<(), ErrorRespo
             remote_peer_server_version = text_of(headers, &SERVER_VERSION),
             remote_peer_cluster_id = text_of(headers, &CLUSTER_ID),
             reason = %stranger,
-            "refused a request of a peer"
+            "refused a request from a peer"
         );
         (StatusCode::PRECONDITION_FAILED, stranger.to_string())
     })

@@ -129,7 +129,9 @@ impl Member {
                     is_confirmed = true;
                 }
                 Err(Verdict::Refused(exceeded)) => return Err(Status::resource_exhausted(exceeded.to_string())),
-                Err(Verdict::Repeated) => return Err(Status::unavailable("forebay: this request is on its way")),
+                Err(Verdict::Repeated) => {
+                    return Err(Status::unavailable("forebay: this request is already in progress"));
+                }
             }
         }
     }
@@ -187,7 +189,7 @@ impl Member {
                 return self.wait_for(id, deadline, |raft| raft.propose(propose)).await.map(Some);
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(url, %error, "the leader's answer to a proposal is lost"),
+            Err(error) => tracing::debug!(url, %error, "no response from the leader to a forwarded proposal"),
         }
         Ok(Some(applied.await.ok()))
     }
@@ -215,9 +217,7 @@ impl Member {
     ) -> Result<(), Status> {
         let quotas = quotas_from_json(&json).map_err(|error| Status::invalid_argument(format!("forebay: {error}")))?;
         if policy.is_empty() || policy.len() > 253 {
-            return Err(Status::invalid_argument(
-                "forebay: a policy that has quotas held has a name of 253 bytes at most",
-            ));
+            return Err(Status::invalid_argument("forebay: a policy with quotas needs a name of 1 to 253 bytes"));
         }
         self.linearize(deadline).await?;
         let recorded = self.recorded(policy);

@@ -221,14 +221,14 @@ fn recorded(snapshot: &Snapshot<'_>) -> Vec<Quota> {
         let more = match quotas_from_json(record.value()) {
             Ok(more) => more,
             Err(error) => {
-                tracing::error!(%key, error, "these quotas cannot be held");
+                tracing::error!(%key, error, "cannot parse these stored quotas; they are not enforced");
                 return ControlFlow::Continue(());
             }
         };
         let room = QUOTAS_MAX - quotas.len();
         if more.len() > room {
             let left_out: Vec<&str> = more[room..].iter().map(|quota| &quota.name[..]).collect();
-            tracing::error!(%key, ?left_out, "more than {QUOTAS_MAX} quotas: these, and later records, are not held");
+            tracing::error!(%key, ?left_out, "more than {QUOTAS_MAX} quotas: these and later records are not enforced");
         }
         let is_all = more.len() <= room;
         quotas.extend(more.into_iter().take(room));

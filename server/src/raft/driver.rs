@@ -271,7 +271,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             Ok(()) | Err(Rejected::ProposalDropped) => {}
             Err(rejected) => {
                 self.metrics.messages_rejected.inc();
-                tracing::debug!(%rejected, "ignored a message of a peer");
+                tracing::debug!(%rejected, "ignored a message from a peer");
             }
         }
     }
@@ -412,7 +412,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 EntryType::EntryConfChange => self.apply_conf_change(first)?,
                 EntryType::EntryNormal => self.state_machine.apply(run).map_err(RaftError::Apply)?,
                 EntryType::EntryConfChangeV2 => {
-                    return Err(RaftError::entry(first, &"joint changes of the configuration are not known"));
+                    return Err(RaftError::entry(first, &"joint configuration changes are not supported"));
                 }
             }
             self.node.applied(last.index());

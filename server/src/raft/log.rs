@@ -160,7 +160,11 @@ impl Storage for Log {
         if low <= self.base_index {
             return Err(StorageError::Compacted.into());
         }
-        assert!(high <= self.last() + 1, "invariant: entries up to {high} are asked of a log up to {}", self.last());
+        assert!(
+            high <= self.last() + 1,
+            "invariant: entries up to {high} were requested, but the log ends at {}",
+            self.last()
+        );
         let position = |index: u64| (index - self.base_index - 1) as usize;
         let mut entries: Vec<_> = self.entries.range(position(low)..position(high)).cloned().collect();
         limit_size(&mut entries, max_size.into());

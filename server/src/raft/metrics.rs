@@ -47,17 +47,17 @@ impl RaftMetrics {
             is_learner: gauge("etcd_server_is_learner", "1 while this member is a learner, else 0.")?,
             leader_changes_seen: counter(
                 "etcd_server_leader_changes_seen_total",
-                "How often this member saw another leader.",
+                "Leader changes seen by this member.",
             )?,
             proposals_committed: gauge(
                 "etcd_server_proposals_committed_total",
                 "The index of the last committed entry.",
             )?,
             proposals_applied: gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.")?,
-            proposals_failed: counter("etcd_server_proposals_failed_total", "Proposals that were lost.")?,
+            proposals_failed: counter("etcd_server_proposals_failed_total", "Proposals that failed.")?,
             messages_rejected: counter(
                 "forebay_server_peer_messages_rejected_total",
-                "Messages of other members that raft did not take.",
+                "Messages from other members that raft rejected.",
             )?,
             wal_fsync_seconds: seconds("etcd_disk_wal_fsync_duration_seconds", "How long syncs of the WAL take.")?,
             wal_write_seconds: seconds("etcd_disk_wal_write_duration_seconds", "How long writes to the WAL take.")?,

@@ -218,46 +218,51 @@ impl Node {
         // leader itself. In a transfer request, the sender field names the next leader.
         let is_passed_on = matches!(kind, MsgPropose | MsgReadIndex | MsgTransferLeader);
         let names_other = message.from != raft.id || is_passed_on;
-        require(message.from != 0 && names_other, "it names no other member as its sender")?;
+        require(message.from != 0 && names_other, "the sender is not another member")?;
         let is_local = matches!(kind, MsgHup | MsgBeat | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum);
-        require(!is_local, "it never travels")?;
+        require(!is_local, "the message type is local only")?;
         let may_lack_term = matches!(kind, MsgPropose | MsgReadIndex);
-        require(may_lack_term == (message.term == 0), "its term")?;
+        require(may_lack_term == (message.term == 0), "the term is invalid")?;
         let largest = message.term.max(message.index).max(message.log_term).max(message.reject_hint);
-        require(largest <= COUNTER_MAX, "a counter no log ever reaches")?;
+        require(largest <= COUNTER_MAX, "a term or index is impossibly large")?;
         let is_stale = message.term < raft.term;
         match kind {
             MsgPropose => require(!message.entries.is_empty(), "no entries"),
-            MsgReadIndex | MsgReadIndexResp => require(message.entries.len() == 1, "not one context"),
+            MsgReadIndex | MsgReadIndexResp => require(message.entries.len() == 1, "expected exactly one read context"),
             // A follower would pass the request on, and the library refuses to forward a message twice.
-            MsgTransferLeader => require(raft.state == StateRole::Leader, "this member does not lead"),
-            MsgHeartbeat => require(is_stale || message.commit <= last, "a commit beyond this log"),
+            MsgTransferLeader => require(raft.state == StateRole::Leader, "this member is not the leader"),
+            MsgHeartbeat => {
+                require(is_stale || message.commit <= last, "the commit index is beyond the end of this log")
+            }
             MsgAppend => {
-                require((message.log_term == 0) == (message.index == 0), "its predecessor")?;
+                require((message.log_term == 0) == (message.index == 0), "the previous entry is invalid")?;
                 let follows = message.entries.iter().zip(1..).all(|(entry, n)| entry.index == message.index + n);
-                require(follows, "entries with a gap")?;
+                require(follows, "the entries have a gap")?;
                 let terms_fit = message.entries.iter().all(|e| message.log_term <= e.term && e.term <= message.term);
-                require(terms_fit, "terms of its entries")
+                require(terms_fit, "the entries have invalid terms")
             }
             MsgAppendResponse => {
                 // A leader that has removed itself keeps running for a while, but the library panics if it has no
                 // progress for itself.
                 let is_member = raft.state != StateRole::Leader || raft.prs().get(raft.id).is_some();
-                require(is_member, "a member that was removed does not lead")?;
+                require(is_member, "the sender was removed and is not the leader")?;
                 // Other members ignore these responses, and so does a leader if they are of an earlier term. Their
                 // index may then be beyond this log.
                 let counts = !is_stale && !message.reject && raft.state == StateRole::Leader;
-                require(!counts || message.index <= last, "an index beyond this log")
+                require(!counts || message.index <= last, "the index is beyond the end of this log")
             }
             MsgSnapshot => {
                 let metadata = message.get_snapshot().get_metadata();
                 let term_fits = 0 < metadata.term && metadata.term <= message.term;
-                require(0 < metadata.index && metadata.index <= COUNTER_MAX && term_fits, "its metadata")?;
+                require(
+                    0 < metadata.index && metadata.index <= COUNTER_MAX && term_fits,
+                    "the snapshot metadata is invalid",
+                )?;
                 let conf_state = metadata.get_conf_state();
                 let mut ids: Vec<_> = conf_state.voters.iter().chain(&conf_state.learners).collect();
                 ids.sort_unstable();
                 let distinct = ids.windows(2).all(|pair| pair[0] != pair[1]) && ids.first() != Some(&&0);
-                require(!conf_state.voters.is_empty() && distinct, "its conf state")
+                require(!conf_state.voters.is_empty() && distinct, "the conf state is invalid")
             }
             _ => Ok(()),
         }

@@ -174,8 +174,8 @@ impl OpenedLog {
         tracing::warn!(
             log = last,
             db = applied.index,
-            "the log ends before the db file, so it has lost its end; the member goes on from the db file. In a cluster, \
-             `forebay utl heal --force` replaces a member that may have lost a vote"
+            "the log ends before the db file, so its last entries were lost; the member continues from the db file. \
+             In a cluster, `forebay utl heal --force` replaces a member that may have lost a vote"
         );
         let (voters, learners): (Vec<_>, Vec<_>) = members.members.iter().partition(|member| !member.is_learner);
         let ids = |members: Vec<&MemberRecord>| members.iter().map(|member| member.id).collect();

@@ -20,9 +20,9 @@ pub(super) enum UnsupportedMessage {
     MessageType(i32),
     #[error("entry type {0}")]
     EntryType(i32),
-    #[error("a conf change that does not parse")]
+    #[error("a conf change that cannot be parsed")]
     ConfChange,
-    #[error("a configuration in transition")]
+    #[error("a joint configuration")]
     JointConfState,
 }
 

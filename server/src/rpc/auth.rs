@@ -129,7 +129,7 @@ fn check_password(member: &Member, password: &str) -> Result<(), Status> {
     check_length(password).map_err(|error| Status::unknown(error.to_string()))?;
     let min = member.config().password_min_length;
     if password.chars().count() < min {
-        return Err(Status::invalid_argument(format!("forebay: passwords have at least {min} characters here")));
+        return Err(Status::invalid_argument(format!("forebay: a password must have at least {min} characters")));
     }
     Ok(())
 }
@@ -160,7 +160,7 @@ fn forget(member: &Member, password: &mut String) {
 
 async fn hashed(member: &Member, user: &str, password: String) -> Result<String, Status> {
     if password.chars().count() < SHORT {
-        tracing::warn!(user, "the password is so short that it can be guessed");
+        tracing::warn!(user, "the password is short enough to be guessed");
     }
     member.auth().passwords().hash(user, password).await.map(|hash| to_entry(&hash)).map_err(refused)
 }

@@ -153,7 +153,7 @@ impl Drop for WaitingKey {
         self.runtime.spawn(async move {
             if let Err(status) = caller.txn(&delete).await {
                 // The key is deleted when its lease expires.
-                tracing::warn!(error = status.message(), "failed to delete the key of a caller who went away");
+                tracing::warn!(error = status.message(), "failed to delete the key of a client that disconnected");
             }
         });
     }

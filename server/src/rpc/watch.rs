@@ -39,7 +39,8 @@ pub(super) fn watch(member: &Member, request: Request) -> Response {
 
 /// The memory limit for the list of keys that a stream's watchers read.
 const LISTED_BYTES_MAX: usize = 1 << 20;
-const UNLISTED: &str = "forebay: users or roles changed, and this stream's watchers are judged anew";
+const UNLISTED: &str =
+    "forebay: users or roles changed; create this stream's watchers again to have their permissions checked";
 
 /// The user of a stream.
 struct StreamOwner {

@@ -371,7 +371,7 @@ async fn a_new_password_has_the_least_length_that_was_set_and_an_old_one_stays_g
     people(&node).await;
     let node = node.restart_with(|config| config.password_min_length = 8).await;
     let root = log_in(&node, "root").await;
-    let refused = (Code::InvalidArgument, "forebay: passwords have at least 8 characters here".to_owned());
+    let refused = (Code::InvalidArgument, "forebay: a password must have at least 8 characters".to_owned());
     for short in ["", "passwor"] {
         let add = node.call_with::<AuthUserAddResponse>(ADD_USER, root.clone(), &user("bob", short)).await;
         assert_eq!(refusal(add), refused);

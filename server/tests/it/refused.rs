@@ -67,7 +67,7 @@ async fn refuses(dir: &Arc<TempDir>, path: &Path, cases: &[Case]) {
 async fn a_db_file_that_is_cut_off_flipped_foreign_or_of_another_format_is_refused() {
     let dir = files().await;
     let cases: [Case; 4] = [
-        (|bytes| bytes.truncate(4 * 4096), &["cut off at byte"]),
+        (|bytes| bytes.truncate(4 * 4096), &["truncated at byte"]),
         (|bytes| bytes[2 * 4096..].iter_mut().for_each(|byte| *byte ^= 4), &["at byte"]),
         (|bytes| *bytes = b"SQLite format 3\0".repeat(4096), &["at byte 0", "magic"]),
         (|bytes| [0, 4096].map(|meta| bytes[meta + 20] = 3).into_iter().for_each(drop), &["at byte 0", "version 3"]),

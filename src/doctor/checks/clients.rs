@@ -66,9 +66,9 @@ pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
     let (percent, endpoint, evidence) = used.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
     let next = Access::observe("quota", &endpoint.url);
     Some(match percent {
-        100.0.. => fail("quotas", format!("{full} of {total} full, nothing can be created there: {evidence}"), next),
+        100.0.. => fail("quotas", format!("{full} of {total} quotas are full and refuse new data: {evidence}"), next),
         QUOTA_WARN_PERCENT.. => warn("quotas", format!("nearly full: {evidence}"), next),
-        _ => pass("quotas", format!("the fullest has room: {evidence}")),
+        _ => pass("quotas", format!("the fullest quota has room: {evidence}")),
     })
 }
 
@@ -84,24 +84,24 @@ pub(super) fn load(facts: &Facts) -> Finding {
     let Some((endpoint, top)) = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.top.as_ref()?)))
     else {
         if let Some(next) = as_operator(facts) {
-            return skip("load", "the gateway tells who asks for what to its operator alone", next);
+            return skip("load", "the gateway shows its clients' load only to the operator", next);
         }
         let next = facts.access.gateway(&all(facts));
-        return skip("load", "members do not tell who asks for what; a gateway of this machine does", next);
+        return skip("load", "members do not report load by client; a local gateway does", next);
     };
     let rows = top["rows"].as_array().into_iter().flatten();
     let heaviest = rows.max_by(|a, b| {
         a["loadBytesPerSecond"].as_f64().unwrap_or(0.0).total_cmp(&b["loadBytesPerSecond"].as_f64().unwrap_or(0.0))
     });
     let (refused, all) = (top["all"]["refused"].as_u64().unwrap_or(0), top["all"]["requests"].as_u64().unwrap_or(0));
-    let Some(row) = heaviest else { return pass("load", "nobody asked anything in the last seconds") };
+    let Some(row) = heaviest else { return pass("load", "no requests in the last seconds") };
     let text = |key: &str| row[key].as_str().unwrap_or_default();
     let share = row["bytes"].as_f64().unwrap_or(0.0) / top["all"]["bytes"].as_f64().unwrap_or(1.0).max(1.0) * 100.0;
     let evidence = format!(
-        "heaviest is {} with {} of {}: {}/s, {share:.0} % of all; {refused} of {all} requests refused",
+        "the heaviest client is {} with {} of {}: {}/s, {share:.0} % of all load; {refused} of {all} requests refused",
         text("client"),
         text("rpc"),
-        Some(text("prefix")).filter(|prefix| !prefix.is_empty()).unwrap_or("keys without a folder"),
+        Some(text("prefix")).filter(|prefix| !prefix.is_empty()).unwrap_or("keys without a prefix"),
         bytes(row["loadBytesPerSecond"].as_f64().unwrap_or(0.0)),
     );
     if refused * 20 > all {
@@ -121,7 +121,7 @@ pub(super) fn policy(facts: &Facts) -> Finding {
         return match (status, problems) {
             (0, 0) => pass("policy", format!("{path} is good")),
             (0, warnings) => warn("policy", format!("{path} has {warnings} warnings"), check),
-            _ => fail("policy", format!("{path} is wrong in {problems} places"), check),
+            _ => fail("policy", format!("{path} has {problems} errors"), check),
         };
     }
     let is_stale = |endpoint: &&Endpoint| {
@@ -129,20 +129,19 @@ pub(super) fn policy(facts: &Facts) -> Finding {
         current == Some(0.0) || endpoint.policy.as_ref().is_some_and(|policy| policy["current"] == false)
     };
     if let Some(endpoint) = facts.endpoints.iter().find(is_stale) {
-        let evidence = format!("{} keeps an older policy: its file cannot be used, and its log says why", endpoint.url);
+        let evidence =
+            format!("{} still uses an older policy: its policy file is invalid, and its log says why", endpoint.url);
         return warn("policy", evidence, Access::observe("policy status", &endpoint.url));
     }
     let in_force = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.policy.as_ref()?)));
     match (in_force, as_operator(facts)) {
-        (None, Some(next)) => skip("policy", "the gateway tells its operator alone which policy is in force", next),
-        (None, None) => skip(
-            "policy",
-            "no policy file was named, and no endpoint is a gateway of this machine",
-            "forebay policy default",
-        ),
+        (None, Some(next)) => skip("policy", "the gateway shows its active policy only to the operator", next),
+        (None, None) => {
+            skip("policy", "no policy file was given, and no endpoint is a local gateway", "forebay policy default")
+        }
         (Some((_, policy)), _) => {
             let name = policy["name"].as_str().unwrap_or_default();
-            pass("policy", format!("{name} is in force, {} rules", policy["rules"].as_array().map_or(0, Vec::len)))
+            pass("policy", format!("{name} is active, {} rules", policy["rules"].as_array().map_or(0, Vec::len)))
         }
     }
 }

@@ -74,7 +74,7 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
     let status = ctl(facts, "endpoint status -w table");
     if let Some((_, first)) = statuses(facts).next() {
         if let Some((endpoint, _)) = statuses(facts).find(|(_, status)| status.leader == 0) {
-            findings.push(fail("leader", format!("{} knows no leader: no write is taken there", endpoint.url), status));
+            findings.push(fail("leader", format!("{} has no leader and accepts no writes", endpoint.url), status));
         } else if let Some((endpoint, other)) = statuses(facts).find(|(_, other)| other.leader != first.leader) {
             let evidence = format!(
                 "{} follows {:x} in term {}, others {:x} in term {}",
@@ -101,8 +101,8 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     if let Some(first) = down.first() {
         let names: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
         let more = match bearable.checked_sub(down.len()) {
-            None => "without a majority, no write is taken".to_owned(),
-            Some(0) => "if one more fails, no write is taken".to_owned(),
+            None => "without a majority, no write is accepted".to_owned(),
+            Some(0) => "if one more fails, no write is accepted".to_owned(),
             Some(more) => format!("{more} more may fail"),
         };
         let evidence = format!("{} of {voters} members down: {}; {more}", down.len(), names.join(", "));
@@ -114,14 +114,14 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     };
     let unstarted = list.members.iter().find(|member| member.name.is_empty());
     Some(if let Some(other) = lists.iter().find(|other| other.members != list.members) {
-        fail("members", format!("{} and {} name different members", list.url, other.url), next)
+        fail("members", format!("{} and {} list different members", list.url, other.url), next)
     } else if let Some(member) = unstarted {
         warn("members", format!("member {:x} was added and never started", member.id), next)
     } else if voters.is_multiple_of(2) {
-        let evidence = format!("{voters} voters bear the loss of {bearable}, no more than {} would", voters - 1);
+        let evidence = format!("{voters} voters tolerate the loss of {bearable}, no more than {} would", voters - 1);
         warn("members", evidence, next)
     } else {
-        pass("members", format!("{voters} voters bear the loss of {bearable}"))
+        pass("members", format!("{voters} voters tolerate the loss of {bearable}"))
     })
 }
 
@@ -156,9 +156,9 @@ pub(super) fn elections(facts: &Facts) -> Finding {
 /// Releases that fixed a loss of data: the version and what it fixed. Older patch releases of the same minor version
 /// are affected.
 const MENDED: [(u64, u64, u64, &str); 3] = [
-    (3, 4, 22, "3.4.22 mends loss of data after a crash while defragmenting"),
+    (3, 4, 22, "3.4.22 fixes data loss after a crash during defragmentation"),
     (3, 5, 3, "3.5.0 to 3.5.2 can corrupt data after a crash"),
-    (3, 5, 6, "3.5.3 to 3.5.5 mend more inconsistencies"),
+    (3, 5, 6, "3.5.3 to 3.5.5 fix more inconsistencies"),
 ];
 
 pub(super) fn versions(facts: &Facts) -> Finding {
@@ -190,7 +190,7 @@ pub(super) fn versions(facts: &Facts) -> Finding {
         let faulty = found.iter().filter_map(|version| {
             let release = Version::parse(version)?;
             let faults: Vec<&str> = releases::faults(release).map(|fault| fault.what).collect();
-            (!faults.is_empty()).then(|| format!("; one of {version} {}", faults.join(", ")))
+            (!faults.is_empty()).then(|| format!("; a member of {version} {}", faults.join(", ")))
         });
         let oldest = found.iter().filter_map(|version| Version::parse(version)).min();
         let upgrade = match oldest.and_then(releases::upgrade_of) {

@@ -28,7 +28,7 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     if found.is_in_use {
         findings.push(skip(
             "data-dir",
-            format!("{path} is in use: ask its member"),
+            format!("{path} is in use: examine the running member instead"),
             "forebay doctor --endpoints 127.0.0.1:2379",
         ));
     }
@@ -39,7 +39,7 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     }
     if let Some(db) = &found.db {
         let evidence = format!(
-            "every page of the db file checks: {} keys at revision {}, {} of {} in use, {} WAL files",
+            "every page of the db file is valid: {} keys at revision {}, {} of {} in use, {} WAL files",
             db.keys,
             db.revision,
             bytes(db.in_use as f64),
@@ -51,11 +51,11 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
                 fail("data-dir", format!("there is no WAL beside the db file of {path}"), format!("ls -laR {path}"))
             }
             (_, 0) => pass("data-dir", evidence),
-            _ => warn("data-dir", format!("{evidence}; an alarm is on"), "forebay ctl alarm list"),
+            _ => warn("data-dir", format!("{evidence}; an alarm is raised"), "forebay ctl alarm list"),
         });
     }
     if let Some(free) = found.free_bytes.filter(|free| *free < 1 << 30) {
-        findings.push(warn("disk", format!("{} are free below {path}", bytes(free as f64)), format!("df -h {path}")));
+        findings.push(warn("disk", format!("{} free in {path}", bytes(free as f64)), format!("df -h {path}")));
     }
     findings
 }
@@ -66,7 +66,7 @@ pub(super) fn log(log: &Log) -> Finding {
         return fail("log", format!("{path}: {error}"), format!("ls -la {path}"));
     }
     let telling: Vec<String> = log.telling.iter().map(|(meaning, count)| format!("{count} of {meaning}")).collect();
-    let telling = if telling.is_empty() { String::new() } else { format!("; lines that tell: {}", telling.join(", ")) };
+    let telling = if telling.is_empty() { String::new() } else { format!("; notable lines: {}", telling.join(", ")) };
     match &log.last_error {
         Some(last) => {
             let next = format!(r#"grep -E '"level":"(error|fatal|panic)"|[EC] \|' {path}"#);
@@ -85,7 +85,7 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let alarms: Vec<&str> = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms).map(String::as_str).collect();
     if alarms.contains(&"CORRUPT") {
         let next = ctl(facts, "endpoint hashkv --cluster");
-        return fail("space", "alarm CORRUPT: members hold different keys", next);
+        return fail("space", "alarm CORRUPT: members have different data", next);
     }
     if alarms.contains(&"NOSPACE") {
         let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
@@ -138,8 +138,8 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     };
     Some(if failures > 0.0 {
         let evidence = format!(
-            "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the \
-             member, and refill it from the others with `forebay utl heal`"
+            "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the member, \
+             and repair it from the others with `forebay utl heal`"
         );
         fail("memory", evidence, ctl(facts, "endpoint hashkv --cluster"))
     } else if pressure >= 2.0 {
@@ -234,7 +234,7 @@ pub(super) fn data(facts: &Facts) -> Finding {
     let many = if compacted > 0.0 { 1_000_000.0 } else { 25_000.0 };
     if kept > 5_000_000.0 || (kept > many && kept > 20.0 * keys) {
         let evidence =
-            format!("{evidence}: nobody compacts; the members' --auto-compaction-retention does it for good");
+            format!("{evidence}: the history is not being compacted; set --auto-compaction-retention on the members");
         return warn("data", evidence, ctl(facts, &format!("compact {}", status.revision)));
     }
     pass("data", evidence)
@@ -256,7 +256,7 @@ pub(super) fn backups(facts: &Facts) -> Finding {
     if let Some(backup) = &facts.backups {
         let dir = backup.dir.display().to_string();
         return match &backup.newest {
-            None => fail("backups", format!("{dir} holds none"), save(&dir)),
+            None => fail("backups", format!("{dir} contains no backup"), save(&dir)),
             Some((name, age, size)) => {
                 judged(&dir, *age, format!("the newest is {name}, {} old, {}", shown(*age), bytes(*size as f64)))
             }
@@ -268,8 +268,8 @@ pub(super) fn backups(facts: &Facts) -> Finding {
         Some((labels.get("dir"), written))
     });
     match reported.max_by(|a, b| a.1.total_cmp(&b.1)) {
-        None => skip("backups", "no --backups folder was named", save(".")),
-        Some((dir, written)) if written <= 0.0 => fail("backups", format!("{dir} holds none"), save(&dir)),
+        None => skip("backups", "no --backups directory was given", save(".")),
+        Some((dir, written)) if written <= 0.0 => fail("backups", format!("{dir} contains no backup"), save(&dir)),
         Some((dir, written)) => {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             let age = now.saturating_sub(Duration::from_secs_f64(written));

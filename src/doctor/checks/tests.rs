@@ -137,9 +137,9 @@ fn members_behind_a_gateway_that_are_down_are_counted() {
     assert_eq!(members([2, 2, 2]).verdict, Verdict::Pass);
     let one = members([2, 0, 2]);
     assert_eq!(one.verdict, Verdict::Fail);
-    assert_eq!(one.evidence, "1 of 3 members down: http://10.0.0.2:2379; if one more fails, no write is taken");
+    assert_eq!(one.evidence, "1 of 3 members down: http://10.0.0.2:2379; if one more fails, no write is accepted");
     assert!(one.next.expect("a command").starts_with("ssh 10.0.0.2 "));
-    assert!(members([0, 0, 2]).evidence.ends_with("without a majority, no write is taken"));
+    assert!(members([0, 0, 2]).evidence.ends_with("without a majority, no write is accepted"));
     let without_list = found("members", |facts| {
         facts.endpoints.truncate(1);
         facts.endpoints[0].members.clear();
@@ -205,7 +205,7 @@ fn quotas_are_found_before_and_when_they_are_full() {
 fn members_that_disagree_are_even_or_never_started_are_found() {
     assert_eq!(verdict("members", |facts| drop(facts.endpoints[1].members.pop())), Verdict::Fail);
     let even = |facts: &mut Facts| facts.endpoints.iter_mut().for_each(|endpoint| drop(endpoint.members.pop()));
-    assert!(found("members", even).evidence.starts_with("2 voters bear the loss of 0"));
+    assert!(found("members", even).evidence.starts_with("2 voters tolerate the loss of 0"));
     let unstarted =
         |facts: &mut Facts| facts.endpoints.iter_mut().for_each(|endpoint| endpoint.members[2].name.clear());
     assert_eq!(verdict("members", unstarted), Verdict::Warn);

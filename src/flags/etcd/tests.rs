@@ -254,7 +254,7 @@ fn flags_without_meaning_are_accepted_with_a_reason() {
     let (_, notices) = config(&["--backend-bbolt-freelist-type=map", "--v", "--enable-pprof=false"], &[]);
     let said: Vec<&str> = notices
         .iter()
-        .filter(|notice| notice.message.starts_with("flag has no meaning here"))
+        .filter(|notice| notice.message.starts_with("flag has no effect in Forebay"))
         .map(|notice| notice.fields[0].1.as_str())
         .collect();
     assert_eq!(said, ["backend-bbolt-freelist-type", "enable-pprof", "v"]);

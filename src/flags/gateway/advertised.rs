@@ -36,9 +36,9 @@ pub(super) fn registration(s: &Settings, own_urls: &[Url]) -> Result<Option<Regi
     let address = match (&s.registered_address[..], own_urls) {
         ("", []) => {
             return Err(Problem::new(
-                "--resolver-prefix registers where clients reach the gateway, and that is not known",
+                "--resolver-prefix registers the gateway's client URL, but that URL is not known",
             )
-            .hint("say it with --advertise-client-urls"));
+            .hint("set --advertise-client-urls"));
         }
         // Clients with etcd's name resolver need an address without a scheme.
         ("", [first, ..]) => first.as_str().trim_start_matches("https://").trim_start_matches("http://").to_owned(),

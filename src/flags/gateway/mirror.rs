@@ -22,7 +22,7 @@ const MAX_BYTES_LEAST: u64 = 16 << 20;
 /// Returns the mirror's configuration, or `None` if the mirror is off.
 pub(super) fn validate(s: &Settings) -> Result<Option<MirrorFlags>, Problem> {
     let max_bytes = bytes(&s.mirror_max_bytes).filter(|bytes| *bytes >= MAX_BYTES_LEAST).ok_or_else(|| {
-        Problem::new(format!("--mirror-max-bytes of {} is no size of 16MiB or more", go::quote(&s.mirror_max_bytes)))
+        Problem::new(format!("--mirror-max-bytes of {} is not a size of 16MiB or more", go::quote(&s.mirror_max_bytes)))
             .hint("write bytes, or a number with KiB, MiB or GiB: --mirror-max-bytes=1GiB")
     })?;
     let progress_interval = server::progress_interval(s.watch_progress_notify_interval);
@@ -35,12 +35,9 @@ pub(super) fn validate(s: &Settings) -> Result<Option<MirrorFlags>, Problem> {
 pub(super) fn user(s: &Settings) -> Result<Option<(String, String)>, Problem> {
     match (s.upstream_user.as_str(), s.upstream_password_file.as_str()) {
         ("", "") => Ok(None),
-        ("", _) => {
-            Err(Problem::new("--upstream-password-file is given without a user")
-                .hint("name the user with --upstream-user"))
-        }
+        ("", _) => Err(Problem::new("--upstream-password-file is given without a user").hint("set --upstream-user")),
         (user, "") => Err(Problem::new(format!("--upstream-user={user} is given without a password"))
-            .hint("put it into a file and name that with --upstream-password-file")),
+            .hint("put the password into a file and set --upstream-password-file")),
         (user, path) => {
             let password = fs::read_to_string(path)
                 .map_err(|error| Problem::new(format!("--upstream-password-file {path}: {error}")))?;

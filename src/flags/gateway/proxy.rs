@@ -39,7 +39,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
         flag("endpoints", Other(Kind::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty."),
-        flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Under TLS with --cert-file or --auto-tls."),
+        flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Uses TLS with --cert-file or --auto-tls."),
         flag("advertise-client-url", Other(Kind::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty."),
         flag("metrics-addr", Urls(|s| &mut s.listen_metrics_urls), "Additional URL for metrics and health."),
         flag("dial-keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often connections to the endpoints are pinged; 6s at least, 10s when 0."),
@@ -47,11 +47,11 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag("max-send-bytes", Other(Kind::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
         flag("listen-cipher-suites", List(|s| &mut s.tls.cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
         flag("debug", Other(Kind::Bool, debug), "Same as --log-level=debug."),
-        unused("max-recv-bytes", Kind::Int, "answers of any size are passed on"),
+        unused("max-recv-bytes", Kind::Int, "responses of any size are forwarded"),
         unused("permit-without-stream", Kind::Bool, "idle connections are pinged anyway"),
         unused("enable-pprof", Kind::Bool, "there is no Go runtime to profile"),
         unused("experimental-leasing-prefix", Kind::Text, "the mirror answers linearizable reads"),
-        unused("experimental-serializable-ordering", Kind::Bool, "no client goes back in time"),
+        unused("experimental-serializable-ordering", Kind::Bool, "clients never see an older revision anyway"),
         unused("experimental-enable-grpc-logging", Kind::Bool, "`forebay tap` shows every request"),
     ];
     flags.extend(super::flags().into_iter().filter(|own| own.name != "endpoints"));
@@ -93,7 +93,7 @@ pub fn load(args: &[String], env: &Environment) -> Result<Asked<GatewayConfig>, 
     }
     for (flag, _) in flags.iter().zip(&origins).filter(|(_, origin)| **origin != Origin::Default) {
         if let Some(because) = flag.unused() {
-            let notice = Notice::new(Level::Warn, "flag has no meaning here - ignoring");
+            let notice = Notice::new(Level::Warn, "flag has no effect in Forebay - ignoring");
             notices.push(notice.with("flag-name", flag.name).with("reason", because));
         }
     }

@@ -69,11 +69,11 @@ fn the_printed_configuration_tells_origins_and_can_be_read_again() {
 
 #[test]
 fn what_cannot_work_is_refused_at_once_and_all_of_it() {
-    assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an etcd to stand in front of"]);
+    assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an upstream etcd"]);
     assert_eq!(
         texts(&["--endpoints=unixs://a:1,a:1,a:1", "--keepalive-time=1s", "--log-format=xml", "--connections=0"], &[]),
         [
-            "endpoint \"unixs://a:1\": sockets on disk are not supported here",
+            "endpoint \"unixs://a:1\": unix sockets are not supported as endpoints",
             "endpoint a:1 is given twice",
             "--keepalive-time of 1s is too short: etcd drops clients that ping so often",
             "--connections must be 1 to 64 (set to 0)",
@@ -102,13 +102,16 @@ fn tls_flags_that_would_protect_nothing_are_refused() {
     for (args, text) in [
         (
             ["--endpoints=http://a", "--cacert=ca"].as_slice(),
-            "--cacert, --cert and --insecure-skip-tls-verify are about https endpoints, and there is none",
+            "--cacert, --cert and --insecure-skip-tls-verify apply to https endpoints, but no endpoint uses https",
         ),
         (&["--endpoints=https://a", "--cert=c"], "--cert and --key must both be given, or neither"),
-        (&["--endpoints=a", "--client-crl-file=c"], "--client-crl-file verifies nobody without --trusted-ca-file"),
+        (
+            &["--endpoints=a", "--client-crl-file=c"],
+            "--client-crl-file cannot verify certificates without --trusted-ca-file",
+        ),
         (
             &["--endpoints=a", "--cert-file=c", "--key-file=k"],
-            "--cert-file and --key-file are given, and nothing is listened on under TLS",
+            "--cert-file and --key-file are given, but no listen URL uses TLS",
         ),
         (
             &["--endpoints=a", "--listen-metrics-urls=https://127.0.0.1:1"],

@@ -89,12 +89,12 @@ pub(super) fn flags() -> Vec<Flag<Settings>> {
         flag(UPSTREAM, "insecure-skip-tls-verify", Bool(|s| &mut s.tls.insecure_skip_verify), "Do not verify the endpoints' certificates. For tests only: anyone on the network path can read and change all data."),
         flag(CLIENTS, "cert-file", Text(|s| &mut s.tls.cert_file), "File with the server certificate for clients."),
         flag(CLIENTS, "key-file", Text(|s| &mut s.tls.key_file), "File with the certificate's key."),
-        flag(CLIENTS, "auto-tls", Bool(|s| &mut s.tls.auto_tls), "Make a certificate for clients when none is given."),
+        flag(CLIENTS, "auto-tls", Bool(|s| &mut s.tls.auto_tls), "Generate a self-signed certificate for clients if none is given."),
         flag(CLIENTS, "data-dir", Text(|s| &mut s.tls.data_dir), "Directory for that certificate, in fixtures/proxy; default.proxy when empty. If given, it also holds the mirror's file."),
         flag(CLIENTS, "self-signed-cert-validity", Uint(|s| &mut s.tls.self_signed_cert_validity), "Validity of that certificate in years; 1 when 0."),
         flag(CLIENTS, "client-cert-auth", Bool(|s| &mut s.tls.client_cert_auth), "Refuse clients without a certificate."),
         flag(CLIENTS, "trusted-ca-file", Text(|s| &mut s.tls.trusted_ca_file), "File with the CAs that sign client certificates."),
-        flag(CLIENTS, "client-crl-file", Text(|s| &mut s.tls.crl_file), "Certificates of clients that were revoked."),
+        flag(CLIENTS, "client-crl-file", Text(|s| &mut s.tls.crl_file), "File with the revocation list for client certificates."),
         flag(CLIENTS, "client-cert-allowed-hostname", List(|s| &mut s.tls.allowed_hostname), "Host names; a client's certificate must have one of them."),
         flag(CLIENTS, "tls-min-version", Text(|s| &mut s.tls.min_version), "TLS1.2 or TLS1.3; TLS1.2 when empty."),
         flag(CLIENTS, "tls-max-version", Text(|s| &mut s.tls.max_version), "TLS1.2 or TLS1.3; the newest when empty."),
@@ -141,12 +141,12 @@ impl TlsSettings {
         {
             problem(
                 format!("TLS key/cert (--cert-file, --key-file) must be provided for {url} with HTTPS scheme"),
-                "give both files, or --auto-tls to have a certificate made",
+                "give both files, or --auto-tls to generate a certificate",
             );
         }
         if has_files && !listening.iter().any(Url::is_tls) {
             problem(
-                "--cert-file and --key-file are given, and nothing is listened on under TLS".to_owned(),
+                "--cert-file and --key-file are given, but no listen URL uses TLS".to_owned(),
                 "write https:// in --listen-client-urls",
             );
         }
@@ -155,7 +155,7 @@ impl TlsSettings {
         }
         if self.is_about_upstream() && !uses_tls {
             problem(
-                "--cacert, --cert and --insecure-skip-tls-verify are about https endpoints, and there is none"
+                "--cacert, --cert and --insecure-skip-tls-verify apply to https endpoints, but no endpoint uses https"
                     .to_owned(),
                 "write https:// before the endpoints, or no scheme at all",
             );

@@ -8,7 +8,7 @@ use crate::flags::{
 };
 
 /// Their heading on the help page.
-pub const OLDER: &str = "Of etcd 3.4 to 3.6, accepted with a warning";
+pub const OLDER: &str = "Flags of etcd 3.4 to 3.6, accepted with a warning";
 
 /// Flags that were renamed only by dropping `experimental-`.
 const EXPERIMENTAL: [&str; 17] = [
@@ -32,7 +32,7 @@ const EXPERIMENTAL: [&str; 17] = [
 ];
 
 /// The advice for flags of the etcd 2 proxy.
-const NO_V2_PROXY: &str = "leave it out, the proxy of etcd 2 is gone";
+const NO_V2_PROXY: &str = "leave it out, the etcd v2 proxy is not supported";
 
 /// Returns the rows for older flags. `current` are the rows of etcd 3.7.
 #[rustfmt::skip] // keeps one flag per row
@@ -61,12 +61,12 @@ pub(super) fn flags(current: &[Flag<Settings>]) -> Vec<Flag<Settings>> {
         gate("experimental-txn-mode-write-with-shared-buffer", |s, on| s.feature_gates.add(&format!("TxnModeWriteWithSharedBuffer={on}")), "write --feature-gates=TxnModeWriteWithSharedBuffer=true"),
         older("debug", Slot::Other(Kind::Bool, debug), Today::Advice("write --log-level=debug")),
         renamed("log-output", "log-outputs"),
-        ignored("experimental-backend-bbolt-freelist-type", Kind::Text, "leave it out, the database engine has no such choice"),
-        ignored("log-package-levels", Kind::Text, "write --log-level, which is for all parts"),
-        older("discovery", Slot::Text(|s| &mut s.discovery_url), Today::Advice("name the members in --initial-cluster")),
+        ignored("experimental-backend-bbolt-freelist-type", Kind::Text, "leave it out, the database engine has no such option"),
+        ignored("log-package-levels", Kind::Text, "use --log-level, which applies to all packages"),
+        older("discovery", Slot::Text(|s| &mut s.discovery_url), Today::Advice("list the members in --initial-cluster")),
         ignored("discovery-proxy", Kind::Text, "leave it out, the discovery service is not built in"),
-        ignored("enable-v2", Kind::Bool, "leave it out, the API of etcd 2 is not served"),
-        ignored("experimental-enable-v2v3", Kind::Text, "leave it out, the API of etcd 2 is not served"),
+        ignored("enable-v2", Kind::Bool, "leave it out, the etcd v2 API is not served"),
+        ignored("experimental-enable-v2v3", Kind::Text, "leave it out, the etcd v2 API is not served"),
         ignored("next-cluster-version-compatible", Kind::Bool, "leave it out, members of the next release may join"),
         older("proxy", Slot::Other(Kind::Choice(&["off", "readonly", "on"]), proxy), Today::Advice(NO_V2_PROXY)),
         ignored("proxy-failure-wait", Kind::Uint, NO_V2_PROXY),
@@ -88,6 +88,6 @@ fn debug(settings: &mut Settings, on: &str) -> Result<(), String> {
 fn proxy(_: &mut Settings, mode: &str) -> Result<(), String> {
     match mode {
         "off" => Ok(()),
-        _ => Err("the proxy of etcd 2 is gone, run `forebay gateway --endpoints=HOST:2379` instead".to_owned()),
+        _ => Err("the etcd v2 proxy is not supported, run `forebay gateway --endpoints=HOST:2379` instead".to_owned()),
     }
 }

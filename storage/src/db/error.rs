@@ -18,7 +18,7 @@ pub enum Error {
     #[error("{}: no space to grow to {length} bytes: {source}", path.display())]
     NoSpace { path: PathBuf, length: u64, source: io::Error },
     /// A defragmentation was stopped because a writer was waiting.
-    #[error("{}: not written anew, since writers would wait for it", path.display())]
+    #[error("{}: defragmentation was aborted because it would block writers", path.display())]
     GivenUp { path: PathBuf },
     /// Another process has the file open.
     #[error("{}: locked by another process", path.display())]
@@ -27,7 +27,7 @@ pub enum Error {
     #[error("{}: no valid meta page (page 0 at byte 0: {first}; page 1: {second})", path.display())]
     NoMeta { path: PathBuf, first: String, second: String },
     /// The file is shorter than its meta page says.
-    #[error("{}: cut off at byte {length}: expected {promised} bytes, as the meta page says, found {length}", path.display())]
+    #[error("{}: truncated at byte {length}: expected {promised} bytes, as the meta page says, found {length}", path.display())]
     Truncated { path: PathBuf, length: u64, promised: u64 },
     /// A page does not hold what its place in the tree requires.
     #[error("{}: page {page} at byte {offset}: expected {expected}, found {found}", path.display())]
@@ -45,14 +45,14 @@ pub enum Error {
     #[error("bucket {:?} not found", String::from_utf8_lossy(.0))]
     NoBucket(Vec<u8>),
     /// The key belongs to a bucket but the caller wants a value, or the other way round.
-    #[error("key {:?} holds a bucket where a value is wanted, or the reverse", String::from_utf8_lossy(.0))]
+    #[error("key {:?} is a bucket where a value was expected, or the reverse", String::from_utf8_lossy(.0))]
     WrongKind(Vec<u8>),
     /// Keys have 1 to 32768 bytes.
-    #[error("key of {0} bytes, allowed are 1 to 32768")]
+    #[error("key of {0} bytes; the allowed size is 1 to 32768")]
     KeySize(usize),
     /// Values have at most 1 GiB. So the offsets in a page with up to four of them fit into 32 bits, which bbolt does
     /// not check.
-    #[error("value of {0} bytes, allowed are at most 1073741824")]
+    #[error("value of {0} bytes; the maximum is 1073741824")]
     ValueSize(usize),
 }
 

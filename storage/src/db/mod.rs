@@ -347,7 +347,7 @@ fn is_uncreated(file: &dyn DiskFile, length: u64, page_size: usize) -> std::io::
     let mut content = vec![0; image_bytes + 1];
     let read = file.read_at(&mut content, 0)?;
     if read as u64 != length {
-        return Err(std::io::Error::other(format!("the disk says the file has {length} bytes, and gave {read}")));
+        return Err(std::io::Error::other(format!("the file has {length} bytes, but only {read} could be read")));
     }
     content.truncate(read);
     Ok(meta::is_torn_creation(&content, page_size))

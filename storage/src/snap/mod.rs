@@ -117,7 +117,7 @@ impl Snapshots {
                 Ok(_) => {}
                 Err(SnapError::Broken { reason, .. }) => {
                     if self.0.load(&path).is_ok() {
-                        let twice = io::Error::other("the disk gave something else when it was read again");
+                        let twice = io::Error::other("the disk returned different data when it was read again");
                         return Err(failed("read", &path, twice));
                     }
                     let broken = self.0.dir.join(format!("{name}.broken"));
@@ -207,7 +207,7 @@ fn read_all(file: &dyn DiskFile) -> io::Result<Bytes> {
     let mut bytes = vec![0; length.saturating_add(1)];
     let read = file.read_at(&mut bytes, 0)?;
     if read != length {
-        return Err(io::Error::other(format!("the disk says the file has {length} bytes, and gave {read}")));
+        return Err(io::Error::other(format!("the file has {length} bytes, but only {read} could be read")));
     }
     bytes.truncate(read);
     Ok(bytes.into())

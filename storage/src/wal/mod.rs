@@ -480,7 +480,7 @@ fn confirm_end(segment: &Segment, path: &Path, crc: Option<u32>, end: u64, was_t
         Step::Record { .. } => "a record",
     };
     let expected = if was_torn { "a torn record" } else { "the end" };
-    let twice = format!("the disk gave {expected} at offset {end}, and {found} when it was read again");
+    let twice = format!("the disk returned {expected} at offset {end}, and {found} when it was read again");
     Err(io::Error::other(twice)).context("read", path)
 }
 
@@ -499,7 +499,7 @@ fn keep_broken(disk: &dyn Disk, segment: &Segment, path: &Path, offset: u64) -> 
         at += read as u64;
     }
     copy.sync_data().context("sync", &broken)?;
-    tracing::warn!(path = %path.display(), offset, "cut a torn write off the WAL; the file as it was has suffix .broken");
+    tracing::warn!(path = %path.display(), offset, "removed a torn write from the WAL; the original file has suffix .broken");
     Ok(())
 }
 

@@ -167,7 +167,7 @@ impl<'f> Reader<'f> {
                 Some(crc) => (format!("checksum {:08x}", record.chain(crc)), format!("{:08x}", record.crc)),
                 None => ("a crc record without data".to_owned(), format!("{} bytes", record.data.len())),
             },
-            _ => (format!("a record of {} bytes", length.record), "bytes that are none".to_owned()),
+            _ => (format!("a record of {} bytes", length.record), "bytes that are not a record".to_owned()),
         };
         self.corrupt(offset, expected, found)
     }

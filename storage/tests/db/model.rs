@@ -366,7 +366,7 @@ fn keys_and_values_out_of_bounds_are_refused() {
     let db = Db::open(directory.path().join("db"), Options::default()).unwrap();
     let mut txn = db.begin_write().unwrap();
     let mut bucket = txn.create_bucket_if_missing(b"key").unwrap();
-    assert_eq!(bucket.put(b"", b"").unwrap_err().to_string(), "key of 0 bytes, allowed are 1 to 32768");
+    assert_eq!(bucket.put(b"", b"").unwrap_err().to_string(), "key of 0 bytes; the allowed size is 1 to 32768");
     bucket.put(&[1; 32768], b"").unwrap();
     assert!(bucket.put(&[1; 32769], b"").is_err());
     assert_eq!(txn.bucket(b"absent").unwrap_err().to_string(), "bucket \"absent\" not found");

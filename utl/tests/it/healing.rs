@@ -71,5 +71,5 @@ fn a_member_that_runs_or_is_not_there_is_not_touched() {
     assert!(files.damage(WAIT).unwrap_err().to_string().contains("locked by another process"));
     drop(running);
     let nowhere = Files { data_dir: dir.path().join("typo"), wal_dir: None };
-    assert!(nowhere.damage(WAIT).unwrap_err().to_string().contains("is no directory"));
+    assert!(nowhere.damage(WAIT).unwrap_err().to_string().contains("is not a directory"));
 }

@@ -113,7 +113,7 @@ async fn a_history_that_nobody_compacts_is_found() {
         .output()
         .unwrap();
     assert!(put.status.success(), "{put:?}");
-    examine(&[&endpoint]).unwrap().expect("data", "WARN", "nobody compacts").unwrap();
+    examine(&[&endpoint]).unwrap().expect("data", "WARN", "not being compacted").unwrap();
     let mut kv = KvClient::new(session::connect(&target).await.unwrap());
     kv.compact(CompactionRequest { revision: 25_000, physical: true }).await.unwrap();
     examine(&[&endpoint]).unwrap().expect("data", "PASS", "since the last compaction").unwrap();

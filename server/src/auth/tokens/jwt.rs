@@ -43,19 +43,19 @@ pub struct JwtOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
     /// There is no algorithm with this name.
-    #[error("{0:?} is no sign-method; there are HS, RS, PS and ES with 256, 384 and 512, and EdDSA")]
+    #[error("unknown sign-method {0:?}; use HS, RS, PS or ES with 256, 384 or 512, or EdDSA")]
     Method(String),
     /// A file cannot be read.
     #[error("cannot read {path}: {error}")]
     Read { path: PathBuf, error: io::Error },
     /// There is no key file, or the secret is empty.
-    #[error("{0} needs priv-key or pub-key, and a shared secret is priv-key")]
+    #[error("{0} needs priv-key or pub-key; pass a shared secret as priv-key")]
     NoKey(String),
     /// A file has no key for the algorithm.
-    #[error("{path} holds no key for {method}: {reason}")]
+    #[error("{path} contains no key for {method}: {reason}")]
     Key { path: PathBuf, method: String, reason: String },
     /// The public key does not verify signatures of the private key.
-    #[error("pub-key and priv-key are not of one pair")]
+    #[error("pub-key does not match priv-key")]
     Mismatch,
 }
 
@@ -164,7 +164,7 @@ fn section(pem: &[u8], is_wanted: impl Fn(SectionKind) -> bool) -> Result<(Secti
             return Ok((kind, der));
         }
     }
-    Err("there is no such section in it".to_owned())
+    Err("the file has no PEM section of the required type".to_owned())
 }
 
 impl Private {

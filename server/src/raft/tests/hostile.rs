@@ -105,14 +105,23 @@ fn refusals_name_what_is_wrong() {
         assert!(reason.contains(expected), "{reason}");
     };
     let kind = |kind: MessageType| Some(kind as i32);
-    refuse(Message { r#type: kind(MessageType::MsgHeartbeat), commit: Some(99), ..base.clone() }, "beyond this log");
-    refuse(Message { r#type: kind(MessageType::MsgReadIndex), term: Some(0), ..base.clone() }, "not one context");
-    refuse(Message { r#type: kind(MessageType::MsgHup), ..base.clone() }, "never travels");
+    refuse(
+        Message { r#type: kind(MessageType::MsgHeartbeat), commit: Some(99), ..base.clone() },
+        "beyond the end of this log",
+    );
+    refuse(
+        Message { r#type: kind(MessageType::MsgReadIndex), term: Some(0), ..base.clone() },
+        "exactly one read context",
+    );
+    refuse(Message { r#type: kind(MessageType::MsgHup), ..base.clone() }, "local only");
     refuse(Message { r#type: kind(MessageType::MsgProp), term: Some(0), ..base.clone() }, "no entries");
-    refuse(Message { r#type: kind(MessageType::MsgVote), term: Some(0), ..base.clone() }, "its term");
-    refuse(Message { r#type: kind(MessageType::MsgApp), index: Some(9), ..base.clone() }, "its predecessor");
-    refuse(Message { r#type: kind(MessageType::MsgSnap), ..base.clone() }, "its metadata");
-    refuse(Message { from: Some(0), r#type: kind(MessageType::MsgHeartbeat), ..base.clone() }, "no other member");
+    refuse(Message { r#type: kind(MessageType::MsgVote), term: Some(0), ..base.clone() }, "the term is invalid");
+    refuse(
+        Message { r#type: kind(MessageType::MsgApp), index: Some(9), ..base.clone() },
+        "the previous entry is invalid",
+    );
+    refuse(Message { r#type: kind(MessageType::MsgSnap), ..base.clone() }, "the snapshot metadata is invalid");
+    refuse(Message { from: Some(0), r#type: kind(MessageType::MsgHeartbeat), ..base.clone() }, "not another member");
     refuse(Message { r#type: Some(23), ..base }, "message type 23");
 
     // Only the leader cares about the index of a follower's log.
@@ -120,7 +129,7 @@ fn refusals_name_what_is_wrong() {
         Message { r#type: kind(MessageType::MsgAppResp), index: Some(99), term: Some(term), ..Message::default() };
     let answer = Message { from: Some(id), to: Some(leader), ..answer };
     let refused = cluster.member(leader).node.step(answer.clone()).unwrap_err();
-    assert!(refused.to_string().contains("an index beyond this log"), "{refused}");
+    assert!(refused.to_string().contains("the index is beyond the end of this log"), "{refused}");
     let other = 6 - id - leader;
     cluster.member(other).node.step(Message { to: Some(other), ..answer }).unwrap();
 }

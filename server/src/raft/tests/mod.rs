@@ -183,7 +183,7 @@ impl Cluster {
             Ok(()) | Err(Rejected::ProposalDropped) => {}
             Err(Rejected::Message(reason)) => {
                 // The library itself refuses responses from members that are no longer in the cluster.
-                assert!(reason.contains("peer not found") || reason.contains("does not lead"), "{reason}");
+                assert!(reason.contains("peer not found") || reason.contains("is not the leader"), "{reason}");
             }
         }
         self.work(to);

@@ -23,7 +23,7 @@ pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompacti
             Ok(0) => Ok(None),
             Ok(revisions) => Ok(Some(AutoCompaction::Revision(revisions))),
             Err(_) => Err(Problem::new(format!(
-                "error parsing CompactionRetention: {} is no number of revisions",
+                "error parsing CompactionRetention: {} is not a number of revisions",
                 go::quote(retention)
             ))
             .hint("--auto-compaction-mode=revision takes revisions to keep, such as 1000")),

@@ -42,7 +42,7 @@ pub(super) fn complete(said: &mut Said, found: &mut Found) {
 /// keep it busy.
 fn raise_negative(s: &mut Settings, found: &mut Found) {
     let mut say = |flag: &str, given: String| {
-        let text = format!("--{flag} is negative and is taken for 0, which is the default or off");
+        let text = format!("--{flag} is negative; using 0, which means the default or off");
         found.notice(Notice::new(Level::Warn, text).with("given", given));
     };
     for (flag, duration) in [

@@ -41,7 +41,7 @@ pub(super) fn remarks(said: &Said, found: &mut Found) {
         }
         if let Some(because) = flag.unused().filter(|_| said.given.contains(flag.name)) {
             found.notice(
-                Notice::new(Level::Warn, "flag has no meaning here - ignoring")
+                Notice::new(Level::Warn, "flag has no effect in Forebay - ignoring")
                     .with("flag-name", flag.name)
                     .with("reason", because),
             );

@@ -22,14 +22,14 @@ pub(super) fn log(said: &Said, found: &mut Found) -> LogConfig {
         "zap" => {}
         "capnslog" => found.notice(Notice::new(
             Level::Warn,
-            "--logger=capnslog is of an older etcd: log lines have the shape of zap's, leave it out",
+            "--logger=capnslog is an option of an older etcd: logs always have zap's format, leave it out",
         )),
         other => found.problem(format!("unknown logger option {}", go::quote(other)), "leave --logger out"),
     }
     if s.log_outputs.len() > 1 && s.log_outputs.contains("default") {
         found.problem(
             "multi logoutput for \"default\" is not supported yet",
-            "name stderr or stdout beside the files in --log-outputs",
+            "list stderr or stdout with the files in --log-outputs",
         );
     }
     let outputs: Vec<LogOutput> = s.log_outputs.iter().map(|output| LogOutput::parse(output)).collect();
@@ -66,7 +66,7 @@ pub(super) fn memory_limit(said: &Said, found: &mut Found) -> Option<u64> {
     let limit = bytes(text).filter(|limit| *limit == 0 || *limit >= MEMORY_LIMIT_MIN);
     if limit.is_none() {
         found.problem(
-            format!("--memory-limit of {} is no size of 128MiB or more", go::quote(text)),
+            format!("--memory-limit of {} is not a size of 128MiB or more", go::quote(text)),
             "write bytes, or a number with KiB, MiB or GiB: --memory-limit=2GiB; 0 for no limit",
         );
     }
@@ -104,7 +104,7 @@ pub(super) fn addresses(said: &Said, found: &mut Found) {
                 "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host ({url}))",
                 go::quote(&list(&s.initial_advertise_peer_urls))
             ),
-            "name the host that the other members reach this one at",
+            "give the host at which other members reach this member",
         );
     }
     if let Some(url) = nobody(&s.advertise_client_urls) {
@@ -114,7 +114,7 @@ pub(super) fn addresses(said: &Said, found: &mut Found) {
                  \"unixs:/path/to/socket\" (unexpected empty host ({url}))",
                 go::quote(&list(&s.advertise_client_urls))
             ),
-            "name the host that clients reach this member at",
+            "give the host at which clients reach this member",
         );
     }
 }
@@ -227,7 +227,7 @@ pub(super) fn certificates(said: &Said, found: &mut Found) {
                         "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {side} url \
                          {url} with HTTPS scheme"
                     ),
-                    format!("give both files, or --{prefix}auto-tls to have a certificate made"),
+                    format!("give both files, or --{prefix}auto-tls to generate a certificate"),
                 );
             }
             if !url.is_tls() && present {

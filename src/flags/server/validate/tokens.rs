@@ -9,7 +9,7 @@ use crate::flags::{
     server_config::AuthToken,
 };
 
-const KINDS: &str = "it takes simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=DURATION";
+const KINDS: &str = "use simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=DURATION";
 /// etcd's default lifetime of a token.
 const TTL: time::Duration = time::Duration::from_secs(300);
 
@@ -53,7 +53,7 @@ pub(super) fn auth_token(settings: &Settings) -> Result<(AuthToken, Vec<String>)
             },
         },
         "" => AuthToken::None,
-        other => return Err(invalid(&format!("there is no kind {}", go::quote(other)))),
+        other => return Err(invalid(&format!("unknown token type {}", go::quote(other)))),
     };
     Ok((token, options.into_iter().map(|(name, _)| name.to_owned()).collect()))
 }
