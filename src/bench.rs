@@ -22,8 +22,8 @@ use crate::{cli::print, doctor::identify::identify, flags::Problem, observe};
 /// Runs `forebay bench` with its arguments.
 pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
     let bench = match flags::read(args).map_err(|problems| (2, problems))? {
-        flags::Asked::Help => return Ok(print(&crate::help::bench())),
-        flags::Asked::Run(bench) => bench,
+        flags::Invocation::Help => return Ok(print(&crate::help::bench())),
+        flags::Invocation::Run(bench) => bench,
     };
     let failed = |error: anyhow::Error| (1, vec![Problem::new(format!("{error:#}"))]);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -76,9 +76,9 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
     for target in &report.targets {
         all_hold &= target.is_consistent();
         for assertion in &bench.assertions {
-            let (holds, said) = assertion.holds(target);
+            let (holds, summary) = assertion.holds(target);
             all_hold &= holds;
-            view.say(&format!("{}: {said}", target.name));
+            view.say(&format!("{}: {summary}", target.name));
         }
     }
     Ok(if all_hold { printed } else { ExitCode::FAILURE })
@@ -88,10 +88,10 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
 async fn name_targets(report: &mut Report, settings: &Settings) {
     let labels = settings.labels();
     let options = client_options(settings);
-    for (place, target) in report.targets.iter_mut().enumerate() {
+    for (index, target) in report.targets.iter_mut().enumerate() {
         let endpoint = target.name.split(',').next().unwrap_or_default();
         let found = identify(endpoint, &options).await.unwrap_or_default();
-        let given = labels.get(place).filter(|label| !label.is_empty());
+        let given = labels.get(index).filter(|label| !label.is_empty());
         target.label = given.map_or(found.name, String::as_str).to_owned();
         target.version = found.version;
     }

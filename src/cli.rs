@@ -12,7 +12,9 @@ use std::{
 
 use crate::{
     bench, completion, ctl, dashboards, demo, doctor,
-    flags::{Asked, Environment, Failure, FailureKind, Problem, etcd, forward, gateway, go::quote, server, syntax, up},
+    flags::{
+        Environment, Failure, FailureKind, Invocation, Problem, etcd, forward, gateway, go::quote, server, syntax, up,
+    },
     help,
     logging::{Level, LogConfig, Logger},
     manual, observe, openapi,
@@ -192,13 +194,13 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
             complain("bench", &problems);
             ExitCode::from(status)
         }),
-        Ok(Command::Policy(args)) => tell("policy", &policy::run(args)),
-        Ok(Command::Doctor(args)) => tell("doctor", &doctor::run(args)),
-        Ok(Command::Completion(args)) => tell("completion", &completion::run(args)),
-        Ok(Command::Man(args)) => tell("man", &manual::run(args)),
+        Ok(Command::Policy(args)) => print_report("policy", &policy::run(args)),
+        Ok(Command::Doctor(args)) => print_report("doctor", &doctor::run(args)),
+        Ok(Command::Completion(args)) => print_report("completion", &completion::run(args)),
+        Ok(Command::Man(args)) => print_report("man", &manual::run(args)),
         Ok(Command::OpenApi) => print(&openapi::text()),
-        Ok(Command::Demo(args)) => tell("demo", &demo::run(args)),
-        Ok(Command::Dashboards(args)) => tell("dashboards", &dashboards::run(args)),
+        Ok(Command::Demo(args)) => print_report("demo", &demo::run(args)),
+        Ok(Command::Dashboards(args)) => print_report("dashboards", &dashboards::run(args)),
         Ok(Command::Version) => print(&version::page()),
         Ok(Command::Help(None)) => print(&help::overview()),
         Ok(Command::Help(Some(topic))) => match help::topic(topic) {
@@ -240,15 +242,15 @@ const FORWARD: Role = Role { name: "gateway", help: help::gateway_start, logs_re
 
 fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
     role: &Role,
-    asked: Result<Asked<C>, Box<Failure>>,
+    parsed: Result<Invocation<C>, Box<Failure>>,
     log_of: fn(&C) -> &LogConfig,
     run: fn(C) -> F,
 ) -> ExitCode {
-    let ready = match asked {
-        Ok(Asked::Help) => return print(&(role.help)()),
-        Ok(Asked::Version) => return print(&version::page()),
-        Ok(Asked::Print(text)) => return print(&text),
-        Ok(Asked::Run(ready)) => ready,
+    let ready = match parsed {
+        Ok(Invocation::Help) => return print(&(role.help)()),
+        Ok(Invocation::Version) => return print(&version::page()),
+        Ok(Invocation::Print(text)) => return print(&text),
+        Ok(Invocation::Run(ready)) => ready,
         Err(failure) => return refuse(role, *failure),
     };
     let logger = match Logger::open(log_of(&ready.config)) {
@@ -285,7 +287,7 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
     runtime.shutdown_background();
     match ended {
         Ok(Ended::Stopped) => ExitCode::SUCCESS,
-        Ok(Ended::Told(stop)) => signals::end_by(stop),
+        Ok(Ended::Signalled(stop)) => signals::end_by(stop),
         Err(error) => {
             logger.write(Level::Fatal, &format!("{} failed", role.name), &[("error", format!("{error:#}"))]);
             ExitCode::FAILURE
@@ -294,7 +296,7 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
 }
 
 /// Prints the report of a command and returns its exit status.
-fn tell(name: &str, report: &Report) -> ExitCode {
+fn print_report(name: &str, report: &Report) -> ExitCode {
     let printed = print(&report.page);
     complain(name, &report.problems);
     if report.status == 0 { printed } else { ExitCode::from(report.status) }
@@ -302,8 +304,8 @@ fn tell(name: &str, report: &Report) -> ExitCode {
 
 /// Runs a command that queries a gateway. If it fails, its error is printed.
 fn ask(name: &str, args: &[String], run: fn(&[String]) -> Result<ExitCode, Problem>) -> ExitCode {
-    let asked = observe::check(args).map_err(|problem| (problem, ExitCode::from(2)));
-    let answered = asked.and_then(|()| run(args).map_err(|problem| (problem, ExitCode::FAILURE)));
+    let parsed = observe::check(args).map_err(|problem| (problem, ExitCode::from(2)));
+    let answered = parsed.and_then(|()| run(args).map_err(|problem| (problem, ExitCode::FAILURE)));
     answered.unwrap_or_else(|(problem, status)| {
         complain(name, &[problem]);
         status
@@ -317,7 +319,7 @@ fn refuse(role: &Role, failure: Failure) -> ExitCode {
         let name = if failure.kind == FailureKind::Usage && role.logs_refusals { "" } else { role.name };
         complain(name, &failure.problems);
         if failure.kind == FailureKind::Usage {
-            say(&format!("`forebay help {}` lists every flag.\n", role.name));
+            print_error(&format!("`forebay help {}` lists every flag.\n", role.name));
         }
         return status;
     }
@@ -339,7 +341,7 @@ fn refuse(role: &Role, failure: Failure) -> ExitCode {
 
 /// Prints one line for each problem, and its hint in the next line.
 fn complain(who: &str, problems: &[Problem]) {
-    say(&sentences(who, problems));
+    print_error(&sentences(who, problems));
 }
 
 /// Control characters in arguments and variables are escaped, so that they cannot begin a line or move the cursor.
@@ -356,7 +358,7 @@ fn sentences(who: &str, problems: &[Problem]) -> String {
 }
 
 /// Writes to stderr. Errors are ignored, because there is no other place to report them.
-fn say(text: &str) {
+fn print_error(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 

@@ -18,10 +18,10 @@ pub struct Command {
     pub summary: &'static str,
     /// Subcommands and arguments that may follow the command.
     pub words: &'static [&'static str],
-    pub flags: Vec<Described>,
+    pub flags: Vec<FlagDescription>,
 }
 
-pub struct Described {
+pub struct FlagDescription {
     pub name: &'static str,
     pub help: &'static str,
     /// True if the flag may be given without a value.
@@ -34,11 +34,11 @@ pub struct Described {
     pub default: String,
 }
 
-fn described<S: Default>(flags: &[Flag<S>]) -> Vec<Described> {
+fn described<S: Default>(flags: &[Flag<S>]) -> Vec<FlagDescription> {
     let mut defaults = S::default();
     let known = flags.iter().filter(|flag| flag.is_offered());
     known
-        .map(|flag| Described {
+        .map(|flag| FlagDescription {
             name: flag.name,
             help: flag.help,
             default: flag.slot.show(&mut defaults),
@@ -55,8 +55,8 @@ fn is_path(name: &str) -> bool {
     ends.iter().any(|end| name.ends_with(end)) || own.contains(&name)
 }
 
-fn plain(names: &'static [&'static str]) -> Vec<Described> {
-    let flag = |name: &'static &'static str| Described {
+fn plain(names: &'static [&'static str]) -> Vec<FlagDescription> {
+    let flag = |name: &'static &'static str| FlagDescription {
         name: name.trim_start_matches('-'),
         help: "",
         default: String::new(),
@@ -68,8 +68,8 @@ fn plain(names: &'static [&'static str]) -> Vec<Described> {
 }
 
 /// The flags of all commands of `forebay ctl`, without duplicates.
-fn ctl_flags() -> Vec<Described> {
-    let flag = |flag: forebay_ctl::FlagFacts| Described {
+fn ctl_flags() -> Vec<FlagDescription> {
+    let flag = |flag: forebay_ctl::FlagFacts| FlagDescription {
         name: flag.name,
         help: flag.help,
         is_switch: flag.is_switch,
@@ -81,7 +81,7 @@ fn ctl_flags() -> Vec<Described> {
 }
 
 /// The flags of all commands of `forebay utl`, without duplicates.
-fn utl_flags() -> Vec<Described> {
+fn utl_flags() -> Vec<FlagDescription> {
     use crate::utl::{dump_db, dump_logs, heal, offline, snapshot, space};
     let mut flags = described(&snapshot::flags());
     let more = [

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::{
-    commands::{self, Command, Described},
+    commands::{self, Command, FlagDescription},
     flags::{Problem, go::quote},
     policy::Report,
 };
@@ -61,10 +61,10 @@ _forebay() {{
     for command in commands {
         for flag in &command.flags {
             let reply = match flag {
-                Described { choices: [_, ..], .. } => {
+                FlagDescription { choices: [_, ..], .. } => {
                     format!(r#"COMPREPLY=($(compgen -W "{}" -- "$word")); "#, flag.choices.join(" "))
                 }
-                Described { is_path: true, .. } => String::new(),
+                FlagDescription { is_path: true, .. } => String::new(),
                 _ => continue,
             };
             let _ = writeln!(script, r#"    "{} --{}") {reply}return ;;"#, command.name, flag.name);
@@ -103,9 +103,9 @@ fn zsh(commands: &[Command]) -> String {
         let _ = write!(script, "    {}) _arguments", command.name);
         for flag in &command.flags {
             let value = match flag {
-                Described { is_switch: true, .. } => String::new(),
-                Described { choices: [_, ..], .. } => format!(":value:({})", flag.choices.join(" ")),
-                Described { is_path: true, .. } => ":file:_files".to_owned(),
+                FlagDescription { is_switch: true, .. } => String::new(),
+                FlagDescription { choices: [_, ..], .. } => format!(":value:({})", flag.choices.join(" ")),
+                FlagDescription { is_path: true, .. } => ":file:_files".to_owned(),
                 _ => ":value:".to_owned(),
             };
             // `=` after the name lets zsh accept `--flag=value` as well as `--flag value`.
@@ -143,9 +143,9 @@ fn fish(commands: &[Command]) -> String {
         }
         for flag in &command.flags {
             let value = match flag {
-                Described { is_switch: true, .. } => String::new(),
-                Described { choices: [_, ..], .. } => format!(" -x -a '{}'", flag.choices.join(" ")),
-                Described { is_path: true, .. } => " -r -F".to_owned(),
+                FlagDescription { is_switch: true, .. } => String::new(),
+                FlagDescription { choices: [_, ..], .. } => format!(" -x -a '{}'", flag.choices.join(" ")),
+                FlagDescription { is_path: true, .. } => " -r -F".to_owned(),
                 _ => " -x".to_owned(),
             };
             let _ = writeln!(script, "complete -c forebay {when} -l {}{value} -d '{}'", flag.name, quoted(flag.help));

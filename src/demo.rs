@@ -14,7 +14,7 @@ use anyhow::Context as _;
 
 use self::{
     cluster::Cluster,
-    load::Felt,
+    load::ApiServerStats,
     verdict::{Outcome, Verdict},
 };
 use crate::{
@@ -116,25 +116,25 @@ pub fn run(args: &[String]) -> Report {
 }
 
 /// Prints progress to stderr, so that stdout contains only the result.
-fn say(text: &str) {
+fn print_progress(text: &str) {
     // If stderr is closed, nobody reads the progress.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
 async fn show(settings: &Settings) -> anyhow::Result<()> {
     let dir = tempfile::TempDir::with_prefix("forebay-demo-")?;
-    say("starting three members");
+    print_progress("starting three members");
     let mut cluster = Cluster::start(dir.path()).await?;
-    say(&format!("writing {} objects of {} bytes", settings.objects, settings.object_bytes));
+    print_progress(&format!("writing {} objects of {} bytes", settings.objects, settings.object_bytes));
     load::fill(&cluster.members[0], settings.objects, settings.object_bytes).await?;
 
     let duration = settings.duration.to_std();
-    say(&format!("{} clients list all of them at a member, for {duration:?}", settings.listers));
+    print_progress(&format!("{} clients list all of them at a member, for {duration:?}", settings.listers));
     let bare = half(settings, &cluster, &cluster.members[0].clone(), duration).await?;
 
     let policy = dir.path().join("policy.yaml");
     fs::write(&policy, POLICY)?;
-    say("starting a gateway with a policy, and the same again through it");
+    print_progress("starting a gateway with a policy, and the same again through it");
     let gateway = cluster.gateway(dir.path(), &policy).await?;
     let guarded = half(settings, &cluster, &gateway, duration).await?;
 
@@ -145,7 +145,7 @@ async fn show(settings: &Settings) -> anyhow::Result<()> {
     let _ = out.write_all(page.as_bytes()).and_then(|()| out.flush());
     drop(out);
     if settings.keep {
-        say(&format!(
+        print_progress(&format!(
             "\nIt all runs until Ctrl-C, with its policy in {}:\n  {gateway}/console/\n  forebay top --endpoint {gateway}\n  \
              forebay ctl --endpoints {gateway} get --prefix --keys-only --limit 3 /registry/jobs/",
             policy.display()
@@ -158,11 +158,11 @@ async fn show(settings: &Settings) -> anyhow::Result<()> {
 /// Runs the load against one address and returns what the API server measured.
 async fn half(settings: &Settings, cluster: &Cluster, at: &str, duration: Duration) -> anyhow::Result<Outcome> {
     if let Err(error) = cluster.forget_memory_peak() {
-        say(&format!("{error:#}: peak memory is measured from the start of the processes"));
+        print_progress(&format!("{error:#}: peak memory is measured from the start of the processes"));
     }
-    let (felt, lists) =
+    let (stats, lists) =
         tokio::join!(load::api_server(at, settings.rate, duration), load::storm(at, settings.listers, duration),);
-    let Felt { mut latencies, failed, lease_kept } = felt?;
+    let ApiServerStats { mut latencies, failed, lease_kept } = stats?;
     latencies.sort_unstable();
     let (answered, refused) = lists?;
     Ok(Outcome {

@@ -100,7 +100,7 @@ impl FailureKind {
 
 /// The request of a command line: to print something, or to run a role.
 #[derive(Debug)]
-pub enum Asked<C> {
+pub enum Invocation<C> {
     Help,
     Version,
     /// Print this text and exit.

@@ -359,12 +359,12 @@ fn page<S>(usage: &str, flags: &[Flag<S>], mut defaults: S) -> String {
             let _ = writeln!(page, "    --{name}");
         }
     }
-    let mut older = flags.iter().filter_map(|flag| Some((flag.name, flag.today?))).peekable();
+    let mut older = flags.iter().filter_map(|flag| Some((flag.name, flag.replacement?))).peekable();
     if older.peek().is_some() {
         let _ = write!(page, "\n{}:\n", server_flags::OLDER);
     }
-    for (name, today) in older {
-        let _ = writeln!(page, "  --{name}: {today}");
+    for (name, replacement) in older {
+        let _ = writeln!(page, "  --{name}: {replacement}");
     }
     page
 }

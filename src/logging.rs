@@ -187,8 +187,8 @@ impl Logger {
     /// Writes one line with the caller's source location.
     #[track_caller]
     pub fn write(&self, level: Level, message: &str, fields: &[(&'static str, String)]) {
-        let place = Location::caller();
-        self.emit(level, Some((place.file(), place.line())), |line| {
+        let location = Location::caller();
+        self.emit(level, Some((location.file(), location.line())), |line| {
             line.message(message);
             for (key, value) in fields {
                 line.field(key, Value::Text(value));
@@ -201,16 +201,16 @@ impl Logger {
         self.write(notice.level, &notice.message, &notice.fields);
     }
 
-    fn emit(&self, level: Level, place: Option<(&str, u32)>, fill: impl Fn(&mut Line)) {
+    fn emit(&self, level: Level, location: Option<(&str, u32)>, fill: impl Fn(&mut Line)) {
         if level < self.level {
             return;
         }
-        let mut plain = Line::new(self.format, level, place, false);
+        let mut plain = Line::new(self.format, level, location, false);
         fill(&mut plain);
         let plain = plain.finish();
         for sink in self.sinks.iter() {
             let coloured = sink.colour.then(|| {
-                let mut line = Line::new(self.format, level, place, true);
+                let mut line = Line::new(self.format, level, location, true);
                 fill(&mut line);
                 line.finish()
             });
@@ -237,8 +237,8 @@ fn cannot_open(path: &Path, error: &io::Error) -> String {
 impl<S: Subscriber> Layer<S> for Logger {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
-        let place = metadata.file().zip(metadata.line());
-        self.emit(Level::from(metadata.level()), place, |line| {
+        let location = metadata.file().zip(metadata.line());
+        self.emit(Level::from(metadata.level()), location, |line| {
             // zap writes the message first, so the message is recorded before the other fields.
             event.record(&mut Fields { line, message: true });
             event.record(&mut Fields { line, message: false });

@@ -72,11 +72,11 @@ fn page(command: &Command) -> String {
         help.lines().collect()
     };
     let _ = write!(page, ".SH DESCRIPTION\n.nf\n{}.fi\n", verbatim(&prose.join("\n")));
-    let told: Vec<_> = command.flags.iter().filter(|flag| !flag.help.is_empty()).collect();
-    if !told.is_empty() {
+    let documented: Vec<_> = command.flags.iter().filter(|flag| !flag.help.is_empty()).collect();
+    if !documented.is_empty() {
         page += ".SH OPTIONS\n";
     }
-    for flag in told {
+    for flag in documented {
         let value = if flag.is_switch { "" } else { " \\fIvalue\\fR" };
         let default = match flag.default.as_str() {
             "" | "false" => String::new(),

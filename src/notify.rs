@@ -11,12 +11,12 @@ use std::{
 
 /// Reports that the process serves clients.
 pub fn ready(status: &str) {
-    say(&format!("READY=1\nSTATUS={status}\nMAINPID={}", process::id()));
+    send_state(&format!("READY=1\nSTATUS={status}\nMAINPID={}", process::id()));
 }
 
 /// Reports that the process is shutting down.
 pub fn stopping() {
-    say("STOPPING=1\nSTATUS=stopping");
+    send_state("STOPPING=1\nSTATUS=stopping");
 }
 
 /// Keeps systemd's watchdog satisfied as long as the runtime runs tasks. Sends three messages in each watchdog
@@ -25,7 +25,7 @@ pub fn watch() {
     let Some(pause) = watchdog(env::var("WATCHDOG_USEC").ok(), env::var("WATCHDOG_PID").ok()) else { return };
     tokio::spawn(async move {
         loop {
-            say("WATCHDOG=1");
+            send_state("WATCHDOG=1");
             tokio::time::sleep(pause).await;
         }
     });
@@ -38,7 +38,7 @@ fn watchdog(micros: Option<String>, pid: Option<String>) -> Option<Duration> {
     Some(Duration::from_micros(micros) / 3)
 }
 
-fn say(state: &str) {
+fn send_state(state: &str) {
     if let Some(path) = env::var_os("NOTIFY_SOCKET")
         && let Err(error) = send(path.as_bytes(), state)
     {

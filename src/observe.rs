@@ -64,12 +64,12 @@ struct Sums {
 
 #[derive(Debug, Deserialize)]
 struct Seats {
-    read: Seated,
-    write: Seated,
+    read: SeatUsage,
+    write: SeatUsage,
 }
 
 #[derive(Debug, Deserialize)]
-struct Seated {
+struct SeatUsage {
     limit: u32,
     taken: u32,
 }
@@ -142,9 +142,9 @@ struct LevelStatus {
 
 /// `forebay policy status`: shows the effect of the active policy as tables.
 pub fn policy_status(args: &[String]) -> Result<String, Problem> {
-    let asked = Arguments::read(args)?;
-    let text = request::get(&asked.endpoint, "policy")?;
-    if asked.output == Output::Json {
+    let arguments = Arguments::read(args)?;
+    let text = request::get(&arguments.endpoint, "policy")?;
+    if arguments.output == Output::Json {
         return Ok(text);
     }
     let status: PolicyStatus = read(&text)?;
@@ -162,7 +162,7 @@ pub fn policy_status(args: &[String]) -> Result<String, Problem> {
         let (waiting, overloaded) = (level.waiting.to_string(), level.overloaded_queues.to_string());
         levels.row([level.name, level.seats.to_string(), of, waiting, overloaded]);
     }
-    Ok(match asked.output {
+    Ok(match arguments.output {
         Output::Csv => format!("{}\n{}", rules.csv(), levels.csv()),
         _ => format!("{rules}\n{levels}"),
     })
@@ -175,14 +175,14 @@ pub fn check(args: &[String]) -> Result<(), Problem> {
 
 /// `forebay top`.
 pub fn top(args: &[String]) -> Result<ExitCode, Problem> {
-    let asked = Arguments::read(args)?;
-    let live = !asked.once && asked.output == Output::Table && io::stdout().is_terminal();
+    let arguments = Arguments::read(args)?;
+    let live = !arguments.once && arguments.output == Output::Table && io::stdout().is_terminal();
     loop {
-        let text = request::get(&asked.endpoint, "top")?;
-        let page = match asked.output {
+        let text = request::get(&arguments.endpoint, "top")?;
+        let page = match arguments.output {
             Output::Json => text,
-            Output::Table => top_table(&read(&text)?, &asked).to_string(),
-            Output::Csv => top_table(&read(&text)?, &asked).csv(),
+            Output::Table => top_table(&read(&text)?, &arguments).to_string(),
+            Output::Csv => top_table(&read(&text)?, &arguments).csv(),
         };
         if !live {
             return Ok(print(&page));
@@ -209,9 +209,9 @@ fn screen_rows() -> usize {
 
 /// `forebay quota`.
 pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
-    let asked = Arguments::read(args)?;
-    let text = request::get(&asked.endpoint, "quota")?;
-    if asked.output == Output::Json {
+    let arguments = Arguments::read(args)?;
+    let text = request::get(&arguments.endpoint, "quota")?;
+    if arguments.output == Output::Json {
         return Ok(print(&text));
     }
     let quotas: Quotas = read(&text)?;
@@ -235,19 +235,19 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
             state.to_owned(),
         ]);
     }
-    Ok(print(&if asked.output == Output::Csv { table.csv() } else { table.to_string() }))
+    Ok(print(&if arguments.output == Output::Csv { table.csv() } else { table.to_string() }))
 }
 
 /// `forebay tap`: prints a line for each request, until the gateway or the reader closes the connection.
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
-    let asked = Arguments::read(args)?;
-    for line in request::stream(&asked.endpoint, "tap")?.lines() {
+    let arguments = Arguments::read(args)?;
+    for line in request::stream(&arguments.endpoint, "tap")?.lines() {
         let line = line.map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
         let event: Value = read(&line)?;
-        if !asked.wants(&event) {
+        if !arguments.wants(&event) {
             continue;
         }
-        let line = if asked.output == Output::Json { line } else { tapped(&event) };
+        let line = if arguments.output == Output::Json { line } else { tapped(&event) };
         if print(&format!("{line}\n")) != ExitCode::SUCCESS {
             break;
         }
@@ -292,9 +292,11 @@ fn refusal(refused: &Value) -> String {
 }
 
 /// Returns the table of one window, with requests, objects and bytes of each row.
-fn top_table(top: &Top, asked: &Arguments) -> Table {
-    let mut rows = asked.by.merge(&top.rows);
-    rows.sort_by(|a, b| asked.sort.weight(b).total_cmp(&asked.sort.weight(a)).then_with(|| a.client.cmp(&b.client)));
+fn top_table(top: &Top, arguments: &Arguments) -> Table {
+    let mut rows = arguments.by.merge(&top.rows);
+    rows.sort_by(|a, b| {
+        arguments.sort.weight(b).total_cmp(&arguments.sort.weight(a)).then_with(|| a.client.cmp(&b.client))
+    });
     let seconds = top.window_seconds.max(0.001);
     let mut table = Table::new(&[
         "CLIENT", "PREFIX", "RPC", "REQ/s", "OBJ/req", "B/obj", "LOAD/s", "%", "p50 ms", "p99 ms", "QUEUED", "REFUSED",
@@ -389,8 +391,8 @@ mod tests {
 
     #[test]
     fn rows_can_be_put_together_and_sorted_by_what_matters() {
-        let asked = Arguments::read(&["--by=client".to_owned(), "--sort=req".to_owned()]).unwrap();
-        let csv = top_table(&answer(), &asked).csv();
+        let arguments = Arguments::read(&["--by=client".to_owned(), "--sort=req".to_owned()]).unwrap();
+        let csv = top_table(&answer(), &arguments).csv();
         let lines: Vec<_> = csv.lines().skip(1).collect();
         assert_eq!(lines.len(), 3);
         assert!(lines[0].starts_with("ip=10.0.0.2,,,501,"), "{csv}");

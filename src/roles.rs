@@ -30,7 +30,7 @@ use forebay_server::{Member, MemberProbes};
 use prometheus::{Registry, process_collector::ProcessCollector};
 
 pub use self::forward::forward;
-use self::ports::{Bound, Fronts, Ports};
+use self::ports::{BoundPorts, PortHandlers, Ports};
 use crate::{
     discovery::dns::Resolver,
     doctor::{backups, live::LiveDoctor},
@@ -52,19 +52,19 @@ pub enum Ended {
     /// The role ended itself, as a member does that was removed from its cluster.
     Stopped,
     /// A signal stopped the role.
-    Told(Stop),
+    Signalled(Stop),
 }
 
 /// Runs the bundled server and the gateway in one process.
 pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
-    let config = with_cluster(config).await?;
+    let config = discover_cluster(config).await?;
     let bound = bind(&config).await?;
     let (tls, peer_tls) = tls::member(&config)?;
     let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls).await?;
     let registry = registry(config.backups.as_deref())?;
     let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
     let member = forebay_server::start(settings::member(&config)?, peer_ports, &registry).await?;
-    let told = Config {
+    let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
         admission: AdmissionConfig {
@@ -77,14 +77,14 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
     };
     let traces = Traces::start(config.tracing.as_ref())?;
     let upstream = Upstream::Local(traces.of("forebay.server", member.api()));
-    let gateway = Gateway::new(&told, upstream, Metrics::new(&registry)?);
+    let gateway = Gateway::new(&gateway_config, upstream, Metrics::new(&registry)?);
     let running = gateway.clone();
     tokio::spawn(async move { running.run(file).await });
     let probes = Arc::new(MemberProbes::new(member.clone(), registry.clone()));
     let ports = serve(
         bound,
         tls,
-        Served {
+        Services {
             grpc: measured(traces.of("forebay.gateway", gateway.api()), &registry)?,
             admission: Some(gateway.admission().clone()),
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
@@ -95,8 +95,8 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
         &settings::member_limits(&config),
     )?;
     ready(&config.listen_client_urls);
-    greet(&config);
-    let ended = until_told_or_failed(&member).await;
+    print_greeting(&config);
+    let ended = wait_for_signal_or_failure(&member).await;
     notify::stopping();
     tokio::join!(gateway.drain(GRACE), ports.close());
     member.stop().await;
@@ -106,7 +106,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
 
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
-    let config = with_cluster(config).await?;
+    let config = discover_cluster(config).await?;
     let bound = bind(&config).await?;
     let (tls, peer_tls) = tls::member(&config)?;
     let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls).await?;
@@ -123,7 +123,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
     let ports = serve(
         bound,
         tls,
-        Served {
+        Services {
             grpc: measured(api, &registry)?,
             admission: None,
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
@@ -134,7 +134,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
         &settings::member_limits(&config),
     )?;
     ready(&config.listen_client_urls);
-    let ended = until_told_or_failed(&member).await;
+    let ended = wait_for_signal_or_failure(&member).await;
     notify::stopping();
     member.drain();
     ports.close().await;
@@ -145,12 +145,12 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
 
 /// Runs the gateway alone.
 pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
-    let config = with_endpoints(config).await?;
-    let bound = Bound::new(&config.listen_client_urls, &[], &config.listen_metrics_urls, false).await?;
+    let config = discover_endpoints(config).await?;
+    let bound = BoundPorts::new(&config.listen_client_urls, &[], &config.listen_metrics_urls, false).await?;
     let registry = registry(config.backups.as_deref())?;
     let metrics = Metrics::new(&registry)?;
     let file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
-    let told = Config {
+    let gateway_config = Config {
         advertise_client_urls: config.advertise_client_urls.iter().map(|url| url.as_str().to_owned()).collect(),
         endpoint_sync: config.auto_sync,
         registration: config.registration.clone(),
@@ -178,14 +178,14 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     };
     let addresses = Address::list(&config.endpoints.join(","))?;
     let upstream = Upstream::Remote(Pool::connect(
-        told.id,
-        told.max_message_bytes,
+        gateway_config.id,
+        gateway_config.max_message_bytes,
         pool,
         addresses,
         tls::upstream(&config)?,
         metrics.clone(),
     ));
-    let gateway = Gateway::new(&told, upstream, metrics);
+    let gateway = Gateway::new(&gateway_config, upstream, metrics);
     let running = gateway.clone();
     tokio::spawn(async move { running.run(file).await });
     let probes = GatewayProbes::new(&gateway, registry.clone()).expect("the upstream is a pool");
@@ -193,7 +193,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     let tls = tls::gateway_clients(&config)?;
     let traces = Traces::start(config.tracing.as_ref())?;
     let api = traces.of("forebay.gateway", gateway.api());
-    let served = Served {
+    let served = Services {
         grpc: measured(api, &registry)?,
         admission: Some(gateway.admission().clone()),
         url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
@@ -207,7 +207,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     notify::stopping();
     tokio::join!(gateway.drain(GRACE), ports.close());
     traces.stop().await;
-    Ok(Ended::Told(stop))
+    Ok(Ended::Signalled(stop))
 }
 
 /// Reads the policy file, or returns the built-in policy without one.
@@ -221,12 +221,12 @@ fn admin_token(path: &Path) -> anyhow::Result<AdminToken> {
     AdminToken::new(&text).with_context(|| format!("--admin-token-file {}: the file is empty", path.display()))
 }
 
-async fn bind(config: &ServerConfig) -> anyhow::Result<Bound> {
+async fn bind(config: &ServerConfig) -> anyhow::Result<BoundPorts> {
     if config.memory_mlock {
         lock_memory()?;
     }
     let ServerConfig { listen_client_urls: clients, listen_client_http_urls: http, .. } = config;
-    Bound::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await
+    BoundPorts::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await
 }
 
 /// Locks all memory of the process, including later allocations, so that it is never swapped out.
@@ -237,7 +237,7 @@ fn lock_memory() -> anyhow::Result<()> {
 }
 
 /// Runs DNS discovery for a new member. A member with a WAL already knows its cluster.
-async fn with_cluster(mut config: ServerConfig) -> anyhow::Result<ServerConfig> {
+async fn discover_cluster(mut config: ServerConfig) -> anyhow::Result<ServerConfig> {
     let log = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"));
     if log.read_dir().is_ok_and(|mut files| files.next().is_some()) {
         return Ok(config);
@@ -260,7 +260,7 @@ async fn with_cluster(mut config: ServerConfig) -> anyhow::Result<ServerConfig> 
 }
 
 /// Runs DNS discovery for the gateway's endpoints, if it is configured.
-async fn with_endpoints(mut config: GatewayConfig) -> anyhow::Result<GatewayConfig> {
+async fn discover_endpoints(mut config: GatewayConfig) -> anyhow::Result<GatewayConfig> {
     let Some(discovery) = &config.discovery else { return Ok(config) };
     let mut found = discovery.endpoints(&Resolver::system()).await?;
     if !config.insecure_discovery {
@@ -297,7 +297,7 @@ fn measured(api: Api, registry: &Registry) -> anyhow::Result<Api> {
 }
 
 /// The services of the ports.
-struct Served {
+struct Services {
     grpc: Api,
     /// The gateway's admin pages; `None` for a member alone.
     admission: Option<Admission>,
@@ -314,9 +314,9 @@ fn own_url(advertised: &[Url], listening: &[Url]) -> String {
 /// Serves an API on the bound ports as gRPC and JSON. JSON requests become calls of the same API, so its metrics
 /// include them.
 fn serve(
-    bound: Bound,
+    bound: BoundPorts,
     tls: Option<Acceptor>,
-    Served { grpc, admission, url }: Served,
+    Services { grpc, admission, url }: Services,
     probes: Arc<dyn Probes>,
     registry: &Registry,
     options: HttpOptions,
@@ -328,15 +328,15 @@ fn serve(
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes, options, registry)?;
     let doctor = LiveDoctor::new(&url, http.clone());
-    let fronts = Fronts { grpc, max_message_bytes, http, admission, doctor };
-    Ok(Ports::serve(bound, tls.as_ref(), &fronts, limits, GRACE))
+    let handlers = PortHandlers { grpc, max_message_bytes, http, admission, doctor };
+    Ok(Ports::serve(bound, tls.as_ref(), &handlers, limits, GRACE))
 }
 
 /// Waits for a signal, or until the member ends by itself.
-async fn until_told_or_failed(member: &Member) -> anyhow::Result<Ended> {
+async fn wait_for_signal_or_failure(member: &Member) -> anyhow::Result<Ended> {
     tokio::select! {
         // No time limit: a member may need long to write its data.
-        stop = signals::stop(None) => Ok(Ended::Told(stop?)),
+        stop = signals::stop(None) => Ok(Ended::Signalled(stop?)),
         reason = member.ended() => match reason {
             forebay_server::MemberEnd::Removed => {
                 tracing::warn!("the member was removed from its cluster; exiting");
@@ -369,7 +369,7 @@ fn proxy_ready(config: &GatewayConfig) {
 }
 
 /// Prints commands for a first try.
-fn greet(config: &ServerConfig) {
+fn print_greeting(config: &ServerConfig) {
     // The advertised URL is used, because clients cannot connect to a listen address such as 0.0.0.0.
     let Some(url) = config.advertise_client_urls.first() else { return };
     let endpoint = url.as_str();

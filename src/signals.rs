@@ -28,14 +28,14 @@ impl Stop {
 /// The signals have a thread of their own, because the tasks that delay the shutdown may block all other threads.
 pub async fn stop(at_most: Option<Duration>) -> io::Result<Stop> {
     let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut stops = signals.forever().map(|signal| match signal {
             signal::SIGINT => Stop::Interrupt,
             _ => Stop::Terminate,
         });
         let Some(first) = stops.next() else { return };
-        if tell.send(first).is_err() {
+        if sender.send(first).is_err() {
             end_by(first);
         }
         if let Some(at_most) = at_most {
@@ -48,7 +48,7 @@ pub async fn stop(at_most: Option<Duration>) -> io::Result<Stop> {
             end_by(next);
         }
     })?;
-    told.await.map_err(io::Error::other)
+    receiver.await.map_err(io::Error::other)
 }
 
 /// Ends the process by the signal itself, as etcd does, so that the parent process sees the reason.

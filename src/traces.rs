@@ -18,7 +18,7 @@ use opentelemetry_sdk::{
 use crate::{flags::tracing::TracingFlags, version::FOREBAY_VERSION};
 
 /// How long a role waits at its end for the export of the last spans.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Traces the calls of a process. Does nothing if tracing is off.
 pub struct Traces(Option<SdkTracerProvider>);
@@ -56,7 +56,7 @@ impl Traces {
     pub async fn stop(self) {
         if let Some(provider) = self.0 {
             // An unreachable collector was logged before, and the process does not wait longer for it.
-            let _ = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(PATIENCE)).await;
+            let _ = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await;
         }
     }
 }

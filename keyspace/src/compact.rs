@@ -38,7 +38,7 @@ pub(crate) struct Compaction {
     /// The next change of the history to process.
     cursor: Revision,
     /// Shared with the [`HashJob`], which needs the old versions. Nothing is removed while the job has its reference.
-    held: Arc<()>,
+    hash_guard: Arc<()>,
 }
 
 /// The outcome of one compaction step.
@@ -65,8 +65,8 @@ impl Keyspace {
     pub fn compact(&mut self, revision: i64) -> Result<Option<HashJob>, Error> {
         let is_first = self.compactions.is_empty();
         let from = self.compacted;
-        let held = self.accept(revision)?;
-        Ok(is_first.then(|| HashJob::new(self.published(), from, revision, self.shared.clone(), held)))
+        let hash_guard = self.accept(revision)?;
+        Ok(is_first.then(|| HashJob::new(self.published(), from, revision, self.shared.clone(), hash_guard)))
     }
 
     /// Accepts a compaction again after a restart interrupted it. There is no hash job, because some of the versions
@@ -83,9 +83,9 @@ impl Keyspace {
             return Err(Error::FutureRev);
         }
         let from = std::mem::replace(&mut self.compacted, revision);
-        let (cursor, held) = (Revision { main: from, sub: 0 }, Arc::new(()));
-        self.compactions.push_back(Compaction { from, revision, cursor, held: held.clone() });
-        Ok(held)
+        let (cursor, hash_guard) = (Revision { main: from, sub: 0 }, Arc::new(()));
+        self.compactions.push_back(Compaction { from, revision, cursor, hash_guard: hash_guard.clone() });
+        Ok(hash_guard)
     }
 
     /// Continues the pending compactions. A step processes `limit` changes of the history, at least one. It removes at
@@ -99,7 +99,7 @@ impl Keyspace {
         let limit = limit.max(1);
         let is_published = self.is_published();
         let Some(compaction) = self.compactions.front_mut() else { return CompactStep::Idle };
-        if !is_published || Arc::strong_count(&compaction.held) > 1 {
+        if !is_published || Arc::strong_count(&compaction.hash_guard) > 1 {
             return CompactStep::Waiting;
         }
         if !self.leftovers.is_empty() {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use crate::{
     cold::ValueError,
-    reader::{Published, Shared},
+    reader::{PublishedState, SharedKeyspace},
     record::{REVISION_LEN, Revision, Version},
     tree::Chain,
 };
@@ -56,10 +56,10 @@ enum Keep {
 
 impl RevisionHash {
     pub(crate) fn of(
-        published: &Published,
+        published: &PublishedState,
         compacted: i64,
         revision: i64,
-        shared: &Shared,
+        shared: &SharedKeyspace,
     ) -> Result<RevisionHash, ValueError> {
         hash(published, compacted, revision, Keep::LiveOnly, shared)
     }
@@ -68,24 +68,24 @@ impl RevisionHash {
 /// Computes the hash of a compaction. No version is removed until the job has run or is dropped.
 #[derive(Debug)]
 pub struct HashJob {
-    published: Published,
+    published: PublishedState,
     /// The revision of the previous compaction.
     compacted: i64,
     revision: i64,
-    shared: Arc<Shared>,
+    shared: Arc<SharedKeyspace>,
     /// Delays the removal while the job exists.
     _held: Arc<()>,
 }
 
 impl HashJob {
     pub(crate) fn new(
-        published: Published,
+        published: PublishedState,
         compacted: i64,
         revision: i64,
-        shared: Arc<Shared>,
-        held: Arc<()>,
+        shared: Arc<SharedKeyspace>,
+        hash_guard: Arc<()>,
     ) -> HashJob {
-        HashJob { published, compacted, revision, shared, _held: held }
+        HashJob { published, compacted, revision, shared, _held: hash_guard }
     }
 
     /// Computes the hash, stores it for [`crate::Reader::hash`], and lets the removal continue. It takes up to a second
@@ -103,11 +103,11 @@ impl HashJob {
 }
 
 fn hash(
-    published: &Published,
+    published: &PublishedState,
     compacted: i64,
     revision: i64,
     keep: Keep,
-    shared: &Shared,
+    shared: &SharedKeyspace,
 ) -> Result<RevisionHash, ValueError> {
     let scope = HashScope { published, compacted, revision, keep };
     let mut count = 0;
@@ -126,7 +126,7 @@ type Entry = (Revision, Option<Version>);
 
 /// The entries that a hash covers.
 struct HashScope<'p> {
-    published: &'p Published,
+    published: &'p PublishedState,
     compacted: i64,
     revision: i64,
     keep: Keep,
@@ -177,7 +177,7 @@ impl HashScope<'_> {
 }
 
 /// Continues a checksum with these entries.
-fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &Shared) -> Result<u32, ValueError> {
+fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &SharedKeyspace) -> Result<u32, ValueError> {
     // A hash over the disk may take minutes. Meanwhile it must not hold values that have to leave memory.
     let stored = shared.cold.upto();
     for version in entries.iter_mut().filter(|(at, _)| at.main <= stored).filter_map(|(_, version)| version.as_mut()) {

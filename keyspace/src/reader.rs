@@ -42,7 +42,7 @@ const LEAVES_PER_STEP: usize = 64;
 
 /// A published state.
 #[derive(Clone, Debug)]
-pub(crate) struct Published {
+pub(crate) struct PublishedState {
     pub(crate) tree: Tree,
     pub(crate) revision: i64,
     pub(crate) placeholders: Arc<[Revision]>,
@@ -50,8 +50,8 @@ pub(crate) struct Published {
 
 /// The state that the writer shares with its readers.
 #[derive(Debug)]
-pub(crate) struct Shared {
-    published: ArcSwap<Published>,
+pub(crate) struct SharedKeyspace {
+    published: ArcSwap<PublishedState>,
     compacted: AtomicI64,
     /// All changes above the last compaction and some at or below it, in ascending order.
     history: Mutex<VecDeque<Arc<Batch>>>,
@@ -60,9 +60,9 @@ pub(crate) struct Shared {
     pub(crate) cold: ColdTier,
 }
 
-impl Shared {
-    pub(crate) fn new(published: Published, compacted: i64, history: VecDeque<Arc<Batch>>) -> Shared {
-        Shared {
+impl SharedKeyspace {
+    pub(crate) fn new(published: PublishedState, compacted: i64, history: VecDeque<Arc<Batch>>) -> SharedKeyspace {
+        SharedKeyspace {
             published: ArcSwap::from_pointee(published),
             compacted: AtomicI64::new(compacted),
             history: Mutex::new(history),
@@ -83,7 +83,7 @@ impl Shared {
         self.compacted.store(compacted, Ordering::SeqCst);
     }
 
-    pub(crate) fn publish(&self, batch: Arc<Batch>, published: Published) {
+    pub(crate) fn publish(&self, batch: Arc<Batch>, published: PublishedState) {
         // Both are changed under the lock. So the history always has all changes of a view, and none of the next view.
         let mut history = self.history.lock();
         history.push_back(batch);
@@ -91,12 +91,12 @@ impl Shared {
     }
 
     /// Publishes a state that differs from the previous one only by its revision.
-    pub(crate) fn advance(&self, published: Published) {
+    pub(crate) fn advance(&self, published: PublishedState) {
         self.published.store(Arc::new(published));
     }
 
     /// Replaces the content with that of `other`.
-    pub(crate) fn take_over(&self, other: &Shared) {
+    pub(crate) fn take_over(&self, other: &SharedKeyspace) {
         self.cold.take_over(&other.cold);
         let restored = std::mem::take(&mut *other.history.lock());
         let mut history = self.history.lock();
@@ -128,11 +128,11 @@ impl Shared {
 /// A handle for reading a keyspace. Clones read the same keyspace.
 #[derive(Clone, Debug)]
 pub struct Reader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedKeyspace>,
 }
 
 impl Reader {
-    pub(crate) fn new(shared: Arc<Shared>) -> Reader {
+    pub(crate) fn new(shared: Arc<SharedKeyspace>) -> Reader {
         Reader { shared }
     }
 
@@ -298,8 +298,8 @@ impl History for Reader {
 /// A published state.
 #[derive(Clone, Debug)]
 pub struct View {
-    published: Arc<Published>,
-    shared: Arc<Shared>,
+    published: Arc<PublishedState>,
+    shared: Arc<SharedKeyspace>,
 }
 
 impl View {
@@ -317,15 +317,15 @@ impl View {
     }
 }
 
-fn snapshot<'s>(published: &'s Published, shared: &'s Shared) -> Snapshot<'s> {
-    Snapshot::new(&published.tree, published.revision, shared.compacted(), shared, SnapshotKind::Published)
+fn snapshot<'s>(published: &'s PublishedState, shared: &'s SharedKeyspace) -> Snapshot<'s> {
+    Snapshot::new(&published.tree, published.revision, shared.compacted(), shared, SnapshotKind::PublishedState)
 }
 
 /// The use of a [`Snapshot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotKind {
     /// Reads a published state.
-    Published,
+    PublishedState,
     /// Reads the writer's state, whose last changes are not in the history yet.
     Writing,
 }
@@ -336,7 +336,7 @@ pub struct Snapshot<'s> {
     tree: &'s Tree,
     revision: i64,
     compacted: i64,
-    shared: &'s Shared,
+    shared: &'s SharedKeyspace,
     kind: SnapshotKind,
     /// The lowest revision that was read at, for the check after the read.
     lowest: Cell<i64>,
@@ -347,7 +347,7 @@ impl<'s> Snapshot<'s> {
         tree: &'s Tree,
         revision: i64,
         compacted: i64,
-        shared: &'s Shared,
+        shared: &'s SharedKeyspace,
         kind: SnapshotKind,
     ) -> Snapshot<'s> {
         Snapshot { tree, revision, compacted, shared, kind, lowest: Cell::new(i64::MAX) }
@@ -372,8 +372,8 @@ impl<'s> Snapshot<'s> {
         match (values.load(versions), self.kind) {
             (Ok(()), _) => Ok(()),
             (Err(error), SnapshotKind::Writing) => panic!("a txn needs a value that cannot be read: {error}"),
-            (Err(ValueError::Compacted(_)), SnapshotKind::Published) => Err(Error::Compacted),
-            (Err(_), SnapshotKind::Published) => Err(Error::Corrupt),
+            (Err(ValueError::Compacted(_)), SnapshotKind::PublishedState) => Err(Error::Compacted),
+            (Err(_), SnapshotKind::PublishedState) => Err(Error::Corrupt),
         }
     }
 
@@ -388,13 +388,13 @@ impl<'s> Snapshot<'s> {
     }
 
     /// The revision to read at for the `revision` of a request. Zero and negative values mean the current revision.
-    pub fn at(&self, asked: i64) -> Result<i64, Error> {
-        match asked {
+    pub fn at(&self, requested: i64) -> Result<i64, Error> {
+        match requested {
             // A compaction may have passed this revision already. The reader notices this after the read.
             ..=0 => Ok(self.revision),
-            _ if asked > self.revision => Err(Error::FutureRev),
-            _ if asked < self.compacted => Err(Error::Compacted),
-            _ => Ok(asked),
+            _ if requested > self.revision => Err(Error::FutureRev),
+            _ if requested < self.compacted => Err(Error::Compacted),
+            _ => Ok(requested),
         }
     }
 
@@ -427,7 +427,7 @@ impl<'s> Snapshot<'s> {
         if at == self.revision {
             return now;
         }
-        if self.kind == SnapshotKind::Published {
+        if self.kind == SnapshotKind::PublishedState {
             let (mut changes, limit) = (0, now.min(COUNT_BACK_MAX));
             let since = self.shared.batches(at + 1, |batch| {
                 changes += batch.changes.len();

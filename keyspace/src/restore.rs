@@ -7,7 +7,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
     evict::KeptValues,
-    reader::{Published, Shared},
+    reader::{PublishedState, SharedKeyspace},
     record::{Batch, Change, RecordError, Revision, Version},
     store::Keyspace,
     tree::{Chain, Tree},
@@ -116,8 +116,8 @@ impl Restore {
         let tree = Tree::build(chains);
         let history = history(&versions, &before, compacted);
         let placeholders: Arc<[Revision]> = placeholders.into();
-        let published = Published { tree: tree.clone(), revision, placeholders: placeholders.clone() };
-        let shared = Arc::new(Shared::new(published, compacted, history));
+        let published = PublishedState { tree: tree.clone(), revision, placeholders: placeholders.clone() };
+        let shared = Arc::new(SharedKeyspace::new(published, compacted, history));
         if has_cold {
             shared.cold.extend_to(revision);
         }
@@ -130,13 +130,13 @@ fn chains(versions: &[Version], before: &mut [Option<u32>]) -> Vec<Chain> {
     let indices = 0..u32::try_from(versions.len()).expect("a store has fewer than 2^32 versions");
     let mut order: Vec<KeyPosition> = indices.map(|index| KeyPosition { head: 0, len: 0, index }).collect();
     sort(&mut order, 0, versions);
-    let version = |place: &KeyPosition| &versions[place.index as usize];
+    let version = |position: &KeyPosition| &versions[position.index as usize];
     let keys = order.chunk_by(|a, b| version(a).key() == version(b).key());
-    keys.map(|places| {
-        for pair in places.windows(2) {
+    keys.map(|positions| {
+        for pair in positions.windows(2) {
             before[pair[1].index as usize] = Some(pair[0].index);
         }
-        Chain::of(places.iter().map(|place| version(place).clone()))
+        Chain::of(positions.iter().map(|position| version(position).clone()))
     })
     .collect()
 }
@@ -159,20 +159,20 @@ const SORT_DEPTH_MAX: usize = 512;
 ///
 /// It compares eight bytes at a time, which are stored next to each other. Comparing the keys themselves would cause a
 /// cache miss at each of the about twenty comparisons that every key needs.
-fn sort(places: &mut [KeyPosition], depth: usize, versions: &[Version]) {
+fn sort(positions: &mut [KeyPosition], depth: usize, versions: &[Version]) {
     if depth >= SORT_DEPTH_MAX {
-        let tail = |place: &KeyPosition| &versions[place.index as usize].key()[depth..];
-        return places.sort_unstable_by(|a, b| tail(a).cmp(tail(b)).then(a.index.cmp(&b.index)));
+        let tail = |position: &KeyPosition| &versions[position.index as usize].key()[depth..];
+        return positions.sort_unstable_by(|a, b| tail(a).cmp(tail(b)).then(a.index.cmp(&b.index)));
     }
-    for place in &mut *places {
-        let tail = &versions[place.index as usize].key()[depth..];
+    for position in &mut *positions {
+        let tail = &versions[position.index as usize].key()[depth..];
         let mut head = [0; 8];
         let len = tail.len().min(8);
         head[..len].copy_from_slice(&tail[..len]);
-        (place.head, place.len) = (u64::from_be_bytes(head), len as u32);
+        (position.head, position.len) = (u64::from_be_bytes(head), len as u32);
     }
-    places.sort_unstable();
-    for alike in places.chunk_by_mut(|a, b| (a.head, a.len) == (b.head, b.len)) {
+    positions.sort_unstable();
+    for alike in positions.chunk_by_mut(|a, b| (a.head, a.len) == (b.head, b.len)) {
         // Keys that end here are equal, and already sorted by index.
         if alike.len() > 1 && alike[0].len == 8 {
             sort(alike, depth + 8, versions);

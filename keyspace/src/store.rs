@@ -11,7 +11,7 @@ use forebay_proto::KeyRange;
 use crate::{
     cold::ValueStore,
     compact::Compaction,
-    reader::{Published, Reader, Shared, Snapshot, SnapshotKind},
+    reader::{PublishedState, Reader, SharedKeyspace, Snapshot, SnapshotKind},
     record::{Batch, Change, Put, Revision, Version},
     restore::Restore,
     tree::{Direction, Tree},
@@ -36,7 +36,7 @@ pub struct Keyspace {
     pub(crate) leftovers: VecDeque<Version>,
     /// A buffer for encoding records.
     scratch: Vec<u8>,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedKeyspace>,
 }
 
 impl Default for Keyspace {
@@ -69,7 +69,7 @@ impl Keyspace {
         compacted: i64,
         placeholders: Arc<[Revision]>,
         leftovers: VecDeque<Version>,
-        shared: Arc<Shared>,
+        shared: Arc<SharedKeyspace>,
     ) -> Keyspace {
         let (pending, compactions, scratch) = (Vec::new(), VecDeque::new(), Vec::new());
         Keyspace { tree, revision, compacted, pending, compactions, placeholders, leftovers, scratch, shared }
@@ -78,8 +78,8 @@ impl Keyspace {
     /// Creates a keyspace from the loaded state of another store. Its history begins at `revision`.
     pub(crate) fn begun(tree: Tree, revision: i64) -> Keyspace {
         let placeholders: Arc<[Revision]> = Arc::default();
-        let published = Published { tree: tree.clone(), revision, placeholders: placeholders.clone() };
-        let shared = Arc::new(Shared::new(published, revision, VecDeque::new()));
+        let published = PublishedState { tree: tree.clone(), revision, placeholders: placeholders.clone() };
+        let shared = Arc::new(SharedKeyspace::new(published, revision, VecDeque::new()));
         Keyspace::restored(tree, revision, revision, placeholders, VecDeque::new(), shared)
     }
 
@@ -155,8 +155,8 @@ impl Keyspace {
     }
 
     /// The state that a publish makes visible.
-    pub(crate) fn published(&self) -> Published {
-        Published { tree: self.tree.clone(), revision: self.revision, placeholders: self.placeholders.clone() }
+    pub(crate) fn published(&self) -> PublishedState {
+        PublishedState { tree: self.tree.clone(), revision: self.revision, placeholders: self.placeholders.clone() }
     }
 
     /// Returns true if readers see all writes and compactions.

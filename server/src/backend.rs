@@ -73,13 +73,13 @@ pub struct CommitInterval {
 /// The db file and the thread that writes it.
 #[derive(Debug)]
 pub struct Backend {
-    shared: Arc<Shared>,
+    shared: Arc<BackendWriter>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Shared {
+struct BackendWriter {
     db: Db,
-    pace: CommitInterval,
+    commit_interval: CommitInterval,
     pending: Mutex<PendingCommit>,
     /// Wakes the writer when there is something to do.
     work: Condvar,
@@ -127,12 +127,12 @@ impl Backend {
         db: Db,
         index: u64,
         term: u64,
-        pace: CommitInterval,
+        commit_interval: CommitInterval,
         metrics: BackendMetrics,
         release_memory: fn(),
         fail: impl FnOnce(String) + Send + 'static,
     ) -> Backend {
-        let backend = Backend::new(db, index, term, pace, metrics, fail);
+        let backend = Backend::new(db, index, term, commit_interval, metrics, fail);
         let writer = backend.shared.clone();
         let thread = std::thread::Builder::new().name("backend".into()).spawn(move || writer.run(release_memory));
         *backend.thread.lock() = Some(thread.expect("a thread can be started"));
@@ -144,15 +144,15 @@ impl Backend {
         db: Db,
         index: u64,
         term: u64,
-        pace: CommitInterval,
+        commit_interval: CommitInterval,
         metrics: BackendMetrics,
         fail: impl FnOnce(String) + Send + 'static,
     ) -> Backend {
-        let bytes_max = pace.bytes_max;
+        let bytes_max = commit_interval.bytes_max;
         let pending = PendingCommit { index, term, durable_index: index, bytes_max, ..PendingCommit::default() };
-        let shared = Shared {
+        let shared = BackendWriter {
             db,
-            pace,
+            commit_interval,
             pending: Mutex::new(pending),
             work: Condvar::new(),
             unthrottled: Condvar::new(),
@@ -190,7 +190,7 @@ impl Backend {
             (pending.index, pending.term) = applied;
         }
         pending.dirty = true;
-        if was_idle || pending.is_due(&self.shared.pace) {
+        if was_idle || pending.is_due(&self.shared.commit_interval) {
             self.shared.work.notify_one();
         }
         if pending.is_throttled {
@@ -261,8 +261,8 @@ impl Backend {
 
     /// Defragments the file if much of it is free. Stops when so many changes are waiting that apply might soon have to
     /// wait.
-    pub fn give_back(&self) -> Result<(), Status> {
-        match is_hollow(self.shared.db.size(), self.shared.db.size_in_use()) {
+    pub fn release_free_space(&self) -> Result<(), Status> {
+        match is_fragmented(self.shared.db.size(), self.shared.db.size_in_use()) {
             true => self.defragment_while(&|| !self.shared.pending.lock().is_half_full()),
             false => Ok(()),
         }
@@ -329,9 +329,9 @@ impl Drop for Backend {
     }
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for BackendWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("db", &self.db).field("pending", &self.pending).finish_non_exhaustive()
+        f.debug_struct("BackendWriter").field("db", &self.db).field("pending", &self.pending).finish_non_exhaustive()
     }
 }
 
@@ -341,8 +341,8 @@ impl PendingCommit {
     }
 
     /// Returns true if a commit should begin before its interval is over, so that apply does not have to wait.
-    fn is_due(&self, pace: &CommitInterval) -> bool {
-        self.changes >= pace.limit || self.bytes >= self.bytes_max / 4
+    fn is_due(&self, commit_interval: &CommitInterval) -> bool {
+        self.changes >= commit_interval.limit || self.bytes >= self.bytes_max / 4
     }
 
     fn is_half_full(&self) -> bool {
@@ -354,7 +354,7 @@ impl PendingCommit {
 /// is larger.
 const SPARE_BYTES: u64 = 32 << 20;
 
-fn is_hollow(size: u64, in_use: u64) -> bool {
+fn is_fragmented(size: u64, in_use: u64) -> bool {
     size.saturating_sub(in_use) > SPARE_BYTES.max(in_use * 3 / 10)
 }
 
@@ -381,7 +381,7 @@ impl BackendOp {
     }
 }
 
-impl Shared {
+impl BackendWriter {
     fn run(&self, release_memory: fn()) {
         while self.wait(release_memory) {
             if self.commit().is_err() {
@@ -398,8 +398,8 @@ impl Shared {
             MutexGuard::unlocked(&mut pending, release_memory);
         }
         self.work.wait_while(&mut pending, is_idle);
-        let deadline = Instant::now() + self.pace.interval;
-        while !pending.stop && !pending.flush && !pending.is_due(&self.pace) {
+        let deadline = Instant::now() + self.commit_interval.interval;
+        while !pending.stop && !pending.flush && !pending.is_due(&self.commit_interval) {
             if self.work.wait_until(&mut pending, deadline).timed_out() {
                 break;
             }

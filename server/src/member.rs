@@ -58,9 +58,9 @@ const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 /// A handle of a running member. Clones refer to the same member.
 #[derive(Clone)]
-pub struct Member(pub(crate) Arc<Inner>);
+pub struct Member(pub(crate) Arc<MemberInner>);
 
-pub(crate) struct Inner {
+pub(crate) struct MemberInner {
     pub(crate) config: Config,
     pub(crate) cluster_id: u64,
     pub(crate) member_id: u64,
@@ -100,12 +100,12 @@ pub(crate) struct Inner {
 pub(crate) struct MemberThreads {
     /// Set when the raft thread has ended.
     raft_ended: watch::Sender<bool>,
-    compacting: Mutex<Option<JoinHandle<()>>>,
+    compactor: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl MemberThreads {
-    pub(crate) fn new(compacting: JoinHandle<()>) -> MemberThreads {
-        MemberThreads { raft_ended: watch::Sender::new(false), compacting: Mutex::new(Some(compacting)) }
+    pub(crate) fn new(compactor: JoinHandle<()>) -> MemberThreads {
+        MemberThreads { raft_ended: watch::Sender::new(false), compactor: Mutex::new(Some(compactor)) }
     }
 
     /// Starts a thread that waits for the end of the raft thread, and then notifies everything that depends on it.
@@ -142,7 +142,7 @@ pub enum MemberEnd {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
     at: Instant,
-    is_callers: bool,
+    is_from_caller: bool,
 }
 
 impl Deadline {
@@ -157,7 +157,7 @@ impl Deadline {
 
     /// The error for a request that waited until the deadline.
     pub(crate) fn passed(self) -> Status {
-        match self.is_callers {
+        match self.is_from_caller {
             true => Status::deadline_exceeded("context deadline exceeded"),
             false => Error::Timeout.into(),
         }
@@ -189,7 +189,7 @@ impl Member {
 
     /// The cluster version, once it is decided.
     pub fn cluster_version(&self) -> Option<String> {
-        self.0.cluster.shown().version.clone()
+        self.0.cluster.current().version.clone()
     }
 
     /// The version of the db file's schema. `None` if there is no cluster version yet, or if it is below 3.6.
@@ -270,15 +270,15 @@ impl Member {
 
     /// Defragments the db file.
     pub(crate) fn defragment(&self) -> Result<(), Status> {
-        let hides = self.0.config.stop_grpc_service_on_defrag;
-        if hides {
+        let stops_serving = self.0.config.stop_grpc_service_on_defrag;
+        if stops_serving {
             self.0.serving.send_replace(false);
         }
         let defragmented = self.0.backend.defragment();
         // During the defragmentation there were two db files. Measure the free space again, so that the next write is
         // not refused for it.
-        self.look_at_space();
-        if hides {
+        self.refresh_disk_reserve();
+        if stops_serving {
             self.0.serving.send_replace(true);
         }
         defragmented
@@ -294,11 +294,11 @@ impl Member {
 
     /// The raised alarms.
     pub fn alarms(&self) -> Vec<AlarmMember> {
-        self.0.cluster.shown().alarms.clone()
+        self.0.cluster.current().alarms.clone()
     }
 
     pub(crate) fn members(&self) -> Vec<etcdserverpb::Member> {
-        self.0.cluster.shown().members.iter().map(cluster::to_wire).collect()
+        self.0.cluster.current().members.iter().map(cluster::to_wire).collect()
     }
 
     pub(crate) fn db_sizes(&self) -> DbSizes {
@@ -324,7 +324,7 @@ impl Member {
     /// Stops the member. Afterwards all proposals are finished or dropped, and everything applied is in the db file.
     pub async fn stop(&self) {
         self.drain();
-        self.hand_over().await;
+        self.transfer_leadership().await;
         self.0.raft.stop();
         let mut ended = self.0.running.raft_ended.subscribe();
         let _ = ended.wait_for(|ended| *ended).await;
@@ -333,8 +333,8 @@ impl Member {
         let member = self.clone();
         let stopped = tokio::task::spawn_blocking(move || {
             // The raft thread had the last handle of the compactor, so the compactor ends after its current step.
-            if let Some(compacting) = member.0.running.compacting.lock().take() {
-                let _ = compacting.join();
+            if let Some(compactor) = member.0.running.compactor.lock().take() {
+                let _ = compactor.join();
             }
             member.0.backend.stop();
         });
@@ -349,9 +349,9 @@ impl Member {
     }
 
     /// If this member leads, transfers leadership to another voter, so that clients need not wait for an election.
-    async fn hand_over(&self) {
-        let shown = self.0.cluster.shown();
-        let voters = shown.members.iter().filter(|member| member.id != self.id() && !member.is_learner);
+    async fn transfer_leadership(&self) {
+        let cluster_state = self.0.cluster.current();
+        let voters = cluster_state.members.iter().filter(|member| member.id != self.id() && !member.is_learner);
         let longest = voters.filter_map(|voter| Some((self.0.peers.active_since(voter.id)?, voter.id))).min();
         if let (Role::Leader, Some((_, to))) = (self.raft_status().role, longest)
             // Raft gives up after one election timeout.
@@ -386,7 +386,7 @@ impl Member {
 
     /// The target version of the downgrade in progress, if there is one.
     pub(crate) fn downgrade_target(&self) -> Option<Version> {
-        self.0.cluster.shown().downgrade.as_deref().and_then(Version::parse)
+        self.0.cluster.current().downgrade.as_deref().and_then(Version::parse)
     }
 
     /// Returns true if this member is a learner, which has no vote.
@@ -404,14 +404,14 @@ impl Member {
         let now = Instant::now();
         let ours = now + self.0.config.request_timeout();
         Ok(match grpc::deadline(headers, now)? {
-            Some(theirs) if theirs < ours => Deadline { at: theirs, is_callers: true },
-            _ => Deadline { at: ours, is_callers: false },
+            Some(theirs) if theirs < ours => Deadline { at: theirs, is_from_caller: true },
+            _ => Deadline { at: ours, is_from_caller: false },
         })
     }
 
     /// The deadline of a request that this member makes itself.
-    pub(crate) fn own_deadline(&self) -> Deadline {
-        Deadline { at: Instant::now() + self.0.config.request_timeout(), is_callers: false }
+    pub(crate) fn internal_deadline(&self) -> Deadline {
+        Deadline { at: Instant::now() + self.0.config.request_timeout(), is_from_caller: false }
     }
 
     /// Returns true if the cluster has members of older releases. They may apply some requests differently.
@@ -429,7 +429,8 @@ impl Member {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
         // This member may lag behind a change of permissions. That matters during an alarm, when older releases check none.
-        let is_surely_allowed = || self.may_propose(caller, &request).is_ok() && !self.is_raised(AlarmType::Nospace);
+        let is_surely_allowed =
+            || self.check_proposal(caller, &request).is_ok() && !self.is_alarm_raised(AlarmType::Nospace);
         if !self.has_older_members() || is_surely_allowed() {
             return Either::Left(self.propose_as_leader(caller, None, request, deadline));
         }
@@ -439,7 +440,7 @@ impl Member {
         Either::Right(Box::pin(async move {
             // This member may not have applied the entry that gives or takes the permission.
             self.linearize(deadline).await?;
-            self.may_propose(&caller, &request)?;
+            self.check_proposal(&caller, &request)?;
             self.propose_as_leader(&caller, None, request, deadline).await
         }))
     }
@@ -456,28 +457,28 @@ impl Member {
 
     /// Proposes an announcement about this member or the cluster, in a format that all members understand.
     pub(crate) async fn announce(&self, request: InternalRaftRequest) -> Result<Outcome, Status> {
-        let is_old = self.has_members_before_3_5() || cluster_version::begins_before_3_5(self).await;
-        let (id, deadline) = (self.next_request_id(), self.own_deadline());
-        let old = is_old.then(|| apply::old_announcement(id, &request)).flatten();
+        let needs_old_format = self.has_members_before_3_5() || cluster_version::begins_before_3_5(self).await;
+        let (id, deadline) = (self.next_request_id(), self.internal_deadline());
+        let old = needs_old_format.then(|| apply::old_announcement(id, &request)).flatten();
         let Some(data) = old else { return self.propose(&Caller::nobody(), request, deadline).await };
-        let answered = self.wait_for(id, deadline, |raft| raft.propose(Proposal { id, data, term: None })).await?;
-        self.outcome(answered, deadline)
+        let applied = self.wait_for(id, deadline, |raft| raft.propose(Proposal { id, data, term: None })).await?;
+        self.outcome(applied, deadline)
     }
 
     /// Checks the raised alarms and the caller's permissions in the same way as apply.
-    fn may_propose(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
-        alarms::check(request, |alarm| self.is_raised(alarm))?;
-        self.judge(caller, request)
+    fn check_proposal(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
+        alarms::check(request, |alarm| self.is_alarm_raised(alarm))?;
+        self.authorize(caller, request)
     }
 
     /// Returns true if any member has raised an alarm of this type.
-    pub(crate) fn is_raised(&self, alarm: AlarmType) -> bool {
-        self.0.cluster.shown().alarms.iter().any(|raised| raised.alarm == alarm as i32)
+    pub(crate) fn is_alarm_raised(&self, alarm: AlarmType) -> bool {
+        self.0.cluster.current().alarms.iter().any(|raised| raised.alarm == alarm as i32)
     }
 
     /// Checks the caller's permissions in the same way as apply.
-    fn judge(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
-        self.auth().judge(caller, |rights| rights.request(request, &self.lessor()))
+    fn authorize(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
+        self.auth().authorize(caller, |rights| rights.request(request, &self.lessor()))
     }
 
     /// Proposes a request like [`Member::propose`]. If a term is given, the request is only proposed while this member
@@ -499,11 +500,11 @@ impl Member {
         request.header = Some(caller.header(id));
         let data = limits::check(&request, caller, &self.0.auth, self.0.config.max_request_bytes)
             .map(|()| Bytes::from(request.encode_to_vec()));
-        let is_first = self.0.config.priority_request && request.lease_revoke.is_some();
+        let is_priority = self.0.config.priority_request && request.lease_revoke.is_some();
         // Quotas apply only to puts and transactions. The leader's own proposals, which have a `term`, are neither.
-        let within_quotas = self.0.quotas.concern(&request).then(|| Box::new(request));
-        let propose = move |raft: &RaftHandle, data| match is_first {
-            true => raft.propose_first(Proposal { id, data, term }),
+        let within_quotas = self.0.quotas.applies_to(&request).then(|| Box::new(request));
+        let propose = move |raft: &RaftHandle, data| match is_priority {
+            true => raft.propose_priority(Proposal { id, data, term }),
             false => raft.propose(Proposal { id, data, term }),
         };
         let proposed = data.map(|data| match within_quotas {
@@ -511,14 +512,14 @@ impl Member {
             Some(request) => Either::Right((request, data)),
         });
         async move {
-            let answered = match proposed.map_err(|refused| *refused)? {
+            let applied = match proposed.map_err(|refused| *refused)? {
                 Either::Left(answer) => answer.await?,
                 Either::Right((request, data)) => {
                     Box::pin(self.propose_within_quotas(&request, id, data, deadline)).await?
                 }
             };
-            self.0.metrics.request_seconds.observe(kind, answered.is_some(), start.elapsed());
-            self.outcome(answered, deadline)
+            self.0.metrics.request_seconds.observe(kind, applied.is_some(), start.elapsed());
+            self.outcome(applied, deadline)
         }
     }
 
@@ -541,8 +542,8 @@ impl Member {
     }
 
     /// Converts the result of [`Member::wait_for`].
-    pub(crate) fn outcome(&self, answered: Option<Applied>, deadline: Deadline) -> Result<Outcome, Status> {
-        match answered {
+    pub(crate) fn outcome(&self, applied: Option<Applied>, deadline: Deadline) -> Result<Outcome, Status> {
+        match applied {
             Some(outcome) => Ok(outcome?),
             None if self.0.stopping.has_started() => Err(Error::Stopped.into()),
             None => Err(deadline.passed()),
@@ -551,8 +552,8 @@ impl Member {
 
     /// The last index at which each member's log matches this one, if this member leads.
     pub(crate) async fn progress(&self) -> Result<Option<Progress>, Status> {
-        let asked = self.0.raft.progress().map_err(refused)?;
-        asked.await.map_err(|_| refused(QueueError::Stopped))
+        let receiver = self.0.raft.progress().map_err(refused)?;
+        receiver.await.map_err(|_| refused(QueueError::Stopped))
     }
 
     /// Waits until this member has applied everything that was committed before this call.
@@ -582,7 +583,7 @@ impl Member {
     pub(crate) async fn check_quota(&self, cost: u64) -> Result<(), Error> {
         self.0.memory.check_room()?;
         let fits = |quota| self.0.backend.size() + cost < quota;
-        if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.lets_in(cost) {
+        if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.try_reserve(cost) {
             return Ok(());
         }
         let member = self.clone();
@@ -594,13 +595,13 @@ impl Member {
     /// Raises the NOSPACE alarm. Returns false if it was raised already or could not be raised.
     pub(crate) async fn raise_nospace(&self) -> bool {
         let kind = AlarmType::Nospace as i32;
-        let is_it = |alarm: &AlarmMember| alarm.member_id == self.id() && alarm.alarm == kind;
-        if self.0.cluster.shown().alarms.iter().any(is_it) {
+        let is_own_alarm = |alarm: &AlarmMember| alarm.member_id == self.id() && alarm.alarm == kind;
+        if self.0.cluster.current().alarms.iter().any(is_own_alarm) {
             return false;
         }
         let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id: self.id(), alarm: kind };
         let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
-        let raised = self.propose(&Caller::nobody(), request, self.own_deadline()).await;
+        let raised = self.propose(&Caller::nobody(), request, self.internal_deadline()).await;
         if let Err(status) = &raised {
             tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm");
         }
@@ -615,14 +616,14 @@ impl Member {
 
     /// Runs work that scans the whole db file or keyspace, like [`Member::blocking`], but only a few at a time. So a
     /// client with a thousand such requests cannot use up all threads and all memory.
-    pub(crate) async fn maintaining<T: Send + 'static>(
+    pub(crate) async fn run_maintenance<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Member) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.0.maintenance.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let permit = self.0.maintenance.clone().acquire_owned().await.expect("the semaphore is never closed");
         self.blocking(move |member| {
             // The permit is held here, because the caller may cancel the request before the work is done.
-            let _turn = turn;
+            let _permit = permit;
             work(member)
         })
         .await
@@ -639,12 +640,12 @@ impl Member {
         work: impl FnOnce(&Member) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let member = self.clone();
-        tokio::task::spawn_blocking(move || work(&member)).await.map_err(given_up)?
+        tokio::task::spawn_blocking(move || work(&member)).await.map_err(task_failed)?
     }
 }
 
 /// The error if such work panics.
-pub(crate) fn given_up(error: tokio::task::JoinError) -> Status {
+pub(crate) fn task_failed(error: tokio::task::JoinError) -> Status {
     Status::internal(format!("the background task failed: {error}"))
 }
 

@@ -43,7 +43,7 @@ impl Probes for MemberProbes {
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Status>> {
         async move {
             if !serializable {
-                self.member.linearize(self.member.own_deadline()).await?;
+                self.member.linearize(self.member.internal_deadline()).await?;
             }
             let request = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
             self.member.reader().evaluate(|snapshot| eval::range(snapshot, &request))?;

@@ -48,7 +48,7 @@ use crate::{
         memory::MemoryLimit,
         upkeep,
     },
-    member::{Inner, MAINTENANCE_MAX, Member, MemberEnd, MemberThreads, SNAPSHOTS_MAX},
+    member::{MAINTENANCE_MAX, Member, MemberEnd, MemberInner, MemberThreads, SNAPSHOTS_MAX},
     membership::{
         bootstrap::{self, BootstrapError},
         cluster::ClusterView,
@@ -185,9 +185,9 @@ pub async fn start_on(
     failpoint::arm_from_environment().map_err(StartError::Failed)?;
     let tokens = Tokens::open(&config.auth_token)?;
     let memory = Arc::new(MemoryLimit::new(config.memory_limit));
-    let (opening, opening_memory) = (config.clone(), memory.clone());
-    let opening_disk = disk.clone();
-    let (dir, db, state, log) = blocking(move || open_files(&opening, &opening_memory, opening_disk)).await?;
+    let (task_config, task_memory) = (config.clone(), memory.clone());
+    let task_disk = disk.clone();
+    let (dir, db, state, log) = blocking(move || open_files(&task_config, &task_memory, task_disk)).await?;
     let timeouts = Timeouts { read: config.peer_read_timeout, write: config.peer_write_timeout };
     let client = Client::new(peer_ports.connector, timeouts, config.local_address());
     let plan = match log {
@@ -195,17 +195,17 @@ pub async fn start_on(
         None => Some(bootstrap::plan(&config, &client).await?),
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
-    let (opening, opening_memory) = (config.clone(), memory.clone());
+    let (task_config, task_memory) = (config.clone(), memory.clone());
     let (log, db, state, repairs) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
-            None => raft::OpenedLog::open(raft_config(&opening, &opening_memory), &dir, bootstrap.as_ref())?,
+            None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref())?,
         };
-        let mut state = files::install_received(&opening, &opening_memory, &dir, &db, state, log.snapshot_index())?;
-        let repairs = repair_members(&opening, &mut state, &log)?;
-        log.follow_db(&state.applied, state.term, &state.membership)?;
-        if opening.force_new_cluster {
-            let peer_urls = opening.advertise_peer_urls.clone();
+        let mut state = files::install_received(&task_config, &task_memory, &dir, &db, state, log.snapshot_index())?;
+        let repairs = repair_members(&task_config, &mut state, &log)?;
+        log.catch_up_with_db(&state.applied, state.term, &state.membership)?;
+        if task_config.force_new_cluster {
+            let peer_urls = task_config.advertise_peer_urls.clone();
             log.force_new_cluster(state.applied.index, &MemberRecord { peer_urls, ..MemberRecord::default() })?;
         }
         Ok((log, db, state, repairs))
@@ -260,7 +260,7 @@ pub async fn start_on(
     let hub = Hub::new(Arc::new(reader.clone()), config.max_request_bytes);
     let pace =
         compactor::CompactionPace { limit: config.compaction_batch_limit, pause: config.compaction_sleep_interval };
-    let (compactor, compacting) = Compactor::start(
+    let (compactor, compactor_thread) = Compactor::start(
         keyspace.clone(),
         quotas.clone(),
         backend.clone(),
@@ -305,7 +305,7 @@ pub async fn start_on(
     };
     let thread = log.start(replica, peers.clone(), RaftMetrics::register(registry)?)?;
     let raft = thread.handle().clone();
-    let running = MemberThreads::new(compacting);
+    let running = MemberThreads::new(compactor_thread);
     let raft_failed = failed.clone();
     running.watch_raft(thread, waiters.clone(), move |error| match error {
         raft::RaftError::Removed => end(&raft_failed, MemberEnd::Removed),
@@ -318,7 +318,7 @@ pub async fn start_on(
         progress_interval: config.watch_progress_notify_interval,
     };
     let start_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let member = Member(Arc::new(Inner {
+    let member = Member(Arc::new(MemberInner {
         config,
         cluster_id,
         member_id,
@@ -353,7 +353,7 @@ pub async fn start_on(
         tokio::spawn(upkeep::advance_first_election(member.clone()));
     }
     serve_peers(peer_ports.ports, &PeerService::new(peers, receiver, member.clone()), timeouts, &member);
-    if let Err(error) = go_public(&member, registry).await {
+    if let Err(error) = announce_after_replay(&member, registry).await {
         member.stop().await;
         return Err(error);
     }
@@ -395,16 +395,16 @@ fn repair_members(
     state: &mut StoredState,
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
-    if !history::is_doubtful(state) {
+    if !history::may_have_stale_members(state) {
         return Ok(Vec::new());
     }
     let Some((base, entries)) = log.entries()? else { return Ok(Vec::new()) };
-    let told = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
-    Ok(told.map_or_else(Vec::new, |told| history::repair(state, &told)))
+    let from_log = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
+    Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)))
 }
 
 /// Waits until the member has applied all entries that were committed before, and then publishes its attributes.
-async fn go_public(member: &Member, registry: &Registry) -> Result<(), StartError> {
+async fn announce_after_replay(member: &Member, registry: &Registry) -> Result<(), StartError> {
     member.0.raft.replayed().await;
     tokio::select! {
         published = publish(member) => published.map_err(StartError::Publish)?,

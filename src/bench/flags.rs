@@ -238,20 +238,20 @@ pub struct Bench {
 }
 
 /// The request of a command line: to print the help page, or to run a load.
-pub enum Asked {
+pub enum Invocation {
     Help,
     Run(Box<Bench>),
 }
 
 /// Parses the arguments after `forebay bench`. Flags may stand before, between and after other arguments.
-pub fn read(args: &[String]) -> Result<Asked, Vec<Problem>> {
+pub fn read(args: &[String]) -> Result<Invocation, Vec<Problem>> {
     let table = flags();
     let (mut settings, mut problems, mut words) = (Settings::default(), Vec::new(), Vec::new());
     let mut rest = syntax::with_aliases(args, &[("endpoint", "endpoints")]);
     loop {
         let Given { rest: after, help, errors, .. } = syntax::parse(&table, &mut settings, &rest);
         if help {
-            return Ok(Asked::Help);
+            return Ok(Invocation::Help);
         }
         problems.extend(errors.into_iter().map(|UsageError { text, hint }| Problem { text, hint }));
         let Some((word, after)) = after.split_first() else { break };
@@ -261,7 +261,7 @@ pub fn read(args: &[String]) -> Result<Asked, Vec<Problem>> {
     if !problems.is_empty() {
         return Err(problems);
     }
-    settings.bench(&words).map(|bench| Asked::Run(Box::new(bench)))
+    settings.bench(&words).map(|bench| Invocation::Run(Box::new(bench)))
 }
 
 /// Splits `NAME=HOST:PORT`. The name is empty if there is none.
@@ -496,8 +496,8 @@ mod tests {
     fn bench(line: &str) -> Result<Bench, Vec<Problem>> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         match read(&words)? {
-            Asked::Run(bench) => Ok(*bench),
-            Asked::Help => panic!("{line} asks for no help"),
+            Invocation::Run(bench) => Ok(*bench),
+            Invocation::Help => panic!("{line} asks for no help"),
         }
     }
 

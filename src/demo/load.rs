@@ -17,13 +17,13 @@ const JOBS: &str = "/registry/jobs/";
 /// Puts in one transaction; etcd allows 128.
 const BATCH: u64 = 100;
 /// The timeout of a write. A write that takes longer counts as failed.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The TTL of the lease that the API server keeps alive.
 const LEASE_SECONDS: i64 = 3;
 
 /// The measurements of the API server.
-pub(super) struct Felt {
-    /// The latency of every write, counted from its scheduled time. A failed write counts with at least [`PATIENCE`].
+pub(super) struct ApiServerStats {
+    /// The latency of every write, counted from its scheduled time. A failed write counts with at least [`TIMEOUT`].
     pub(super) latencies: Vec<Duration>,
     pub(super) failed: usize,
     pub(super) lease_kept: bool,
@@ -60,7 +60,7 @@ pub(super) async fn fill(at: &str, objects: u64, bytes: u64) -> anyhow::Result<(
 }
 
 /// Sends `rate` writes a second, without waiting for earlier ones, and keeps a lease alive.
-pub(super) async fn api_server(at: &str, rate: u64, duration: Duration) -> anyhow::Result<Felt> {
+pub(super) async fn api_server(at: &str, rate: u64, duration: Duration) -> anyhow::Result<ApiServerStats> {
     let channel = connect(at, "kube-apiserver").await?;
     let lease = tokio::spawn(keep_lease(channel.clone(), duration));
     let mut writes = JoinSet::new();
@@ -72,18 +72,18 @@ pub(super) async fn api_server(at: &str, rate: u64, duration: Duration) -> anyho
         let key = format!("/registry/pods/default/pod-{:04}", number % 1000);
         let put = PutRequest { key: key.into(), value: vec![b'y'; 512].into(), ..Default::default() };
         writes.spawn(async move {
-            let written = tokio::time::timeout(PATIENCE, kv.put(put)).await;
+            let written = tokio::time::timeout(TIMEOUT, kv.put(put)).await;
             // Latency counts from the scheduled time, because a write that is sent late has waited as well.
             match written {
                 Ok(Ok(_)) => (true, due.elapsed()),
-                _ => (false, due.elapsed().max(PATIENCE)),
+                _ => (false, due.elapsed().max(TIMEOUT)),
             }
         });
     }
     let outcomes = writes.join_all().await;
     let failed = outcomes.iter().filter(|(is_written, _)| !is_written).count();
     let latencies = outcomes.into_iter().map(|(_, latency)| latency).collect();
-    Ok(Felt { failed, latencies, lease_kept: lease.await?.unwrap_or(false) })
+    Ok(ApiServerStats { failed, latencies, lease_kept: lease.await?.unwrap_or(false) })
 }
 
 /// Renews a lease every second, as clients with a leader election do. Returns true if the lease never expired.

@@ -31,7 +31,7 @@ pub(super) struct Target {
     pub(super) url: String,
     pub(super) host: String,
     route: Route,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// The way to an endpoint.
@@ -50,7 +50,7 @@ pub(super) type Answer = (u16, String);
 
 impl Target {
     /// Parses `host:port` or a URL. Without a scheme, `is_tls` selects https.
-    pub(super) fn parse(text: &str, is_tls: bool, tls: &ClientOptions, patience: Duration) -> anyhow::Result<Target> {
+    pub(super) fn parse(text: &str, is_tls: bool, tls: &ClientOptions, timeout: Duration) -> anyhow::Result<Target> {
         let (scheme, rest) = text.split_once("://").unwrap_or((if is_tls { "https" } else { "http" }, text));
         ensure!(scheme == "http" || scheme == "https", "{text}: an endpoint must begin with http:// or https://");
         let (host, port) = rest.trim_end_matches('/').rsplit_once(':').unwrap_or((rest.trim_end_matches('/'), "2379"));
@@ -58,12 +58,12 @@ impl Target {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         ensure!(!host.is_empty(), "{text}: no host");
         let tls = (scheme == "https").then(|| Connector::new(tls.clone())).transpose()?;
-        Ok(Target { url: format!("{scheme}://{rest}"), host, route: Route::Network { port, tls }, patience })
+        Ok(Target { url: format!("{scheme}://{rest}"), host, route: Route::Network { port, tls }, timeout })
     }
 
     /// Creates a target for this process, which clients reach at `url`.
-    pub(super) fn this_process(url: String, http: HttpHandler, patience: Duration) -> Target {
-        Target { url, host: "localhost".to_owned(), route: Route::Process(http), patience }
+    pub(super) fn this_process(url: String, http: HttpHandler, timeout: Duration) -> Target {
+        Target { url, host: "localhost".to_owned(), route: Route::Process(http), timeout }
     }
 
     /// Sends a GET.
@@ -106,7 +106,7 @@ impl Target {
                 None => over(stream, &request).await,
             }
         };
-        timeout(self.patience, exchange).await.with_context(|| format!("no answer within {:?}", self.patience))?
+        timeout(self.timeout, exchange).await.with_context(|| format!("no answer within {:?}", self.timeout))?
     }
 }
 

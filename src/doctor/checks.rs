@@ -87,15 +87,15 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
         Some(found) => log(found),
         None => skip("log", "no --log file was given", "journalctl -u etcd -p err -n 50"),
     });
-    let is_told = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
-    if is_told {
+    let has_status = facts.endpoints.iter().any(|endpoint| endpoint.status.is_some());
+    if has_status {
         findings.push(space(facts));
         findings.extend(memory(facts));
         findings.extend(latency(facts));
     }
     // A busy machine may be the reason why endpoints do not respond.
     findings.extend(facts.machine.map(machine));
-    if is_told {
+    if has_status {
         findings.extend(disk_and_network(facts));
         findings.push(elections(facts));
         findings.push(data(facts));

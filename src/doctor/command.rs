@@ -47,8 +47,8 @@ impl Access {
 
     /// `forebay doctor` for a cluster with auth, which asks for root's password.
     pub(super) fn doctor_as_root(&self, endpoints: &str) -> String {
-        let asked = "printf 'password of root: '; read -r password; ";
-        format!(r#"{asked}{} --user "root:$password""#, self.doctor(endpoints))
+        let prompt = "printf 'password of root: '; read -r password; ";
+        format!(r#"{prompt}{} --user "root:$password""#, self.doctor(endpoints))
     }
 
     /// A gateway for a first try.

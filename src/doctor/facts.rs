@@ -140,7 +140,7 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
 }
 
 async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
-    let asked = targets.iter().map(|target| async move {
+    let requests = targets.iter().map(|target| async move {
         let mut endpoint = Endpoint { url: target.url.clone(), ..Endpoint::default() };
         match target.get("/health").await {
             Ok(health) => endpoint.health = health,
@@ -165,7 +165,7 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
         }
         endpoint
     });
-    futures::future::join_all(asked).await
+    futures::future::join_all(requests).await
 }
 
 /// Queries this process. It sends no reads of its own, and what the cluster tells only to users is left out.
@@ -193,8 +193,8 @@ async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize)
         }
     };
     let token = token.as_deref();
-    let told = target.post("/v3/maintenance/status", &json!({}), token).await?;
-    (endpoint.status, endpoint.alarms) = (Some(status(&told)), alarms(&told));
+    let response = target.post("/v3/maintenance/status", &json!({}), token).await?;
+    (endpoint.status, endpoint.alarms) = (Some(status(&response)), alarms(&response));
     let list = target.post("/v3/cluster/member/list", &json!({"linearizable": false}), token).await?;
     endpoint.members = list["members"].as_array().into_iter().flatten().map(member).collect();
     endpoint.members.sort();
@@ -270,18 +270,18 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
 pub(super) fn this_machine() -> Option<Machine> {
     let load = fs::read_to_string("/proc/loadavg").ok()?.split(' ').next()?.parse().ok()?;
     let memory = fs::read_to_string("/proc/meminfo").ok()?;
-    let told = |name: &str| -> Option<u64> {
+    let meminfo_value = |name: &str| -> Option<u64> {
         let line = memory.lines().find_map(|line| line.strip_prefix(name))?;
         let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
         Some(kib << 10)
     };
-    let swap = |name| told(name).unwrap_or(0);
+    let swap = |name| meminfo_value(name).unwrap_or(0);
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     Some(Machine {
         cpus,
         load,
-        memory: told("MemTotal:")?,
-        memory_available: told("MemAvailable:")?,
+        memory: meminfo_value("MemTotal:")?,
+        memory_available: meminfo_value("MemAvailable:")?,
         swap_used: swap("SwapTotal:").saturating_sub(swap("SwapFree:")),
     })
 }

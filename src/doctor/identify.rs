@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{ask::Target, live};
 
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The program at an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Identity {
 
 /// Asks an endpoint for its version. Returns `None` if it does not say.
 pub async fn identify(endpoint: &str, tls: &ClientOptions) -> Option<Identity> {
-    let target = Target::parse(endpoint, false, tls, PATIENCE).ok()?;
+    let target = Target::parse(endpoint, false, tls, TIMEOUT).ok()?;
     let (_, page) = target.get("/version").await.ok()?;
     let version: Value = serde_json::from_str(&page).ok()?;
     let version = version["etcdserver"].as_str()?;

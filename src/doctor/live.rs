@@ -41,16 +41,16 @@ pub const PATH: &str = "/forebay/v1/doctor";
 
 /// How long findings are reused. Probes may come every second from many places.
 const REUSED: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks of the cluster's state. The others are about load and machines, which health pages leave out.
 const STATE: [&str; 7] = ["leader", "members", "mirror", "space", "backups", "policy", "quotas"];
 
 /// Examines this process. Clones share the last result.
 #[derive(Clone)]
-pub struct LiveDoctor(Arc<Shared>);
+pub struct LiveDoctor(Arc<LiveDoctorInner>);
 
-struct Shared {
+struct LiveDoctorInner {
     target: Target,
     last: Mutex<Option<(Instant, Arc<[Finding]>)>>,
     is_examining: AtomicBool,
@@ -59,8 +59,8 @@ struct Shared {
 impl LiveDoctor {
     /// Creates a doctor for this process. Suggested commands use `url`.
     pub fn new(url: &str, http: HttpHandler) -> LiveDoctor {
-        let target = Target::this_process(url.trim_end_matches('/').to_owned(), http, PATIENCE);
-        LiveDoctor(Arc::new(Shared { target, last: Mutex::default(), is_examining: AtomicBool::new(false) }))
+        let target = Target::this_process(url.trim_end_matches('/').to_owned(), http, TIMEOUT);
+        LiveDoctor(Arc::new(LiveDoctorInner { target, last: Mutex::default(), is_examining: AtomicBool::new(false) }))
     }
 
     /// Returns the last warnings and failures without waiting, the worst first. If they are old, new ones are collected

@@ -10,7 +10,7 @@ use std::{
 const BYTES_MAX: u64 = 64 << 20;
 
 /// Messages of etcd that show a performance problem, and the name of the problem.
-const TELLING: [(&str, &str); 7] = [
+const KNOWN_PROBLEMS: [(&str, &str); 7] = [
     ("took too long", "slow requests"),
     ("slow fdatasync", "slow disk"),
     ("sync duration of", "slow disk"),
@@ -30,8 +30,8 @@ pub(super) struct Log {
     pub(super) errors: usize,
     /// The last error line.
     pub(super) last_error: Option<String>,
-    /// Problems of [`TELLING`], each with its number of lines.
-    pub(super) telling: Vec<(&'static str, usize)>,
+    /// Problems of [`KNOWN_PROBLEMS`], each with its number of lines.
+    pub(super) problems: Vec<(&'static str, usize)>,
 }
 
 pub(super) fn read(path: &Path) -> Log {
@@ -59,11 +59,11 @@ impl Log {
             self.errors += 1;
             self.last_error = Some(line.chars().take(200).collect());
         }
-        for (text, meaning) in TELLING {
+        for (text, meaning) in KNOWN_PROBLEMS {
             if line.contains(text) {
-                match self.telling.iter_mut().find(|(own, _)| *own == meaning) {
+                match self.problems.iter_mut().find(|(own, _)| *own == meaning) {
                     Some((_, count)) => *count += 1,
-                    None => self.telling.push((meaning, 1)),
+                    None => self.problems.push((meaning, 1)),
                 }
             }
         }
@@ -92,7 +92,7 @@ mod tests {
         let log = read(&path);
         assert_eq!((log.lines, log.errors), (5, 2));
         assert!(log.last_error.expect("one").contains("worse"));
-        assert_eq!(log.telling, [("slow requests", 1), ("slow disk", 1)]);
+        assert_eq!(log.problems, [("slow requests", 1), ("slow disk", 1)]);
         assert!(read(&dir.path().join("none")).unread.is_some());
     }
 }

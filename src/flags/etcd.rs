@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Asked, Environment, Failure, FailureKind, Notice, Problem, Ready, file,
+    Environment, Failure, FailureKind, Invocation, Notice, Problem, Ready, file,
     go::quote,
-    server::{self, Said, Settings},
+    server::{self, Settings, SourcedSettings},
     server_config::ServerConfig,
     syntax,
     table::Flag,
@@ -20,24 +20,24 @@ pub fn load(
     args: &[String],
     env: &Environment,
     default_host: Option<String>,
-) -> Result<Asked<ServerConfig>, Box<Failure>> {
+) -> Result<Invocation<ServerConfig>, Box<Failure>> {
     let flags = server::flags();
     let mut settings = Settings::default();
-    let said = syntax::parse(&flags, &mut settings, args);
-    if !said.errors.is_empty() {
-        let problems = said.errors.into_iter().map(|error| Problem { text: error.text, hint: error.hint }).collect();
+    let parsed = syntax::parse(&flags, &mut settings, args);
+    if !parsed.errors.is_empty() {
+        let problems = parsed.errors.into_iter().map(|error| Problem { text: error.text, hint: error.hint }).collect();
         return Err(fail(FailureKind::Usage, problems, Vec::new()));
     }
-    if said.help {
-        return Ok(Asked::Help);
+    if parsed.help {
+        return Ok(Invocation::Help);
     }
-    if let Some(word) = said.rest.first() {
+    if let Some(word) = parsed.rest.first() {
         let problem = Problem::new(format!("{} is not a valid flag", quote(word)))
             .hint("a boolean flag takes its value after an equals sign, as in --pre-vote=false");
         return Err(fail(FailureKind::Invalid, vec![problem], Vec::new()));
     }
     if settings.version {
-        return Ok(Asked::Version);
+        return Ok(Invocation::Version);
     }
 
     let mut notices = Vec::new();
@@ -45,18 +45,18 @@ pub fn load(
     if settings.config_file.is_empty() {
         settings.config_file = from_env.unwrap_or_default();
     }
-    let said = if settings.config_file.is_empty() {
-        let mut given = names(&flags, &said.set);
+    let input = if settings.config_file.is_empty() {
+        let mut given = names(&flags, &parsed.set);
         environment(&flags, &mut settings, &mut given, env, &mut notices)?;
-        Said { settings, given, from_file: false, default_host }
+        SourcedSettings { settings, given, from_file: false, default_host }
     } else {
         let (settings, given) = config_file(&flags, &settings.config_file, &mut notices)?;
-        Said { settings, given, from_file: true, default_host }
+        SourcedSettings { settings, given, from_file: true, default_host }
     };
-    match server::validate(said) {
+    match server::validate(input) {
         Ok((config, more)) => {
             notices.extend(more);
-            Ok(Asked::Run(Box::new(Ready { config, notices })))
+            Ok(Invocation::Run(Box::new(Ready { config, notices })))
         }
         Err((kind, problems)) => Err(fail(kind, problems, notices)),
     }
@@ -79,14 +79,14 @@ fn environment(
         let Some(flag) = found else {
             let warning = Notice::new(Level::Warn, "unrecognized environment variable")
                 .with("environment-variable", format!("{name}={value}"));
-            let current = flags.iter().filter(|flag| flag.today.is_none()).map(|flag| variable(flag.name));
+            let current = flags.iter().filter(|flag| flag.replacement.is_none()).map(|flag| variable(flag.name));
             notices.push(match suggest::nearest(name, current.collect::<Vec<_>>().iter().map(String::as_str)) {
                 Some(near) => warning.with("did-you-mean", near),
                 None => warning,
             });
             continue;
         };
-        if on_command_line.contains(flag.name_today()) {
+        if on_command_line.contains(flag.current_name()) {
             conflicts.push(
                 Problem::new(
                     "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
@@ -108,7 +108,7 @@ fn environment(
         } else {
             match flag.slot.set(settings, value) {
                 Ok(()) => {
-                    given.extend([flag.name, flag.name_today()]);
+                    given.extend([flag.name, flag.current_name()]);
                     notices.push(
                         Notice::new(Level::Info, "recognized and used environment variable")
                             .with("variable-name", name)
@@ -168,7 +168,7 @@ fn config_file(
 
 /// Returns the names of the given flags. A flag with an older name also adds its current name.
 fn names(flags: &[Flag<Settings>], given: &[usize]) -> BTreeSet<&'static str> {
-    given.iter().flat_map(|&index| [flags[index].name, flags[index].name_today()]).collect()
+    given.iter().flat_map(|&index| [flags[index].name, flags[index].current_name()]).collect()
 }
 
 /// Returns the environment variable of a flag.

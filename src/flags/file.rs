@@ -83,7 +83,7 @@ pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool
                 }
             };
         }
-        let known = flags.iter().filter(|flag| flag.today.is_none()).filter_map(|flag| flag.key);
+        let known = flags.iter().filter(|flag| flag.replacement.is_none()).filter_map(|flag| flag.key);
         applied.unknown.push((path.to_owned(), suggest::nearest(path, known)));
         true
     });

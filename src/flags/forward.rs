@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time};
 
 use super::{
-    Asked, Environment, Failure, FailureKind, Problem, Ready,
+    Environment, Failure, FailureKind, Invocation, Problem, Ready,
     go::{self, Duration},
     layered::{self, Layered, Sources},
     table::{Flag, Kind, Slot},
@@ -96,13 +96,13 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
 }
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
-pub fn load(args: &[String], env: &Environment) -> Result<Asked<ForwardConfig>, Box<Failure>> {
+pub fn load(args: &[String], env: &Environment) -> Result<Invocation<ForwardConfig>, Box<Failure>> {
     let Layered { settings, given, notices, .. } = layered::load(&flags(), &SOURCES, args, env)?;
     if given.help {
-        return Ok(Asked::Help);
+        return Ok(Invocation::Help);
     }
     match validate(settings) {
-        Ok(config) => Ok(Asked::Run(Box::new(Ready { config, notices }))),
+        Ok(config) => Ok(Invocation::Run(Box::new(Ready { config, notices }))),
         Err(problems) => Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid })),
     }
 }
@@ -163,10 +163,10 @@ mod tests {
     #[test]
     fn endpoints_lose_their_scheme_and_may_be_given_several_times() {
         let args = words(&["--endpoints=https://a:1,b:2", "--endpoints", "[::1]:3", "--retry-delay=5s"]);
-        let Ok(Asked::Run(ready)) = load(&args, &[]) else { panic!("accepted") };
+        let Ok(Invocation::Run(ready)) = load(&args, &[]) else { panic!("accepted") };
         assert_eq!(ready.config.endpoints, ["a:1", "b:2", "[::1]:3"]);
         assert_eq!((ready.config.retry_delay.as_secs(), ready.config.listen.port()), (5, Some(23790)));
-        let Ok(Asked::Run(ready)) = load(&[], &[]) else { panic!("accepted") };
+        let Ok(Invocation::Run(ready)) = load(&[], &[]) else { panic!("accepted") };
         assert_eq!(ready.config.endpoints, ["127.0.0.1:2379"]);
     }
 

@@ -20,7 +20,7 @@ use self::{
     tls::{BORROWED, TlsSettings},
 };
 use super::{
-    Asked, Environment, Failure, FailureKind, Notice, Problem, Ready,
+    Environment, Failure, FailureKind, Invocation, Notice, Problem, Ready,
     go::{self, Duration},
     layered::{self, Layered, Origin, Sources},
     server,
@@ -302,11 +302,11 @@ pub fn flags() -> Vec<Flag<Settings>> {
 }
 
 /// Reads the configuration. `args` are the arguments without the program and the command.
-pub fn load(args: &[String], env: &Environment) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
     let Layered { mut settings, mut origins, given, notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
-        return Ok(Asked::Help);
+        return Ok(Invocation::Help);
     }
     if !settings.from_kubeadm.is_empty() {
         let dir = settings.from_kubeadm.clone();
@@ -324,25 +324,25 @@ fn finish(
     flags: &[Flag<Settings>],
     origins: &[Origin],
     mut notices: Vec<Notice>,
-) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     if settings.version {
-        return Ok(Asked::Version);
+        return Ok(Invocation::Version);
     }
     if settings.print_config {
-        return Ok(Asked::Print(layered::print(flags, &mut settings, origins)));
+        return Ok(Invocation::Print(layered::print(flags, &mut settings, origins)));
     }
     notices.extend(settings.tls.notices());
-    let tells_own_urls = settings.member_list == GATEWAY;
+    let advertises_own_urls = settings.member_list == GATEWAY;
     match validate(settings) {
         Ok(config) => {
-            if tells_own_urls && config.advertise_client_urls.is_empty() {
+            if advertises_own_urls && config.advertise_client_urls.is_empty() {
                 notices.push(Notice::new(
                     Level::Warn,
                     "clients that sync their endpoints from the member list will bypass this gateway: set \
                      --advertise-client-urls to the URLs where they reach it",
                 ));
             }
-            Ok(Asked::Run(Box::new(Ready { config, notices })))
+            Ok(Invocation::Run(Box::new(Ready { config, notices })))
         }
         Err(problems) => Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid })),
     }

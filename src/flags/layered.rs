@@ -126,8 +126,8 @@ pub fn load<S: Default>(
 
 /// Records the source of a flag's value. For a flag with an older name, the current flag gets the same source.
 fn mark<S>(flags: &[Flag<S>], origins: &mut [Origin], index: usize, origin: Origin) {
-    if let Some(today) = flags.iter().position(|flag| flag.name == flags[index].name_today()) {
-        origins[today] = origin.clone();
+    if let Some(replacement) = flags.iter().position(|flag| flag.name == flags[index].current_name()) {
+        origins[replacement] = origin.clone();
     }
     origins[index] = origin;
 }
@@ -176,7 +176,7 @@ fn unknown_variables<S>(flags: &[Flag<S>], sources: &Sources<'_>, env: &Environm
     for prefix in sources.prefixes {
         let known: Vec<String> = flags.iter().map(|flag| name_of(prefix, flag.name)).collect();
         let current: Vec<&String> =
-            known.iter().zip(flags).filter(|(_, flag)| flag.today.is_none()).map(|(name, _)| name).collect();
+            known.iter().zip(flags).filter(|(_, flag)| flag.replacement.is_none()).map(|(name, _)| name).collect();
         for (name, _) in env.iter().filter(|(name, _)| name.starts_with(prefix) && !known.contains(name)) {
             let notice =
                 Notice::new(Level::Warn, "unrecognized environment variable").with("environment-variable", name);

@@ -10,4 +10,4 @@ pub use host::default_host;
 pub use older::OLDER;
 pub use settings::Settings;
 pub use table::{UNUSED, flags};
-pub use validate::{Said, Verdict, progress_interval, streams, validate};
+pub use validate::{SourcedSettings, Verdict, progress_interval, streams, validate};

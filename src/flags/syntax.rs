@@ -113,7 +113,7 @@ pub fn with_aliases(args: &[String], aliases: &[(&str, &str)]) -> Vec<String> {
 }
 
 fn unknown<S>(flags: &[Flag<S>], name: &str) -> UsageError {
-    let near = suggest::nearest(name, flags.iter().filter(|flag| flag.today.is_none()).map(|flag| flag.name));
+    let near = suggest::nearest(name, flags.iter().filter(|flag| flag.replacement.is_none()).map(|flag| flag.name));
     let hint = near.map(|near| format!("did you mean --{near}?"));
     UsageError { text: format!("flag provided but not defined: -{}", one_line(name)), hint }
 }

@@ -22,23 +22,23 @@ pub struct Flag<S> {
     pub group: &'static str,
     pub help: &'static str,
     /// For a flag that only older releases have: its replacement.
-    pub today: Option<Today>,
+    pub replacement: Option<Replacement>,
 }
 
 /// The replacement of a flag that only older releases have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Today {
+pub enum Replacement {
     /// A current flag with the same values.
     Flag(&'static str),
     /// Advice on what to do instead.
     Advice(&'static str),
 }
 
-impl fmt::Display for Today {
+impl fmt::Display for Replacement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Today::Flag(name) => write!(f, "write --{name}"),
-            Today::Advice(advice) => f.write_str(advice),
+            Replacement::Flag(name) => write!(f, "write --{name}"),
+            Replacement::Advice(advice) => f.write_str(advice),
         }
     }
 }
@@ -93,7 +93,7 @@ pub enum Kind {
 
 impl<S> Flag<S> {
     pub fn new(group: &'static str, name: &'static str, slot: Slot<S>, help: &'static str) -> Flag<S> {
-        Flag { name, slot, key: Some(name), group, help, today: None }
+        Flag { name, slot, key: Some(name), group, help, replacement: None }
     }
 
     /// Sets the flag's path in the configuration file, if it differs from the name.
@@ -109,22 +109,22 @@ impl<S> Flag<S> {
     /// Returns the reason why the flag has no effect here, or `None` if it has an effect.
     pub fn unused(&self) -> Option<&'static str> {
         match self.slot {
-            Slot::Unused(_, because) if self.today.is_none() => Some(because),
+            Slot::Unused(_, because) if self.replacement.is_none() => Some(because),
             _ => None,
         }
     }
 
     /// The current name of the flag.
-    pub fn name_today(&self) -> &'static str {
-        match self.today {
-            Some(Today::Flag(name)) => name,
+    pub fn current_name(&self) -> &'static str {
+        match self.replacement {
+            Some(Replacement::Flag(name)) => name,
             _ => self.name,
         }
     }
 
     /// Returns true if help pages and completions show the flag.
     pub fn is_offered(&self) -> bool {
-        self.unused().is_none() && self.today.is_none()
+        self.unused().is_none() && self.replacement.is_none()
     }
 }
 

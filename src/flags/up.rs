@@ -1,9 +1,9 @@
 //! The flags of `forebay up`: the server's flags, read by the rules of our own roles.
 
 use super::{
-    Asked, Environment, Failure, Ready,
+    Environment, Failure, Invocation, Ready,
     layered::{self, Layered, Sources},
-    server::{self, Said, Settings},
+    server::{self, Settings, SourcedSettings},
     server_config::ServerConfig,
     table::{Flag, Slot},
     url::Url,
@@ -25,7 +25,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
         "Security",
         "admin-token-file",
         Slot::Text(|s: &mut Settings| &mut s.admin_token_file),
-        "File with the admin token. Requests with it (Authorization: Bearer) may open the admin pages from any address; all others are refused.",
+        "File with the admin token. Requests with it (Authorization: Bearer) may open the admin pages from any \
+         address; all others are refused.",
     );
     let security = flags.iter().rposition(|flag| flag.group == "Security").map_or(flags.len(), |last| last + 1);
     flags.insert(security, admin_token);
@@ -37,17 +38,17 @@ pub fn load(
     args: &[String],
     env: &Environment,
     default_host: Option<String>,
-) -> Result<Asked<ServerConfig>, Box<Failure>> {
+) -> Result<Invocation<ServerConfig>, Box<Failure>> {
     let flags = flags();
     let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
-        return Ok(Asked::Help);
+        return Ok(Invocation::Help);
     }
     if settings.version {
-        return Ok(Asked::Version);
+        return Ok(Invocation::Version);
     }
     if settings.print_config {
-        return Ok(Asked::Print(layered::print(&flags, &mut settings, &origins)));
+        return Ok(Invocation::Print(layered::print(&flags, &mut settings, &origins)));
     }
     let mut given: std::collections::BTreeSet<&'static str> = flags
         .iter()
@@ -61,10 +62,10 @@ pub fn load(
         settings.advertise_client_urls.clone_from(&settings.listen_client_urls);
         given.insert("advertise-client-urls");
     }
-    match server::validate(Said { settings, given, from_file: false, default_host }) {
+    match server::validate(SourcedSettings { settings, given, from_file: false, default_host }) {
         Ok((config, more)) => {
             notices.extend(more);
-            Ok(Asked::Run(Box::new(Ready { config, notices })))
+            Ok(Invocation::Run(Box::new(Ready { config, notices })))
         }
         Err((kind, problems)) => Err(Box::new(Failure { problems, notices, kind })),
     }
@@ -74,7 +75,7 @@ pub fn load(
 mod tests {
     use super::*;
 
-    fn load(args: &[&str], env: &[(&str, &str)]) -> Asked<ServerConfig> {
+    fn load(args: &[&str], env: &[(&str, &str)]) -> Invocation<ServerConfig> {
         let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
         let env: Vec<_> = env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         super::load(&args, &env, None).unwrap_or_else(|failure| panic!("{args:?} {env:?}: {failure:?}"))
@@ -82,7 +83,9 @@ mod tests {
 
     #[test]
     fn what_is_listened_on_is_advertised_unless_it_is_everything() {
-        let Asked::Run(ready) = load(&["--listen-client-urls=http://127.0.0.1:23790"], &[]) else { panic!("runs") };
+        let Invocation::Run(ready) = load(&["--listen-client-urls=http://127.0.0.1:23790"], &[]) else {
+            panic!("runs")
+        };
         assert_eq!(ready.config.advertise_client_urls[0].as_str(), "http://127.0.0.1:23790");
         let everywhere = ["--listen-client-urls=http://0.0.0.0:23790".to_owned()];
         let failure = super::load(&everywhere, &[], None).expect_err("nothing to advertise");
@@ -92,11 +95,11 @@ mod tests {
     #[test]
     fn a_flag_may_stand_beside_its_variable_and_wins() {
         let env = [("ETCD_NAME", "etcds"), ("FOREBAY_NAME", "ours"), ("ETCD_MAX_TXN_OPS", "7")];
-        let Asked::Run(ready) = load(&[], &env) else { panic!("runs") };
+        let Invocation::Run(ready) = load(&[], &env) else { panic!("runs") };
         assert_eq!((ready.config.name.as_str(), ready.config.max_txn_ops), ("ours", 7));
-        let Asked::Run(ready) = load(&["--name=flagged"], &env) else { panic!("runs") };
+        let Invocation::Run(ready) = load(&["--name=flagged"], &env) else { panic!("runs") };
         assert_eq!(ready.config.name, "flagged");
-        let Asked::Print(text) = load(&["--print-config"], &env) else { panic!("prints") };
+        let Invocation::Print(text) = load(&["--print-config"], &env) else { panic!("prints") };
         let name = text.lines().find(|line| line.starts_with("name: ")).expect("a line");
         assert!(name.starts_with("name: ours ") && name.ends_with("# FOREBAY_NAME"), "{name}");
     }

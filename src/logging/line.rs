@@ -23,14 +23,14 @@ pub(super) struct Line {
 }
 
 impl Line {
-    pub(super) fn new(format: LogFormat, level: Level, place: Option<(&str, u32)>, colour: bool) -> Line {
+    pub(super) fn new(format: LogFormat, level: Level, location: Option<(&str, u32)>, colour: bool) -> Line {
         let mut text = String::with_capacity(256);
         let time = timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros());
         let level_text = level.as_str();
         match format {
             LogFormat::Json => {
                 let _ = write!(text, "{{\"level\":\"{level_text}\",\"ts\":\"{time}\"");
-                if let Some((file, line)) = place {
+                if let Some((file, line)) = location {
                     text.push_str(",\"caller\":\"");
                     escape(&mut text, short(file));
                     let _ = write!(text, ":{line}\"");
@@ -39,7 +39,7 @@ impl Line {
             LogFormat::Console => {
                 let (on, off) = if colour { (colour_of(level), "\x1b[0m") } else { ("", "") };
                 let _ = write!(text, "{time}\t{on}{level_text}{off}");
-                if let Some((file, line)) = place {
+                if let Some((file, line)) = location {
                     text.push('\t');
                     escape(&mut text, short(file));
                     let _ = write!(text, ":{line}");

@@ -30,7 +30,7 @@ pub struct Rotation {
 /// The flag's JSON, in mebibytes and days. A zero means that the number is not set, as in etcd.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Given {
+struct RotationJson {
     maxsize: u32,
     maxage: u32,
     maxbackups: u32,
@@ -41,7 +41,7 @@ struct Given {
 impl Rotation {
     /// Parses the value of `--log-rotation-config-json`.
     pub fn parse(json: &str) -> Result<Rotation, String> {
-        let given: Given = serde_json::from_str(json).map_err(|error| match error.classify() {
+        let given: RotationJson = serde_json::from_str(json).map_err(|error| match error.classify() {
             serde_json::error::Category::Eof => {
                 "improperly formatted log rotation config: unexpected end of JSON input".to_owned()
             }
@@ -87,7 +87,7 @@ impl RotatingFile {
         self.len = 0;
         let (path, rotation, tidying) = (self.path.clone(), self.rotation, self.tidying.clone());
         let tidy = move || {
-            let _turn = tidying.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = tidying.lock().unwrap_or_else(PoisonError::into_inner);
             // An error while cleaning up a log cannot be reported anywhere.
             let _ = tidy(&path, rotation, SystemTime::now());
         };

@@ -142,7 +142,7 @@ impl Arguments {
     /// Returns true if the filters accept this event of `tap`.
     pub(super) fn wants(&self, event: &Value) -> bool {
         let text = |key: &str| event[key].as_str().unwrap_or_default();
-        let is = |asked: &Option<String>, key: &str| asked.as_ref().is_none_or(|asked| text(key) == asked);
+        let is = |wanted: &Option<String>, key: &str| wanted.as_ref().is_none_or(|wanted| text(key) == wanted);
         let under = self.prefix.as_ref().is_none_or(|prefix| text("key").starts_with(prefix.as_str()));
         let took = Duration::from_micros(event["tookMicros"].as_u64().unwrap_or(u64::MAX));
         is(&self.client, "client") && is(&self.rpc, "rpc") && under && took >= self.slower

@@ -34,8 +34,8 @@ pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<TcpStream>,
     open(endpoint, page, None)
 }
 
-fn open(endpoint: &str, page: &str, patience: Option<Duration>) -> Result<BufReader<TcpStream>, Problem> {
-    exchange(endpoint, "GET", page, "", patience)
+fn open(endpoint: &str, page: &str, timeout: Option<Duration>) -> Result<BufReader<TcpStream>, Problem> {
+    exchange(endpoint, "GET", page, "", timeout)
 }
 
 fn exchange(
@@ -43,13 +43,13 @@ fn exchange(
     method: &str,
     page: &str,
     body: &str,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<BufReader<TcpStream>, Problem> {
     let mut addresses = endpoint.to_socket_addrs().map_err(|error| failed(endpoint, &error.to_string()))?;
     let address = addresses.next().ok_or_else(|| failed(endpoint, "the host name has no address"))?;
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-        stream.set_read_timeout(patience)?;
+        stream.set_read_timeout(timeout)?;
         let length = body.len();
         write!(stream, "{method} /forebay/v1/{page} HTTP/1.0\r\nHost: {address}\r\n")?;
         write!(stream, "Content-Length: {length}\r\n{}\r\n{body}", authorization())?;

@@ -16,17 +16,17 @@ use crate::flags::{Problem, file::os_text};
 
 /// Sends a policy file to a gateway, which tries it on the requests of the last hour.
 pub fn policy_trial(file: &str, args: &[String]) -> Result<String, Problem> {
-    let asked = Arguments::read(args)?;
-    let text = request::post(&asked.endpoint, "policy/try", file)?;
-    if asked.output == Output::Json {
+    let arguments = Arguments::read(args)?;
+    let text = request::post(&arguments.endpoint, "policy/try", file)?;
+    if arguments.output == Output::Json {
         return Ok(text);
     }
-    Ok(shown(&read(&text)?, asked.output))
+    Ok(shown(&read(&text)?, arguments.output))
 }
 
 /// Tries a policy on a file that `forebay tap -o json` has written. No gateway is needed.
 pub fn policy_trial_offline(policy: &Policy, path: &str, args: &[String]) -> Result<String, Problem> {
-    let asked = Arguments::read(args)?;
+    let arguments = Arguments::read(args)?;
     let file = File::open(path).map_err(|error| Problem::new(format!("open {path}: {}", os_text(&error))))?;
     let recording = forebay_gateway::read_recording(BufReader::new(file))
         .map_err(|error| Problem::new(format!("{path}: {error}")).hint("record with: forebay tap -o json > FILE"))?;
@@ -35,11 +35,11 @@ pub fn policy_trial_offline(policy: &Policy, path: &str, args: &[String]) -> Res
         .expect("invariant: nothing stops this replay");
     let mut comparison = PolicyComparison::new(&recording, policy, &treatments);
     comparison.notes.splice(..0, missing_facts(policy, &recording).into_iter().map(str::to_owned));
-    if asked.output == Output::Json {
+    if arguments.output == Output::Json {
         let json = serde_json::to_string(&comparison).expect("invariant: a comparison can be written as JSON");
         return Ok(json + "\n");
     }
-    Ok(shown(&comparison, asked.output))
+    Ok(shown(&comparison, arguments.output))
 }
 
 /// The facts that the policy needs and the recording of a tap does not have.

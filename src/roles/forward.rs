@@ -48,7 +48,7 @@ pub async fn forward(config: ForwardConfig) -> anyhow::Result<Ended> {
     notify::watch();
     let stop = signals::stop(None).await?;
     notify::stopping();
-    Ok(Ended::Told(stop))
+    Ok(Ended::Signalled(stop))
 }
 
 async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
@@ -75,10 +75,10 @@ impl Endpoints {
     /// Connects to the next reachable endpoint. Endpoints that failed recently are tried last.
     async fn connect(&self) -> Option<TcpStream> {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
-        let turns = (0..self.all.len()).map(|offset| &self.all[(start + offset) % self.all.len()]);
+        let candidates = (0..self.all.len()).map(|offset| &self.all[(start + offset) % self.all.len()]);
         let now = Instant::now();
         let (resting, active): (Vec<&Endpoint>, Vec<&Endpoint>) =
-            turns.partition(|endpoint| endpoint.rests.lock().is_some_and(|until| now < until));
+            candidates.partition(|endpoint| endpoint.rests.lock().is_some_and(|until| now < until));
         for endpoint in active.into_iter().chain(resting) {
             let connected = time::timeout(CONNECT_MAX, TcpStream::connect(&endpoint.address)).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {

@@ -42,7 +42,7 @@ const BACKLOG: u32 = 1024;
 
 /// The services of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Serves {
+enum PortProtocols {
     /// gRPC and HTTP.
     Both,
     /// Only gRPC, because HTTP has its own ports.
@@ -54,15 +54,15 @@ enum Serves {
 }
 
 /// Ports that are bound but not served yet.
-pub(super) struct Bound(Vec<BoundPort>);
+pub(super) struct BoundPorts(Vec<BoundPort>);
 
 struct BoundPort {
     listener: Listener,
-    serves: Serves,
+    serves: PortProtocols,
     is_tls: bool,
 }
 
-impl Bound {
+impl BoundPorts {
     /// Binds all URLs. If `http` is not empty, the client ports serve only gRPC. With `shares_ports`, other processes
     /// with the same setting may bind the same ports.
     pub(super) async fn new(
@@ -70,11 +70,11 @@ impl Bound {
         http: &[Url],
         metrics: &[Url],
         shares_ports: bool,
-    ) -> anyhow::Result<Bound> {
-        let for_clients = if http.is_empty() { Serves::Both } else { Serves::Grpc };
+    ) -> anyhow::Result<BoundPorts> {
+        let for_clients = if http.is_empty() { PortProtocols::Both } else { PortProtocols::Grpc };
         let all = (clients.iter().map(|url| (url, for_clients)))
-            .chain(http.iter().map(|url| (url, Serves::Http)))
-            .chain(metrics.iter().map(|url| (url, Serves::Metrics)));
+            .chain(http.iter().map(|url| (url, PortProtocols::Http)))
+            .chain(metrics.iter().map(|url| (url, PortProtocols::Metrics)));
         raise_open_files();
         let mut bound = Vec::new();
         let mut seen = HashSet::new();
@@ -83,7 +83,7 @@ impl Bound {
                 bound.push(BoundPort { listener: bind(url, shares_ports).await?, serves, is_tls: url.is_tls() });
             }
         }
-        Ok(Bound(bound))
+        Ok(BoundPorts(bound))
     }
 }
 
@@ -176,7 +176,7 @@ fn listen_on_disk(path: &Path) -> io::Result<UnixListener> {
 
 /// The handlers of all ports.
 #[derive(Clone)]
-pub(super) struct Fronts {
+pub(super) struct PortHandlers {
     pub(super) grpc: Api,
     /// The largest gRPC message in bytes.
     pub(super) max_message_bytes: usize,
@@ -198,9 +198,9 @@ impl Ports {
     /// Serves every port, with `tls` where the URL asks for it. After a stop, open requests may take as long as
     /// `grace`.
     pub(super) fn serve(
-        bound: Bound,
+        bound: BoundPorts,
         tls: Option<&Acceptor>,
-        fronts: &Fronts,
+        handlers: &PortHandlers,
         limits: &Limits,
         grace: Duration,
     ) -> Ports {
@@ -209,7 +209,7 @@ impl Ports {
         for BoundPort { listener, serves, is_tls } in bound.0 {
             let tls = is_tls.then(|| tls.cloned().expect("invariant: a certificate was asked for every https URL"));
             let port = Port { listener, tls };
-            let service = PortService { fronts: fronts.clone(), router: fronts.router(serves), serves };
+            let service = PortService { handlers: handlers.clone(), router: handlers.router(serves), serves };
             serving.spawn(listener::serve(port, service, limits.clone(), drain.clone(), grace));
         }
         Ports { drain, serving }
@@ -222,10 +222,11 @@ impl Ports {
     }
 }
 
-impl Fronts {
+impl PortHandlers {
     /// The router for everything on a port that is not gRPC.
-    fn router(&self, serves: Serves) -> Router {
-        let of_etcd = if serves == Serves::Metrics { &self.http.metrics_router } else { &self.http.client_router };
+    fn router(&self, serves: PortProtocols) -> Router {
+        let of_etcd =
+            if serves == PortProtocols::Metrics { &self.http.metrics_router } else { &self.http.client_router };
         let health = any_service(of_etcd.clone()).layer(from_fn_with_state(self.doctor.clone(), LiveDoctor::annotate));
         let of_operator = match &self.admission {
             Some(admission) => admission.operator_routes(self.doctor.route()),
@@ -239,15 +240,15 @@ impl Fronts {
 
 /// The service of one port. gRPC bypasses the router.
 struct PortService {
-    fronts: Fronts,
+    handlers: PortHandlers,
     router: Router,
-    serves: Serves,
+    serves: PortProtocols,
 }
 
 impl Service for PortService {
     fn call(&self, request: Request) -> BoxFuture<'_, Response> {
-        if self.serves == Serves::Grpc || self.serves == Serves::Both && is_grpc(&request) {
-            return self.fronts.grpc.call(inflated(request, self.fronts.max_message_bytes));
+        if self.serves == PortProtocols::Grpc || self.serves == PortProtocols::Both && is_grpc(&request) {
+            return self.handlers.grpc.call(inflated(request, self.handlers.max_message_bytes));
         }
         Box::pin(forebay_edge::http::serve(&self.router, request))
     }

@@ -8,32 +8,32 @@ use forebay_server::Member;
 use tokio::time;
 
 /// How often the file is read, and how soon a failure is retried.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The name of a policy that has none.
 const NAMELESS: &str = "policy";
 
 /// Writes the file's quotas to the cluster whenever they change. Runs until it is dropped. An invalid file changes
 /// nothing.
 pub async fn hold(member: Member, file: PolicyFile, mut policy: Policy) {
-    let mut told: Option<Policy> = None;
-    let mut looks = time::interval(LOOK);
+    let mut stored: Option<Policy> = None;
+    let mut ticks = time::interval(POLL_INTERVAL);
     loop {
-        looks.tick().await;
+        ticks.tick().await;
         let reading = file.clone();
         match tokio::task::spawn_blocking(move || reading.load()).await {
             Ok(Ok(read)) => policy = read,
             Ok(Err(error)) => tracing::debug!(%error, "cannot load the policy file"),
             Err(_) => continue,
         }
-        if told.as_ref().is_some_and(|told| *told == policy) {
+        if stored.as_ref().is_some_and(|stored| *stored == policy) {
             continue;
         }
         let enforced: Vec<Quota> = policy.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect();
         let name = if policy.name.is_empty() { NAMELESS } else { &policy.name };
-        match member.hold_quotas(name, &enforced).await {
+        match member.store_quotas(name, &enforced).await {
             Ok(()) => {
                 tracing::info!(policy = name, quotas = enforced.len(), "quotas are enforced");
-                told = Some(policy.clone());
+                stored = Some(policy.clone());
             }
             Err(status) => tracing::warn!(policy = name, error = status.message(), "cannot store the quotas yet"),
         }

@@ -199,7 +199,8 @@ pub(super) fn upstream(config: &GatewayConfig) -> anyhow::Result<Arc<dyn upstrea
         );
         tracing::warn!(
             common_name = name,
-            "the client certificate for the upstream has a common name: with auth enabled, every call without a token runs as that user"
+            "the client certificate for the upstream has a common name: with auth enabled, every call without a token \
+             runs as that user"
         );
     }
     warn([(&identity.as_ref().map(|identity| identity.certificate.clone()), None)]);

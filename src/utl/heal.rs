@@ -46,7 +46,7 @@ impl Default for Settings {
     }
 }
 
-impl live::Asking for Settings {
+impl live::HasConnection for Settings {
     fn live(&mut self) -> &mut live::Settings {
         &mut self.live
     }
@@ -168,7 +168,7 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
 
 /// How long adding the member is retried. The cluster refuses to grow until it knows that all other members are
 /// healthy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
 async fn added(
@@ -180,7 +180,7 @@ async fn added(
     loop {
         match cluster.member_add(session.request(add.clone())).await {
             Ok(answer) => return Ok(answer.into_inner().member.context("the response contains no member")?.id),
-            Err(status) if status.code() == tonic::Code::Unavailable && began.elapsed() < PATIENCE => {
+            Err(status) if status.code() == tonic::Code::Unavailable && began.elapsed() < RETRY_TIMEOUT => {
                 tokio::time::sleep(PAUSE).await;
             }
             Err(status) => {

@@ -30,12 +30,12 @@ pub struct Settings {
 }
 
 /// The settings of a command that may connect to a member.
-pub trait Asking {
+pub trait HasConnection {
     /// Returns the settings for the connection.
     fn live(&mut self) -> &mut Settings;
 }
 
-impl Asking for Settings {
+impl HasConnection for Settings {
     fn live(&mut self) -> &mut Settings {
         self
     }
@@ -43,7 +43,7 @@ impl Asking for Settings {
 
 /// The flags, named as in etcdctl.
 #[rustfmt::skip]
-pub fn flags<S: Asking>() -> Vec<Flag<S>> {
+pub fn flags<S: HasConnection>() -> Vec<Flag<S>> {
     use Slot::{Bool, List, Text};
     const GROUP: &str = "A running member, for snapshot save, space and heal";
     let flag = Flag::new;
@@ -58,7 +58,7 @@ pub fn flags<S: Asking>() -> Vec<Flag<S>> {
 }
 
 /// The timeout for connecting, for logging in, and for each part of a snapshot.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a member with the user's token.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ impl Settings {
                 .with_context(|| format!("snapshot of {}", self.endpoints.join(",")))?
                 .into_inner();
             let next = async || {
-                let piece = tokio::time::timeout(PATIENCE, pieces.message()).await;
+                let piece = tokio::time::timeout(TIMEOUT, pieces.message()).await;
                 anyhow::Ok(piece.context("timed out waiting for snapshot data from the member")??)
             };
             Ok(snapshot::save(path, next, |_, _| {}).await?)
@@ -124,7 +124,7 @@ impl Settings {
         let channel = self.connect(endpoint).await?;
         let token = if let Some((name, password)) = self.user.split_once(':') {
             let ask = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-            let answer = tokio::time::timeout(PATIENCE, AuthClient::new(channel.clone()).authenticate(ask)).await;
+            let answer = tokio::time::timeout(TIMEOUT, AuthClient::new(channel.clone()).authenticate(ask)).await;
             let token = answer.context("authenticate: no answer")??.into_inner().token;
             Some(MetadataValue::try_from(token)?)
         } else {
@@ -143,7 +143,7 @@ impl Settings {
             let connected = upstream::connect(Arc::clone(&connector), address.clone());
             async move { connected.await.map(TokioIo::new) }
         });
-        let connected = authority.connect_timeout(PATIENCE).connect_with_connector(connect).await;
+        let connected = authority.connect_timeout(TIMEOUT).connect_with_connector(connect).await;
         connected.with_context(|| format!("cannot connect to {endpoint}"))
     }
 

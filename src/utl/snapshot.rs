@@ -143,7 +143,7 @@ pub struct VerifySettings {
 pub fn verify_flags() -> Vec<Flag<VerifySettings>> {
     const GROUP: &str = "utl snapshot verify FILE";
     vec![
-        Flag::new(GROUP, "tmp-dir", Slot::Text(|s| &mut s.tmp_dir), "Directory for the temporary restore; the system's temporary directory by default."),
+        Flag::new(GROUP, "tmp-dir", Slot::Text(|s| &mut s.tmp_dir), "Directory for the temporary restore. Default: the system's."),
         Flag::new(GROUP, "skip-hash-check", Slot::Bool(|s| &mut s.skip_hash_check), "Accept a file whose hash is missing or wrong."),
     ]
 }

@@ -40,7 +40,7 @@ impl Default for Settings {
     }
 }
 
-impl live::Asking for Settings {
+impl live::HasConnection for Settings {
     fn live(&mut self) -> &mut live::Settings {
         &mut self.live
     }

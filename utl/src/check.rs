@@ -150,7 +150,8 @@ fn keys(txn: &ReadTxn, path: &Path) -> Result<String> {
     if let Some((key, why)) = wrong {
         return Err(Error::refused_with(
             format!("{}: bucket key, key {key}: {why}", path.display()),
-            "in a cluster, remove the member, empty its data directory and add it again; for a single member, restore a snapshot",
+            "in a cluster, remove the member, empty its data directory and add it again; for a single member, restore \
+             a snapshot",
         ));
     }
     Ok(format!("{} keys, {versions} versions, revision {last}, compacted at {compacted}", live.len()))

@@ -80,16 +80,16 @@ pub(crate) fn last_revision(txn: &ReadTxn) -> Result<i64> {
 }
 
 /// The versions that a compaction at the hashed revision would keep.
-struct Kept(HashSet<(i64, i64)>);
+struct KeptVersions(HashSet<(i64, i64)>);
 
-impl Kept {
+impl KeptVersions {
     /// Returns true if the hash includes this version. If the compaction would keep no version at all, it includes all.
     fn counts(&self, main: i64, sub: i64) -> bool {
         self.0.is_empty() || self.0.contains(&(main, sub))
     }
 }
 
-fn kept(txn: &ReadTxn, path: &Path, revision: i64) -> Result<Kept> {
+fn kept(txn: &ReadTxn, path: &Path, revision: i64) -> Result<KeptVersions> {
     let mut newest: HashMap<Vec<u8>, (i64, i64)> = HashMap::new();
     let mut deleted: HashSet<Vec<u8>> = HashSet::new();
     let mut wrong = None;
@@ -115,7 +115,7 @@ fn kept(txn: &ReadTxn, path: &Path, revision: i64) -> Result<Kept> {
     }
     match wrong {
         Some(key) => Err(Error::refused(format!("{}: bucket key, key {key}: expected a version", path.display()))),
-        None => Ok(Kept(newest.into_values().collect())),
+        None => Ok(KeptVersions(newest.into_values().collect())),
     }
 }
 

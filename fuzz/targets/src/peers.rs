@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use forebay_edge::BoxError;
 use forebay_proto::raftpb::Message;
-use forebay_server::peer::codec::{Bounded, Decoder, Encoder, Kind};
+use forebay_server::peer::codec::{BodyReader, Decoder, Encoder, Kind};
 use http_body::Frame;
 use http_body_util::StreamBody;
 
@@ -36,7 +36,7 @@ pub fn peer_streams(data: &[u8]) {
 fn read(kind: Kind, pieces: Vec<Bytes>) -> (Vec<Message>, String) {
     let frames: Vec<_> = pieces.into_iter().map(|piece| Ok::<_, BoxError>(Frame::data(piece))).collect();
     let body = StreamBody::new(futures::stream::iter(frames));
-    let mut bytes = Bounded::new(body, Duration::from_secs(60));
+    let mut bytes = BodyReader::new(body, Duration::from_secs(60));
     let mut decoder = Decoder::new(kind, 1, 2);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime without I/O");
     let mut messages = Vec::new();

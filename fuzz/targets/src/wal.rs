@@ -8,7 +8,7 @@ use forebay_storage::{
     data_dir::LockedDataDir,
     disk::{Disk as _, sim::SimDisk},
     wal::{
-        Options, Recovered, Wal, WalError,
+        Options, RecoveredLog, Wal, WalError,
         scan::{Scan, ScanStart, Scanned},
     },
 };
@@ -103,7 +103,7 @@ fn open_and_go_on(segments: &[Vec<u8>], first_index: u64) {
     }
 
     let (mut wal, second) = open(&disk).expect("a log that opened opens again");
-    assert_eq!(second, Recovered { repair: None, ..first });
+    assert_eq!(second, RecoveredLog { repair: None, ..first });
     let last = second.snapshot.index() + second.entries.len() as u64;
     let term = second.entries.last().map_or(second.snapshot.term(), Entry::term).max(second.hard_state.term());
     // The highest possible index cannot be used.
@@ -137,12 +137,12 @@ fn scan(disk: &SimDisk) -> Result<BTreeMap<u64, Entry>, WalError> {
     Ok(entries)
 }
 
-fn open(disk: &SimDisk) -> Result<(Wal, Recovered), WalError> {
+fn open(disk: &SimDisk) -> Result<(Wal, RecoveredLog), WalError> {
     let dir = LockedDataDir::lock(Arc::new(disk.clone()), Path::new("/db"), Path::new(DIR))?;
     Wal::open(&dir, OPTIONS, None)
 }
 
-fn check(recovered: &Recovered) {
+fn check(recovered: &RecoveredLog) {
     let mut before = (recovered.snapshot.index(), 0);
     for entry in &recovered.entries {
         assert_eq!(entry.index(), before.0 + 1, "entries are without a gap");

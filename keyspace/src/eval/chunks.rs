@@ -35,7 +35,7 @@ pub struct RangeChunks {
     request: RangeRequest,
     form: RecordForm,
     pace: ChunkSize,
-    state: State,
+    state: ChunkState,
 }
 
 /// Returns true if the response is a single chunk, evaluated like a Range. This is the case for a count, and for a
@@ -79,9 +79,9 @@ impl ChunkSize {
 }
 
 #[derive(Debug)]
-enum State {
+enum ChunkState {
     Begin,
-    Amid(Cursor),
+    InProgress(Cursor),
     Ended,
 }
 
@@ -116,7 +116,7 @@ impl RangeChunks {
     /// Creates the chunks for a request. `target_bytes` is `--max-request-bytes`.
     pub fn new(reader: Reader, request: RangeRequest, target_bytes: usize) -> RangeChunks {
         let (form, pace) = (form(&request), ChunkSize::new(&request, target_bytes));
-        RangeChunks { reader, request, form, pace, state: State::Begin }
+        RangeChunks { reader, request, form, pace, state: ChunkState::Begin }
     }
 
     fn begin(&mut self) -> Result<RangeChunk, Error> {
@@ -126,7 +126,7 @@ impl RangeChunks {
         loop {
             let view = self.reader.view();
             let at = match self.request.revision {
-                asked if asked > 0 => view.evaluate(|snapshot| snapshot.at(asked))?,
+                requested if requested > 0 => view.evaluate(|snapshot| snapshot.at(requested))?,
                 _ => view.revision(),
             };
             let rest = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
@@ -159,7 +159,7 @@ impl RangeChunks {
             return Ok(self.end(&view, selection.kvs, cold, true, sent + unsent));
         }
         self.pace.sent(kvs_len(&selection.kvs, self.form));
-        self.state = State::Amid(Cursor { view, at, rest, sent });
+        self.state = ChunkState::InProgress(Cursor { view, at, rest, sent });
         Ok(RangeChunk::Some { kvs: selection.kvs, form: self.form, cold })
     }
 
@@ -186,10 +186,10 @@ impl Iterator for RangeChunks {
     type Item = Result<RangeChunk, Error>;
 
     fn next(&mut self) -> Option<Result<RangeChunk, Error>> {
-        match std::mem::replace(&mut self.state, State::Ended) {
-            State::Begin => Some(self.begin()),
-            State::Amid(cursor) => Some(self.chunk(cursor)),
-            State::Ended => None,
+        match std::mem::replace(&mut self.state, ChunkState::Ended) {
+            ChunkState::Begin => Some(self.begin()),
+            ChunkState::InProgress(cursor) => Some(self.chunk(cursor)),
+            ChunkState::Ended => None,
         }
     }
 }

@@ -199,8 +199,8 @@ pub(super) fn form(request: &RangeRequest) -> RecordForm {
 }
 
 /// The maximum number of keys. Zero and negative limits mean all keys.
-pub(super) fn limit(asked: i64) -> usize {
-    if asked <= 0 { usize::MAX } else { usize::try_from(asked).unwrap_or(usize::MAX) }
+pub(super) fn limit(requested: i64) -> usize {
+    if requested <= 0 { usize::MAX } else { usize::try_from(requested).unwrap_or(usize::MAX) }
 }
 
 /// Some keys of a range.

@@ -68,7 +68,7 @@ pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -
     let before = txn.snapshot();
     let mut plan = Plan::of(&before, request)?;
     plan.check(&before, leases)?;
-    let result = plan.execute(&mut State::Write(txn))?;
+    let result = plan.execute(&mut TxnAccess::Write(txn))?;
     Ok(TxnResult { revision: txn.revision(), ..result })
 }
 
@@ -76,7 +76,7 @@ pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -
 pub fn txn_read(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<TxnResult, Error> {
     let mut plan = Plan::of(snapshot, request)?;
     plan.check(snapshot, &|_| true)?;
-    let result = plan.execute(&mut State::Read(snapshot))?;
+    let result = plan.execute(&mut TxnAccess::Read(snapshot))?;
     Ok(TxnResult { revision: snapshot.revision(), ..result })
 }
 
@@ -96,7 +96,7 @@ enum Step<'t> {
 }
 
 /// The state that a txn reads or writes.
-enum State<'s, 'k> {
+enum TxnAccess<'s, 'k> {
     Read(&'s Snapshot<'s>),
     Write(&'s mut WriteTxn<'k>),
 }
@@ -132,19 +132,21 @@ impl<'t> Plan<'t> {
     }
 
     /// Runs the steps. It cannot fail for a write txn that has passed [`Plan::check`].
-    fn execute(&self, state: &mut State<'_, '_>) -> Result<TxnResult, Error> {
+    fn execute(&self, state: &mut TxnAccess<'_, '_>) -> Result<TxnResult, Error> {
         let mut responses = Vec::with_capacity(self.steps.len());
         for step in &self.steps {
             responses.push(match (step, &mut *state) {
-                (Step::Range(request), State::Read(snapshot)) => OpResult::Range(range(snapshot, request)?),
-                (Step::Range(request), State::Write(txn)) => OpResult::Range(range(&txn.snapshot(), request)?),
-                (Step::Put(request, referred), State::Write(txn)) => {
+                (Step::Range(request), TxnAccess::Read(snapshot)) => OpResult::Range(range(snapshot, request)?),
+                (Step::Range(request), TxnAccess::Write(txn)) => OpResult::Range(range(&txn.snapshot(), request)?),
+                (Step::Put(request, referred), TxnAccess::Write(txn)) => {
                     OpResult::Put(put::write(txn, request, referred.as_ref()))
                 }
-                (Step::DeleteRange(request), State::Write(txn)) => OpResult::DeleteRange(delete_range(txn, request)),
+                (Step::DeleteRange(request), TxnAccess::Write(txn)) => {
+                    OpResult::DeleteRange(delete_range(txn, request))
+                }
                 (Step::Txn(plan), _) => OpResult::Txn(plan.execute(state)?),
                 (Step::Nothing, _) => OpResult::Nothing,
-                (Step::Put(..) | Step::DeleteRange(_), State::Read(_)) => {
+                (Step::Put(..) | Step::DeleteRange(_), TxnAccess::Read(_)) => {
                     unreachable!("a txn that is read only has nothing but ranges")
                 }
             });
@@ -155,11 +157,11 @@ impl<'t> Plan<'t> {
 
 /// Checks the revision of a range in a txn. A plain Range with a negative revision reads the current one. In a txn the
 /// range is refused as compacted, unless it asks for -1 and nothing was ever compacted.
-fn check_revision(snapshot: &Snapshot<'_>, asked: i64) -> Result<(), Error> {
-    match asked {
+fn check_revision(snapshot: &Snapshot<'_>, requested: i64) -> Result<(), Error> {
+    match requested {
         0 => Ok(()),
-        _ if asked > snapshot.revision() => Err(Error::FutureRev),
-        _ if asked < snapshot.compacted_revision() => Err(Error::Compacted),
+        _ if requested > snapshot.revision() => Err(Error::FutureRev),
+        _ if requested < snapshot.compacted_revision() => Err(Error::Compacted),
         _ => Ok(()),
     }
 }

@@ -33,7 +33,8 @@ pub enum Desync {
     },
     /// A put whose create revision or version does not continue the live record.
     #[error(
-        "key {key} at revision {revision} has (create_revision, version) {told:?}, but the mirror expected {expected:?}"
+        "key {key} at revision {revision} has (create_revision, version) {received:?}, but the mirror expected \
+         {expected:?}"
     )]
     Discontinuous {
         /// The key.
@@ -41,7 +42,7 @@ pub enum Desync {
         /// The revision of the put.
         revision: i64,
         /// The received create revision and version.
-        told: (i64, i64),
+        received: (i64, i64),
         /// The expected create revision and version.
         expected: (i64, i64),
     },

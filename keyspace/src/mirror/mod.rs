@@ -256,9 +256,9 @@ impl Mirror {
         let malformed = || Desync::Malformed { key: Key::of(&kv.key), revision: revision.main };
         let version = Version::of(kv, revision, &mut self.scratch).ok_or_else(malformed)?;
         let expected = live.map_or((revision.main, 1), |live| (live.create_revision(), live.version() + 1));
-        let told = (version.create_revision(), version.version());
-        if told != expected {
-            return Err(Desync::Discontinuous { key: Key::of(&kv.key), revision: revision.main, told, expected });
+        let received = (version.create_revision(), version.version());
+        if received != expected {
+            return Err(Desync::Discontinuous { key: Key::of(&kv.key), revision: revision.main, received, expected });
         }
         Ok(version)
     }

@@ -59,11 +59,11 @@ impl Ranges {
     /// Returns true if the ranges contain every possible key of `range`, existing or not. An empty range is always
     /// covered.
     pub fn covers(&self, range: &KeyRange) -> bool {
-        let Some(asked) = Span::of(range.clone()) else { return true };
-        self.before(&asked.start).is_some_and(|span| match (&span.end, &asked.end) {
+        let Some(requested) = Span::of(range.clone()) else { return true };
+        self.before(&requested.start).is_some_and(|span| match (&span.end, &requested.end) {
             (None, _) => true,
             (Some(_), None) => false,
-            (Some(end), Some(asked)) => asked <= end,
+            (Some(end), Some(requested)) => requested <= end,
         })
     }
 
@@ -142,13 +142,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_range_is_covered_if_each_of_its_keys_belongs(of in prop::collection::vec(range(), 0..5), asked in range()) {
+        fn a_range_is_covered_if_each_of_its_keys_belongs(of in prop::collection::vec(range(), 0..5), requested in range()) {
             let ranges = Ranges::new(of.clone());
             for key in keys() {
                 prop_assert_eq!(ranges.contains(&key), of.iter().any(|range| range.contains(&key)));
             }
-            let each = keys().iter().filter(|key| asked.contains(key)).all(|key| ranges.contains(key));
-            prop_assert_eq!(ranges.covers(&asked), each);
+            let each = keys().iter().filter(|key| requested.contains(key)).all(|key| ranges.contains(key));
+            prop_assert_eq!(ranges.covers(&requested), each);
             prop_assert_eq!(Ranges::new(ranges.iter()), ranges);
         }
     }

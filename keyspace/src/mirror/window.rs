@@ -172,14 +172,14 @@ impl MirrorReader {
         Ok(ResultChunks::new(result, request, target_bytes))
     }
 
-    /// Runs an evaluation on the current state. `asked` is the revision that it reads at; zero and negative values mean
-    /// the current one. The evaluation must read only mirrored keys.
+    /// Runs an evaluation on the current state. `requested` is the revision that it reads at; zero and negative values
+    /// mean the current one. The evaluation must read only mirrored keys.
     pub fn evaluate<T>(
         &self,
-        asked: i64,
+        requested: i64,
         evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>,
     ) -> Result<T, Unanswered> {
-        if asked > 0 && asked < self.compacted_revision() {
+        if requested > 0 && requested < self.compacted_revision() {
             return Err(Unanswered::Refused(Error::Compacted));
         }
         self.window.reader.evaluate(evaluation).map_err(|error| match error {

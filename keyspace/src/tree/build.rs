@@ -16,7 +16,7 @@ use super::{
 const FILL_LEN: usize = NODE_LEN - NODE_LEN / 8;
 
 /// A finished node that needs a parent.
-struct Built<N> {
+struct BuiltNode<N> {
     /// The separator between the previous node and this one.
     separator: StdArc<[u8]>,
     node: Arc<N>,
@@ -35,7 +35,7 @@ impl Tree {
             let entries = Entries::of(chains.by_ref().take(FILL_LEN).collect::<SmallVec<_>>());
             last_key.clear();
             last_key.extend_from_slice(entries.key(entries.len() - 1));
-            leaves.push(Built { separator, live: entries.live(), node: Arc::new(Leaf::new(entries)) });
+            leaves.push(BuiltNode { separator, live: entries.live(), node: Arc::new(Leaf::new(entries)) });
         }
         if leaves.is_empty() {
             return Tree::new();
@@ -48,7 +48,7 @@ impl Tree {
     }
 }
 
-fn parents<N>(nodes: Vec<Built<N>>, children: impl Fn(Vec<Arc<N>>) -> Children) -> Vec<Built<Branch>> {
+fn parents<N>(nodes: Vec<BuiltNode<N>>, children: impl Fn(Vec<Arc<N>>) -> Children) -> Vec<BuiltNode<Branch>> {
     let mut parents = Vec::with_capacity(nodes.len() / FILL_LEN + 1);
     let mut nodes = nodes.into_iter().peekable();
     while nodes.peek().is_some() {
@@ -62,7 +62,11 @@ fn parents<N>(nodes: Vec<Built<N>>, children: impl Fn(Vec<Arc<N>>) -> Children) 
         // The first separator belongs before the parent, not into it.
         let separator = separators.remove(0);
         let total = live.iter().sum();
-        parents.push(Built { separator, live: total, node: Arc::new(Branch::of(separators, children(below), live)) });
+        parents.push(BuiltNode {
+            separator,
+            live: total,
+            node: Arc::new(Branch::of(separators, children(below), live)),
+        });
     }
     parents
 }

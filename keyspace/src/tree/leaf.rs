@@ -46,12 +46,12 @@ impl Leaf {
     /// while a large value is copied.
     pub(super) fn update(&self, key: &[u8], make: impl FnOnce(Option<&Version>) -> Version) -> UpdateOutcome {
         let entries = self.read();
-        let place = entries.search(key);
-        let before = place.ok().map(|index| entries.chains[index].newest().clone());
+        let position = entries.search(key);
+        let before = position.ok().map(|index| entries.chains[index].newest().clone());
         let is_full = entries.chains.len() == NODE_LEN;
         drop(entries);
         let version = make(before.as_ref());
-        match place {
+        match position {
             Ok(index) => self.0.write().chains[index].push(version.clone()),
             Err(_) if is_full => return UpdateOutcome::Full(version),
             Err(index) => self.0.write().insert(index, version.clone()),

@@ -148,7 +148,7 @@ struct Feed {
     lasting: bool,
     is_open: bool,
     /// An item that must wait until the history reaches its revision.
-    held: Option<FeedItem>,
+    deferred: Option<FeedItem>,
 }
 
 impl Feeds {
@@ -156,7 +156,7 @@ impl Feeds {
     pub(super) fn begin(&mut self, watcher: u32, request: WatchCreateRequest, lasting: bool) {
         self.serials = self.serials.wrapping_add(1);
         let ticket = Ticket { watcher, serial: self.serials };
-        let before = self.of.insert(watcher, Feed { serial: self.serials, lasting, is_open: false, held: None });
+        let before = self.of.insert(watcher, Feed { serial: self.serials, lasting, is_open: false, deferred: None });
         assert!(before.is_none(), "a watcher has one feed at a time");
         self.waiting.push_back(FeedRequest { ticket, request, lasting });
         self.open_next();
@@ -206,14 +206,14 @@ impl Feeds {
     /// Holds an item back until [`Feeds::release`].
     pub(super) fn hold(&mut self, ticket: Ticket, fed: FeedItem) {
         let feed = self.of.get_mut(&ticket.watcher).expect("what was fed came through a feed");
-        feed.held = Some(fed);
+        feed.deferred = Some(fed);
     }
 
     /// Delivers the item that was held back for a watcher, if there is one.
     pub(super) fn release(&mut self, watcher: u32) {
         let Some(feed) = self.of.get_mut(&watcher) else { return };
         let ticket = Ticket { watcher, serial: feed.serial };
-        self.fed.extend(feed.held.take().map(|fed| (ticket, fed)));
+        self.fed.extend(feed.deferred.take().map(|fed| (ticket, fed)));
     }
 
     pub(super) fn go_on(&mut self, ticket: Ticket) {

@@ -81,10 +81,10 @@ const UNSYNCED: i64 = i64::MAX;
 /// A handle for a hub. Clones share the same hub.
 #[derive(Clone)]
 pub struct Hub {
-    shared: Arc<Shared>,
+    shared: Arc<SharedHub>,
 }
 
-pub(super) struct Shared {
+pub(super) struct SharedHub {
     pub(super) history: Arc<dyn History>,
     /// A response of at least this size is split, if its watcher asked for fragments.
     pub(super) fragment_bytes: usize,
@@ -94,13 +94,13 @@ pub(super) struct Shared {
     pub(super) pending: AtomicI64,
     /// The number of purges. A stream that was opened in an earlier epoch has to end.
     epoch: AtomicU64,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<HubState>,
 }
 
 /// The state that the hub's lock protects.
-pub(super) struct State {
+pub(super) struct HubState {
     index: IntervalIndex<Group>,
-    members: Slab<Member>,
+    entries: Slab<WatcherEntry>,
     /// The synced watchers' mailboxes contain every revision up to this one.
     published: i64,
     /// The compacted revision that is sent to the watchers that the last purge ended.
@@ -109,21 +109,21 @@ pub(super) struct State {
     unsynced: usize,
     /// Watchers that compaction has ended, but that the client has not cancelled.
     ended: usize,
-    waiting: Vec<Notice>,
+    waiting: Vec<ProgressNotice>,
     /// A reused buffer: the groups that the current changes touch.
     touched: Vec<TouchedGroup>,
 }
 
 /// All watchers of one range.
 struct Group {
-    members: SmallVec<[u32; 4]>,
-    /// The index of this group in `State::touched` during a delivery.
+    entries: SmallVec<[u32; 4]>,
+    /// The index of this group in `HubState::touched` during a delivery.
     touched: u32,
 }
 
 impl Default for Group {
     fn default() -> Group {
-        Group { members: SmallVec::new(), touched: UNTOUCHED }
+        Group { entries: SmallVec::new(), touched: UNTOUCHED }
     }
 }
 
@@ -138,7 +138,7 @@ struct TouchedGroup {
 }
 
 /// The hub's record of a watcher.
-struct Member {
+struct WatcherEntry {
     /// The first revision to deliver.
     live_from: i64,
     mailbox: Arc<Mailbox>,
@@ -151,7 +151,7 @@ struct Member {
 }
 
 /// A progress notice that waits until its revision is published.
-struct Notice {
+struct ProgressNotice {
     revision: i64,
     mailbox: Arc<Mailbox>,
     scope: Scope,
@@ -180,9 +180,9 @@ impl Hub {
     ///
     /// `max_request_bytes` is the server's flag. Responses are fragmented at this size plus 512 KiB.
     pub fn new(history: Arc<dyn History>, max_request_bytes: usize) -> Hub {
-        let state = State {
+        let state = HubState {
             index: IntervalIndex::new(),
-            members: Slab::new(),
+            entries: Slab::new(),
             published: history.revision(),
             purged_at: 0,
             streams: 0,
@@ -191,7 +191,7 @@ impl Hub {
             waiting: Vec::new(),
             touched: Vec::new(),
         };
-        let shared = Shared {
+        let shared = SharedHub {
             history,
             fragment_bytes: max_request_bytes + GRPC_OVERHEAD_BYTES,
             events: AtomicU64::new(0),
@@ -256,10 +256,10 @@ impl Hub {
         let mut wakes = Vec::new();
         {
             let mut state = self.shared.state.lock();
-            let State { members, published, unsynced, .. } = &mut *state;
-            for (_, member) in members.iter_mut().filter(|(_, member)| member.live_from != UNSYNCED) {
-                let next = member.live_from.max(*published + 1);
-                member.lag(next, &mut wakes);
+            let HubState { entries, published, unsynced, .. } = &mut *state;
+            for (_, entry) in entries.iter_mut().filter(|(_, entry)| entry.live_from != UNSYNCED) {
+                let next = entry.live_from.max(*published + 1);
+                entry.lag(next, &mut wakes);
                 *unsynced += 1;
             }
             state.advance(self.shared.history.revision(), &mut wakes);
@@ -281,14 +281,14 @@ impl Hub {
             state.published = self.shared.history.revision();
             state.purged_at = state.published.max(1);
             state.waiting.clear();
-            let State { members, unsynced, .. } = &mut *state;
-            for (_, member) in members.iter_mut() {
-                member.live_from = UNSYNCED;
-                if member.mailbox.rouse() == PostOutcome::Wake {
-                    wakes.push(member.mailbox.clone());
+            let HubState { entries, unsynced, .. } = &mut *state;
+            for (_, entry) in entries.iter_mut() {
+                entry.live_from = UNSYNCED;
+                if entry.mailbox.rouse() == PostOutcome::Wake {
+                    wakes.push(entry.mailbox.clone());
                 }
             }
-            *unsynced = members.len();
+            *unsynced = entries.len();
         }
         wakes.iter().for_each(|mailbox| mailbox.wake());
     }
@@ -303,7 +303,7 @@ impl Hub {
         let state = self.shared.state.lock();
         HubStats {
             streams: state.streams,
-            watchers: state.members.len() + state.ended,
+            watchers: state.entries.len() + state.ended,
             unsynced: state.unsynced,
             pending: self.shared.pending.load(Ordering::Relaxed).max(0) as u64,
             events: self.shared.events.load(Ordering::Relaxed),
@@ -322,7 +322,7 @@ pub(super) struct Start {
 /// The result of registering a watcher.
 pub(super) struct WatcherStart {
     /// The watcher's handle in the hub.
-    pub(super) member: u32,
+    pub(super) entry: u32,
     pub(super) span: Span,
     /// The store's revision at creation.
     pub(super) revision: i64,
@@ -331,7 +331,7 @@ pub(super) struct WatcherStart {
     pub(super) catch_up_from: Option<i64>,
 }
 
-impl Shared {
+impl SharedHub {
     /// The number of purges.
     pub(super) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::SeqCst)
@@ -355,12 +355,12 @@ impl Shared {
         let group = state.index.group(range);
         let live_from = if catch_up_from.is_some() { UNSYNCED } else { next };
         state.unsynced += usize::from(catch_up_from.is_some());
-        let position = narrow(state.index.get(group).members.len());
+        let position = narrow(state.index.get(group).entries.len());
         let mailbox = mailbox.clone();
         mailbox.joined();
-        let member = state.members.insert(Member { live_from, mailbox, watcher, group, position, wants });
-        state.index.get_mut(group).members.push(member);
-        WatcherStart { member, span: state.index.span(group).clone(), revision, catch_up_from }
+        let entry = state.entries.insert(WatcherEntry { live_from, mailbox, watcher, group, position, wants });
+        state.index.get_mut(group).entries.push(entry);
+        WatcherStart { entry, span: state.index.span(group).clone(), revision, catch_up_from }
     }
 
     /// Requests a progress notice at the current revision, or at `known` if this is higher. The notice is sent when
@@ -387,11 +387,11 @@ impl Shared {
     }
 }
 
-impl State {
+impl HubState {
     /// Puts some changes of the batch, which begin at index `start`, into the mailboxes of their watchers. They are one
     /// revision, or several that go into one response. Returns the number of deliveries.
     fn deliver(&mut self, batch: &Arc<Batch>, start: usize, changes: &[Change], wakes: &mut Vec<Arc<Mailbox>>) -> i64 {
-        let State { index, members, touched, unsynced, .. } = self;
+        let HubState { index, entries, touched, unsynced, .. } = self;
         for (at, change) in (narrow(start)..).zip(changes) {
             let prev = change.prev.as_ref().map_or(0, |prev| prev.record_len());
             let bytes = u32::try_from(change.version.record_len() + prev).unwrap_or(u32::MAX);
@@ -411,28 +411,28 @@ impl State {
         for run in touched.drain(..) {
             let group = index.get_mut(run.group);
             group.touched = UNTOUCHED;
-            for &handle in &group.members {
-                let member = &mut members[handle];
-                if last < member.live_from || run.kinds & member.wants == 0 {
+            for &handle in &group.entries {
+                let entry = &mut entries[handle];
+                if last < entry.live_from || run.kinds & entry.wants == 0 {
                     continue;
                 }
                 let (mut start, end, bytes) = (run.start, run.end, run.bytes);
-                if first < member.live_from {
+                if first < entry.live_from {
                     // The watcher starts in the middle of revisions that are sent together.
-                    start = start.max(narrow(batch.changes.len() - batch.since(member.live_from).len()));
+                    start = start.max(narrow(batch.changes.len() - batch.since(entry.live_from).len()));
                     if start >= end {
                         continue;
                     }
                 }
-                let item = Item::Changes { watcher: member.watcher, start, end, bytes, batch: batch.clone() };
-                match member.mailbox.post(item) {
+                let item = Item::Changes { watcher: entry.watcher, start, end, bytes, batch: batch.clone() };
+                match entry.mailbox.post(item) {
                     PostOutcome::Queued => delivered += 1,
                     PostOutcome::Wake => {
                         delivered += 1;
-                        wakes.push(member.mailbox.clone());
+                        wakes.push(entry.mailbox.clone());
                     }
                     PostOutcome::Full => {
-                        member.lag(revision_of(&batch.changes[start as usize]), wakes);
+                        entry.lag(revision_of(&batch.changes[start as usize]), wakes);
                         *unsynced += 1;
                     }
                 }
@@ -447,7 +447,7 @@ impl State {
             // No wake-up is needed, because the owner of the stream calls this and will poll next.
             mailbox.post_progress(scope, revision);
         } else {
-            self.waiting.push(Notice { revision, mailbox: mailbox.clone(), scope });
+            self.waiting.push(ProgressNotice { revision, mailbox: mailbox.clone(), scope });
         }
     }
 
@@ -455,7 +455,7 @@ impl State {
     fn advance(&mut self, revision: i64, wakes: &mut Vec<Arc<Mailbox>>) {
         self.published = self.published.max(revision);
         let due = self.waiting.extract_if(.., |notice| notice.revision <= self.published);
-        for Notice { revision, mailbox, scope } in due {
+        for ProgressNotice { revision, mailbox, scope } in due {
             if mailbox.post_progress(scope, revision) == PostOutcome::Wake {
                 wakes.push(mailbox);
             }
@@ -463,13 +463,13 @@ impl State {
     }
 
     /// Makes an unsynced watcher synced, if it has read all published revisions. `next` is its next revision.
-    pub(super) fn splice(&mut self, member: u32, next: i64) -> bool {
-        let member = &mut self.members[member];
-        assert_eq!(member.live_from, UNSYNCED, "only an unsynced watcher is spliced");
+    pub(super) fn splice(&mut self, entry: u32, next: i64) -> bool {
+        let entry = &mut self.entries[entry];
+        assert_eq!(entry.live_from, UNSYNCED, "only an unsynced watcher is spliced");
         if next <= self.published {
             return false;
         }
-        member.live_from = next;
+        entry.live_from = next;
         self.unsynced -= 1;
         true
     }
@@ -481,13 +481,13 @@ impl State {
 
     /// Removes a watcher. The hub delivers nothing to it afterwards.
     pub(super) fn leave(&mut self, handle: u32) {
-        let Member { live_from, group, position, .. } = self.members.remove(handle);
+        let WatcherEntry { live_from, group, position, .. } = self.entries.remove(handle);
         self.unsynced -= usize::from(live_from == UNSYNCED);
-        let members = &mut self.index.get_mut(group).members;
-        members.swap_remove(position as usize);
-        match members.get(position as usize) {
-            Some(&moved) => self.members[moved].position = position,
-            None if members.is_empty() => {
+        let entries = &mut self.index.get_mut(group).entries;
+        entries.swap_remove(position as usize);
+        match entries.get(position as usize) {
+            Some(&moved) => self.entries[moved].position = position,
+            None if entries.is_empty() => {
                 self.index.remove(group);
             }
             None => {}
@@ -510,7 +510,7 @@ impl State {
     }
 }
 
-impl Member {
+impl WatcherEntry {
     fn lag(&mut self, next: i64, wakes: &mut Vec<Arc<Mailbox>>) {
         self.live_from = UNSYNCED;
         if self.mailbox.lag(self.watcher, next) == PostOutcome::Wake {

@@ -19,7 +19,7 @@ use forebay_proto::{Error, KeyRange};
 use super::{
     encode::HeaderBase,
     feed::{FeedCommand, FeedItem, Feeds, Ticket},
-    hub::{Shared, Start, kind, kind_of},
+    hub::{SharedHub, Start, kind, kind_of},
     interval::Span,
     mailbox::{Item, Mailbox, Scope, Waker, deliveries, purge},
     outbox::{ContinueOutcome, Outbox, Target, WatcherReply},
@@ -76,7 +76,7 @@ pub enum HistoryAccess {
 /// waker, until the result is [`StreamPoll::Idle`]. After each poll and each request, the caller also carries out the
 /// commands of [`WatchStream::take_feed_command`].
 pub struct WatchStream {
-    shared: Arc<Shared>,
+    shared: Arc<SharedHub>,
     mailbox: Arc<Mailbox>,
     watchers: Slab<Watcher>,
     ids: HashMap<i64, u32>,
@@ -122,10 +122,10 @@ struct Watcher {
 enum Sync {
     /// The hub delivers them. Contains the watcher's handle in the hub.
     Synced(u32),
-    /// The stream reads them from the history, starting at `next`. `member` is the handle in the hub.
-    Unsynced { member: u32, next: i64 },
+    /// The stream reads them from the history, starting at `next`. `entry` is the handle in the hub.
+    Unsynced { entry: u32, next: i64 },
     /// A feed delivers them, starting at `next`. If `lasting` is false, this ends when the history contains `next`.
-    Fed { member: u32, next: i64, lasting: bool },
+    Fed { entry: u32, next: i64, lasting: bool },
     /// Compaction has ended the watcher. Its watch ID stays in use until the client cancels it.
     Ended,
 }
@@ -142,7 +142,7 @@ enum Periodic {
 }
 
 impl WatchStream {
-    pub(super) fn new(shared: Arc<Shared>, waker: Waker, epoch: u64) -> WatchStream {
+    pub(super) fn new(shared: Arc<SharedHub>, waker: Waker, epoch: u64) -> WatchStream {
         let outbox = Outbox::new(shared.fragment_bytes);
         WatchStream {
             shared,
@@ -220,11 +220,11 @@ impl WatchStream {
         let handle = watchers.vacant();
         let start = Start { revision: request.start_revision, known: self.known };
         let joined = self.shared.join(&range, &start, wants, &self.mailbox, handle, mirrored);
-        let member = joined.member;
+        let entry = joined.entry;
         let sync = match joined.catch_up_from {
-            None => Sync::Synced(member),
-            Some(next) if mirrored => Sync::Unsynced { member, next },
-            Some(next) => Sync::Fed { member, next, lasting: true },
+            None => Sync::Synced(entry),
+            Some(next) if mirrored => Sync::Unsynced { entry, next },
+            Some(next) => Sync::Fed { entry, next, lasting: true },
         };
         let watcher = Watcher {
             target: Target { id, prev_kv: request.prev_kv, fragment: request.fragment },
@@ -258,8 +258,8 @@ impl WatchStream {
     pub fn cancel(&mut self, id: i64) {
         let Some(handle) = self.ids.remove(&id) else { return };
         let watcher = self.watchers.remove(handle);
-        match watcher.sync.member() {
-            Some(member) => self.shared.state.lock().leave(member),
+        match watcher.sync.entry() {
+            Some(entry) => self.shared.state.lock().leave(entry),
             None => self.shared.state.lock().forget_ended(),
         }
         self.end_feed(handle);
@@ -276,10 +276,10 @@ impl WatchStream {
     pub fn request_progress(&mut self) {
         let watchers = &self.watchers;
         // A watcher may already lag without this stream knowing it. `write_progress` checks this again.
-        let asked = self.shared.ask_progress(&self.mailbox, Scope::Stream, self.known, |revision| {
+        let requested = self.shared.ask_progress(&self.mailbox, Scope::Stream, self.known, |revision| {
             watchers.len() > 0 && watchers.iter().all(|(_, watcher)| watcher.is_synced_at(revision))
         });
-        self.progress_due += usize::from(asked);
+        self.progress_due += usize::from(requested);
     }
 
     /// Requests the periodic progress notices. Call it at each interval. A watcher gets a notice if it asked for them,
@@ -405,9 +405,9 @@ impl WatchStream {
     }
 
     /// The ID of a new watcher; `None` if the client has chosen one that is in use.
-    fn take_id(&mut self, asked: i64) -> Option<i64> {
-        if asked != 0 {
-            return (!self.ids.contains_key(&asked)).then_some(asked);
+    fn take_id(&mut self, requested: i64) -> Option<i64> {
+        if requested != 0 {
+            return (!self.ids.contains_key(&requested)).then_some(requested);
         }
         while self.ids.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -434,8 +434,8 @@ impl WatchStream {
 
     fn end_with(&mut self, handle: u32, reply: impl FnOnce(i64) -> WatcherReply) {
         let watcher = &mut self.watchers[handle];
-        let Some(member) = std::mem::replace(&mut watcher.sync, Sync::Ended).member() else { return };
-        self.shared.state.lock().end(member);
+        let Some(entry) = std::mem::replace(&mut watcher.sync, Sync::Ended).entry() else { return };
+        self.shared.state.lock().end(entry);
         self.answers.push_back(reply(watcher.target.id));
         self.end_feed(handle);
     }
@@ -467,8 +467,8 @@ impl Drop for WatchStream {
         {
             let mut state = self.shared.state.lock();
             for (_, watcher) in self.watchers.iter() {
-                match watcher.sync.member() {
-                    Some(member) => state.leave(member),
+                match watcher.sync.entry() {
+                    Some(entry) => state.leave(entry),
                     None => state.forget_ended(),
                 }
             }
@@ -481,9 +481,9 @@ impl Drop for WatchStream {
 
 impl Sync {
     /// The watcher's handle in the hub; `None` after it has ended.
-    fn member(self) -> Option<u32> {
+    fn entry(self) -> Option<u32> {
         match self {
-            Sync::Synced(member) | Sync::Unsynced { member, .. } | Sync::Fed { member, .. } => Some(member),
+            Sync::Synced(entry) | Sync::Unsynced { entry, .. } | Sync::Fed { entry, .. } => Some(entry),
             Sync::Ended => None,
         }
     }

@@ -40,15 +40,15 @@ pub struct EntryPosition {
 }
 
 /// Applies a request about users and roles. Returns `None` for any other request.
-pub fn carry_out(
+pub fn apply_request(
     auth: &Auth,
     caller: &Caller,
     request: &InternalRaftRequest,
-    place: EntryPosition,
+    position: EntryPosition,
     ops: &mut Vec<BackendOp>,
 ) -> Option<Applied> {
     let need = AuthNeed::of(request)?;
-    if let Err(error) = auth.judge(caller, |rights| need.judge(rights)) {
+    if let Err(error) = auth.authorize(caller, |rights| need.authorize(rights)) {
         return Some(Err(error));
     }
     let r = request;
@@ -60,9 +60,9 @@ pub fn carry_out(
             Ok(())
         })
     } else if r.auth_status.is_some() {
-        tell(auth, |store| Ok(AuthOutcome::Status { enabled: store.is_enabled(), revision: store.revision() }))
+        read_store(auth, |store| Ok(AuthOutcome::Status { enabled: store.is_enabled(), revision: store.revision() }))
     } else if let Some(request) = &r.authenticate {
-        log_in(auth, request, place)
+        log_in(auth, request, position)
     } else if let Some(request) = &r.auth_user_add {
         change(auth, ops, |store, ops| store.add_user(request, ops))
     } else if let Some(request) = &r.auth_user_delete {
@@ -76,17 +76,17 @@ pub fn carry_out(
     } else if let Some(request) = &r.auth_user_revoke_role {
         change(auth, ops, |store, ops| store.revoke_role(request, ops))
     } else if let Some(request) = &r.auth_user_get {
-        tell(auth, |store| store.roles_of(&request.name).map(AuthOutcome::Roles))
+        read_store(auth, |store| store.roles_of(&request.name).map(AuthOutcome::Roles))
     } else if r.auth_user_list.is_some() {
-        tell(auth, |store| Ok(AuthOutcome::Users(store.user_names())))
+        read_store(auth, |store| Ok(AuthOutcome::Users(store.user_names())))
     } else if let Some(request) = &r.auth_role_add {
         change(auth, ops, |store, ops| store.add_role(&request.name, ops))
     } else if let Some(request) = &r.auth_role_delete {
         change(auth, ops, |store, ops| store.delete_role(&request.role, ops))
     } else if let Some(request) = &r.auth_role_get {
-        tell(auth, |store| store.permissions_of(&request.role).map(AuthOutcome::Permissions))
+        read_store(auth, |store| store.permissions_of(&request.role).map(AuthOutcome::Permissions))
     } else if r.auth_role_list.is_some() {
-        tell(auth, |store| Ok(AuthOutcome::Roles(store.role_names())))
+        read_store(auth, |store| Ok(AuthOutcome::Roles(store.role_names())))
     } else if let Some(request) = &r.auth_role_grant_permission {
         change(auth, ops, |store, ops| store.grant_permission(request, ops))
     } else if let Some(request) = &r.auth_role_revoke_permission {
@@ -104,13 +104,13 @@ fn change(
     auth.change(|store| change(store, ops)).map(|()| Outcome::Done)
 }
 
-fn tell(auth: &Auth, answer: impl FnOnce(&Store) -> Result<AuthOutcome, Error>) -> Applied {
+fn read_store(auth: &Auth, answer: impl FnOnce(&Store) -> Result<AuthOutcome, Error>) -> Applied {
     auth.read(answer).map(Outcome::Auth)
 }
 
 /// Applies a login. The member that proposed it has already checked the password, and checks it again if auth has
 /// changed since.
-fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, place: EntryPosition) -> Applied {
+fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, position: EntryPosition) -> Applied {
     let revision = auth.read(|store| {
         if !store.is_enabled() {
             return Err(Error::AuthNotEnabled);
@@ -122,10 +122,10 @@ fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, place: EntryPositi
         }
     })?;
     match auth.tokens() {
-        Tokens::Simple(tokens) => tokens.assign(&request.name, &request.simple_token, place.index, place.now),
+        Tokens::Simple(tokens) => tokens.assign(&request.name, &request.simple_token, position.index, position.now),
         Tokens::Jwt(_) => {}
         Tokens::None => return Err(Error::AuthFailed),
     }
     let prefix = request.simple_token.clone();
-    Ok(Outcome::Auth(AuthOutcome::LoggedIn { prefix, index: place.index, revision }))
+    Ok(Outcome::Auth(AuthOutcome::LoggedIn { prefix, index: position.index, revision }))
 }

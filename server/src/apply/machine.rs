@@ -95,20 +95,21 @@ impl StateMachineState {
             downgrade,
             ops,
         };
-        machine.show();
+        machine.publish_cluster_state();
         machine
     }
 
-    /// Replaces the state by a snapshot from the leader. `told` is the membership in the snapshot's message. `replace`
-    /// replaces the db file.
+    /// Replaces the state by a snapshot from the leader. `snapshot_membership` is the membership in the snapshot's
+    /// message. `replace` replaces the db file.
     pub fn restore(
         &mut self,
         mut state: StoredState,
-        told: Option<&Membership>,
+        snapshot_membership: Option<&Membership>,
         replace: impl FnOnce() -> Result<(), Status>,
     ) -> Result<(), BoxError> {
-        let told = told.filter(|_| history::is_doubtful(&state));
-        let repairs = told.map_or_else(Vec::new, |told| history::repair(&mut state, told));
+        let snapshot_membership = snapshot_membership.filter(|_| history::may_have_stale_members(&state));
+        let repairs = snapshot_membership
+            .map_or_else(Vec::new, |snapshot_membership| history::repair(&mut state, snapshot_membership));
         // Keep the keyspace locked. Otherwise the compactor could remove versions of the old keyspace from the new
         // file.
         let mut keyspace = self.keyspace.lock();
@@ -128,14 +129,14 @@ impl StateMachineState {
         if let Some(revision) = state.unfinished {
             drop(self.compactor.schedule(revision, None));
         }
-        self.show();
+        self.publish_cluster_state();
         Ok(())
     }
 
     /// Publishes the membership and the alarms to readers.
-    fn show(&self) {
+    fn publish_cluster_state(&self) {
         self.auth.follow_cluster(self.membership.cluster_version.as_deref());
-        self.cluster.show(&self.membership, self.downgrade.as_deref(), &self.alarms);
+        self.cluster.publish_cluster_state(&self.membership, self.downgrade.as_deref(), &self.alarms);
     }
 
     /// The current and the removed members.
@@ -154,7 +155,7 @@ impl StateMachineState {
             MembershipChange::Nothing => {}
         }
         change.apply(&mut self.membership);
-        self.show();
+        self.publish_cluster_state();
     }
 
     /// Stores the configuration after a membership change.
@@ -184,17 +185,17 @@ impl StateMachineState {
             return Some(Err(error));
         }
         Some(if let Some(put) = &request.put {
-            self.judge(caller, request).and_then(|()| self.put(put))
+            self.authorize(caller, request).and_then(|()| self.put(put))
         } else if let Some(txn) = &request.txn {
-            self.judge(caller, request).and_then(|()| self.txn(txn))
+            self.authorize(caller, request).and_then(|()| self.txn(txn))
         } else if let Some(delete) = &request.delete_range {
-            self.judge(caller, request).and_then(|()| self.delete_range(delete))
+            self.authorize(caller, request).and_then(|()| self.delete_range(delete))
         } else if let Some(compaction) = &request.compaction {
             self.compact(compaction)
         } else if let Some(grant) = &request.lease_grant {
             self.grant(grant, now)
         } else if let Some(revoke) = &request.lease_revoke {
-            self.judge(caller, request).and_then(|()| self.revoke(revoke.id))
+            self.authorize(caller, request).and_then(|()| self.revoke(revoke.id))
         } else if let Some(checkpoint) = &request.lease_checkpoint {
             self.checkpoint(checkpoint, now);
             Ok(Outcome::Done)
@@ -210,7 +211,7 @@ impl StateMachineState {
             let target = if set.enabled { &set.ver[..] } else { "" };
             self.ops.push(BackendOp::Put(schema::downgrade(target, set.enabled)));
             self.downgrade = set.enabled.then(|| set.ver.clone());
-            self.show();
+            self.publish_cluster_state();
             Ok(Outcome::Done)
         } else if changes_nothing(request) {
             Ok(Outcome::Done)
@@ -220,19 +221,19 @@ impl StateMachineState {
     }
 
     /// Checks the permissions of the entry's proposer, with the users and roles at this position of the log.
-    fn judge(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
-        self.auth.judge(caller, |rights| rights.request(request, &self.lessor.lock()))
+    fn authorize(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
+        self.auth.authorize(caller, |rights| rights.request(request, &self.lessor.lock()))
     }
 
     fn auth(&mut self, caller: &Caller, request: &InternalRaftRequest, index: u64, now: Instant) -> Option<Applied> {
-        auth::carry_out(&self.auth, caller, request, EntryPosition { index, now }, &mut self.ops)
+        auth::apply_request(&self.auth, caller, request, EntryPosition { index, now }, &mut self.ops)
     }
 
     /// Sets the cluster version. The version of the db file's schema follows it since 3.6; before that, the schema had
     /// no version.
     fn set_cluster_version(&mut self, version: &str) {
         self.membership.cluster_version = Some(version.to_owned());
-        self.show();
+        self.publish_cluster_state();
         self.ops.push(BackendOp::Put(schema::cluster_version(version)));
         self.ops.push(match version::storage(version) {
             Some(version) => BackendOp::Put(schema::storage_version(version)),
@@ -339,7 +340,7 @@ impl StateMachineState {
                 cleared
             }
         };
-        self.show();
+        self.publish_cluster_state();
         Outcome::Alarm(changed.then_some(member).into_iter().collect())
     }
 
@@ -352,7 +353,7 @@ impl StateMachineState {
         member.name = attributes.name;
         member.client_urls = attributes.client_urls;
         self.ops.push(BackendOp::Put(schema::member(member)));
-        self.show();
+        self.publish_cluster_state();
     }
 }
 

@@ -88,14 +88,15 @@ impl StateMachine for Replica {
         let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
             let Some(data) = entry.data.as_ref().filter(|data| !data.is_empty()) else { continue };
-            let request = entry::read(data.clone()).map_err(|error| unapplied(entry, "a request", &error))?;
+            let request = entry::read(data.clone()).map_err(|error| apply_error(entry, "a request", &error))?;
             let id = request.header.as_ref().map_or(request.id, |header| header.id);
             reach(Point::ApplyEntry);
             let kind = Kind::of(&request);
             self.applying = Some((entry.index(), entry.term(), kind));
             let applied = self.machine.apply(&request, entry.index(), now);
-            let outcome = applied
-                .ok_or_else(|| unapplied(entry, kind.name(), &"this version does not support this kind of request"))?;
+            let outcome = applied.ok_or_else(|| {
+                apply_error(entry, kind.name(), &"this version does not support this kind of request")
+            })?;
             self.applying = None;
             let took = self.clock.now() - now;
             now += took;
@@ -197,8 +198,8 @@ impl StateMachine for Replica {
             return Err(format!("invariant: an accepted snapshot has a db file (entry {index})").into());
         };
         let backend = &self.backend;
-        let told = Membership::from_snapshot_data(snapshot.data.as_deref().unwrap_or_default());
-        self.machine.restore(state, told.as_ref(), || backend.replace(replacement, index, term))?;
+        let snapshot_membership = Membership::from_snapshot_data(snapshot.data.as_deref().unwrap_or_default());
+        self.machine.restore(state, snapshot_membership.as_ref(), || backend.replace(replacement, index, term))?;
         // Watchers continue at their current revision, in the new history.
         self.hub.resync();
         Ok(())
@@ -206,7 +207,7 @@ impl StateMachine for Replica {
 }
 
 /// The error for an entry that cannot be applied. It names the entry, so that it can be found in the log.
-fn unapplied(entry: &Entry, kind: &str, why: &dyn Display) -> String {
+fn apply_error(entry: &Entry, kind: &str, why: &dyn Display) -> String {
     format!("entry {} of term {}, {kind}, cannot be applied: {why}", entry.index(), entry.term())
 }
 

@@ -87,7 +87,7 @@ impl Member {
             }
             return match self.auth().tokens() {
                 Tokens::Jwt(tokens) => tokens
-                    .give(&name, revision, std::time::SystemTime::now())
+                    .issue(&name, revision, std::time::SystemTime::now())
                     .ok_or_else(|| Status::unknown(VERIFY_ONLY)),
                 Tokens::Simple(_) | Tokens::None => Ok(format!("{prefix}.{}", index - self.token_distance())),
             };

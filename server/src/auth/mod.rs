@@ -40,7 +40,7 @@ pub use password::{Passwords, check_length, to_entry};
 pub use permissions::TreeOrder;
 pub use rights::{Rights, watched};
 pub use store::{ROOT, Store, check_permission};
-pub use tokens::{Found, JwtError, JwtOptions, TokenKind, Tokens, new_prefix};
+pub use tokens::{JwtError, JwtOptions, TokenKind, TokenLookup, Tokens, new_prefix};
 
 /// The user who makes a request, and the auth revision at which it was identified. An anonymous caller has neither.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -223,12 +223,16 @@ impl Auth {
     }
 
     /// Checks a caller's permissions. While auth is disabled, everything is allowed.
-    pub fn judge(&self, caller: &Caller, judge: impl FnOnce(&Rights<'_>) -> Result<(), Error>) -> Result<(), Error> {
+    pub fn authorize(
+        &self,
+        caller: &Caller,
+        authorize: impl FnOnce(&Rights<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         if !self.is_enabled() {
             return Ok(());
         }
         let store = self.store.read();
-        Rights::of(&store, caller).map_or(Ok(()), |rights| judge(&rights))
+        Rights::of(&store, caller).map_or(Ok(()), |rights| authorize(&rights))
     }
 
     /// Fails if users or roles have changed since the caller was identified, because the caller may no longer be
@@ -258,9 +262,9 @@ impl Auth {
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
         match &self.tokens {
             Tokens::Simple(tokens) => match tokens.find(token, Instant::now()) {
-                Found::User(user) => IdentityLookup::As(Caller::new(user, self.revision())),
-                Found::Nobody { index } => IdentityLookup::Later(index),
-                Found::Malformed => IdentityLookup::Invalid,
+                TokenLookup::User(user) => IdentityLookup::As(Caller::new(user, self.revision())),
+                TokenLookup::Nobody { index } => IdentityLookup::Later(index),
+                TokenLookup::Malformed => IdentityLookup::Invalid,
             },
             Tokens::Jwt(tokens) => {
                 tokens.read(token, SystemTime::now()).map_or(IdentityLookup::Invalid, IdentityLookup::As)

@@ -43,7 +43,7 @@ impl<'r> AuthNeed<'r> {
     }
 
     /// Checks that a caller with these rights may make the request.
-    pub fn judge(&self, rights: &Rights<'_>) -> Result<(), Error> {
+    pub fn authorize(&self, rights: &Rights<'_>) -> Result<(), Error> {
         match self {
             AuthNeed::Nothing => Ok(()),
             AuthNeed::Admin => rights.admin(),

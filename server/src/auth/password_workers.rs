@@ -22,10 +22,10 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// The threads and their queues. The threads start with the first job, and end when this value is dropped.
 #[derive(Debug, Default)]
-pub(super) struct PasswordWorkers(OnceLock<Arc<Shared>>);
+pub(super) struct PasswordWorkers(OnceLock<Arc<WorkerState>>);
 
 #[derive(Default)]
-struct Shared {
+struct WorkerState {
     waiting: Mutex<JobQueues>,
     /// Notified when a job was added, and when the threads must end.
     woken: Condvar,
@@ -33,18 +33,18 @@ struct Shared {
 
 /// The waiting jobs of each user.
 ///
-/// Invariant: `turns` has exactly the users that have a queue. No queue is empty.
+/// Invariant: `round_robin` has exactly the users that have a queue. No queue is empty.
 #[derive(Default)]
 struct JobQueues {
     queues: HashMap<Arc<str>, VecDeque<Job>>,
-    turns: VecDeque<Arc<str>>,
+    round_robin: VecDeque<Arc<str>>,
     count: usize,
     ended: bool,
 }
 
-impl std::fmt::Debug for Shared {
+impl std::fmt::Debug for WorkerState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("waiting", &self.waiting.lock().count).finish_non_exhaustive()
+        f.debug_struct("WorkerState").field("waiting", &self.waiting.lock().count).finish_non_exhaustive()
     }
 }
 
@@ -96,20 +96,20 @@ impl JobQueues {
             queue.push_back(job);
         } else {
             let user: Arc<str> = user.into();
-            self.turns.push_back(Arc::clone(&user));
+            self.round_robin.push_back(Arc::clone(&user));
             self.queues.insert(user, VecDeque::from([job]));
         }
         true
     }
 
     fn pop(&mut self) -> Option<Job> {
-        let user = self.turns.pop_front()?;
+        let user = self.round_robin.pop_front()?;
         let queue = self.queues.get_mut(&user).expect("invariant: who has a turn has a queue");
         let job = queue.pop_front().expect("invariant: no queue is empty");
         if queue.is_empty() {
             self.queues.remove(&user);
         } else {
-            self.turns.push_back(user);
+            self.round_robin.push_back(user);
         }
         self.count -= 1;
         Some(job)
@@ -117,8 +117,8 @@ impl JobQueues {
 }
 
 /// Starts half as many threads as there are cores.
-fn start_threads() -> Arc<Shared> {
-    let shared = Arc::new(Shared::default());
+fn start_threads() -> Arc<WorkerState> {
+    let shared = Arc::new(WorkerState::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     for _ in 0..cores.div_ceil(2) {
         let shared = Arc::clone(&shared);
@@ -128,7 +128,7 @@ fn start_threads() -> Arc<Shared> {
     shared
 }
 
-fn work_off(shared: &Shared) {
+fn work_off(shared: &WorkerState) {
     loop {
         let mut waiting = shared.waiting.lock();
         let job = loop {
@@ -184,8 +184,8 @@ mod tests {
         drop(hold);
         assert_eq!(modest.await, Ok(()));
         let answers = futures::future::join_all(greedy).await;
-        let given_up = answers.iter().filter(|answer| answer.is_err()).count();
-        assert_eq!(given_up, 1, "one made room");
+        let task_failed = answers.iter().filter(|answer| answer.is_err()).count();
+        assert_eq!(task_failed, 1, "one made room");
         let at = done.lock().iter().position(|user| *user == "modest").unwrap();
         assert!(at <= threads + 2, "the modest one was the {at}th");
         assert_eq!(workers.run("greedy", || 7).await, Ok(7));

@@ -34,14 +34,14 @@ impl TreeOrder {
 
 /// The keys that a user may read and write.
 #[derive(Debug)]
-pub struct Granted {
+pub struct GrantedKeys {
     pub read: PermissionTree,
     pub write: PermissionTree,
 }
 
-impl Granted {
+impl GrantedKeys {
     /// Combines the permissions of a user, which come in the order of the user's roles.
-    pub fn by<'p>(permissions: impl Iterator<Item = &'p Permission>, order: TreeOrder) -> Arc<Granted> {
+    pub fn by<'p>(permissions: impl Iterator<Item = &'p Permission>, order: TreeOrder) -> Arc<GrantedKeys> {
         let (mut read, mut write) = (PermissionTree::new(order), PermissionTree::new(order));
         for permission in permissions {
             let kind = Type::try_from(permission.perm_type);
@@ -52,7 +52,7 @@ impl Granted {
                 write.insert(Interval::of_permission(permission));
             }
         }
-        Arc::new(Granted { read, write })
+        Arc::new(GrantedKeys { read, write })
     }
 }
 
@@ -309,7 +309,7 @@ mod tests {
                     Permission { perm_type: Type::Read as i32, key, range_end }
                 })
                 .collect();
-            let granted = Granted::by(permissions.iter(), order);
+            let granted = GrantedKeys::by(permissions.iter(), order);
             for _ in 0..30 {
                 let (key, end) = (numbers.word(), numbers.end());
                 hash.add(&[granted.read.cover(&KeyRange::new(key, end)).into()]);
@@ -330,7 +330,7 @@ mod tests {
             |kind, key: &'static str| Permission { perm_type: kind, key: key.into(), ..Default::default() };
         let permissions =
             [permission(0, "reads"), permission(1, "writes"), permission(2, "both"), permission(9, "none")];
-        let granted = Granted::by(permissions.iter(), TreeOrder::default());
+        let granted = GrantedKeys::by(permissions.iter(), TreeOrder::default());
         let may = |key: &'static str| {
             let key = KeyRange::Key(key.into());
             (granted.read.cover(&key), granted.write.cover(&key))

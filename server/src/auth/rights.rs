@@ -15,7 +15,7 @@ use forebay_proto::{
 
 use super::{
     AuthNeed, Caller, ROOT, Store,
-    permissions::{Granted, PermissionTree},
+    permissions::{GrantedKeys, PermissionTree},
     store::has_role,
 };
 use crate::lease::Lessor;
@@ -71,7 +71,7 @@ impl<'s> Rights<'s> {
         self.keys(range, |granted| &granted.write)
     }
 
-    fn keys(&self, range: &KeyRange, right: fn(&Granted) -> &PermissionTree) -> Result<(), Error> {
+    fn keys(&self, range: &KeyRange, right: fn(&GrantedKeys) -> &PermissionTree) -> Result<(), Error> {
         if has_role(self.known_user()?, ROOT) {
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl<'s> Rights<'s> {
             InternalRaftRequest { txn: Some(txn), .. } => self.txn(txn, lessor),
             InternalRaftRequest { delete_range: Some(delete), .. } => self.delete_range(delete),
             InternalRaftRequest { lease_revoke: Some(revoke), .. } => self.write_lease(revoke.id, lessor),
-            request => AuthNeed::of(request).map_or(Ok(()), |need| need.judge(self)),
+            request => AuthNeed::of(request).map_or(Ok(()), |need| need.authorize(self)),
         }
     }
 

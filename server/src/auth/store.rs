@@ -26,7 +26,7 @@ use prost::Message as _;
 use super::{
     go_sort,
     password::{self, Undecodable},
-    permissions::{Granted, TreeOrder},
+    permissions::{GrantedKeys, TreeOrder},
 };
 use crate::backend::BackendOp;
 
@@ -51,7 +51,7 @@ pub struct Store {
 struct CachedRecord<T> {
     record: T,
     /// Computed when it is first needed.
-    granted: OnceLock<Arc<Granted>>,
+    granted: OnceLock<Arc<GrantedKeys>>,
 }
 
 impl<T> CachedRecord<T> {
@@ -305,7 +305,7 @@ impl Store {
     }
 
     /// The keys that a user may read and write. Not used for users with the role root.
-    pub(super) fn granted(&self, user: &str) -> Option<&Arc<Granted>> {
+    pub(super) fn granted(&self, user: &str) -> Option<&Arc<GrantedKeys>> {
         let user = self.users.get(user.as_bytes())?;
         let order = self.tree_order;
         Some(user.granted.get_or_init(|| {
@@ -313,10 +313,10 @@ impl Store {
             match &roles[..] {
                 // Many users have only one role, and share its permissions.
                 [role] => {
-                    let made = || Granted::by(role.record.key_permission.iter(), order);
+                    let made = || GrantedKeys::by(role.record.key_permission.iter(), order);
                     role.granted.get_or_init(made).clone()
                 }
-                roles => Granted::by(roles.iter().flat_map(|role| &role.record.key_permission), order),
+                roles => GrantedKeys::by(roles.iter().flat_map(|role| &role.record.key_permission), order),
             }
         }))
     }

@@ -77,7 +77,7 @@ pub(crate) fn while_opening<T>(
         let mut pieces: Vec<(usize, _)> = readers.into_iter().flat_map(read).collect();
         let opened = opened?;
         values.check(needed.load(Ordering::Relaxed))?;
-        pieces.sort_unstable_by_key(|(place, _)| *place);
+        pieces.sort_unstable_by_key(|(position, _)| *position);
         let pieces: Result<LoadedKeys, StateError> = pieces.into_iter().map(|(_, piece)| piece).collect();
         Ok((opened, pieces?))
     })
@@ -90,16 +90,16 @@ fn read_batches(
     needed: &AtomicU64,
 ) -> Vec<(usize, Result<Piece, StateError>)> {
     let next = || {
-        let (place, batches) = &mut *batches.lock();
-        *place += 1;
-        batches.recv().ok().map(|batch| (*place, batch))
+        let (position, batches) = &mut *batches.lock();
+        *position += 1;
+        batches.recv().ok().map(|batch| (*position, batch))
     };
     // Pieces beyond the limit are only counted, so that the error can say how much memory is needed.
     let count = |piece: Piece| {
         let bytes = piece.memory();
         values.check(needed.fetch_add(bytes, Ordering::Relaxed) + bytes).map(|()| piece)
     };
-    std::iter::from_fn(next).map(|(place, batch)| (place, read(&batch, values).and_then(count))).collect()
+    std::iter::from_fn(next).map(|(position, batch)| (position, read(&batch, values).and_then(count))).collect()
 }
 
 fn read(leaves: &[Leaf], values: LoadedValues) -> Result<Piece, StateError> {

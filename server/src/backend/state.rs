@@ -27,7 +27,7 @@ pub(crate) struct StoredState {
     pub(crate) membership: Membership,
     /// The target version of a running downgrade.
     pub(crate) downgrade: Option<String>,
-    pub(crate) applied: raft::Applied,
+    pub(crate) applied: raft::AppliedPosition,
     pub(crate) term: u64,
     /// The revision of a compaction that was accepted but not finished.
     pub(crate) unfinished: Option<i64>,
@@ -73,7 +73,7 @@ impl StoredState {
             alarms: Alarms::default(),
             membership: Membership::default(),
             downgrade: None,
-            applied: raft::Applied::default(),
+            applied: raft::AppliedPosition::default(),
             term: 0,
             unfinished: None,
         }
@@ -119,7 +119,7 @@ impl StoredState {
             let mut ids = conf_state.voters.iter().chain(&conf_state.learners);
             ids.all(|id| membership.members.iter().any(|member| member.id == *id))
         };
-        let applied = raft::Applied { index, conf_state: schema::read_conf_state(txn)?.filter(is_of) };
+        let applied = raft::AppliedPosition { index, conf_state: schema::read_conf_state(txn)?.filter(is_of) };
         let auth = schema::read_auth(txn)?;
         let versions = [
             ("storage version", &schema::read_storage_version(txn)?),

@@ -148,14 +148,14 @@ impl Member {
     async fn forget_checkpoint(&self, term: u64, id: i64) -> Result<(), LeaseError> {
         let request = LeaseCheckpointRequest { checkpoints: vec![LeaseCheckpoint { id, remaining_ttl: 0 }] };
         let request = InternalRaftRequest { lease_checkpoint: Some(request), ..Default::default() };
-        self.propose_as_leader(&Caller::nobody(), Some(term), request, self.own_deadline())
+        self.propose_as_leader(&Caller::nobody(), Some(term), request, self.internal_deadline())
             .await
             .map(drop)
             .map_err(|_| LeaseError::Behind)
     }
 
     async fn prove_leadership(&self) -> Result<(), LeaseError> {
-        self.linearize(self.own_deadline()).await.map_err(|_| LeaseError::Behind)
+        self.linearize(self.internal_deadline()).await.map_err(|_| LeaseError::Behind)
     }
 }
 

@@ -43,15 +43,15 @@ impl Alarms {
 }
 
 /// Fails if a raised alarm forbids the request.
-pub fn check(request: &InternalRaftRequest, is_raised: impl Fn(AlarmType) -> bool) -> Result<(), Error> {
+pub fn check(request: &InternalRaftRequest, is_alarm_raised: impl Fn(AlarmType) -> bool) -> Result<(), Error> {
     let InternalRaftRequest { put, txn, delete_range, compaction, lease_grant, lease_revoke, .. } = request;
     let may_grow = put.is_some() || txn.is_some() || lease_grant.is_some();
     let is_checked = may_grow || delete_range.is_some() || compaction.is_some() || lease_revoke.is_some();
-    if is_checked && is_raised(AlarmType::Corrupt) {
+    if is_checked && is_alarm_raised(AlarmType::Corrupt) {
         return Err(Error::Corrupt);
     }
     // The cost of a txn is needed only while the alarm is raised.
-    if may_grow && is_raised(AlarmType::Nospace) && txn.as_ref().is_none_or(|txn| txn_cost(txn) > 0) {
+    if may_grow && is_alarm_raised(AlarmType::Nospace) && txn.as_ref().is_none_or(|txn| txn_cost(txn) > 0) {
         return Err(Error::NoSpace);
     }
     Ok(())

@@ -52,7 +52,7 @@ impl Compactable for MemberCompaction<'_> {
     async fn compact(&self, revision: i64) -> Result<(), Status> {
         let compaction = CompactionRequest { revision, physical: false };
         let request = InternalRaftRequest { compaction: Some(compaction), ..Default::default() };
-        self.0.propose(&Caller::nobody(), request, self.0.own_deadline()).await.map(drop)
+        self.0.propose(&Caller::nobody(), request, self.0.internal_deadline()).await.map(drop)
     }
 }
 

@@ -184,7 +184,7 @@ impl Compaction {
         let _ = current.done.send(());
         // Shrink the db file, but keep some free space for the writes until the next compaction. This rewrites at most
         // a few times as much data as was freed, and no request waits for it.
-        if let Err(status) = self.backend.give_back() {
+        if let Err(status) = self.backend.release_free_space() {
             tracing::warn!(error = status.message(), "cannot release the free space of the db file");
         }
     }

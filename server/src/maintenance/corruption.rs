@@ -27,15 +27,22 @@ use crate::{
 type Answers = BTreeMap<u64, Option<HashKvAnswer>>;
 
 /// Asks the other members for their hashes at a revision.
-async fn ask(client: &Client, identity: &Identity, others: &[MemberRecord], revision: i64, limit: Duration) -> Answers {
+async fn fetch(
+    client: &Client,
+    identity: &Identity,
+    others: &[MemberRecord],
+    revision: i64,
+    limit: Duration,
+) -> Answers {
     let body = serde_json::to_vec(&HashKvQuery { revision }).expect("a number can be printed");
-    let asking = others.iter().filter(|other| other.id != identity.member_id).map(|other| async {
+    let requests = others.iter().filter(|other| other.id != identity.member_id).map(|other| async {
         for url in &other.peer_urls {
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
             headers.insert("x-etcd-cluster-id", identity.cluster_header());
-            let asked = client.ask(url, Method::GET, "/members/hashkv", headers, Body::full(body.clone()), limit).await;
-            match asked {
+            let response =
+                client.fetch(url, Method::GET, "/members/hashkv", headers, Body::full(body.clone()), limit).await;
+            match response {
                 Ok(answer) if answer.status == StatusCode::OK => {
                     return (other.id, serde_json::from_slice(&answer.body).ok());
                 }
@@ -50,7 +57,7 @@ async fn ask(client: &Client, identity: &Identity, others: &[MemberRecord], revi
         }
         (other.id, None)
     });
-    futures::future::join_all(asking).await.into_iter().collect()
+    futures::future::join_all(requests).await.into_iter().collect()
 }
 
 /// Compares this member with the others before it serves clients. Fails if a member that is compacted to the same
@@ -62,10 +69,10 @@ pub(crate) async fn check_at_start(
     members: &[MemberRecord],
     limit: Duration,
 ) -> Result<(), String> {
-    let answers = ask(client, identity, members, own.revision, limit).await;
+    let answers = fetch(client, identity, members, own.revision, limit).await;
     let differs = |answer: &HashKvAnswer| {
         let HashKvAnswer { compact_revision, hash, .. } = *answer;
-        is_unlike(&own, &RevisionHash { revision: own.revision, compact_revision, hash })
+        is_mismatch(&own, &RevisionHash { revision: own.revision, compact_revision, hash })
     };
     let differing: Vec<_> =
         answers.iter().filter(|(_, answer)| answer.as_ref().is_some_and(differs)).map(|(id, _)| id_text(*id)).collect();
@@ -81,13 +88,13 @@ pub(crate) async fn check_at_start(
 }
 
 /// Returns true if the hashes differ although both members are compacted to the same revision.
-pub(crate) fn is_unlike(own: &RevisionHash, other: &RevisionHash) -> bool {
+pub(crate) fn is_mismatch(own: &RevisionHash, other: &RevisionHash) -> bool {
     other.compact_revision == own.compact_revision && other.hash != own.hash
 }
 
 /// On the leader, compares the current data of all members at regular intervals. Ends when the member stops.
 pub(crate) async fn watch_periodically(member: Member, interval: Duration) {
-    while is_turn(&member, interval).await {
+    while wait_as_leader(&member, interval).await {
         if let Err(status) = check_now(&member).await {
             tracing::warn!(error = status.message(), "failed to check hash KV");
         }
@@ -97,13 +104,13 @@ pub(crate) async fn watch_periodically(member: Member, interval: Duration) {
 /// On the leader, compares the hashes of recent compactions at regular intervals. Ends when the member stops.
 pub(crate) async fn watch_compactions(member: Member, interval: Duration) {
     let mut checked = 0;
-    while is_turn(&member, interval).await {
+    while wait_as_leader(&member, interval).await {
         checked = check_compactions(&member, checked).await;
     }
 }
 
 /// Waits for `interval`, and longer while this member does not lead. Returns false if the member stops.
-async fn is_turn(member: &Member, interval: Duration) -> bool {
+async fn wait_as_leader(member: &Member, interval: Duration) -> bool {
     loop {
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
@@ -116,16 +123,16 @@ async fn is_turn(member: &Member, interval: Duration) -> bool {
 }
 
 async fn others(member: &Member, revision: i64) -> Answers {
-    let shown = member.0.cluster.shown();
+    let cluster_state = member.0.cluster.current();
     let peers = &member.0.peers;
-    ask(peers.client(), peers.identity(), &shown.members, revision, member.config().request_timeout()).await
+    fetch(peers.client(), peers.identity(), &cluster_state.members, revision, member.config().request_timeout()).await
 }
 
 async fn check_now(member: &Member) -> Result<(), Status> {
-    let own = || member.maintaining(|member| Ok(member.hash_kv(0)?));
+    let own = || member.run_maintenance(|member| Ok(member.hash_kv(0)?));
     let (before, _) = own().await?;
     let answers = others(member, before.revision).await;
-    member.linearize(member.own_deadline()).await?;
+    member.linearize(member.internal_deadline()).await?;
     let (after, revision) = own().await?;
     if let Some(corrupt) = find_corrupt(member.id(), &before, &after, revision, &answers) {
         raise(member, corrupt).await;
@@ -208,16 +215,16 @@ fn compare(leader: u64, own: &RevisionHash, answers: &Answers) -> Comparison {
 
 async fn raise(member: &Member, id: u64) {
     tracing::error!(corrupted_member_id = id_text(id), "members have different data; raising the CORRUPT alarm");
-    let is_raised = |alarm: &forebay_proto::etcdserverpb::AlarmMember| {
+    let is_alarm_raised = |alarm: &forebay_proto::etcdserverpb::AlarmMember| {
         alarm.member_id == id && alarm.alarm == AlarmType::Corrupt as i32
     };
-    if member.alarms().iter().any(is_raised) {
+    if member.alarms().iter().any(is_alarm_raised) {
         return;
     }
     let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id: id, alarm: AlarmType::Corrupt as i32 };
     let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
     let began = Instant::now();
-    if let Err(status) = member.propose(&Caller::nobody(), request, member.own_deadline()).await {
+    if let Err(status) = member.propose(&Caller::nobody(), request, member.internal_deadline()).await {
         tracing::warn!(error = status.message(), took = ?began.elapsed(), "failed to raise the CORRUPT alarm");
     }
 }

@@ -42,7 +42,7 @@ impl DiskReserve {
 
     /// Accepts a write of this size if there is room. Counting each write is necessary because a fast disk could fill
     /// up between two checks.
-    pub(crate) fn lets_in(&self, bytes: u64) -> bool {
+    pub(crate) fn try_reserve(&self, bytes: u64) -> bool {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX / 4);
         // A write needs space in the log and in the db file.
         let needed = bytes.saturating_mul(2);
@@ -56,7 +56,7 @@ impl DiskReserve {
     }
 
     /// Checks the free space of the disks with these directories.
-    pub(crate) fn look(&self, disk: &dyn Disk, directories: [&Path; 2]) {
+    pub(crate) fn measure(&self, disk: &dyn Disk, directories: [&Path; 2]) {
         // Recently accepted writes are in the log, but may not be in the db file yet.
         let pending = self.taken.swap(0, Ordering::Relaxed);
         // If the free space is unknown, writes are accepted until one fails.
@@ -74,9 +74,9 @@ fn room(space: Space) -> i64 {
 
 impl Member {
     /// Updates the reserve from the free disk space.
-    pub(crate) fn look_at_space(&self) {
+    pub(crate) fn refresh_disk_reserve(&self) {
         let config = self.config();
-        self.0.reserve.look(&*self.0.disk, [&config.data_dir, &config.wal_path()]);
+        self.0.reserve.measure(&*self.0.disk, [&config.data_dir, &config.wal_path()]);
     }
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn watch(member: Member) {
     let work = async {
         loop {
             let looked = member.blocking(|member| {
-                member.look_at_space();
+                member.refresh_disk_reserve();
                 Ok(())
             });
             if looked.await.is_ok() && member.0.reserve.is_short() && member.raise_nospace().await {
@@ -114,8 +114,8 @@ mod tests {
     #[test]
     fn what_is_let_in_between_two_looks_has_room_in_log_and_db() {
         let reserve = DiskReserve { room: AtomicI64::new(100), taken: AtomicI64::new(0) };
-        assert!(reserve.lets_in(30) && reserve.lets_in(20) && !reserve.is_short());
-        assert!(!reserve.lets_in(1) && reserve.is_short());
-        assert!(DiskReserve::default().lets_in(u64::MAX), "nobody has looked yet");
+        assert!(reserve.try_reserve(30) && reserve.try_reserve(20) && !reserve.is_short());
+        assert!(!reserve.try_reserve(1) && reserve.is_short());
+        assert!(DiskReserve::default().try_reserve(u64::MAX), "nobody has looked yet");
     }
 }

@@ -54,13 +54,14 @@ pub enum BootstrapError {
     #[error(
         "--initial-cluster does not list the members of the running cluster: {0}; copy it from `etcdctl member add`"
     )]
-    Unlike(String),
+    MembersMismatch(String),
     /// The version of the running cluster is too old or too new.
     #[error("incompatible with current running cluster: its version is {0}; upgrade whichever is older")]
     Incompatible(String),
     /// No member reports the version of the running cluster.
     #[error(
-        "incompatible with current running cluster: no member reports a cluster version; wait until the cluster has a leader"
+        "incompatible with current running cluster: no member reports a cluster version; wait until the cluster has a \
+         leader"
     )]
     NoVersion,
 }
@@ -130,7 +131,7 @@ async fn found(
     members: Vec<MemberRecord>,
     own: MemberRecord,
 ) -> Result<Plan, BootstrapError> {
-    let known = ask_members(client, &members, own.id, config.bootstrap_timeout()).await;
+    let known = fetch_members(client, &members, own.id, config.bootstrap_timeout()).await;
     let has_started = |member: &MemberRecord| member.id == own.id && !member.client_urls.is_empty();
     if known.is_ok_and(|(_, members)| members.iter().any(has_started)) {
         return Err(BootstrapError::AlreadyBootstrapped(id_text(own.id)));
@@ -150,8 +151,8 @@ async fn join(
     listed: Vec<MemberRecord>,
     own: MemberRecord,
 ) -> Result<Plan, BootstrapError> {
-    let asked = ask_members(client, &listed, own.id, MEMBERS_LIMIT).await;
-    let (cluster_id, members) = asked.map_err(|error| BootstrapError::Unreachable { reason: error.to_string() })?;
+    let fetched = fetch_members(client, &listed, own.id, MEMBERS_LIMIT).await;
+    let (cluster_id, members) = fetched.map_err(|error| BootstrapError::Unreachable { reason: error.to_string() })?;
     let member_id = match_members(&listed, &members, &own)?;
     let others: Vec<MemberRecord> = members.into_iter().filter(|member| member.id != member_id).collect();
     check_versions(client, &others, config.request_timeout()).await?;
@@ -159,7 +160,7 @@ async fn join(
 }
 
 /// Asks the other members for the member list, in the order of their URLs, and returns the first answer.
-async fn ask_members(
+async fn fetch_members(
     client: &Client,
     listed: &[MemberRecord],
     own: u64,
@@ -168,11 +169,11 @@ async fn ask_members(
     let others = listed.iter().filter(|member| member.id != own);
     let mut urls: Vec<&String> = others.flat_map(|member| &member.peer_urls).collect();
     urls.sort_unstable();
-    let mut last = ClientError::Nonsense("no other member is listed".into());
+    let mut last = ClientError::InvalidResponse("no other member is listed".into());
     for url in urls {
         match get_members(client, url, limit).await {
             Ok((_, members)) if members.is_empty() => {
-                last = ClientError::Nonsense(format!("{url} knows no members yet"));
+                last = ClientError::InvalidResponse(format!("{url} knows no members yet"));
             }
             Ok(answer) => return Ok(answer),
             Err(error) => {
@@ -190,7 +191,7 @@ async fn ask_members(
 fn match_members(listed: &[MemberRecord], members: &[MemberRecord], own: &MemberRecord) -> Result<u64, BootstrapError> {
     if listed.len() != members.len() {
         let text = format!("the cluster has {} members, the flag lists {}", members.len(), listed.len());
-        return Err(BootstrapError::Unlike(text));
+        return Err(BootstrapError::MembersMismatch(text));
     }
     let sorted = |member: &MemberRecord| {
         let mut urls = member.peer_urls.clone();
@@ -200,13 +201,13 @@ fn match_members(listed: &[MemberRecord], members: &[MemberRecord], own: &Member
     for member in members {
         if !listed.iter().any(|listed| listed.peer_urls == sorted(member)) {
             let text = format!("member {} at {} is missing", id_text(member.id), member.peer_urls.join(","));
-            return Err(BootstrapError::Unlike(text));
+            return Err(BootstrapError::MembersMismatch(text));
         }
     }
     let found = members.iter().find(|member| sorted(member) == own.peer_urls);
     found
         .map(|member| member.id)
-        .ok_or_else(|| BootstrapError::Unlike(format!("{} is not a member of the cluster", own.name)))
+        .ok_or_else(|| BootstrapError::MembersMismatch(format!("{} is not a member of the cluster", own.name)))
 }
 
 /// Checks the cluster version. At least one member must report a version, and this member must support every reported

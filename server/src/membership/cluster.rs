@@ -31,15 +31,15 @@ pub struct ClusterState {
 /// The published state, shared between apply and requests.
 #[derive(Debug, Default)]
 pub struct ClusterView {
-    shown: ArcSwap<ClusterState>,
+    cluster_state: ArcSwap<ClusterState>,
     /// True if the cluster version is lower than this member's. Requests that need nothing else read only this flag.
     is_older: AtomicBool,
 }
 
 impl ClusterView {
     /// The current state.
-    pub fn shown(&self) -> Arc<ClusterState> {
-        self.shown.load_full()
+    pub fn current(&self) -> Arc<ClusterState> {
+        self.cluster_state.load_full()
     }
 
     /// Returns true if the cluster version is lower than this member's.
@@ -49,18 +49,18 @@ impl ClusterView {
 
     /// Returns true if the ID belongs to a removed member.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
-        self.shown.load().removed.contains(&id)
+        self.cluster_state.load().removed.contains(&id)
     }
 
     /// Publishes a new state.
-    pub(crate) fn show(&self, membership: &Membership, downgrade: Option<&str>, alarms: &Alarms) {
+    pub(crate) fn publish_cluster_state(&self, membership: &Membership, downgrade: Option<&str>, alarms: &Alarms) {
         let mut members = membership.members.clone();
         members.sort_unstable_by_key(|member| member.id);
         let (removed, version) = (membership.removed.clone(), membership.cluster_version.clone());
         let parsed = version.as_deref().and_then(Version::parse);
         self.is_older.store(parsed.is_some_and(|version| version < Version::server().minor()), Ordering::Relaxed);
         let downgrade = downgrade.map(str::to_owned);
-        self.shown.store(Arc::new(ClusterState {
+        self.cluster_state.store(Arc::new(ClusterState {
             members,
             removed,
             version,

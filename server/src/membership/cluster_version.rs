@@ -106,18 +106,19 @@ async fn lowest_server(member: &Member) -> Option<Version> {
 /// The release that each member reports. `None` sorts first, so the lowest release is known only if all members report
 /// one.
 async fn versions(member: &Member) -> Vec<(u64, Option<Version>)> {
-    let shown = member.0.cluster.shown();
-    let (own, others): (Vec<_>, Vec<_>) = shown.members.iter().cloned().partition(|other| other.id == member.id());
+    let cluster_state = member.0.cluster.current();
+    let (own, others): (Vec<_>, Vec<_>) =
+        cluster_state.members.iter().cloned().partition(|other| other.id == member.id());
     let own = own.into_iter().map(|own| (own.id, Some(Version::server())));
     let limit = member.config().request_timeout();
-    let asked = get_versions(member.0.peers.client(), &others, limit).await.into_iter().map(|(id, versions)| {
+    let fetched = get_versions(member.0.peers.client(), &others, limit).await.into_iter().map(|(id, versions)| {
         let version = versions.as_ref().and_then(|versions| Version::parse(&versions.server));
         if version.is_some_and(|version| version > Version::server()) {
             tracing::warn!(remote_member_id = id_text(id), "leader found higher-versioned member");
         }
         (id, version)
     });
-    own.chain(asked).collect()
+    own.chain(fetched).collect()
 }
 
 /// Returns true if the cluster has members before 3.5, or may be downgraded to such a release, while this member does
@@ -127,8 +128,8 @@ async fn versions(member: &Member) -> Vec<(u64, Option<Version>)> {
 /// announcements.
 pub(crate) async fn begins_before_3_5(member: &Member) -> bool {
     let is_decided = member.cluster_version().as_deref().and_then(Version::parse).is_some_and(is_set);
-    let shown = member.0.cluster.shown();
-    let others: Vec<_> = shown.members.iter().filter(|other| other.id != member.id()).cloned().collect();
+    let cluster_state = member.0.cluster.current();
+    let others: Vec<_> = cluster_state.members.iter().filter(|other| other.id != member.id()).cloned().collect();
     if is_decided || others.is_empty() {
         return false;
     }

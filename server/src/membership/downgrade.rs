@@ -87,7 +87,7 @@ pub(crate) async fn watch(member: Member, interval: Duration) {
             };
             if cluster_version::all_are(&member, target).await {
                 tracing::info!(cluster_version = %target, "the cluster has been downgraded");
-                if let Err(status) = member.set_downgrade(None, member.own_deadline()).await {
+                if let Err(status) = member.set_downgrade(None, member.internal_deadline()).await {
                     tracing::warn!(error = status.message(), "failed to cancel downgrade");
                 }
             }

@@ -43,7 +43,7 @@ pub(crate) fn members(
     applied: u64,
     max_learners: usize,
 ) -> Option<Membership> {
-    let mut told = match base {
+    let mut from_log = match base {
         Some(snapshot) => Membership::from_snapshot_data(snapshot.data.as_deref()?)?,
         None => Membership::default(),
     };
@@ -53,55 +53,55 @@ pub(crate) fn members(
             EntryType::EntryConfChange => {
                 let change = ConfChange::decode(data).ok()?;
                 // A change that was refused when it was first applied is refused here, too.
-                if let Ok(change) = change::decide(&told, &change, max_learners) {
-                    change.apply(&mut told);
+                if let Ok(change) = change::decide(&from_log, &change, max_learners) {
+                    change.apply(&mut from_log);
                 }
             }
-            EntryType::EntryNormal => announce(&mut told, data),
+            EntryType::EntryNormal => announce(&mut from_log, data),
             EntryType::EntryConfChangeV2 => return None,
         }
     }
-    Some(told)
+    Some(from_log)
 }
 
 /// Takes over the name and client URLs that a member has published.
-fn announce(told: &mut Membership, data: Bytes) {
+fn announce(from_log: &mut Membership, data: Bytes) {
     if data.is_empty() || data.len() > ANNOUNCEMENT_BYTES_MAX {
         return;
     }
     let Ok(InternalRaftRequest { cluster_member_attr_set: Some(set), .. }) = read_entry(data) else { return };
     let ClusterMemberAttrSetRequest { member_id, member_attributes } = set;
-    if let Some(member) = told.members.iter_mut().find(|member| member.id == member_id) {
+    if let Some(member) = from_log.members.iter_mut().find(|member| member.id == member_id) {
         let attributes = member_attributes.unwrap_or_default();
         (member.name, member.client_urls) = (attributes.name, attributes.client_urls);
     }
 }
 
 /// Returns true if the members in a db file may be wrong. Since 3.6, etcd itself reads them, so they are right.
-pub(crate) fn is_doubtful(state: &StoredState) -> bool {
+pub(crate) fn may_have_stale_members(state: &StoredState) -> bool {
     state.membership.cluster_version.as_deref().is_none_or(|version| version::storage(version).is_none())
 }
 
 /// Changes the members of a db file to those in the log. Returns the changes to write to the file.
-pub(crate) fn repair(state: &mut StoredState, told: &Membership) -> Vec<BackendOp> {
+pub(crate) fn repair(state: &mut StoredState, from_log: &Membership) -> Vec<BackendOp> {
     let mut ops = Vec::new();
     state.membership.members.retain(|member| {
-        let is_told = told.members.iter().any(|told| told.id == member.id);
-        if !is_told {
+        let is_in_log = from_log.members.iter().any(|from_log| from_log.id == member.id);
+        if !is_in_log {
             tracing::warn!(member = ?member, "removed a member from the db file because it is not in the log");
             ops.push(BackendOp::Delete { bucket: schema::MEMBERS, key: schema::member_key(member.id) });
         }
-        is_told
+        is_in_log
     });
     // Otherwise the entry that removes such a member would be refused, and raft would wait for its vote for ever.
-    for id in state.membership.removed.extract_if(.., |id| !told.removed.contains(id)) {
+    for id in state.membership.removed.extract_if(.., |id| !from_log.removed.contains(id)) {
         ops.push(BackendOp::Delete { bucket: schema::MEMBERS_REMOVED, key: schema::member_key(id) });
     }
-    for told in &told.members {
-        let stored = state.membership.members.iter_mut().find(|member| member.id == told.id);
+    for from_log in &from_log.members {
+        let stored = state.membership.members.iter_mut().find(|member| member.id == from_log.id);
         let repaired = match &stored {
-            Some(stored) => merged(stored, told),
-            None => told.clone(),
+            Some(stored) => merged(stored, from_log),
+            None => from_log.clone(),
         };
         if stored.as_deref() == Some(&repaired) {
             continue;
@@ -114,7 +114,7 @@ pub(crate) fn repair(state: &mut StoredState, told: &Membership) -> Vec<BackendO
         }
     }
     let ids = |is_learner: bool| {
-        let members = told.members.iter().filter(move |member| member.is_learner == is_learner);
+        let members = from_log.members.iter().filter(move |member| member.is_learner == is_learner);
         members.map(|member| member.id).collect::<Vec<_>>()
     };
     let (mut voters, mut learners) = (ids(false), ids(true));
@@ -127,10 +127,10 @@ pub(crate) fn repair(state: &mut StoredState, told: &Membership) -> Vec<BackendO
 }
 
 /// Returns the stored member, corrected by the log.
-fn merged(stored: &MemberRecord, told: &MemberRecord) -> MemberRecord {
-    let mut merged = MemberRecord { is_learner: told.is_learner, ..stored.clone() };
-    if merged.client_urls.is_empty() && !told.client_urls.is_empty() {
-        (merged.name, merged.client_urls) = (told.name.clone(), told.client_urls.clone());
+fn merged(stored: &MemberRecord, from_log: &MemberRecord) -> MemberRecord {
+    let mut merged = MemberRecord { is_learner: from_log.is_learner, ..stored.clone() };
+    if merged.client_urls.is_empty() && !from_log.client_urls.is_empty() {
+        (merged.name, merged.client_urls) = (from_log.name.clone(), from_log.client_urls.clone());
     }
     merged
 }
@@ -186,39 +186,39 @@ mod tests {
         let metadata = SnapshotMetadata { index: Some(3), term: Some(1), conf_state: None };
         let first = Membership { members: vec![member(1, false)], ..Membership::default() };
         let base = Snapshot { data: Some(first.to_snapshot_data().into()), metadata: Some(metadata) };
-        let told = |applied| members(Some(&base), &log, applied, 1).unwrap().members;
-        assert_eq!(told(3), [member(1, false)]);
-        assert_eq!(told(5), [member(1, false), member(2, true)]);
+        let from_log = |applied| members(Some(&base), &log, applied, 1).unwrap().members;
+        assert_eq!(from_log(3), [member(1, false)]);
+        assert_eq!(from_log(5), [member(1, false), member(2, true)]);
         // The second learner exceeded the limit, so it was not added.
-        assert_eq!(told(7), [member(1, false), member(2, false)]);
+        assert_eq!(from_log(7), [member(1, false), member(2, false)]);
         assert_eq!(members(Some(&Snapshot::default()), &log, 7, 1), None, "an etcd of today leaves the data out");
     }
 
     #[test]
     fn a_removal_that_the_db_file_has_too_early_is_applied_again() {
-        let told =
+        let from_log =
             Membership { members: vec![member(1, false), member(2, false)], removed: vec![5], cluster_version: None };
         let mut state = StoredState::empty();
         state.membership = Membership { members: vec![member(1, false)], removed: vec![2, 5], cluster_version: None };
-        repair(&mut state, &told);
-        assert_eq!(state.membership, told);
+        repair(&mut state, &from_log);
+        assert_eq!(state.membership, from_log);
         let removal = ConfChange::decode(change(9, ConfChangeType::ConfChangeRemoveNode, 2, "").data.unwrap()).unwrap();
         assert!(change::decide(&state.membership, &removal, 1).is_ok());
     }
 
     #[test]
     fn a_db_file_is_repaired_by_what_the_log_tells() {
-        let told = Membership { members: vec![member(1, false), member(2, false)], ..Membership::default() };
+        let from_log = Membership { members: vec![member(1, false), member(2, false)], ..Membership::default() };
         let unnamed = MemberRecord { name: String::new(), client_urls: vec![], ..member(1, false) };
         let mut state = StoredState::empty();
         state.applied.index = 9;
         state.membership.members = vec![unnamed, member(2, true), member(7, false)];
-        assert!(is_doubtful(&state));
-        assert_eq!(repair(&mut state, &told).len(), 3);
-        assert_eq!(state.membership.members, told.members);
+        assert!(may_have_stale_members(&state));
+        assert_eq!(repair(&mut state, &from_log).len(), 3);
+        assert_eq!(state.membership.members, from_log.members);
         assert_eq!(state.applied.conf_state.as_ref().unwrap().voters, [1, 2]);
-        assert!(repair(&mut state, &told).is_empty(), "once is enough");
+        assert!(repair(&mut state, &from_log).is_empty(), "once is enough");
         state.membership.cluster_version = Some("3.6.0".into());
-        assert!(!is_doubtful(&state));
+        assert!(!may_have_stale_members(&state));
     }
 }

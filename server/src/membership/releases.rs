@@ -11,7 +11,7 @@ pub struct KnownFault {
     /// The effect on the member, as a clause that follows the member's name.
     pub what: &'static str,
     /// The minor versions of etcd 3 with this fault, each with the patch release that fixes it.
-    mended: &'static [(u64, u64)],
+    fixed_in: &'static [(u64, u64)],
 }
 
 /// Means that no patch release fixes the fault.
@@ -26,47 +26,50 @@ const fn release(minor: u64, patch: u64) -> Version {
 
 /// All known faults, the worst first.
 const FAULTS: [KnownFault; 16] = [
-    KnownFault { what: "can diverge from the other members after a crash", mended: &[(5, 3)] },
-    KnownFault { what: "uses stale permissions after a snapshot from its leader", mended: &[(4, 22), (5, 6)] },
-    KnownFault { what: "can lose revisions if it crashes during a defragmentation", mended: &[(5, 6)] },
+    KnownFault { what: "can diverge from the other members after a crash", fixed_in: &[(5, 3)] },
+    KnownFault { what: "uses stale permissions after a snapshot from its leader", fixed_in: &[(4, 22), (5, 6)] },
+    KnownFault { what: "can lose revisions if it crashes during a defragmentation", fixed_in: &[(5, 6)] },
     KnownFault {
         what: "can corrupt its data if a snapshot arrives during a defragmentation",
-        mended: &[(4, 38), (5, 23), (6, 5)],
+        fixed_in: &[(4, 38), (5, 23), (6, 5)],
     },
-    KnownFault { what: "forgets leases with negative ids when it restarts", mended: &[(4, 20), (5, 5)] },
-    KnownFault { what: "can lose or regain leases when it restarts during or after an alarm", mended: &[(4, NEVER)] },
-    KnownFault { what: "revokes leases although it is no longer the leader", mended: &[(4, 31), (5, 13)] },
+    KnownFault { what: "forgets leases with negative ids when it restarts", fixed_in: &[(4, 20), (5, 5)] },
+    KnownFault { what: "can lose or regain leases when it restarts during or after an alarm", fixed_in: &[(4, NEVER)] },
+    KnownFault { what: "revokes leases although it is no longer the leader", fixed_in: &[(4, 31), (5, 13)] },
     KnownFault {
         what: "keeps permissions with empty key ranges, and orders other permissions differently",
-        mended: &[(4, 25), (5, 9)],
+        fixed_in: &[(4, 25), (5, 9)],
     },
-    KnownFault { what: "does not check all permissions in nested transactions", mended: &[(4, 44), (5, 30), (6, 11)] },
-    KnownFault { what: "lists promoted learners as learners", mended: &[(5, 20)] },
-    KnownFault { what: "lists members of the cluster that its backup was taken from", mended: &[(5, 26)] },
+    KnownFault {
+        what: "does not check all permissions in nested transactions",
+        fixed_in: &[(4, 44), (5, 30), (6, 11)],
+    },
+    KnownFault { what: "lists promoted learners as learners", fixed_in: &[(5, 20)] },
+    KnownFault { what: "lists members of the cluster that its backup was taken from", fixed_in: &[(5, 26)] },
     KnownFault {
         what: "lists a learner as a voter once its URLs are changed",
-        mended: &[(4, NEVER), (5, 31), (6, 12)],
+        fixed_in: &[(4, NEVER), (5, 31), (6, 12)],
     },
     KnownFault {
         what: "accepts puts in nested transactions although there is no space",
-        mended: &[(4, NEVER), (5, 33), (6, 14), (7, 1)],
+        fixed_in: &[(4, NEVER), (5, 33), (6, 14), (7, 1)],
     },
-    KnownFault { what: "checks no permissions while an alarm is raised", mended: &[(4, NEVER), (5, NEVER)] },
+    KnownFault { what: "checks no permissions while an alarm is raised", fixed_in: &[(4, NEVER), (5, NEVER)] },
     KnownFault {
         what: "forgets that an alarm is raised when another one is raised or cleared",
-        mended: &[(4, NEVER), (5, NEVER)],
+        fixed_in: &[(4, NEVER), (5, NEVER)],
     },
     KnownFault {
         what: "refuses, unlike other releases, transactions that write and also read at an unavailable revision",
-        mended: &[(4, NEVER), (5, NEVER), (6, NEVER)],
+        fixed_in: &[(4, NEVER), (5, NEVER), (6, NEVER)],
     },
 ];
 
 /// Returns the faults of a release.
 pub fn faults(release: Version) -> impl Iterator<Item = &'static KnownFault> {
     let has = move |fault: &&KnownFault| {
-        let mended = fault.mended.iter().find(|(minor, _)| *minor == release.minor);
-        release.major == 3 && mended.is_some_and(|(_, patch)| release.patch < *patch)
+        let fixed_in = fault.fixed_in.iter().find(|(minor, _)| *minor == release.minor);
+        release.major == 3 && fixed_in.is_some_and(|(_, patch)| release.patch < *patch)
     };
     FAULTS.iter().filter(has)
 }

@@ -67,7 +67,7 @@ impl Member {
         peer_urls.iter_mut().for_each(|url| *url = url.trim().to_owned());
         limits::peer_urls(&peer_urls)?;
         // etcd before 3.5.31 replaces the member's whole record, so a learner must stay marked as one.
-        let is_learner = self.0.cluster.shown().members.iter().any(|member| member.id == id && member.is_learner);
+        let is_learner = self.0.cluster.current().members.iter().any(|member| member.id == id && member.is_learner);
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };
         self.configure(ConfChangeType::ConfChangeUpdateNode, id, Some(member_json(&member)), deadline).await
     }
@@ -117,15 +117,15 @@ impl Member {
         deadline: Deadline,
     ) -> Result<Option<Answer>, Status> {
         let leader = self.raft_status().leader;
-        let shown = self.0.cluster.shown();
-        let known = shown.members.iter().find(|member| member.id == leader && leader != self.id());
+        let cluster_state = self.0.cluster.current();
+        let known = cluster_state.members.iter().find(|member| member.id == leader && leader != self.id());
         for url in known.map(|leader| &leader.peer_urls[..]).unwrap_or_default() {
             let left = deadline.left(Instant::now());
             let mut headers = HeaderMap::new();
             headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
             headers.extend(token.map(|token| (http::header::AUTHORIZATION, token.clone())));
-            let asking = self.0.peers.client().ask(url, Method::POST, path, headers, Body::full(body.clone()), left);
-            match asking.await {
+            let pending = self.0.peers.client().fetch(url, Method::POST, path, headers, Body::full(body.clone()), left);
+            match pending.await {
                 Ok(answer) => return Ok(Some(answer)),
                 Err(error) => tracing::debug!(url, path, %error, "failed to ask the leader"),
             }
@@ -163,8 +163,8 @@ impl Member {
         if !self.config().strict_reconfig_check {
             return Ok(());
         }
-        let shown = self.0.cluster.shown();
-        let voters: Vec<_> = shown.members.iter().filter(|member| !member.is_learner).collect();
+        let cluster_state = self.0.cluster.current();
+        let voters: Vec<_> = cluster_state.members.iter().filter(|member| !member.is_learner).collect();
         let started = voters.iter().filter(|voter| has_started(voter)).count();
         // A cluster of one member can only grow by losing its quorum until the second member has started, so allow
         // that.
@@ -179,12 +179,12 @@ impl Member {
     }
 
     fn may_remove(&self, id: u64) -> Result<(), Status> {
-        let shown = self.0.cluster.shown();
-        let is_learner = shown.members.iter().any(|member| member.id == id && member.is_learner);
+        let cluster_state = self.0.cluster.current();
+        let is_learner = cluster_state.members.iter().any(|member| member.id == id && member.is_learner);
         if !self.config().strict_reconfig_check || is_learner {
             return Ok(());
         }
-        let voters: Vec<_> = shown.members.iter().filter(|member| !member.is_learner).collect();
+        let voters: Vec<_> = cluster_state.members.iter().filter(|member| !member.is_learner).collect();
         let others: Vec<_> = voters.iter().filter(|voter| voter.id != id).collect();
         if others.iter().filter(|voter| has_started(voter)).count() < quorum(others.len()) {
             return Err(not_enough_started());
@@ -207,8 +207,8 @@ impl Member {
         if u128::from(learner) * 100 < u128::from(leader) * u128::from(READY_PERCENT) {
             return Err(Error::LearnerNotReady.into());
         }
-        let shown = self.0.cluster.shown();
-        let voters: Vec<_> = shown.members.iter().filter(|member| !member.is_learner).collect();
+        let cluster_state = self.0.cluster.current();
+        let voters: Vec<_> = cluster_state.members.iter().filter(|member| !member.is_learner).collect();
         // Count the learner as started: it must be running, because it is in sync.
         let started = 1 + voters.iter().filter(|voter| has_started(voter)).count();
         if self.config().strict_reconfig_check && started < quorum(voters.len() + 1) {

@@ -39,8 +39,8 @@ impl ClientRequests {
             return counters[usize::from(is_stream)].inc();
         }
         let mut known = self.known.write();
-        let is_told_apart = version.len() <= VERSION_BYTES_MAX && known.len() < VERSIONS_MAX;
-        let version = if is_told_apart { version } else { UNKNOWN };
+        let has_own_label = version.len() <= VERSION_BYTES_MAX && known.len() < VERSIONS_MAX;
+        let version = if has_own_label { version } else { UNKNOWN };
         let made = || ["unary", "stream"].map(|kind| self.vec.with_label_values(&[kind, version]));
         known.entry(version.into()).or_insert_with(made)[usize::from(is_stream)].inc();
     }

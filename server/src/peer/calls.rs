@@ -13,8 +13,8 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    client::PATIENCE,
-    codec::Bounded,
+    client::IO_TIMEOUT,
+    codec::BodyReader,
     identity::{CLUSTER_ID, id_text, text_of},
     receive::ErrorResponse,
     service::{error, greet, json, members, not_allowed},
@@ -62,7 +62,7 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 }
 
 /// Returns true if this module serves the path.
-pub(super) fn knows(path: &str) -> bool {
+pub(super) fn serves(path: &str) -> bool {
     matches!(path, "/members/hashkv" | "/downgrade/enabled" | "/leases" | "/leases/internal" | PROPOSE | HOLDS)
         || path.starts_with("/members/promote/")
 }
@@ -95,7 +95,7 @@ pub(super) async fn answer(member: &Member, request: Request) -> Response {
 }
 
 async fn body(request: Request) -> Result<bytes::Bytes, ErrorResponse> {
-    let read = Bounded::new(request.into_body(), PATIENCE).all(REQUEST_BYTES_MAX).await;
+    let read = BodyReader::new(request.into_body(), IO_TIMEOUT).all(REQUEST_BYTES_MAX).await;
     read.map_err(|_| (StatusCode::BAD_REQUEST, "error reading body".into()))
 }
 
@@ -106,7 +106,7 @@ async fn hash_kv(member: &Member, request: Request) -> Result<Response, ErrorRes
     }
     let query: HashKvQuery = serde_json::from_slice(&body(request).await?)
         .map_err(|_| (StatusCode::BAD_REQUEST, "error unmarshalling request".to_owned()))?;
-    let hashed = member.maintaining(move |member| Ok(member.hash_kv(query.revision)?)).await;
+    let hashed = member.run_maintenance(move |member| Ok(member.hash_kv(query.revision)?)).await;
     // etcd sends this error without the prefix `etcdserver: `.
     let store_text = |message: &str| message.trim_start_matches("etcdserver: ").to_owned();
     let (hashed, revision) = hashed.map_err(|status| (StatusCode::BAD_REQUEST, store_text(status.message())))?;
@@ -120,7 +120,7 @@ async fn hash_kv(member: &Member, request: Request) -> Result<Response, ErrorRes
 }
 
 async fn downgrade_enabled(member: &Member) -> Result<Response, ErrorResponse> {
-    member.linearize(member.own_deadline()).await.map_err(|status| {
+    member.linearize(member.internal_deadline()).await.map_err(|status| {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("failed linearized read: {}", status.message()))
     })?;
     let mut response = Response::new(Body::full(member.downgrade_target().is_some().to_string()));
@@ -167,9 +167,10 @@ async fn propose(member: &Member, request: Request) -> Result<Response, ErrorRes
     greet(&member.0.peers, request.headers())?;
     let (most, most_ops) = (member.config().max_request_bytes, member.config().max_txn_ops);
     let bad = |text: &str| (StatusCode::BAD_REQUEST, text.to_owned());
-    let data = Bounded::new(request.into_body(), PATIENCE).all(most).await.map_err(|_| bad("error reading body"))?;
+    let data =
+        BodyReader::new(request.into_body(), IO_TIMEOUT).all(most).await.map_err(|_| bad("error reading body"))?;
     let request = decode_raft_request(data.clone()).map_err(|_| bad("error unmarshalling request"))?;
-    let id = forwarded(&request, most_ops).map_err(|text| bad(&text))?;
+    let id = check_forwarded(&request, most_ops).map_err(|text| bad(&text))?;
     match member.propose_for_peer(&request, id, data).await {
         Ok(ForwardedProposal::Proposed) => Ok(json("{}\n".into())),
         Ok(ForwardedProposal::NotHere) => Err((StatusCode::CONFLICT, "this member cannot decide the proposal".into())),
@@ -181,7 +182,7 @@ async fn propose(member: &Member, request: Request) -> Result<Response, ErrorRes
 ///
 /// Only a put or a transaction is allowed. It is checked again here, because all members apply each entry of the log,
 /// and crash if they cannot.
-fn forwarded(request: &InternalRaftRequest, max_ops: usize) -> Result<u64, String> {
+fn check_forwarded(request: &InternalRaftRequest, max_ops: usize) -> Result<u64, String> {
     let id = request.header.as_ref().map(|header| header.id).filter(|id| *id != 0).ok_or("the request has no ID")?;
     let InternalRaftRequest { header, put, txn, .. } = request;
     let rest = InternalRaftRequest { header: header.clone(), put: put.clone(), txn: txn.clone(), ..Default::default() };
@@ -197,10 +198,10 @@ fn forwarded(request: &InternalRaftRequest, max_ops: usize) -> Result<u64, Strin
 async fn promote(member: &Member, id: &str, credentials: &Credentials) -> Result<Response, ErrorResponse> {
     let not_found = || (StatusCode::NOT_FOUND, format!("member {id} not found in cluster"));
     let id: u64 = id.parse().map_err(|_| not_found())?;
-    let deadline = member.own_deadline();
+    let deadline = member.internal_deadline();
     let promoting = async {
         let caller = member.identify(credentials, deadline).await?;
-        member.auth().judge(&caller, |rights| rights.admin())?;
+        member.auth().authorize(&caller, |rights| rights.admin())?;
         member.promote_member(id, credentials.token(), deadline).await
     };
     match promoting.await {
@@ -233,11 +234,11 @@ mod tests {
         let header = Some(RequestHeader { id: 7, ..RequestHeader::default() });
         let put = Some(PutRequest { key: "k".into(), ..PutRequest::default() });
         let fine = InternalRaftRequest { header, put, ..InternalRaftRequest::default() };
-        assert_eq!(forwarded(&fine, 1), Ok(7));
+        assert_eq!(check_forwarded(&fine, 1), Ok(7));
         let txn = Some(TxnRequest::default());
-        assert_eq!(forwarded(&InternalRaftRequest { put: None, txn: txn.clone(), ..fine.clone() }, 1), Ok(7));
+        assert_eq!(check_forwarded(&InternalRaftRequest { put: None, txn: txn.clone(), ..fine.clone() }, 1), Ok(7));
 
-        let refused = |request: InternalRaftRequest| assert!(forwarded(&request, 1).is_err(), "{request:?}");
+        let refused = |request: InternalRaftRequest| assert!(check_forwarded(&request, 1).is_err(), "{request:?}");
         refused(InternalRaftRequest { put: None, ..fine.clone() });
         refused(InternalRaftRequest { txn, ..fine.clone() });
         refused(InternalRaftRequest { put: Some(PutRequest::default()), ..fine.clone() });

@@ -20,14 +20,14 @@ use tokio::{
 };
 
 use super::{
-    codec::{Bounded, StreamError},
+    codec::{BodyReader, StreamError},
     identity::{CLUSTER_ID, id_of, text_of},
     url::{PeerAddress, PeerUrl},
 };
 use crate::raft::BoxError;
 
 /// The time limit for connecting to a member, and for each part of its response.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of a response that is not a stream. The largest one lists the keys of a lease.
 const ANSWER_BYTES_MAX: usize = 100 << 20;
 
@@ -93,7 +93,7 @@ pub(crate) enum ClientError {
     Status(StatusCode, String),
     /// The response has unexpected content.
     #[error("{0}")]
-    Nonsense(String),
+    InvalidResponse(String),
 }
 
 impl ClientError {
@@ -127,8 +127,8 @@ impl Client {
         let refused = || ClientError::Url(base.to_owned());
         let url = PeerUrl::parse(base).ok_or_else(refused)?;
         let tls = url.is_tls.then(|| self.tls.as_ref().ok_or_else(refused)).transpose()?;
-        let connecting = tokio::time::timeout(PATIENCE, self.connect(&url.address, tls)).await;
-        let mut sender = connecting.map_err(|_| ClientError::Timeout(PATIENCE))??;
+        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
+        let mut sender = connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))??;
         let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{base}{path}")))?;
@@ -139,7 +139,7 @@ impl Client {
     }
 
     /// Sends a request like [`Client::send`], and reads the whole response. All of it must take at most `limit`.
-    pub(crate) async fn ask(
+    pub(crate) async fn fetch(
         &self,
         base: &str,
         method: Method,
@@ -148,17 +148,17 @@ impl Client {
         body: Body,
         limit: Duration,
     ) -> Result<Answer, ClientError> {
-        let asking = async {
+        let pending = async {
             let (parts, body) = self.send(base, method, path, headers, body).await?.into_parts();
-            let body = Bounded::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(unread)?;
+            let body = BodyReader::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(body_error)?;
             Ok(Answer { status: parts.status, headers: parts.headers, body })
         };
-        tokio::time::timeout(limit, asking).await.unwrap_or(Err(ClientError::Timeout(limit)))
+        tokio::time::timeout(limit, pending).await.unwrap_or(Err(ClientError::Timeout(limit)))
     }
 
     /// Sends a GET request. Any status other than 200 is an error.
     pub(crate) async fn get(&self, base: &str, path: &str, limit: Duration) -> Result<Answer, ClientError> {
-        let answer = self.ask(base, Method::GET, path, HeaderMap::new(), Body::empty(), limit).await?;
+        let answer = self.fetch(base, Method::GET, path, HeaderMap::new(), Body::empty(), limit).await?;
         if answer.status != StatusCode::OK {
             return Err(ClientError::Status(answer.status, answer.text()));
         }
@@ -224,7 +224,7 @@ async fn connect_from(from: IpAddr, host: &str, port: u16) -> io::Result<TcpStre
     Err(last)
 }
 
-pub(super) fn unread(error: StreamError) -> ClientError {
+pub(super) fn body_error(error: StreamError) -> ClientError {
     ClientError::Answer(error.into())
 }
 
@@ -240,9 +240,12 @@ pub(crate) async fn get_members(
 ) -> Result<(u64, Vec<MemberRecord>), ClientError> {
     let answer = client.get(base, "/members", limit).await?;
     let cluster_id = text_of(&answer.headers, &CLUSTER_ID).and_then(id_of);
-    let cluster_id = cluster_id.ok_or_else(|| ClientError::Nonsense("the response has no cluster ID".into()))?;
+    let cluster_id = cluster_id.ok_or_else(|| ClientError::InvalidResponse("the response has no cluster ID".into()))?;
     let members = members_from_json(&answer.body);
-    Ok((cluster_id, members.ok_or_else(|| ClientError::Nonsense("the response is not a valid member list".into()))?))
+    Ok((
+        cluster_id,
+        members.ok_or_else(|| ClientError::InvalidResponse("the response is not a valid member list".into()))?,
+    ))
 }
 
 /// The versions that a member reports.
@@ -259,12 +262,13 @@ pub(crate) struct Versions {
 
 /// Asks a member for its versions. Tries `urls` in order.
 pub(crate) async fn get_version(client: &Client, urls: &[String], limit: Duration) -> Result<Versions, ClientError> {
-    let mut last = ClientError::Nonsense("the member has no peer URL".into());
+    let mut last = ClientError::InvalidResponse("the member has no peer URL".into());
     for url in urls {
         match client.get(url, "/version", limit).await {
             Ok(answer) => {
-                return serde_json::from_slice(&answer.body)
-                    .map_err(|error| ClientError::Nonsense(format!("the response is not a valid version: {error}")));
+                return serde_json::from_slice(&answer.body).map_err(|error| {
+                    ClientError::InvalidResponse(format!("the response is not a valid version: {error}"))
+                });
             }
             Err(error) => last = error,
         }
@@ -278,14 +282,14 @@ pub(crate) async fn get_versions(
     members: &[MemberRecord],
     limit: Duration,
 ) -> BTreeMap<u64, Option<Versions>> {
-    let asking = members.iter().map(|member| async {
+    let pending = members.iter().map(|member| async {
         let answer = get_version(client, &member.peer_urls, limit).await;
         if let Err(error) = &answer {
             tracing::debug!(member = super::id_text(member.id), %error, "failed to ask a member for its version");
         }
         (member.id, answer.ok())
     });
-    futures::future::join_all(asking).await.into_iter().collect()
+    futures::future::join_all(pending).await.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -297,7 +301,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_socket_that_is_bounded_hands_its_bound_to_those_it_accepts() {
-        let timeouts = Timeouts { read: PATIENCE, write: Duration::from_secs(7) };
+        let timeouts = Timeouts { read: IO_TIMEOUT, write: Duration::from_secs(7) };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         timeouts.bound(&listener).unwrap();
         let (accepted, connected) = tokio::join!(listener.accept(), TcpStream::connect(listener.local_addr().unwrap()));

@@ -145,7 +145,7 @@ impl Decoder {
     }
 
     /// Reads the next message. Returns `None` for a heartbeat of the stream.
-    pub async fn decode<B: Source>(&mut self, bytes: &mut Bounded<B>) -> Result<Option<Message>, StreamError> {
+    pub async fn decode<B: Source>(&mut self, bytes: &mut BodyReader<B>) -> Result<Option<Message>, StreamError> {
         match self.kind {
             Kind::Message => {
                 let message = bytes.message(MESSAGE_BYTES_MAX).await?;
@@ -165,7 +165,7 @@ impl Decoder {
         }
     }
 
-    async fn entries<B: Source>(&mut self, bytes: &mut Bounded<B>) -> Result<Message, StreamError> {
+    async fn entries<B: Source>(&mut self, bytes: &mut BodyReader<B>) -> Result<Message, StreamError> {
         let count = bytes.u64().await.map_err(within)?;
         if count > ENTRIES_MAX {
             return Err(StreamError::TooLarge(count));
@@ -211,16 +211,16 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<crate::raft::BoxError>> + Unpi
 
 /// Reads pieces of known length from a body. It buffers received data that is not yet needed, and limits the wait for
 /// each frame.
-pub struct Bounded<B> {
+pub struct BodyReader<B> {
     body: B,
     buffer: BytesMut,
-    patience: Duration,
+    frame_timeout: Duration,
 }
 
-impl<B: Source> Bounded<B> {
-    /// Creates a reader that waits at most `patience` for each frame.
-    pub fn new(body: B, patience: Duration) -> Bounded<B> {
-        Bounded { body, buffer: BytesMut::new(), patience }
+impl<B: Source> BodyReader<B> {
+    /// Creates a reader that waits at most `frame_timeout` for each frame.
+    pub fn new(body: B, frame_timeout: Duration) -> BodyReader<B> {
+        BodyReader { body, buffer: BytesMut::new(), frame_timeout }
     }
 
     /// Returns the next data frame, or `None` at the end.
@@ -233,8 +233,10 @@ impl<B: Source> Bounded<B> {
 
     async fn read(&mut self) -> Result<Option<Bytes>, StreamError> {
         loop {
-            let frame = tokio::time::timeout(self.patience, self.body.frame());
-            let Some(frame) = frame.await.map_err(|_| StreamError::Silent(self.patience))? else { return Ok(None) };
+            let frame = tokio::time::timeout(self.frame_timeout, self.body.frame());
+            let Some(frame) = frame.await.map_err(|_| StreamError::Silent(self.frame_timeout))? else {
+                return Ok(None);
+            };
             // Trailers are ignored.
             if let Ok(data) = frame.map_err(|error| StreamError::Connection(error.into()))?.into_data() {
                 return Ok(Some(data));
@@ -289,7 +291,7 @@ mod tests {
     use super::*;
     use http_body_util::Full;
 
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
     fn entry(index: u64, term: u64, data: &'static str) -> Entry {
         Entry { term: Some(term), index: Some(index), r#type: Some(0), data: Some(data.into()) }
@@ -310,7 +312,7 @@ mod tests {
     }
 
     async fn decode_all(kind: Kind, bytes: impl Into<Bytes>) -> Result<Vec<Option<Message>>, StreamError> {
-        let mut bytes = Bounded::new(Full::new(bytes.into()), PATIENCE);
+        let mut bytes = BodyReader::new(Full::new(bytes.into()), IO_TIMEOUT);
         let mut decoder = Decoder::new(kind, 1, 2);
         let mut decoded = Vec::new();
         loop {
@@ -380,7 +382,7 @@ mod tests {
         let silent = http_body_util::StreamBody::new(futures::stream::pending::<
             Result<http_body::Frame<Bytes>, std::io::Error>,
         >());
-        let mut bytes = Bounded::new(silent, PATIENCE);
+        let mut bytes = BodyReader::new(silent, IO_TIMEOUT);
         let error = Decoder::new(Kind::MsgApp, 1, 2).decode(&mut bytes).await.unwrap_err();
         assert!(matches!(error, StreamError::Silent(_)), "{error}");
     }

@@ -25,8 +25,8 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    client::{ClientError, PATIENCE, unread},
-    codec::{Bounded, Kind, put_message},
+    client::{ClientError, IO_TIMEOUT, body_error},
+    codec::{BodyReader, Kind, put_message},
     id_text,
     outgoing::{SendError, StreamSlot},
     peers::Network,
@@ -232,8 +232,8 @@ async fn post(link: Arc<Link>, message: Message) {
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
     let bytes = body.len();
     let url = link.url();
-    let asking = link.network.client.ask(&url, Method::POST, "/raft", headers, Body::full(body), PATIENCE);
-    match asking.await.and_then(|answer| accepted(&link, answer.status, &answer.text())) {
+    let pending = link.network.client.fetch(&url, Method::POST, "/raft", headers, Body::full(body), IO_TIMEOUT);
+    match pending.await.and_then(|answer| accepted(&link, answer.status, &answer.text())) {
         Ok(()) => {
             link.activate();
             link.sent(bytes);
@@ -287,7 +287,7 @@ async fn post_snapshot(link: &Arc<Link>, message: Message, mut db: Box<dyn Snaps
     // connection.
     let answer = link.network.client.send(&link.url(), Method::POST, "/raft/snapshot", headers, body).await?;
     let (parts, body) = answer.into_parts();
-    let text = Bounded::new(body, PATIENCE).all(4 << 10).await.map_err(unread)?;
+    let text = BodyReader::new(body, IO_TIMEOUT).all(4 << 10).await.map_err(body_error)?;
     accepted(link, parts.status, String::from_utf8_lossy(&text).trim_end())
 }
 
@@ -297,7 +297,7 @@ async fn probe(link: Arc<Link>) {
     loop {
         ticks.tick().await;
         let began = Instant::now();
-        if link.network.client.get(&link.url(), "/raft/probing", PATIENCE).await.is_ok() {
+        if link.network.client.get(&link.url(), "/raft/probing", IO_TIMEOUT).await.is_ok() {
             let seconds = began.elapsed().as_secs_f64();
             link.network.metrics.round_trip_seconds.with_label_values(&[&id_text(link.id)]).observe(seconds);
         }

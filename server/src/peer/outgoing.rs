@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    client::PATIENCE,
+    client::IO_TIMEOUT,
     codec::{Encoder, Kind},
     link::Link,
 };
@@ -82,7 +82,7 @@ impl StreamBody {
             number
         };
         link.activate();
-        let mut heartbeat = interval(PATIENCE / 3);
+        let mut heartbeat = interval(IO_TIMEOUT / 3);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         StreamBody { link, kind, number, receiver, encoder: Encoder::new(kind), heartbeat, replaced: false }
     }

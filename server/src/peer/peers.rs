@@ -74,7 +74,7 @@ impl Network {
     }
 
     /// Records the release of another member. Logs a warning if that release has known faults.
-    pub(super) fn learn_release(&self, id: u64, release: Version) {
+    pub(super) fn record_release(&self, id: u64, release: Version) {
         let mut releases = self.releases.lock();
         if releases.insert(id, release) == Some(release) {
             return;
@@ -112,9 +112,9 @@ impl Network {
 
 /// The links to all other members. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Peers(Arc<Inner>);
+pub(crate) struct Peers(Arc<PeersInner>);
 
-struct Inner {
+struct PeersInner {
     network: Arc<Network>,
     links: ArcSwap<HashMap<u64, Arc<Link>>>,
     /// Locked while the links are changed.
@@ -141,7 +141,7 @@ impl Peers {
             releases: Mutex::default(),
             has_older: AtomicBool::new(false),
         };
-        Peers(Arc::new(Inner {
+        Peers(Arc::new(PeersInner {
             network: Arc::new(network),
             links: ArcSwap::default(),
             changing: Mutex::new(()),

@@ -9,8 +9,8 @@ use http::{HeaderValue, Method, StatusCode};
 use hyper::body::Incoming;
 
 use super::{
-    client::{ClientError, PATIENCE},
-    codec::{Bounded, Decoder, Kind, StreamError},
+    client::{ClientError, IO_TIMEOUT},
+    codec::{BodyReader, Decoder, Kind, StreamError},
     id_text,
     identity::{RAFT_TO, SERVER_VERSION, text_of},
     link::Link,
@@ -20,7 +20,7 @@ use crate::version::Version;
 /// The pause between two attempts to connect.
 const REDIAL: Duration = Duration::from_millis(100);
 /// The number of failures in a row after which a warning is logged.
-const FAILURES_TOLD: u32 = 50;
+const FAILURES_BEFORE_WARNING: u32 = 50;
 /// The oldest release that supports these streams.
 const STREAMS_SINCE: Version = Version { major: 2, minor: 1, patch: 0 };
 
@@ -53,7 +53,7 @@ pub(super) async fn read(link: Arc<Link>, kind: Kind) {
                     link.network.raft.gone(link.id);
                 }
                 failures += 1;
-                if failures == FAILURES_TOLD && kind == Kind::Message {
+                if failures == FAILURES_BEFORE_WARNING && kind == Kind::Message {
                     tracing::warn!(remote_peer_id = id_text(link.id), url, %error, "cannot reach a member; still trying");
                 }
                 link.try_next_url();
@@ -70,23 +70,24 @@ async fn dial(link: &Link, url: &str, kind: Kind) -> Result<Incoming, ClientErro
     let mut headers = network.identity.headers();
     headers.insert(RAFT_TO, HeaderValue::from_str(&id_text(link.id)).expect("an id is header text"));
     let dialling = network.client.send(url, Method::GET, &path, headers, Body::empty());
-    let dialled = tokio::time::timeout(PATIENCE, dialling).await;
-    let (parts, body) = dialled.map_err(|_| ClientError::Timeout(PATIENCE))??.into_parts();
+    let dialled = tokio::time::timeout(IO_TIMEOUT, dialling).await;
+    let (parts, body) = dialled.map_err(|_| ClientError::Timeout(IO_TIMEOUT))??.into_parts();
     if parts.status != StatusCode::OK {
-        let text = Bounded::new(body, PATIENCE).all(4 << 10).await.unwrap_or_default();
+        let text = BodyReader::new(body, IO_TIMEOUT).all(4 << 10).await.unwrap_or_default();
         return Err(ClientError::Status(parts.status, String::from_utf8_lossy(&text).trim_end().to_owned()));
     }
     let version = text_of(&parts.headers, &SERVER_VERSION).and_then(Version::parse);
     let version = version.filter(|version| *version >= STREAMS_SINCE);
-    let version = version.ok_or_else(|| ClientError::Nonsense("the peer's version does not support streams".into()))?;
-    network.learn_release(link.id, version);
+    let version =
+        version.ok_or_else(|| ClientError::InvalidResponse("the peer's version does not support streams".into()))?;
+    network.record_release(link.id, version);
     Ok(body)
 }
 
 /// Passes received messages on to raft until the stream ends.
 async fn take(link: &Link, kind: Kind, body: Incoming) -> StreamError {
     let network = &link.network;
-    let mut bytes = Bounded::new(body, network.client.read_timeout());
+    let mut bytes = BodyReader::new(body, network.client.read_timeout());
     let mut decoder = Decoder::new(kind, link.id, network.identity.member_id);
     loop {
         let message = match decoder.decode(&mut bytes).await {

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::{
-    codec::{Bounded, Source, StreamError},
+    codec::{BodyReader, Source, StreamError},
     id_text,
     peers::Network,
 };
@@ -39,7 +39,7 @@ use crate::{
 /// The size limit of the message before a db. It has the membership, but not the keys.
 const MESSAGE_BYTES_MAX: u64 = 64 << 20;
 /// The longest pause of the sender, which reads its db from a disk.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of frames that wait to be written.
 const FRAMES_AHEAD: usize = 16;
@@ -79,7 +79,7 @@ pub(crate) struct SnapshotReceiver {
     memory: Arc<MemoryLimit>,
     /// The prepared snapshot, for the raft thread.
     prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
-    turn: tokio::sync::Mutex<()>,
+    receiving: tokio::sync::Mutex<()>,
 }
 
 /// An error response: the status and its text.
@@ -92,7 +92,7 @@ impl SnapshotReceiver {
         memory: Arc<MemoryLimit>,
         prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     ) -> SnapshotReceiver {
-        SnapshotReceiver { backend, leases, memory, prepared, turn: tokio::sync::Mutex::default() }
+        SnapshotReceiver { backend, leases, memory, prepared, receiving: tokio::sync::Mutex::default() }
     }
 
     /// Receives a snapshot and passes it to raft. The sender gets its response when the snapshot is installed, or when
@@ -100,7 +100,7 @@ impl SnapshotReceiver {
     pub(super) async fn receive<B: Source>(
         &self,
         network: &Network,
-        mut bytes: Bounded<B>,
+        mut bytes: BodyReader<B>,
     ) -> Result<(), ErrorResponse> {
         let message = bytes
             .message(MESSAGE_BYTES_MAX)
@@ -114,7 +114,7 @@ impl SnapshotReceiver {
         let unsaved = |error: &dyn std::fmt::Display| {
             (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
         };
-        let Ok(_turn) = self.turn.try_lock() else {
+        let Ok(_receiving) = self.receiving.try_lock() else {
             return Err(unsaved(&"another snapshot is being received"));
         };
         let from = id_text(message.from());
@@ -137,7 +137,7 @@ impl SnapshotReceiver {
     async fn save<B: Source>(
         &self,
         metadata: &SnapshotMetadata,
-        mut bytes: Bounded<B>,
+        mut bytes: BodyReader<B>,
     ) -> Result<TemporaryFile, SaveError> {
         let dir = self.backend.db().path().parent().unwrap_or(Path::new(".")).to_owned();
         let path = dir.join(file_name(metadata.index()));

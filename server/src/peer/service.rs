@@ -11,8 +11,8 @@ use prost::Message as _;
 
 use super::{
     Peers, calls,
-    client::PATIENCE,
-    codec::{Bounded, Kind},
+    client::IO_TIMEOUT,
+    codec::{BodyReader, Kind},
     id_text,
     identity::{self, CLUSTER_ID, RAFT_TO, SERVER_VERSION, id_of, text_of},
     outgoing::StreamBody,
@@ -26,9 +26,9 @@ const POST_BYTES_MAX: usize = 64 << 20;
 
 /// The service of the peer port. Clones share the same state.
 #[derive(Clone)]
-pub(crate) struct PeerService(Arc<Inner>);
+pub(crate) struct PeerService(Arc<PeerServiceInner>);
 
-struct Inner {
+struct PeerServiceInner {
     peers: Peers,
     receiver: SnapshotReceiver,
     member: Member,
@@ -42,7 +42,7 @@ impl Service for PeerService {
 
 impl PeerService {
     pub(crate) fn new(peers: Peers, receiver: SnapshotReceiver, member: Member) -> PeerService {
-        PeerService(Arc::new(Inner { peers, receiver, member }))
+        PeerService(Arc::new(PeerServiceInner { peers, receiver, member }))
     }
 
     async fn answer(&self, request: Request) -> Response {
@@ -56,7 +56,7 @@ impl PeerService {
         if let Some(allowed) = allowed.filter(|allowed| request.method() != allowed) {
             return not_allowed(&allowed);
         }
-        let Inner { peers, member, .. } = &*self.0;
+        let PeerServiceInner { peers, member, .. } = &*self.0;
         let answered = match &path[..] {
             "/raft" => self.post(request).await,
             "/raft/snapshot" => self.snapshot(request).await,
@@ -64,7 +64,7 @@ impl PeerService {
             "/version" => Ok(json(versions(member))),
             "/members" => Ok(json(members(member))),
             path if path.starts_with("/raft/stream/") => self.stream(path, request.headers()),
-            path if calls::knows(path) => Ok(calls::answer(member, request).await),
+            path if calls::serves(path) => Ok(calls::answer(member, request).await),
             path if path.starts_with("/members/") => Err((StatusCode::BAD_REQUEST, "bad path".into())),
             _ => return error(StatusCode::NOT_FOUND, "404 page not found"),
         };
@@ -93,7 +93,7 @@ impl PeerService {
         self.learn_sender(&parts.headers);
         let network = self.0.peers.network();
         let bad = |text: &str| (StatusCode::BAD_REQUEST, text.to_owned());
-        let body = Bounded::new(body, PATIENCE).all(POST_BYTES_MAX).await;
+        let body = BodyReader::new(body, IO_TIMEOUT).all(POST_BYTES_MAX).await;
         let body = body.map_err(|_| bad("error reading raft message"))?;
         let message = Message::decode(body).map_err(|_| bad("error unmarshalling raft message"))?;
         let from = message.from();
@@ -114,7 +114,7 @@ impl PeerService {
         self.learn_sender(&parts.headers);
         let network = self.0.peers.network();
         let from = text_of(&parts.headers, &identity::SERVER_FROM).and_then(id_of).map_or_else(String::new, id_text);
-        let received = self.0.receiver.receive(network, Bounded::new(body, receive::PATIENCE)).await;
+        let received = self.0.receiver.receive(network, BodyReader::new(body, receive::IO_TIMEOUT)).await;
         received.inspect_err(|(_, reason)| {
             tracing::warn!(remote_snapshot_sender_id = from, reason, "failed to receive a database snapshot");
             network.metrics.snapshots_received_failures.with_label_values(&[&from]).inc();
@@ -165,7 +165,7 @@ pub(super) fn greet(peers: &Peers, headers: &HeaderMap) -> Result<(), ErrorRespo
 
 /// The list of members, formatted as in etcd.
 pub(super) fn members(member: &Member) -> String {
-    let members = member.0.cluster.shown().members.iter().map(member_json).collect::<Vec<_>>();
+    let members = member.0.cluster.current().members.iter().map(member_json).collect::<Vec<_>>();
     format!("[{}]\n", members.join(","))
 }
 

@@ -67,7 +67,7 @@ fn record(kind: &str, len: usize) -> Result<(), Status> {
 /// permission is missing.
 fn permission(grant: &AuthRoleGrantPermissionRequest, caller: &Caller, auth: &Auth) -> Result<(), Status> {
     // A caller without the right to grant permissions must get that error first.
-    if auth.judge(caller, |rights| rights.admin()).is_ok() {
+    if auth.authorize(caller, |rights| rights.admin()).is_ok() {
         check_permission(grant)?;
     }
     record("role", auth.read(|store| store.role_len(&grant.name)) + grant.encoded_len())

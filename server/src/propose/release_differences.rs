@@ -12,7 +12,7 @@ use forebay_keyspace::eval::{OpResult, TxnResult};
 use forebay_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 
 /// Returns true if members of older releases might apply this transaction differently.
-pub(crate) fn is_in_doubt(txn: &TxnRequest) -> bool {
+pub(crate) fn may_diverge(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.revision != 0,
         Some(Request::RequestTxn(_)) => true,
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn only_what_is_in_doubt_is_wrapped() {
-        let of = |success: Vec<RequestOp>| is_in_doubt(&TxnRequest { success, ..Default::default() });
+        let of = |success: Vec<RequestOp>| may_diverge(&TxnRequest { success, ..Default::default() });
         assert!(!of(vec![put("a"), range(0)]));
         assert!(of(vec![put("a"), range(7)]) && of(vec![op(Request::RequestTxn(TxnRequest::default()))]));
     }

@@ -35,7 +35,7 @@ pub(crate) const HOLDS: &str = "/forebay/quotas";
 const REFUSED: [StatusCode; 3] =
     [StatusCode::SERVICE_UNAVAILABLE, StatusCode::BAD_REQUEST, StatusCode::PRECONDITION_FAILED];
 /// The time limit for requests to [`HOLDS`].
-const HOLDS_PATIENCE: Duration = Duration::from_secs(1);
+const HOLDS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of budgets in a response.
 const USAGE_MAX: usize = 1_000;
 
@@ -58,7 +58,7 @@ impl Member {
     ) -> Result<Option<Applied>, Status> {
         loop {
             // The quotas may be removed while the members do not agree on them.
-            if !self.0.quotas.concern(request) {
+            if !self.0.quotas.applies_to(request) {
                 let proposal = Proposal { id, data, term: None };
                 return self.wait_for(id, deadline, |raft| raft.propose(proposal)).await;
             }
@@ -66,9 +66,9 @@ impl Member {
                 return self.propose_in(term, id, data, deadline).await;
             }
             if let Some(url) = self.leader_url()
-                && let Some(answered) = self.propose_at(&url, id, data.clone(), deadline).await?
+                && let Some(result) = self.propose_at(&url, id, data.clone(), deadline).await?
             {
-                return Ok(answered);
+                return Ok(result);
             }
             if deadline.left(Instant::now()).is_zero() {
                 return Err(if self.has_leader() { deadline.passed() } else { Error::NoLeader.into() });
@@ -84,8 +84,8 @@ impl Member {
         id: u64,
         data: Bytes,
     ) -> Result<ForwardedProposal, Status> {
-        let deadline = self.own_deadline();
-        if !self.0.quotas.concern(request) {
+        let deadline = self.internal_deadline();
+        if !self.0.quotas.applies_to(request) {
             return Ok(ForwardedProposal::NotHere);
         }
         let Some(term) = self.admit(request, id, deadline).await? else { return Ok(ForwardedProposal::NotHere) };
@@ -162,11 +162,11 @@ impl Member {
         let mut applied = self.0.waiters.register(id, deadline.at());
         let (body, left) = (Body::full(data.clone()), deadline.left(Instant::now()));
         let headers = self.0.peers.identity().headers();
-        let asking = self.0.peers.client().ask(url, Method::POST, PROPOSE, headers, body, left);
+        let pending = self.0.peers.client().fetch(url, Method::POST, PROPOSE, headers, body, left);
         let answer = tokio::select! {
             biased;
             applied = &mut applied => return Ok(Some(applied.ok())),
-            answer = asking => answer,
+            answer = pending => answer,
         };
         let forget = || self.0.waiters.forget(id);
         match answer {
@@ -197,18 +197,19 @@ impl Member {
     /// The peer URL of the leader, if another member leads.
     fn leader_url(&self) -> Option<String> {
         let leader = self.raft_status().leader;
-        let shown = self.0.cluster.shown();
-        let known = shown.members.iter().find(|member| member.id == leader && leader != self.id())?;
+        let cluster_state = self.0.cluster.current();
+        let known = cluster_state.members.iter().find(|member| member.id == leader && leader != self.id())?;
         known.peer_urls.first().cloned()
     }
 
     /// Replaces the quotas of a policy. Does nothing if they are the same.
-    pub async fn hold_quotas(&self, policy: &str, quotas: &[Quota]) -> Result<(), Status> {
-        self.hold(&self.auth().root(), policy, quotas_to_json(quotas).into(), self.own_deadline()).await
+    pub async fn store_quotas(&self, policy: &str, quotas: &[Quota]) -> Result<(), Status> {
+        self.store_quotas_json(&self.auth().root(), policy, quotas_to_json(quotas).into(), self.internal_deadline())
+            .await
     }
 
-    /// Does the same as [`Member::hold_quotas`], with the quotas as JSON.
-    pub(crate) async fn hold(
+    /// Does the same as [`Member::store_quotas`], with the quotas as JSON.
+    pub(crate) async fn store_quotas_json(
         &self,
         caller: &Caller,
         policy: &str,
@@ -220,8 +221,8 @@ impl Member {
             return Err(Status::invalid_argument("forebay: a policy with quotas needs a name of 1 to 253 bytes"));
         }
         self.linearize(deadline).await?;
-        let recorded = self.recorded(policy);
-        if recorded == json || (recorded.is_empty() && quotas.is_empty()) {
+        let stored = self.stored_quotas(policy);
+        if stored == json || (stored.is_empty() && quotas.is_empty()) {
             return Ok(());
         }
         let key = record(policy);
@@ -235,7 +236,7 @@ impl Member {
     }
 
     /// The quotas of a policy as JSON. Empty if it has none.
-    pub(crate) fn recorded(&self, policy: &str) -> Bytes {
+    pub(crate) fn stored_quotas(&self, policy: &str) -> Bytes {
         let key = record(policy);
         let view = self.reader().view();
         let found = view.evaluate(|snapshot| Ok(snapshot.get(&key, snapshot.revision())));
@@ -244,29 +245,29 @@ impl Member {
 
     /// Returns true if quotas are enforced whichever member leads, because no reachable member is an etcd member. A
     /// member that cannot be reached cannot lead.
-    pub(crate) async fn holds_quotas(&self) -> bool {
-        let shown = self.0.cluster.shown();
-        let others = shown.members.iter().filter(|member| member.id != self.id());
-        let asking = others.filter_map(|member| member.peer_urls.first()).map(|url| async move {
+    pub(crate) async fn enforces_quotas(&self) -> bool {
+        let cluster_state = self.0.cluster.current();
+        let others = cluster_state.members.iter().filter(|member| member.id != self.id());
+        let pending = others.filter_map(|member| member.peer_urls.first()).map(|url| async move {
             let client = self.0.peers.client();
-            let asking = client.ask(url, Method::POST, HOLDS, HeaderMap::new(), Body::empty(), HOLDS_PATIENCE);
-            asking.await.is_ok_and(|answer| answer.status == StatusCode::NOT_FOUND)
+            let pending = client.fetch(url, Method::POST, HOLDS, HeaderMap::new(), Body::empty(), HOLDS_TIMEOUT);
+            pending.await.is_ok_and(|answer| answer.status == StatusCode::NOT_FOUND)
         });
-        let are_etcds = join_all(asking).await;
-        !are_etcds.contains(&true)
+        let is_etcd_by_peer = join_all(pending).await;
+        !is_etcd_by_peer.contains(&true)
     }
 
     /// The usage of all budgets.
     pub(crate) fn quota_usage(&self) -> Vec<BudgetUsage> {
         let usage = self.0.quotas.usage(USAGE_MAX).into_iter();
-        let told = usage.map(|(quota, prefix, usage)| BudgetUsage {
+        let budgets = usage.map(|(quota, prefix, usage)| BudgetUsage {
             quota,
             prefix: prefix.into(),
             objects: usage.objects,
             bytes: usage.bytes,
             uncompacted_bytes: usage.uncompacted_bytes,
         });
-        told.collect()
+        budgets.collect()
     }
 }
 

@@ -167,7 +167,7 @@ impl Quotas {
 
     /// Returns true if a quota applies to this request. Quotas do not apply to the keys in which they are stored.
     /// Otherwise a quota for all keys could prevent its own increase.
-    pub(crate) fn concern(&self, request: &InternalRaftRequest) -> bool {
+    pub(crate) fn applies_to(&self, request: &InternalRaftRequest) -> bool {
         self.any() && {
             let state = self.state.lock();
             writes::keys(request).any(|key| !key.starts_with(RECORDS) && state.ledger.is_about(key))

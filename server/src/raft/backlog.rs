@@ -80,10 +80,10 @@ impl Backlog {
         })
     }
 
-    /// Removes proposals that are bound to a term in which this member does not lead; returns their IDs. `leads_in` is
-    /// the term in which this member leads, if any.
-    pub(super) fn take_outdated(&mut self, leads_in: Option<u64>) -> Vec<u64> {
-        let is_outdated = |proposal: &Proposal| proposal.term.is_some() && proposal.term != leads_in;
+    /// Removes proposals that are bound to a term in which this member does not lead; returns their IDs. `leader_term`
+    /// is the term in which this member leads, if any.
+    pub(super) fn take_outdated(&mut self, leader_term: Option<u64>) -> Vec<u64> {
+        let is_outdated = |proposal: &Proposal| proposal.term.is_some() && proposal.term != leader_term;
         if !self.waiting.iter().any(|(_, proposal)| is_outdated(proposal)) {
             return Vec::new();
         }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_waits_longer_than_it_may() {
+    fn proposals_are_overdue_after_the_time_limit() {
         let start = Instant::now();
         let mut backlog = backlog();
         backlog.add(proposals(0..3, 1), start);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_bound_to_a_term_does_not_come_into_the_log_of_another() {
+    fn a_proposal_bound_to_a_term_is_dropped_in_another_term() {
         let mut backlog = backlog();
         let bound = [None, Some(3), Some(4), None].into_iter().zip(1..);
         let proposals = bound.map(|(term, id)| Proposal { id, data: vec![0; 10].into(), term });

@@ -22,7 +22,7 @@ use forebay_storage::{
     disk::BackgroundWork,
     failpoint::{Point, reach},
     snap::{SnapError, Snapshots},
-    wal::{Wal, Written},
+    wal::{Wal, WriteStats},
 };
 use prost::Message as _;
 use raft::StateRole;
@@ -32,7 +32,7 @@ use super::{
     Dropped, Leadership, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
     backlog::Backlog,
     group_commit::GroupCommit,
-    handle::{Control, Inbox, RaftHandle, Role, Shared},
+    handle::{Control, Inbox, RaftHandle, Role, SharedRaftState},
     node::{Node, Ready, Rejected},
     reads::ReadIndexRounds,
 };
@@ -72,7 +72,7 @@ pub(crate) struct Driver<S, T> {
     pub(super) state_machine: S,
     pub(super) transport: T,
     pub(super) metrics: RaftMetrics,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedRaftState>,
     pub(super) reads: ReadIndexRounds,
     pub(super) backlog: Backlog,
     pub(super) group_commit: GroupCommit,
@@ -88,9 +88,9 @@ pub(crate) struct Driver<S, T> {
     pub(super) bytes_since_snapshot: usize,
     /// The time at which this member ends after its removal. A leader waits before it ends, so that the other members
     /// learn that its removal is committed. Otherwise they would have to elect a new leader first.
-    pub(super) leaves_at: Option<Instant>,
+    pub(super) exit_at: Option<Instant>,
     /// Index and term of the membership change that is being applied.
-    pub(super) changing: Option<(u64, u64)>,
+    pub(super) applying_conf_change: Option<(u64, u64)>,
     /// The members to which a db is being sent.
     pub(super) sending_to: BTreeSet<u64>,
     /// Notified when raft has processed the received snapshots.
@@ -121,7 +121,8 @@ pub(super) fn spawn<S: StateMachine, T: Transport>(mut driver: Driver<S, T>) -> 
         let left = shared.mailbox.close();
         let result = result.unwrap_or_else(|panic| {
             let text = panic_text(&*panic);
-            let change = driver.changing.map(|(index, term)| format!("entry {index} of term {term}, ConfChange"));
+            let change =
+                driver.applying_conf_change.map(|(index, term)| format!("entry {index} of term {term}, ConfChange"));
             Err(RaftError::Panicked(match change.or_else(|| driver.state_machine.applying()) {
                 Some(entry) => format!("{entry}, cannot be applied: {text}"),
                 None => text,
@@ -147,10 +148,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.begin()?;
         let mut inbox = Inbox::default();
         loop {
-            let rests_until = self.rest()?;
+            let sleep_until = self.prepare_to_sleep()?;
             let missing = self.gathering.map_or(1, |(missing, _)| missing);
-            self.shared.mailbox.take(&mut inbox, rests_until, missing);
-            if !self.turn(&mut inbox)? {
+            self.shared.mailbox.take(&mut inbox, sleep_until, missing);
+            if !self.run_once(&mut inbox)? {
                 return Ok(());
             }
         }
@@ -159,11 +160,11 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     /// Applies the entries that are known to be committed. Call this once, before any other function.
     pub(crate) fn begin(&mut self) -> Result<(), RaftError> {
         reach(Point::RaftStart);
-        self.work()?;
+        self.process_ready()?;
         if self.node.is_only_voter() {
             // This member alone is a quorum, so it need not wait for an election timeout.
             self.node.campaign();
-            self.work()?;
+            self.process_ready()?;
         }
         self.shared.replayed.send_replace(true);
         self.next_tick = self.clock.now() + self.config.tick;
@@ -171,9 +172,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     }
 
     /// Returns the time until which the thread may sleep if there are no new requests, or `None` if there is work now.
-    pub(crate) fn rest(&mut self) -> Result<Option<Instant>, RaftError> {
+    pub(crate) fn prepare_to_sleep(&mut self) -> Result<Option<Instant>, RaftError> {
         let busy = (self.gathering.is_none() && !self.backlog.is_empty() && self.node.leader() != 0)
-            || (self.reads.wants_round() && self.reads_may_begin());
+            || (self.reads.wants_round() && self.can_start_read_round());
         if busy {
             return Ok(None);
         }
@@ -186,48 +187,48 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     /// Takes a turn with the current content of the mailbox.
     #[cfg(test)]
-    pub(crate) fn turn_now(&mut self) -> Result<bool, RaftError> {
+    pub(crate) fn run_once_now(&mut self) -> Result<bool, RaftError> {
         let mut inbox = Inbox::default();
         self.shared.mailbox.take(&mut inbox, None, 1);
-        self.turn(&mut inbox)
+        self.run_once(&mut inbox)
     }
 
     /// Processes the requests in `inbox`, and advances time. Returns false if the thread must end.
-    pub(super) fn turn(&mut self, inbox: &mut Inbox) -> Result<bool, RaftError> {
+    pub(super) fn run_once(&mut self, inbox: &mut Inbox) -> Result<bool, RaftError> {
         reach(Point::RaftTurn);
         let now = self.clock.now();
         if now >= self.next_tick {
             self.node.tick();
-            self.give_up_waiting(now);
+            self.drop_expired(now);
             // One tick is enough after a pause, because the waiting messages show what happened in the meantime.
             self.next_tick = (self.next_tick + self.config.tick).max(now);
         }
-        let goes_on = self.take_in(inbox, now);
-        let gathers = self.node.role() == StateRole::Leader;
-        self.gathering = gathers.then(|| self.group_commit.worth_waiting(self.backlog.len(), now)).flatten();
+        let keep_running = self.process_inbox(inbox, now);
+        let is_leader = self.node.role() == StateRole::Leader;
+        self.gathering = is_leader.then(|| self.group_commit.commit_delay(self.backlog.len(), now)).flatten();
         if self.gathering.is_none() {
             let batch = self.step_backlog();
-            self.group_commit.leaves(batch);
+            self.group_commit.record_batch(batch);
         }
-        if let Some(context) = self.reads_may_begin().then(|| self.reads.begin(now)).flatten() {
+        if let Some(context) = self.can_start_read_round().then(|| self.reads.begin(now)).flatten() {
             self.node.read_index(context);
         }
-        self.work()?;
+        self.process_ready()?;
         for done in self.snapshots_done.drain(..) {
             // This fails if the sender has stopped waiting, which is fine.
             let _ = done.send(());
         }
         self.snapshot_step()?;
-        if !goes_on {
+        if !keep_running {
             self.write_commit()?;
         }
-        Ok(goes_on)
+        Ok(keep_running)
     }
 
     /// Steps the node with all requests except proposals, which are added to the backlog. Returns false if the thread
     /// must end.
-    fn take_in(&mut self, inbox: &mut Inbox, now: Instant) -> bool {
-        let mut goes_on = true;
+    fn process_inbox(&mut self, inbox: &mut Inbox, now: Instant) -> bool {
+        let mut keep_running = true;
         for control in inbox.controls.drain(..) {
             match control {
                 Control::ConfChange(change) => {
@@ -252,8 +253,8 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                     // This fails if the caller has stopped waiting, which is fine.
                     let _ = reply.send(self.node.progress());
                 }
-                Control::Removed => self.leaves_at = Some(now),
-                Control::Stop => goes_on = false,
+                Control::Removed => self.exit_at = Some(now),
+                Control::Stop => keep_running = false,
             }
         }
         for message in inbox.messages.drain(..) {
@@ -262,7 +263,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.backlog.add(inbox.proposals.drain(..), now);
         self.reads.join(inbox.reads.drain(..));
         inbox.clear();
-        goes_on
+        keep_running
     }
 
     fn step_message(&mut self, message: Message) {
@@ -278,8 +279,8 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     /// Proposes the next batch of the backlog. Returns the number of its proposals.
     fn step_backlog(&mut self) -> usize {
-        let leads_in = (self.node.role() == StateRole::Leader).then(|| self.node.term());
-        for id in self.backlog.take_outdated(leads_in) {
+        let leader_term = (self.node.role() == StateRole::Leader).then(|| self.node.term());
+        for id in self.backlog.take_outdated(leader_term) {
             self.dropped(id, Dropped::Refused);
         }
         let len = if self.node.leader() != 0 { self.backlog.batch_len() } else { 0 };
@@ -292,13 +293,13 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 }
             }
         }
-        self.shared.held.note(&self.backlog, &self.reads);
+        self.shared.backlog_size.update(&self.backlog, &self.reads);
         len
     }
 
     /// Drops requests that have waited too long for a leader.
-    fn give_up_waiting(&mut self, now: Instant) {
-        self.reads.forget_gone();
+    fn drop_expired(&mut self, now: Instant) {
+        self.reads.remove_cancelled();
         for id in self.backlog.take(self.backlog.overdue(now)).collect::<Vec<_>>() {
             self.dropped(id, Dropped::TimedOut);
         }
@@ -306,22 +307,22 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     /// Returns true if the leader can respond to reads. A leader cannot before it has committed an entry of its own
     /// term.
-    fn reads_may_begin(&self) -> bool {
+    fn can_start_read_round(&self) -> bool {
         if self.node.role() == StateRole::Leader { self.node.is_settled_leader() } else { self.node.leader() != 0 }
     }
 
     /// Processes all outputs of the node.
-    fn work(&mut self) -> Result<(), RaftError> {
+    fn process_ready(&mut self) -> Result<(), RaftError> {
         while let Some(ready) = self.node.ready() {
-            self.carry_out(ready)?;
+            self.handle_ready(ready)?;
         }
-        if self.leaves_at.is_some_and(|at| at <= self.clock.now()) {
+        if self.exit_at.is_some_and(|at| at <= self.clock.now()) {
             return Err(RaftError::Removed);
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, mut ready: Ready) -> Result<(), RaftError> {
+    fn handle_ready(&mut self, mut ready: Ready) -> Result<(), RaftError> {
         self.observe_leadership();
         reach(Point::RaftSendFirst);
         self.send(std::mem::take(&mut ready.send))?;
@@ -355,7 +356,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             self.snapshots.save(snapshot)?;
             reach(Point::RaftPersistSnapshot);
             let metadata = snapshot.metadata.clone().unwrap_or_default();
-            let written = self.wal.save_snapshot(&mark(&metadata))?;
+            let written = self.wal.save_snapshot(&wal_record(&metadata))?;
             self.observe_write(written);
         }
         let sync = ready.sync && !self.config.unsafe_no_fsync;
@@ -393,7 +394,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.transport.send(rest);
         for mut message in snapshots {
             // The db may be newer than the message. So update the metadata to match the db.
-            message.snapshot = Some(self.snapshot_of_now());
+            message.snapshot = Some(self.current_snapshot());
             reach(Point::RaftSnapshotSend);
             let db = self.state_machine.snapshot().map_err(RaftError::Apply)?;
             self.sending_to.insert(message.to());
@@ -427,7 +428,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     }
 
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), RaftError> {
-        self.changing = Some((entry.index(), entry.term()));
+        self.applying_conf_change = Some((entry.index(), entry.term()));
         let data = entry.data.clone().unwrap_or_default();
         let change = ConfChange::decode(data).map_err(|error| RaftError::entry(entry, &error))?;
         // After any membership change, this member may no longer be the only voter, and must not confirm reads alone.
@@ -444,9 +445,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let removes_self =
             change.r#type() == ConfChangeType::ConfChangeRemoveNode && change.node_id() == self.node.id();
         if accepted && removes_self {
-            self.leaves_at = Some(self.clock.now() + self.config.tick * self.config.election_ticks as u32);
+            self.exit_at = Some(self.clock.now() + self.config.tick * self.config.election_ticks as u32);
         }
-        self.changing = None;
+        self.applying_conf_change = None;
         Ok(())
     }
 
@@ -472,7 +473,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 let is_large = self.bytes_since_snapshot >= self.config.catchup_bytes_max;
                 if index - self.snapshot_index >= self.config.snapshot_count || is_large {
                     reach(Point::RaftSnapshot);
-                    let snapshot = self.snapshot_of_now();
+                    let snapshot = self.current_snapshot();
                     self.state_machine.flush();
                     (self.snapshot_index, self.bytes_since_snapshot) = (index, 0);
                     self.snapshot = SnapshotWork::Flushing(snapshot);
@@ -497,7 +498,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             SnapshotWork::Saving { metadata, file } => {
                 let took = file.join().map_err(|panic| RaftError::Panicked(panic_text(&*panic)))??;
                 self.metrics.snapshot_save_seconds.observe(took.as_secs_f64());
-                let written = self.wal.save_snapshot(&mark(&metadata))?;
+                let written = self.wal.save_snapshot(&wal_record(&metadata))?;
                 self.observe_write(written);
                 self.wal.release_to(metadata.index());
                 tracing::info!(index = metadata.index(), term = metadata.term(), "saved snapshot");
@@ -507,7 +508,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     }
 
     /// Creates a snapshot of the applied state, without the db.
-    fn snapshot_of_now(&self) -> Snapshot {
+    fn current_snapshot(&self) -> Snapshot {
         let (index, term) = self.node.applied_mark();
         let conf_state = Some(self.node.conf_state());
         Snapshot {
@@ -564,7 +565,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.metrics.is_learner.set(i64::from(node.is_learner()));
     }
 
-    fn observe_write(&self, written: Written) {
+    fn observe_write(&self, written: WriteStats) {
         self.metrics.wal_write_seconds.observe(written.write.as_secs_f64());
         self.metrics.wal_write_bytes.add(written.bytes as f64);
         if let Some(sync) = written.sync {
@@ -592,7 +593,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 }
 
 /// The log record of a snapshot. It allows reading the log from that snapshot on.
-fn mark(metadata: &SnapshotMetadata) -> walpb::Snapshot {
+fn wal_record(metadata: &SnapshotMetadata) -> walpb::Snapshot {
     walpb::Snapshot { index: metadata.index, term: metadata.term, conf_state: metadata.conf_state.clone() }
 }
 

@@ -21,7 +21,7 @@ use super::{backlog::Backlog, reads::ReadIndexRounds};
 /// The maximum number of committed entries that are not applied. Above it, proposals are refused. The number is etcd's.
 pub(super) const APPLY_GAP_MAX: u64 = 5000;
 /// The same limit for priority proposals. This number is etcd's too.
-const APPLY_GAP_MAX_FIRST: u64 = 10_000;
+const APPLY_GAP_MAX_PRIORITY: u64 = 10_000;
 /// The maximum number of proposals waiting for the thread. It limits memory; usually [`APPLY_GAP_MAX`] is reached
 /// first.
 const PROPOSALS_WAITING_MAX: usize = 100_000;
@@ -86,11 +86,11 @@ pub type Progress = Vec<(u64, u64)>;
 /// A handle for sending requests to the raft thread. Clones are cheap and refer to the same thread.
 #[derive(Debug, Clone)]
 pub struct RaftHandle {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRaftState>,
 }
 
 impl RaftHandle {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<SharedRaftState>) -> Self {
         Self { shared }
     }
 
@@ -102,8 +102,8 @@ impl RaftHandle {
 
     /// Queues a priority proposal. It is still accepted when applying lags so far behind that [`RaftHandle::propose`]
     /// refuses.
-    pub fn propose_first(&self, proposal: Proposal) -> Result<(), QueueError> {
-        self.propose_within(proposal, APPLY_GAP_MAX_FIRST)
+    pub fn propose_priority(&self, proposal: Proposal) -> Result<(), QueueError> {
+        self.propose_within(proposal, APPLY_GAP_MAX_PRIORITY)
     }
 
     fn propose_within(&self, proposal: Proposal, gap_max: u64) -> Result<(), QueueError> {
@@ -114,8 +114,8 @@ impl RaftHandle {
             return Err(QueueError::TooManyRequests);
         }
         shared.mailbox.push(|inbox| {
-            let count = inbox.proposals.len() + shared.held.proposals.load(Ordering::Relaxed);
-            let bytes = inbox.proposal_bytes + shared.held.proposal_bytes.load(Ordering::Relaxed);
+            let count = inbox.proposals.len() + shared.backlog_size.proposals.load(Ordering::Relaxed);
+            let bytes = inbox.proposal_bytes + shared.backlog_size.proposal_bytes.load(Ordering::Relaxed);
             if count >= PROPOSALS_WAITING_MAX || bytes + proposal.data.len() > PROPOSAL_BYTES_WAITING_MAX {
                 return Err(QueueError::TooManyRequests);
             }
@@ -143,7 +143,7 @@ impl RaftHandle {
         let waiting = at_once.is_none().then(|| {
             let (reply, receiver) = oneshot::channel();
             self.shared.mailbox.push(|inbox| {
-                if inbox.reads.len() + self.shared.held.reads.load(Ordering::Relaxed) >= READS_WAITING_MAX {
+                if inbox.reads.len() + self.shared.backlog_size.reads.load(Ordering::Relaxed) >= READS_WAITING_MAX {
                     return Err(QueueError::TooManyRequests);
                 }
                 inbox.reads.push(ReadWaiter { reply });
@@ -279,7 +279,7 @@ impl RaftHandle {
 
 /// The state that the raft thread shares with all other threads.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct SharedRaftState {
     pub(super) id: u64,
     pub(super) term: AtomicU64,
     pub(super) leader: AtomicU64,
@@ -291,7 +291,7 @@ pub(super) struct Shared {
     /// It is set to 0 before another voter can take part in anything, because membership changes take effect on this
     /// thread.
     pub(super) sole_read_index: AtomicU64,
-    pub(super) held: HeldProposals,
+    pub(super) backlog_size: BacklogSize,
     /// Set to true when the entries from before the start are applied, or when the thread ends.
     pub(super) replayed: watch::Sender<bool>,
     /// Set to true when the thread ends.
@@ -299,7 +299,7 @@ pub(super) struct Shared {
     pub(super) mailbox: Mailbox,
 }
 
-impl Shared {
+impl SharedRaftState {
     pub(super) fn new(id: u64) -> Self {
         Self {
             id,
@@ -309,7 +309,7 @@ impl Shared {
             commit: AtomicU64::default(),
             applied: AtomicU64::default(),
             sole_read_index: AtomicU64::default(),
-            held: HeldProposals::default(),
+            backlog_size: BacklogSize::default(),
             replayed: watch::Sender::default(),
             stopped: watch::Sender::default(),
             mailbox: Mailbox::default(),
@@ -320,14 +320,14 @@ impl Shared {
 /// The number and size of requests that the thread has taken from the mailbox but not processed, mostly because there
 /// is no leader. They count towards the limits.
 #[derive(Debug, Default)]
-pub(super) struct HeldProposals {
+pub(super) struct BacklogSize {
     proposals: AtomicUsize,
     proposal_bytes: AtomicUsize,
     reads: AtomicUsize,
 }
 
-impl HeldProposals {
-    pub(super) fn note(&self, backlog: &Backlog, reads: &ReadIndexRounds) {
+impl BacklogSize {
+    pub(super) fn update(&self, backlog: &Backlog, reads: &ReadIndexRounds) {
         self.proposals.store(backlog.len(), Ordering::Relaxed);
         self.proposal_bytes.store(backlog.bytes(), Ordering::Relaxed);
         self.reads.store(reads.len(), Ordering::Relaxed);
@@ -400,13 +400,13 @@ impl ReadWaiter {
 
 /// A queue with many writers and one reader, which takes all requests at once.
 ///
-/// A writer wakes the reader only if it sleeps. The reader sets `sleeps` under the lock before it sleeps. The first
-/// writer that resets `sleeps` wakes the reader.
+/// A writer wakes the reader only if it sleeps. The reader sets `wake_threshold` under the lock before it sleeps. The
+/// first writer that resets `wake_threshold` wakes the reader.
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
     state: Mutex<MailboxState>,
     /// The number of proposals for which the reader sleeps; 0 if it is awake.
-    sleeps: AtomicUsize,
+    wake_threshold: AtomicUsize,
     reader: OnceLock<Thread>,
 }
 
@@ -425,9 +425,9 @@ impl Mailbox {
         let result = put(&mut state.inbox);
         let gathered = state.inbox.gathered();
         drop(state);
-        let sleeps = self.sleeps.load(Ordering::Acquire);
-        if (1..=gathered).contains(&sleeps)
-            && self.sleeps.swap(0, Ordering::AcqRel) != 0
+        let wake_threshold = self.wake_threshold.load(Ordering::Acquire);
+        if (1..=gathered).contains(&wake_threshold)
+            && self.wake_threshold.swap(0, Ordering::AcqRel) != 0
             && let Some(reader) = self.reader.get()
         {
             reader.unpark();
@@ -453,10 +453,10 @@ impl Mailbox {
                 std::mem::swap(&mut state.inbox, empty);
                 return;
             }
-            self.sleeps.store(enough, Ordering::Release);
+            self.wake_threshold.store(enough, Ordering::Release);
             drop(state);
             std::thread::park_timeout(left);
-            self.sleeps.store(0, Ordering::Release);
+            self.wake_threshold.store(0, Ordering::Release);
         }
     }
 
@@ -490,7 +490,7 @@ pub(super) mod tests {
 
     #[test]
     fn everything_that_waits_is_taken_at_once_and_in_order() {
-        let handle = RaftHandle::new(Arc::new(Shared::new(1)));
+        let handle = RaftHandle::new(Arc::new(SharedRaftState::new(1)));
         for id in 0..10 {
             handle.propose(proposal(id, 1)).unwrap();
         }
@@ -503,7 +503,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_sleeping_reader_is_woken() {
-        let shared = Arc::new(Shared::new(1));
+        let shared = Arc::new(SharedRaftState::new(1));
         let handle = RaftHandle::new(shared.clone());
         let reader = std::thread::spawn(move || {
             shared.mailbox.set_reader(std::thread::current());
@@ -519,8 +519,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_reader_that_gathers_sleeps_until_enough_came_or_something_else() {
-        let shared = Arc::new(Shared::new(1));
+    fn a_delayed_batch_waits_for_enough_proposals_or_another_request() {
+        let shared = Arc::new(SharedRaftState::new(1));
         let handle = RaftHandle::new(shared.clone());
         let reader = std::thread::spawn(move || {
             shared.mailbox.set_reader(std::thread::current());
@@ -556,7 +556,7 @@ pub(super) mod tests {
 
     #[test]
     fn queues_are_bounded() {
-        let shared = Arc::new(Shared::new(1));
+        let shared = Arc::new(SharedRaftState::new(1));
         let handle = RaftHandle::new(shared.clone());
         for _ in 0..256 {
             handle.propose(proposal(1, 1 << 20)).unwrap();
@@ -565,10 +565,10 @@ pub(super) mod tests {
         // Proposals that the thread holds back count towards the limit too.
         let mut backlog = Backlog::new(Duration::from_secs(7));
         backlog.add(taken(&handle).proposals.into_iter(), Instant::now());
-        shared.held.note(&backlog, &ReadIndexRounds::new(0));
+        shared.backlog_size.update(&backlog, &ReadIndexRounds::new(0));
         assert_eq!(handle.propose(proposal(1, 1)), Err(QueueError::TooManyRequests));
         assert_eq!(backlog.take(1).count(), 1);
-        shared.held.note(&backlog, &ReadIndexRounds::new(0));
+        shared.backlog_size.update(&backlog, &ReadIndexRounds::new(0));
         handle.propose(proposal(1, 1)).unwrap();
         for _ in 0..MESSAGES_WAITING_MAX {
             assert!(handle.step(Message::default()));
@@ -578,21 +578,21 @@ pub(super) mod tests {
 
     #[test]
     fn proposals_are_refused_while_applying_lags() {
-        let shared = Arc::new(Shared::new(1));
+        let shared = Arc::new(SharedRaftState::new(1));
         let handle = RaftHandle::new(shared.clone());
         shared.commit.store(5001, Ordering::Relaxed);
         assert_eq!(handle.propose(proposal(1, 1)), Err(QueueError::TooManyRequests));
-        assert_eq!(handle.propose_first(proposal(1, 1)), Ok(()));
+        assert_eq!(handle.propose_priority(proposal(1, 1)), Ok(()));
         shared.commit.store(10_001, Ordering::Relaxed);
-        assert_eq!(handle.propose_first(proposal(1, 1)), Err(QueueError::TooManyRequests));
+        assert_eq!(handle.propose_priority(proposal(1, 1)), Err(QueueError::TooManyRequests));
         shared.commit.store(5001, Ordering::Relaxed);
         shared.applied.store(1, Ordering::Relaxed);
         assert_eq!(handle.propose(proposal(1, 1)), Ok(()));
     }
 
     #[tokio::test]
-    async fn a_closed_mailbox_takes_nothing_and_frees_who_waits() {
-        let shared = Arc::new(Shared::new(1));
+    async fn a_closed_mailbox_refuses_requests_and_fails_waiting_reads() {
+        let shared = Arc::new(SharedRaftState::new(1));
         let handle = RaftHandle::new(shared.clone());
         let waiting = handle.read_index();
         drop(shared.mailbox.close());

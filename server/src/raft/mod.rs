@@ -89,7 +89,7 @@ pub struct RaftConfig {
 /// The state machine that applies the log. The raft thread makes all calls, in log order.
 pub trait StateMachine: Send + 'static {
     /// The position of the opened db in the log. Called once, before anything is applied.
-    fn applied(&self) -> Applied;
+    fn applied(&self) -> AppliedPosition;
 
     /// Applies committed normal entries, in order and completely. An entry without data is the first of a leader's
     /// term: skip it, but count its index.
@@ -144,7 +144,7 @@ pub trait StateMachine: Send + 'static {
 
 /// The position of a db file in the log.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Applied {
+pub struct AppliedPosition {
     /// `consistent_index`: entries up to this one are not applied again.
     pub index: u64,
     /// `confState` at that index. `None` in files of etcd 3.4, which do not store it; then it is computed from the log.

@@ -48,7 +48,7 @@ impl ReadIndexRounds {
     }
 
     /// Removes reads whose clients no longer wait.
-    pub(super) fn forget_gone(&mut self) {
+    pub(super) fn remove_cancelled(&mut self) {
         self.waiting.retain(|waiter| !waiter.is_gone());
     }
 
@@ -66,7 +66,7 @@ impl ReadIndexRounds {
         if self.round.is_some() || self.waiting.is_empty() {
             return None;
         }
-        self.forget_gone();
+        self.remove_cancelled();
         if self.waiting.is_empty() {
             return None;
         }
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_answers_only_those_who_were_waiting() {
+    fn a_round_answers_only_reads_that_were_waiting_when_it_began() {
         let mut reads = ReadIndexRounds::new(10);
         let (early, mut early_answer) = read_waiter();
         reads.join([early].into_iter());
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_round_is_asked_again_with_a_new_index() {
+    fn a_lost_round_is_retried_with_a_new_index() {
         let mut reads = ReadIndexRounds::new(10);
         let (waiter, mut answer) = read_waiter();
         reads.join([waiter].into_iter());
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_that_gave_up_are_not_asked_for() {
+    fn cancelled_reads_start_no_round() {
         let mut reads = ReadIndexRounds::new(10);
         let (waiter, answer) = read_waiter();
         reads.join([waiter].into_iter());

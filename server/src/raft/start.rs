@@ -18,18 +18,18 @@ use forebay_proto::{
 use forebay_storage::{
     data_dir::LockedDataDir,
     snap::{MemberRecord, Membership, Snapshots, member_json},
-    wal::{self, Recovered, Wal},
+    wal::{self, RecoveredLog, Wal},
 };
 use prost::Message as _;
 
 use crate::clock::Clock;
 
 use super::{
-    Applied, Leadership, RaftConfig, RaftError, RaftMetrics, RaftThread, StateMachine, Transport,
+    AppliedPosition, Leadership, RaftConfig, RaftError, RaftMetrics, RaftThread, StateMachine, Transport,
     backlog::Backlog,
     driver::{Driver, SnapshotWork, spawn},
     group_commit::GroupCommit,
-    handle::{RaftHandle, Shared},
+    handle::{RaftHandle, SharedRaftState},
     log::Log,
     node::{Node, NodeConfig},
     reads::ReadIndexRounds,
@@ -68,10 +68,10 @@ impl StartContext {
 pub struct OpenedLog {
     config: RaftConfig,
     wal: Wal,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     snapshots: Snapshots,
     metadata: Metadata,
-    shared: Arc<Shared>,
+    shared: Arc<SharedRaftState>,
 }
 
 /// The entries of a log, and the snapshot before them, if there is one.
@@ -99,7 +99,7 @@ impl OpenedLog {
         if metadata.node_id() == 0 {
             return Err(RaftError::Invariant("the WAL names its member".into()));
         }
-        let shared = Arc::new(Shared::new(metadata.node_id()));
+        let shared = Arc::new(SharedRaftState::new(metadata.node_id()));
         let mut opened = Self { config, wal, recovered, snapshots, metadata, shared };
         let (member_id, cluster_id) = (opened.member_id(), opened.cluster_id());
         let is_ours = |plan: &&Bootstrap| (plan.member_id, plan.cluster_id) == (member_id, cluster_id);
@@ -165,7 +165,12 @@ impl OpenedLog {
     /// Continues a log that ends before the position of the db file. An etcd before 3.5.5 may apply an entry before it
     /// is in the log, and a log that was not synced may lose its end. Applied entries were committed, so the db file
     /// can be used like a snapshot from the leader.
-    pub(crate) fn follow_db(&mut self, applied: &Applied, term: u64, members: &Membership) -> Result<(), RaftError> {
+    pub(crate) fn catch_up_with_db(
+        &mut self,
+        applied: &AppliedPosition,
+        term: u64,
+        members: &Membership,
+    ) -> Result<(), RaftError> {
         let recovered = &mut self.recovered;
         let last = recovered.snapshot.index() + recovered.entries.len() as u64;
         if applied.index <= last {
@@ -206,7 +211,7 @@ impl OpenedLog {
         let recovered = &mut self.recovered;
         let commit = recovered.hard_state.commit().max(applied);
         recovered.entries.retain(|entry| entry.index() <= commit);
-        let conf_state = configuration(&Applied { index: commit, conf_state: None }, recovered)?;
+        let conf_state = configuration(&AppliedPosition { index: commit, conf_state: None }, recovered)?;
         let change = |kind: ConfChangeType, node_id: u64, context: Option<String>| ConfChange {
             id: None,
             r#type: Some(kind as i32),
@@ -305,8 +310,8 @@ impl OpenedLog {
             snapshot: SnapshotWork::None,
             snapshot_index,
             bytes_since_snapshot: 0,
-            leaves_at: None,
-            changing: None,
+            exit_at: None,
+            applying_conf_change: None,
             sending_to: BTreeSet::new(),
             snapshots_done: Vec::new(),
         })
@@ -328,7 +333,7 @@ fn configuration_in_file(snapshots: &Snapshots, snapshot: &walpb::Snapshot) -> R
 }
 
 /// The configuration at the applied index. It comes from the db if that has it, otherwise from the log.
-fn configuration(applied: &Applied, recovered: &Recovered) -> Result<ConfState, RaftError> {
+fn configuration(applied: &AppliedPosition, recovered: &RecoveredLog) -> Result<ConfState, RaftError> {
     if let Some(conf_state) = &applied.conf_state {
         return Ok(conf_state.clone());
     }
@@ -367,7 +372,7 @@ mod tests {
             let change = ConfChange { r#type: Some(kind as i32), node_id: Some(id), ..ConfChange::default() };
             Entry { term: Some(1), index: Some(index), ..conf_change_entry(&change) }
         };
-        let recovered = Recovered {
+        let recovered = RecoveredLog {
             metadata: Bytes::new(),
             hard_state: HardState::default(),
             snapshot: Default::default(),
@@ -381,7 +386,7 @@ mod tests {
             repair: None,
         };
         let at = |index| {
-            let conf_state = configuration(&Applied { index, conf_state: None }, &recovered).unwrap();
+            let conf_state = configuration(&AppliedPosition { index, conf_state: None }, &recovered).unwrap();
             (conf_state.voters, conf_state.learners)
         };
         assert_eq!(at(0), (vec![], vec![]));

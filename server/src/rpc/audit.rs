@@ -50,8 +50,8 @@ impl AuditLine {
         match code {
             Code::Ok => tracing::info!(method = &*method, user, shown, remote, verdict = ?code, "audit"),
             code => {
-                let Some(untold) = audit.refused() else { return };
-                tracing::warn!(method = &*method, user, shown, remote, verdict = ?code, untold, "audit");
+                let Some(suppressed) = audit.refused() else { return };
+                tracing::warn!(method = &*method, user, shown, remote, verdict = ?code, untold = suppressed, "audit");
             }
         }
     }

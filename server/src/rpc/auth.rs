@@ -55,14 +55,14 @@ changes! {
 
 /// Methods that only read. Like etcd, they propose an entry nevertheless.
 macro_rules! questions {
-    ($($method:ident: $request:ident => $field:ident, $answer:pat => $response:ident { $($told:ident),* };)*) => { $(
+    ($($method:ident: $request:ident => $field:ident, $answer:pat => $response:ident { $($data:ident),* };)*) => { $(
         pub(super) async fn $method(member: &Member, request: Request) -> Result<Response, Status> {
             let entry = |message: $request| InternalRaftRequest { $field: Some(message), ..Default::default() };
             let Outcome::Auth($answer) = carry_out(member, request, entry).await? else {
                 unreachable!("a question about auth was proposed")
             };
             let header = Some(member.header());
-            Ok(grpc::reply_message(&$response { header, $($told),* }))
+            Ok(grpc::reply_message(&$response { header, $($data),* }))
         }
     )* };
 }
@@ -142,10 +142,10 @@ async fn may_hash(
     deadline: Deadline,
 ) -> Result<crate::auth::Caller, Status> {
     let caller = member.caller(parts, deadline).await?;
-    if member.auth().judge(&caller, |rights| rights.admin()).is_err() {
+    if member.auth().authorize(&caller, |rights| rights.admin()).is_err() {
         // This member may not have applied the entry that gives the caller this role.
         member.linearize(deadline).await?;
-        member.auth().judge(&caller, |rights| rights.admin())?;
+        member.auth().authorize(&caller, |rights| rights.admin())?;
     }
     Ok(caller)
 }

@@ -15,29 +15,29 @@ use crate::member::Member;
 
 /// The client of a request, in whose name further calls are made.
 #[derive(Clone)]
-pub(super) struct Caller {
+pub(super) struct LocalClient {
     member: Member,
     headers: HeaderMap,
     extensions: Extensions,
     deadline: Option<Instant>,
 }
 
-impl Caller {
+impl LocalClient {
     /// Creates a caller from a request of the client.
-    pub(super) fn new(member: &Member, parts: Parts) -> Result<Caller, Status> {
+    pub(super) fn new(member: &Member, parts: Parts) -> Result<LocalClient, Status> {
         let Parts { mut headers, mut extensions, .. } = parts;
         let deadline = grpc::deadline(&headers, Instant::now())?;
-        // These headers apply only to the original request. `in_time` enforces the deadline.
+        // These headers apply only to the original request. `with_deadline` enforces the deadline.
         for name in ["grpc-timeout", "grpc-encoding", header::CONTENT_LENGTH.as_str()] {
             headers.remove(name);
         }
         // The responses stay in this process, so they do not count towards the memory limit of the client's request.
         extensions.remove::<RequestMemory>();
-        Ok(Caller { member: member.clone(), headers, extensions, deadline })
+        Ok(LocalClient { member: member.clone(), headers, extensions, deadline })
     }
 
     /// Runs `work` until the client's deadline.
-    pub(super) async fn in_time<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    pub(super) async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let Some(deadline) = self.deadline else { return work.await };
         let waited = tokio::time::timeout_at(deadline.into(), work).await;
         waited.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))

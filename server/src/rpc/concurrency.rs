@@ -18,13 +18,13 @@ use forebay_proto::{
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::caller::Caller;
+use super::caller::LocalClient;
 
 /// The TTL in seconds of a lease that is granted because the request has none.
 const SESSION_TTL: i64 = 60;
 
 /// Returns the lease of a request, or grants a new one.
-pub(super) async fn session(caller: &Caller, lease: i64) -> Result<i64, Status> {
+pub(super) async fn session(caller: &LocalClient, lease: i64) -> Result<i64, Status> {
     match lease {
         0 => Ok(caller.grant(&LeaseGrantRequest { id: 0, ttl: SESSION_TTL }).await?.id),
         lease => Ok(lease),
@@ -109,7 +109,7 @@ pub(super) fn created(answer: &TxnResponse) -> i64 {
 }
 
 /// Waits until no key under `prefix` is older than `revision`.
-pub(super) async fn wait_for_those_before(caller: &Caller, prefix: &Bytes, revision: i64) -> Result<(), Status> {
+pub(super) async fn wait_for_those_before(caller: &LocalClient, prefix: &Bytes, revision: i64) -> Result<(), Status> {
     let last = RangeRequest { max_create_revision: revision - 1, ..by_creation(prefix, SortOrder::Descend) };
     loop {
         let found = caller.range(&last).await?;
@@ -124,7 +124,7 @@ pub(super) async fn wait_for_those_before(caller: &Caller, prefix: &Bytes, revis
 /// The key of a waiting client. It is deleted when this value is dropped, so that a client that stops waiting does not
 /// block the clients behind it.
 pub(super) struct WaitingKey {
-    caller: Caller,
+    caller: LocalClient,
     pub(super) key: Bytes,
     /// The key's create revision.
     pub(super) created: i64,
@@ -134,7 +134,7 @@ pub(super) struct WaitingKey {
 }
 
 impl WaitingKey {
-    pub(super) fn new(caller: &Caller, key: Bytes, created: i64) -> WaitingKey {
+    pub(super) fn new(caller: &LocalClient, key: Bytes, created: i64) -> WaitingKey {
         WaitingKey { caller: caller.clone(), key, created, is_kept: false, runtime: Handle::current() }
     }
 

@@ -12,19 +12,19 @@ use prost::Message as _;
 use tonic::{Code, Status};
 
 use super::{
-    caller::{Caller, WatchEvents},
+    caller::{LocalClient, WatchEvents},
     concurrency::{self, WaitingKey},
 };
 use crate::member::Member;
 
 pub(super) async fn campaign(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<CampaignRequest>(request, member.config().max_message_bytes()).await?;
-    let caller = Caller::new(member, parts)?;
-    let response = caller.in_time(win(&caller, request)).await?;
+    let caller = LocalClient::new(member, parts)?;
+    let response = caller.with_deadline(win(&caller, request)).await?;
     Ok(grpc::reply_message(&response))
 }
 
-async fn win(caller: &Caller, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+async fn win(caller: &LocalClient, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     let lease = concurrency::session(caller, request.lease).await?;
     let prefix = concurrency::prefix(&request.name);
     let key = concurrency::key(&prefix, lease);
@@ -37,7 +37,7 @@ async fn win(caller: &Caller, request: CampaignRequest) -> Result<CampaignRespon
         })
         .await?;
     let created = concurrency::created(&stood);
-    let place = WaitingKey::new(caller, key.clone(), created);
+    let waiting_key = WaitingKey::new(caller, key.clone(), created);
     let leader = LeaderKey { name: request.name, key, rev: created, lease };
     if let Some(before) = concurrency::found(&stood, 0)
         && before.value != request.value
@@ -47,25 +47,25 @@ async fn win(caller: &Caller, request: CampaignRequest) -> Result<CampaignRespon
     let waited = concurrency::wait_for_those_before(caller, &prefix, created).await;
     // Delete the key only if the client stops waiting. After an error the key stays until its lease expires, as in
     // etcd.
-    place.keep();
+    waiting_key.keep();
     waited?;
     Ok(CampaignResponse { header: stood.header, leader: Some(leader) })
 }
 
 pub(super) async fn proclaim(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<ProclaimRequest>(request, member.config().max_message_bytes()).await?;
-    let caller = Caller::new(member, parts)?;
+    let caller = LocalClient::new(member, parts)?;
     let mut leader = request.leader.ok_or_else(no_leader_named)?;
     let proclaimed = async {
         leader.lease = concurrency::session(&caller, leader.lease).await?;
         put_value(&caller, &leader, request.value).await
     };
-    let header = caller.in_time(proclaimed).await?;
+    let header = caller.with_deadline(proclaimed).await?;
     Ok(grpc::reply_message(&ProclaimResponse { header }))
 }
 
 /// Replaces the value of a leader's key. Fails if the key no longer exists, or was created again.
-async fn put_value(caller: &Caller, leader: &LeaderKey, value: Bytes) -> Result<Option<ResponseHeader>, Status> {
+async fn put_value(caller: &LocalClient, leader: &LeaderKey, value: Bytes) -> Result<Option<ResponseHeader>, Status> {
     let answer = caller
         .txn(&TxnRequest {
             compare: vec![concurrency::created_at(&leader.key, leader.rev)],
@@ -81,10 +81,10 @@ async fn put_value(caller: &Caller, leader: &LeaderKey, value: Bytes) -> Result<
 
 pub(super) async fn resign(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<ResignRequest>(request, member.config().max_message_bytes()).await?;
-    let caller = Caller::new(member, parts)?;
+    let caller = LocalClient::new(member, parts)?;
     let leader = request.leader.ok_or_else(no_leader_named)?;
     let delete = concurrency::delete(&leader.key, leader.rev);
-    let answer = caller.in_time(caller.txn(&delete)).await?;
+    let answer = caller.with_deadline(caller.txn(&delete)).await?;
     Ok(grpc::reply_message(&ResignResponse { header: answer.header }))
 }
 
@@ -95,28 +95,28 @@ fn no_leader_named() -> Status {
 pub(super) async fn leader(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<LeaderRequest>(request, member.config().max_message_bytes()).await?;
     let memory = RequestMemory::of(&parts.extensions);
-    let caller = Caller::new(member, parts)?;
+    let caller = LocalClient::new(member, parts)?;
     let first = concurrency::first(&concurrency::prefix(&request.name));
-    let found = caller.in_time(caller.range(&first)).await?;
+    let found = caller.with_deadline(caller.range(&first)).await?;
     let kv = found.kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
     let response = LeaderResponse { header: found.header, kv: Some(kv) };
-    let held = memory.try_hold(response.encoded_len())?;
-    Ok(grpc::reply_message(&response).map(|body| body.holding(held)))
+    let permit = memory.try_hold(response.encoded_len())?;
+    Ok(grpc::reply_message(&response).map(|body| body.holding(permit)))
 }
 
 pub(super) async fn observe(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<LeaderRequest>(request, member.config().max_message_bytes()).await?;
     let memory = RequestMemory::of(&parts.extensions);
-    let caller = Caller::new(member, parts)?;
+    let caller = LocalClient::new(member, parts)?;
     let observer = Observer { caller, prefix: concurrency::prefix(&request.name), leader: None, news: Vec::new() };
     let news = futures::stream::try_unfold((member.clone(), observer), move |(member, mut observer)| {
         let memory = memory.clone();
         async move {
             let caller = observer.caller.clone();
-            match caller.in_time(observer.next()).await {
+            match caller.with_deadline(observer.next()).await {
                 Ok(response) => {
-                    let held = memory.hold(response.encoded_len()).await;
-                    Ok(Some((held.with(grpc::encode(&response)), (member, observer))))
+                    let permit = memory.hold(response.encoded_len()).await;
+                    Ok(Some((permit.with(grpc::encode(&response)), (member, observer))))
                 }
                 Err(status) if status.code() == Code::DeadlineExceeded => Err(status),
                 Err(_) if member.is_draining() => Err(Error::Stopped.into()),
@@ -130,7 +130,7 @@ pub(super) async fn observe(member: &Member, request: Request) -> Result<Respons
 
 /// A client that observes an election. It receives each new leader and each new value.
 struct Observer {
-    caller: Caller,
+    caller: LocalClient,
     prefix: Bytes,
     /// The events of the leader's key, while there is a leader.
     leader: Option<WatchEvents>,
@@ -150,8 +150,8 @@ impl Observer {
             if values < events.len() {
                 self.leader = None;
             }
-            let told = |event: Event| LeaderResponse { header, kv: event.kv };
-            self.news = events.into_iter().take(values).map(told).rev().collect();
+            let to_response = |event: Event| LeaderResponse { header, kv: event.kv };
+            self.news = events.into_iter().take(values).map(to_response).rev().collect();
         }
     }
 

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::rights;
 use crate::{
     apply::{self, OperationCounts, Outcome, describe},
-    member::{Deadline, Member, given_up},
+    member::{Deadline, Member, task_failed},
     metrics::Kind,
     propose::release_differences,
 };
@@ -31,20 +31,20 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
         return Err(Error::NotSupportedForLearner.into());
     }
     check::range(&range)?;
-    let read = Read::begin(member, Kind::Range);
+    let read = ReadTimer::begin(member, Kind::Range);
     let deadline = member.deadline(&parts.headers)?;
     if !range.serializable {
         member.linearize(deadline).await?;
     }
     let caller = member.caller(&parts, deadline).await?;
-    member.auth().judge(&caller, |rights| rights.range(&range))?;
+    member.auth().authorize(&caller, |rights| rights.range(&range))?;
     let range = Arc::new(range);
     let span = trace::part("range");
     let result = if is_quick(member, &range) {
         measure(member, &range)?
     } else {
         let (member, range) = (member.clone(), range.clone());
-        range::in_turn(move || measure(&member, &range)).await.map_err(given_up)??
+        range::in_turn(move || measure(&member, &range)).await.map_err(task_failed)??
     };
     drop(span);
     let result = range::load_at_once(member.reader(), result).await?;
@@ -72,16 +72,16 @@ fn measure(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> 
 }
 
 /// A read request, measured from its arrival.
-struct Read<'m> {
+struct ReadTimer<'m> {
     member: &'m Member,
     kind: Kind,
     start: Instant,
     succeeded: bool,
 }
 
-impl Read<'_> {
-    fn begin(member: &Member, kind: Kind) -> Read<'_> {
-        Read { member, kind, start: Instant::now(), succeeded: false }
+impl ReadTimer<'_> {
+    fn begin(member: &Member, kind: Kind) -> ReadTimer<'_> {
+        ReadTimer { member, kind, start: Instant::now(), succeeded: false }
     }
 
     /// Records that the request was successful, and logs it if it was slow.
@@ -102,7 +102,7 @@ impl Read<'_> {
     }
 }
 
-impl Drop for Read<'_> {
+impl Drop for ReadTimer<'_> {
     fn drop(&mut self) {
         self.member.metrics().request_seconds.observe(self.kind, self.succeeded, self.start.elapsed());
     }
@@ -121,7 +121,7 @@ where
             result.load().map_err(range::unreadable)?;
             Ok::<_, Status>(result)
         };
-        result = range::in_turn(load).await.map_err(given_up)??;
+        result = range::in_turn(load).await.map_err(task_failed)??;
     }
     let header = member.header_at(result.revision());
     let len = result.encoded_len(&header);
@@ -134,15 +134,15 @@ where
         Ok(out.freeze())
     };
     if len <= SHORT {
-        let written = if is_cold { tokio::task::spawn_blocking(write).await.map_err(given_up)? } else { write() };
+        let written = if is_cold { tokio::task::spawn_blocking(write).await.map_err(task_failed)? } else { write() };
         return written.map(grpc::reply);
     }
     let memory = RequestMemory::of(&parts.extensions);
     let written = stream::once(async move {
         // Loaded values are in memory beside the message.
-        let held = memory.hold(if is_cold { 2 * len } else { len }).await;
-        let written = tokio::task::spawn_blocking(write).await.map_err(given_up)??;
-        Ok(held.with(written))
+        let permit = memory.hold(if is_cold { 2 * len } else { len }).await;
+        let written = tokio::task::spawn_blocking(write).await.map_err(task_failed)??;
+        Ok(permit.with(written))
     });
     Ok(grpc::respond(Body::grpc_stream(written)))
 }
@@ -158,11 +158,11 @@ pub(super) async fn range_stream(member: &Member, request: Request) -> Result<Re
         member.linearize(deadline).await?;
     }
     let caller = member.caller(&parts, deadline).await?;
-    member.auth().judge(&caller, |rights| rights.range(&range))?;
-    let (auth, told) = (member.clone(), member.clone());
+    member.auth().authorize(&caller, |rights| rights.range(&range))?;
+    let (auth_member, header_member) = (member.clone(), member.clone());
     let chunks = RangeChunks::new(member.reader().clone(), range, member.config().max_request_bytes)
-        .map(move |chunk| chunk.and_then(|chunk| auth.auth().confirm(&caller).map(|()| chunk)));
-    Ok(range::respond_stream(chunks, move || told.header(), None, RequestMemory::of(&parts.extensions)))
+        .map(move |chunk| chunk.and_then(|chunk| auth_member.auth().confirm(&caller).map(|()| chunk)));
+    Ok(range::respond_stream(chunks, move || header_member.header(), None, RequestMemory::of(&parts.extensions)))
 }
 
 pub(super) async fn put(member: &Member, request: Request) -> Result<Response, Status> {
@@ -206,7 +206,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
-    let is_wrapped = member.has_older_members() && release_differences::is_in_doubt(&txn);
+    let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
     let request = InternalRaftRequest { txn: Some(txn), ..Default::default() };
     let Outcome::Txn(result) = member.propose(&caller, request, deadline).await? else {
@@ -216,17 +216,17 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
 }
 
 async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadline) -> Result<Response, Status> {
-    let read = Read::begin(member, Kind::ReadonlyTxn);
+    let read = ReadTimer::begin(member, Kind::ReadonlyTxn);
     if !eval::is_serializable(&txn) {
         member.linearize(deadline).await?;
     }
     let caller = member.caller(parts, deadline).await?;
-    member.auth().judge(&caller, |rights| rights.txn(&txn, &member.lessor()))?;
+    member.auth().authorize(&caller, |rights| rights.txn(&txn, &member.lessor()))?;
     let txn = Arc::new(txn);
-    let (reading, asked) = (member.clone(), txn.clone());
+    let (shared_member, shared_txn) = (member.clone(), txn.clone());
     let evaluate = move || -> Result<TxnResult, Error> {
-        let result = reading.reader().evaluate(|snapshot| eval::txn_read(snapshot, &asked))?;
-        OperationCounts::txn(&asked, &result).count(&reading.metrics().apply);
+        let result = shared_member.reader().evaluate(|snapshot| eval::txn_read(snapshot, &shared_txn))?;
+        OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
     let evaluated = match eval::ranges(&txn).all(|range| is_quick(member, range)) {
@@ -234,7 +234,7 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         true => tokio::task::spawn_blocking(evaluate).await,
         false => range::in_turn(evaluate).await,
     };
-    let result = evaluated.map_err(given_up)??;
+    let result = evaluated.map_err(task_failed)??;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));

@@ -46,13 +46,13 @@ pub(super) async fn time_to_live(member: &Member, request: Request) -> Result<Re
         false => Caller::nobody(),
     };
     if query.keys {
-        member.auth().judge(&caller, |rights| rights.read_lease(query.id, &member.lessor()))?;
+        member.auth().authorize(&caller, |rights| rights.read_lease(query.id, &member.lessor()))?;
     }
     let answer = member.time_to_live(query, deadline).await?;
     // Since the first check, keys may have been attached, or permissions revoked.
     if !answer.keys.is_empty() {
         let mut keys = answer.keys.iter().cloned().map(KeyRange::Key);
-        member.auth().judge(&caller, |rights| keys.try_for_each(|key| rights.read(&key)))?;
+        member.auth().authorize(&caller, |rights| keys.try_for_each(|key| rights.read(&key)))?;
     }
     Ok(grpc::reply_message(&LeaseTimeToLiveResponse { header: Some(member.header()), ..answer }))
 }
@@ -61,7 +61,7 @@ pub(super) async fn leases(member: &Member, request: Request) -> Result<Response
     let (parts, _) = rights::unary::<LeaseLeasesRequest>(member, request).await?;
     let caller = member.caller(&parts, member.deadline(&parts.headers)?).await?;
     let leases = member.lessor().list();
-    member.auth().judge(&caller, |rights| {
+    member.auth().authorize(&caller, |rights| {
         let lessor = member.lessor();
         leases.iter().try_for_each(|id| rights.read_lease(*id, &lessor))
     })?;
@@ -101,9 +101,9 @@ pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
 /// Renews one lease. The header is created first, so that its revision is not newer than the renewal.
 async fn renew(member: &Member, credentials: &Credentials, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let header = Some(member.header());
-    let deadline = member.own_deadline();
+    let deadline = member.internal_deadline();
     let caller = member.identify(credentials, deadline).await?;
-    member.auth().judge(&caller, |rights| {
+    member.auth().authorize(&caller, |rights| {
         rights.user()?;
         rights.write_lease(id, &member.lessor())
     })?;

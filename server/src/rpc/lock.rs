@@ -6,19 +6,19 @@ use forebay_proto::{etcdserverpb::*, v3lockpb::*};
 use tonic::Status;
 
 use super::{
-    caller::Caller,
+    caller::LocalClient,
     concurrency::{self, WaitingKey},
 };
 use crate::member::Member;
 
 pub(super) async fn lock(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<LockRequest>(request, member.config().max_message_bytes()).await?;
-    let caller = Caller::new(member, parts)?;
-    let response = caller.in_time(acquire(&caller, &request)).await?;
+    let caller = LocalClient::new(member, parts)?;
+    let response = caller.with_deadline(acquire(&caller, &request)).await?;
     Ok(grpc::reply_message(&response))
 }
 
-async fn acquire(caller: &Caller, request: &LockRequest) -> Result<LockResponse, Status> {
+async fn acquire(caller: &LocalClient, request: &LockRequest) -> Result<LockResponse, Status> {
     let lease = concurrency::session(caller, request.lease).await?;
     let prefix = concurrency::prefix(&request.name);
     let key = concurrency::key(&prefix, lease);
@@ -35,12 +35,12 @@ async fn acquire(caller: &Caller, request: &LockRequest) -> Result<LockResponse,
     if concurrency::found(&taken, 1).is_none_or(|owner| owner.create_revision == created) {
         return Ok(LockResponse { header: taken.header, key });
     }
-    let place = WaitingKey::new(caller, key, created);
+    let waiting_key = WaitingKey::new(caller, key, created);
     concurrency::wait_for_those_before(caller, &prefix, created).await?;
     // The lease may have expired in the meantime, which deletes the key.
     let left = caller.range(&own).await?;
-    let key = place.key.clone();
-    place.keep();
+    let key = waiting_key.key.clone();
+    waiting_key.keep();
     match left.kvs.is_empty() {
         true => Err(Status::unknown("mutex: session is expired")),
         false => Ok(LockResponse { header: left.header, key }),
@@ -49,8 +49,8 @@ async fn acquire(caller: &Caller, request: &LockRequest) -> Result<LockResponse,
 
 pub(super) async fn unlock(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, request) = grpc::unary::<UnlockRequest>(request, member.config().max_message_bytes()).await?;
-    let caller = Caller::new(member, parts)?;
+    let caller = LocalClient::new(member, parts)?;
     let delete = DeleteRangeRequest { key: request.key, ..Default::default() };
-    let deleted = caller.in_time(caller.delete(&delete)).await?;
+    let deleted = caller.with_deadline(caller.delete(&delete)).await?;
     Ok(grpc::reply_message(&UnlockResponse { header: deleted.header }))
 }

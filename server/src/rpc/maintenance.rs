@@ -79,8 +79,8 @@ pub(super) async fn move_leader(member: &Member, request: Request) -> Result<Res
         return Err(Error::BadLeaderTransferee.into());
     }
     // Only the caller's deadline limits this.
-    let patience = grpc::deadline(&parts.headers, std::time::Instant::now())?;
-    member.move_leader(wish.target_id, patience).await?;
+    let client_deadline = grpc::deadline(&parts.headers, std::time::Instant::now())?;
+    member.move_leader(wish.target_id, client_deadline).await?;
     Ok(grpc::reply_message(&MoveLeaderResponse { header: None }))
 }
 
@@ -101,7 +101,7 @@ pub(super) async fn alarm(member: &Member, request: Request) -> Result<Response,
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
     if alarm.action != alarm_request::AlarmAction::Get as i32 {
-        member.auth().judge(&caller, |rights| rights.admin())?;
+        member.auth().authorize(&caller, |rights| rights.admin())?;
     }
     let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
     let Outcome::Alarm(alarms) = member.propose(&caller, request, deadline).await? else {
@@ -112,19 +112,19 @@ pub(super) async fn alarm(member: &Member, request: Request) -> Result<Response,
 
 pub(super) async fn defragment(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<DefragmentRequest>(member, request).await?;
-    member.maintaining(Member::defragment).await?;
+    member.run_maintenance(Member::defragment).await?;
     Ok(grpc::reply_message(&DefragmentResponse { header: None }))
 }
 
 pub(super) async fn hash(member: &Member, request: Request) -> Result<Response, Status> {
     rights::unary::<HashRequest>(member, request).await?;
-    let hash = member.maintaining(|member| member.backend().hash()).await?;
+    let hash = member.run_maintenance(|member| member.backend().hash()).await?;
     Ok(grpc::reply_message(&HashResponse { header: Some(member.header()), hash }))
 }
 
 pub(super) async fn hash_kv(member: &Member, request: Request) -> Result<Response, Status> {
     let (_, query) = rights::unary::<HashKvRequest>(member, request).await?;
-    let (hashed, revision) = member.maintaining(move |member| Ok(member.hash_kv(query.revision)?)).await?;
+    let (hashed, revision) = member.run_maintenance(move |member| Ok(member.hash_kv(query.revision)?)).await?;
     Ok(grpc::reply_message(&HashKvResponse {
         header: Some(member.header_at(revision)),
         hash: hashed.hash,

@@ -63,7 +63,7 @@ impl Service for Rpc {
         };
         let is_stream = STREAMS.contains(&request.uri().path());
         member.metrics().client_requests.count(is_stream, version);
-        if member.is_learner() && !LEARNER.contains(&request.uri().path()) && is_etcds(request.uri().path()) {
+        if member.is_learner() && !LEARNER.contains(&request.uri().path()) && is_etcd_method(request.uri().path()) {
             return ready(grpc::refuse(Error::NotSupportedForLearner.into())).boxed();
         }
         let requires_leader = is_stream && grpc::requires_leader(request.headers()) && request.uri().path() != SNAPSHOT;
@@ -123,7 +123,7 @@ fn dispatch(member: &Member, request: Request) -> BoxFuture<'_, Response> {
 
 /// Passes a request to its handler.
 fn serve(member: &Member, request: Request) -> BoxFuture<'_, Response> {
-    let call = Call::begin(member, &request);
+    let call = CallTimer::begin(member, &request);
     match request.uri().path() {
         "/etcdserverpb.KV/Range" => call.answer(kv::range(member, request)),
         "/etcdserverpb.KV/RangeStream" => answer(kv::range_stream(member, request)),
@@ -209,16 +209,16 @@ fn check_metadata<'h>(member: &Member, headers: &'h HeaderMap) -> Result<Option<
 }
 
 /// A unary call, measured from its arrival.
-struct Call {
+struct CallTimer {
     start: Instant,
     expected: Duration,
     uri: http::Uri,
     remote: Option<SocketAddr>,
 }
 
-impl Call {
-    fn begin(member: &Member, request: &Request) -> Call {
-        Call {
+impl CallTimer {
+    fn begin(member: &Member, request: &Request) -> CallTimer {
+        CallTimer {
             start: Instant::now(),
             expected: member.config().warning_unary_request_duration,
             uri: request.uri().clone(),
@@ -266,7 +266,7 @@ const STREAMS: [&str; 6] = [
 /// This stream ends by itself, and needs a leader only at its start.
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
-fn is_etcds(path: &str) -> bool {
+fn is_etcd_method(path: &str) -> bool {
     !path.starts_with("/grpc.")
 }
 

@@ -8,14 +8,14 @@ use super::rights;
 use crate::member::Member;
 
 pub(super) async fn hold(member: &Member, request: Request) -> Result<Response, Status> {
-    let (parts, asked) = rights::unary::<HoldRequest>(member, request).await?;
+    let (parts, hold) = rights::unary::<HoldRequest>(member, request).await?;
     let deadline = member.deadline(&parts.headers)?;
-    let held = member.holds_quotas().await;
-    if held && !asked.quotas.is_empty() {
+    let is_enforced = member.enforces_quotas().await;
+    if is_enforced && !hold.quotas.is_empty() {
         let caller = member.caller(&parts, deadline).await?;
-        member.hold(&caller, &asked.policy, asked.quotas, deadline).await?;
+        member.store_quotas_json(&caller, &hold.policy, hold.quotas, deadline).await?;
     }
-    let quotas = member.recorded(&asked.policy);
+    let quotas = member.stored_quotas(&hold.policy);
     let (header, usage) = (Some(member.header()), member.quota_usage());
-    Ok(grpc::reply_message(&HoldResponse { header, held, quotas, usage }))
+    Ok(grpc::reply_message(&HoldResponse { header, is_enforced, quotas, usage }))
 }

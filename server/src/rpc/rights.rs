@@ -28,7 +28,7 @@ pub(super) async fn admit(
     deadline: Deadline,
 ) -> Result<(), Status> {
     let caller = member.identify(credentials, deadline).await?;
-    Ok(member.auth().judge(&caller, |rights| match need {
+    Ok(member.auth().authorize(&caller, |rights| match need {
         RequiredRights::Admin => rights.admin(),
         RequiredRights::User => rights.user(),
         RequiredRights::Nothing | RequiredRights::Keys | RequiredRights::Apply | RequiredRights::Unserved => Ok(()),

@@ -24,7 +24,7 @@ use crate::{
 };
 
 pub(super) fn watch(member: &Member, request: Request) -> Response {
-    let owner = Arc::new(StreamOwner { credentials: Member::credentials(&request), rests_on: Mutex::default() });
+    let owner = Arc::new(StreamOwner { credentials: Member::credentials(&request), granted_rights: Mutex::default() });
     // Subscribe before the first watcher is created, so that no change is missed.
     let changes = member.auth().changes();
     let (stopping, revoked) = (member.clone(), revoked(member.clone(), owner.clone(), changes));
@@ -45,7 +45,7 @@ const UNLISTED: &str =
 /// The user of a stream.
 struct StreamOwner {
     credentials: Credentials,
-    rests_on: Mutex<GrantedRights>,
+    granted_rights: Mutex<GrantedRights>,
 }
 
 /// The permissions on which the watchers of a stream depend.
@@ -78,11 +78,11 @@ impl GrantedRights {
     }
 
     /// Checks that the stream may continue.
-    fn holds(&self, member: &Member) -> Result<(), Status> {
+    fn check_still_allowed(&self, member: &Member) -> Result<(), Status> {
         if self.unlisted.is_some_and(|revision| revision != member.auth().revision()) {
             return Err(Status::unavailable(UNLISTED));
         }
-        match self.judge(member) {
+        match self.authorize(member) {
             // Auth changed again in the meantime. The next notification leads to another check.
             Ok(()) | Err(Error::AuthOldRevision) => Ok(()),
             Err(error) => Err(error.into()),
@@ -90,15 +90,15 @@ impl GrantedRights {
     }
 
     /// Checks that the user still has all listed permissions.
-    fn judge(&self, member: &Member) -> Result<(), Error> {
+    fn authorize(&self, member: &Member) -> Result<(), Error> {
         let auth = member.auth();
         if self.auth_was_disabled {
-            auth.judge(&Caller::nobody(), |rights| rights.user())?;
+            auth.authorize(&Caller::nobody(), |rights| rights.user())?;
         }
         let Some((user, keys)) = &self.rights else { return Ok(()) };
         // Use the current revision: the token was checked when the watcher was created, and may have expired since.
         let caller = Caller::new(user.as_str(), auth.revision());
-        auth.judge(&caller, |rights| keys.ranges().try_for_each(|range| rights.read(&range)))
+        auth.authorize(&caller, |rights| keys.ranges().try_for_each(|range| rights.read(&range)))
     }
 }
 
@@ -109,7 +109,7 @@ async fn revoked(member: Member, owner: Arc<StreamOwner>, mut changes: Receiver<
             // The sender lives as long as the member, and this future keeps the member alive.
             std::future::pending::<()>().await;
         }
-        if let Err(status) = owner.rests_on.lock().holds(&member) {
+        if let Err(status) = owner.granted_rights.lock().check_still_allowed(&member) {
             return status;
         }
     }
@@ -136,9 +136,9 @@ impl WatchSource for MemberWatches {
         {
             // Check and record under the same lock. If auth is enabled afterwards, the check of this stream finds the
             // record.
-            let mut rests_on = self.owner.rests_on.lock();
+            let mut granted_rights = self.owner.granted_rights.lock();
             if !self.member.auth().is_enabled() {
-                rests_on.auth_was_disabled = true;
+                granted_rights.auth_was_disabled = true;
                 return None;
             }
         }
@@ -158,11 +158,11 @@ impl WatchSource for MemberWatches {
 }
 
 async fn grant(member: &Member, owner: &StreamOwner, range: KeyRange) -> Result<(), Status> {
-    let caller = member.identify(&owner.credentials, member.own_deadline()).await?;
-    let mut rests_on = owner.rests_on.lock();
+    let caller = member.identify(&owner.credentials, member.internal_deadline()).await?;
+    let mut granted_rights = owner.granted_rights.lock();
     let revision = member.auth().revision();
-    member.auth().judge(&caller, |rights| rights.read(&range))?;
-    rests_on.add(caller.user(), revision, &range);
+    member.auth().authorize(&caller, |rights| rights.read(&range))?;
+    granted_rights.add(caller.user(), revision, &range);
     Ok(())
 }
 
@@ -172,10 +172,10 @@ mod tests {
 
     #[test]
     fn what_a_stream_rests_on_takes_no_more_memory_than_it_may() {
-        let mut rests_on = GrantedRights::default();
+        let mut granted_rights = GrantedRights::default();
         let mut add = |text: String, revision| {
-            rests_on.add("alice", revision, &KeyRange::Key(text.into()));
-            (rests_on.rights.as_ref().map_or(0, |(_, keys)| keys.memory()), rests_on.unlisted)
+            granted_rights.add("alice", revision, &KeyRange::Key(text.into()));
+            (granted_rights.rights.as_ref().map_or(0, |(_, keys)| keys.memory()), granted_rights.unlisted)
         };
         let (once, _) = add("k".into(), 7);
         assert_eq!((0..1_000).map(|_| add("k".into(), 7)).last(), Some((once, None)));

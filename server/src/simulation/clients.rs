@@ -432,8 +432,8 @@ impl World {
         {
             // Some machines get no new events: those that were never added to the cluster, and those that do not know
             // of their removal yet.
-            let shown = self.machines[&leader].running.as_ref().expect("it leads").cluster.shown();
-            running.retain(|id| shown.members.iter().any(|member| member.id == *id));
+            let cluster_state = self.machines[&leader].running.as_ref().expect("it leads").cluster.current();
+            running.retain(|id| cluster_state.members.iter().any(|member| member.id == *id));
             if self.watchers[watcher].member().is_some_and(|member| !running.contains(&member)) {
                 self.watchers[watcher].disconnect();
             }

@@ -90,11 +90,11 @@ impl World {
     pub(super) fn replace(&mut self, id: u64) {
         let pause = self.around(Duration::from_secs(3)) + Duration::from_secs(2);
         if let Some(leader) = self.leader() {
-            let shown = self.machines[&leader].running.as_ref().expect("it leads").cluster.shown();
-            if shown.members.iter().any(|member| member.id == id) {
+            let cluster_state = self.machines[&leader].running.as_ref().expect("it leads").cluster.current();
+            if cluster_state.members.iter().any(|member| member.id == id) {
                 self.remove_member(leader, id);
             } else {
-                if (shown.members.len() as u64) < self.plan.members {
+                if (cluster_state.members.len() as u64) < self.plan.members {
                     self.add_member(leader, false);
                 }
                 self.machines.get_mut(&id).expect("it was started").is_refused = false;
@@ -109,7 +109,7 @@ impl World {
     fn is_well(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let leading = self.machines[&leader].running.as_ref().expect("it leads");
-        let shown = leading.cluster.shown();
+        let cluster_state = leading.cluster.current();
         let applied = leading.raft.status().applied;
         let follows = |id: &u64| {
             let running = self.machines.get(id).and_then(|machine| machine.running.as_ref());
@@ -118,8 +118,8 @@ impl World {
                 status.leader == leader && status.applied + 2 >= applied
             })
         };
-        shown.members.len() as u64 >= self.plan.members
-            && shown.members.iter().all(|member| !member.is_learner && follows(&member.id))
+        cluster_state.members.len() as u64 >= self.plan.members
+            && cluster_state.members.iter().all(|member| !member.is_learner && follows(&member.id))
             && self
                 .machines
                 .values()

@@ -121,12 +121,12 @@ impl World {
     /// learner, and is then promoted.
     fn change_membership(&mut self, id: u64) {
         let Some(leader) = self.leader() else { return };
-        let shown = self.machines[&leader].running.as_ref().expect("it leads").cluster.shown();
-        if let Some(learner) = shown.members.iter().find(|member| member.is_learner) {
+        let cluster_state = self.machines[&leader].running.as_ref().expect("it leads").cluster.current();
+        if let Some(learner) = cluster_state.members.iter().find(|member| member.is_learner) {
             let json = member_json(learner);
             let promotion = format!("{},\"isPromote\":true}}", json.trim_end_matches('}'));
             self.propose_change(leader, ConfChangeType::ConfChangeAddNode, learner.id, Some(promotion));
-        } else if shown.members.len() as u64 > self.plan.members {
+        } else if cluster_state.members.len() as u64 > self.plan.members {
             self.remove_member(leader, id);
         } else {
             let is_learner = self.rng.random_bool(0.5);

@@ -336,7 +336,7 @@ pub(super) struct Observed {
 }
 
 impl StateMachine for Observed {
-    fn applied(&self) -> raft::Applied {
+    fn applied(&self) -> raft::AppliedPosition {
         self.replica.applied()
     }
 

@@ -6,11 +6,11 @@ impl World {
     /// Checks that all members have the same data, that it matches the log, and that no watcher has missed an event.
     pub(super) fn check_rest(&self) {
         let leader = self.leader().expect("a healed cluster has a leader");
-        let shown = self.machines[&leader].running.as_ref().expect("it leads").cluster.shown();
+        let cluster_state = self.machines[&leader].running.as_ref().expect("it leads").cluster.current();
         let model = &self.judge.model;
         let everything = model.range(b"\0", b"\0", i64::MAX);
         let mut hashes = Vec::new();
-        for member in &shown.members {
+        for member in &cluster_state.members {
             let id = member.id;
             let running = self.machines[&id].running.as_ref().unwrap_or_else(|| panic!("member {id:x} does not run"));
             let status = running.raft.status();

@@ -298,7 +298,7 @@ impl World {
         let before = machine.disk.mutations();
         let Some(running) = &mut machine.running else { return };
         let driver = &mut running.driver;
-        let result = unless_trapped(|| driver.turn_now().and_then(|_| driver.rest()));
+        let result = unless_trapped(|| driver.run_once_now().and_then(|_| driver.prepare_to_sleep()));
         let has_written = machine.disk.mutations() > before;
         self.see(id);
         let rests_until = match result {

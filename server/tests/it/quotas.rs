@@ -68,7 +68,7 @@ async fn fill(nodes: Arc<Vec<Node>>, writer: usize) -> usize {
 #[tokio::test]
 async fn one_member_holds_exactly_what_it_may_and_lets_everything_else_pass() {
     let node = Node::start().await;
-    node.member.hold_quotas("p", &objects(100)).await.unwrap();
+    node.member.store_quotas("p", &objects(100)).await.unwrap();
     let nodes = Arc::new(vec![node]);
     let writers = (0..32).map(|writer| tokio::spawn(fill(nodes.clone(), writer)));
     let acknowledged: usize = futures::future::join_all(writers).await.into_iter().map(Result::unwrap).sum();
@@ -94,7 +94,7 @@ async fn one_member_holds_exactly_what_it_may_and_lets_everything_else_pass() {
 #[tokio::test]
 async fn quotas_outlive_restarts_and_crashes_and_end_with_their_record() {
     let node = Node::start().await;
-    node.member.hold_quotas("p", &objects(3)).await.unwrap();
+    node.member.store_quotas("p", &objects(3)).await.unwrap();
     for n in 0..3 {
         node.put(put(&format!("/q/{n}"), "v")).await.unwrap();
     }
@@ -105,9 +105,9 @@ async fn quotas_outlive_restarts_and_crashes_and_end_with_their_record() {
     let node = node.restart().await;
     assert!(is_exceeded(node.put(put("/q/4", "")).await));
     let revision = node.revision().await;
-    node.member.hold_quotas("p", &objects(3)).await.unwrap();
+    node.member.store_quotas("p", &objects(3)).await.unwrap();
     assert_eq!(node.revision().await, revision, "what is held already is not written again");
-    node.member.hold_quotas("p", &[]).await.unwrap();
+    node.member.store_quotas("p", &[]).await.unwrap();
     node.put(put("/q/4", "")).await.unwrap();
 }
 
@@ -120,7 +120,7 @@ async fn bytes_and_revisions_are_counted() {
     node.put(sized("/u/old", 10)).await.unwrap();
     let lines = "  - {name: bytes, prefix: /b/, hard: {bytes: 100, objectBytes: 70}}\n  \
                  - {name: revisions, prefix: /u/, hard: {uncompactedBytes: 100}}\n";
-    node.member.hold_quotas("p", &quotas(lines)).await.unwrap();
+    node.member.store_quotas("p", &quotas(lines)).await.unwrap();
 
     assert!(is_exceeded(node.put(sized("/b/new", 41)).await));
     assert!(is_exceeded(node.put(sized("/b/old", 71)).await));
@@ -161,7 +161,7 @@ async fn of_all_records_no_more_quotas_are_held_than_a_member_keeps() {
     let node = Node::start().await;
     for policy in ["a", "b"] {
         let line = |n| format!("  - {{name: {policy}{n}, prefix: /{policy}/{n:03}/, hard: {{objects: 1}}}}\n");
-        node.member.hold_quotas(policy, &quotas(&(0..600).map(line).collect::<String>())).await.unwrap();
+        node.member.store_quotas(policy, &quotas(&(0..600).map(line).collect::<String>())).await.unwrap();
     }
     for (prefix, is_held) in [("/a/599/", true), ("/b/399/", true), ("/b/400/", false)] {
         node.put(put(&format!("{prefix}1"), "")).await.unwrap();
@@ -173,10 +173,10 @@ async fn of_all_records_no_more_quotas_are_held_than_a_member_keeps() {
 async fn a_quota_for_everything_can_be_raised() {
     let node = Node::start().await;
     let everything = |most: usize| quotas(&format!("  - {{name: all, prefix: \"\", hard: {{objects: {most}}}}}\n"));
-    node.member.hold_quotas("p", &everything(2)).await.unwrap();
+    node.member.store_quotas("p", &everything(2)).await.unwrap();
     node.put(put("a", "")).await.unwrap();
     assert!(is_exceeded(node.put(put("b", "")).await), "the record is an object too");
-    node.member.hold_quotas("p", &everything(3)).await.unwrap();
+    node.member.store_quotas("p", &everything(3)).await.unwrap();
     node.put(put("b", "")).await.unwrap();
 }
 
@@ -184,7 +184,7 @@ async fn a_quota_for_everything_can_be_raised() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_holds_exactly_what_it_may_whoever_leads() {
     let cluster = Cluster::start(3, |_| {}).await;
-    cluster.nodes[0].member.hold_quotas("p", &objects(400)).await.unwrap();
+    cluster.nodes[0].member.store_quotas("p", &objects(400)).await.unwrap();
     // A member that has not heard of a quota yet cannot ask for it.
     cluster.agree().await;
     let leader = cluster.leader().await;

@@ -96,11 +96,11 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     // With auth enabled, only users get the list. Without it, the members that a gateway knows are counted.
     let behind = facts.endpoints.iter().map(|endpoint| endpoint.upstream().len()).max().filter(|known| *known > 0);
     let voters = listed.or(behind)?;
-    let bearable = voters.saturating_sub(1) / 2;
+    let tolerated = voters.saturating_sub(1) / 2;
     let down = down_members(facts);
     if let Some(first) = down.first() {
         let names: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
-        let more = match bearable.checked_sub(down.len()) {
+        let more = match tolerated.checked_sub(down.len()) {
             None => "without a majority, no write is accepted".to_owned(),
             Some(0) => "if one more fails, no write is accepted".to_owned(),
             Some(more) => format!("{more} more may fail"),
@@ -118,10 +118,10 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     } else if let Some(member) = unstarted {
         warn("members", format!("member {:x} was added and never started", member.id), next)
     } else if voters.is_multiple_of(2) {
-        let evidence = format!("{voters} voters tolerate the loss of {bearable}, no more than {} would", voters - 1);
+        let evidence = format!("{voters} voters tolerate the loss of {tolerated}, no more than {} would", voters - 1);
         warn("members", evidence, next)
     } else {
-        pass("members", format!("{voters} voters tolerate the loss of {bearable}"))
+        pass("members", format!("{voters} voters tolerate the loss of {tolerated}"))
     })
 }
 
@@ -155,7 +155,7 @@ pub(super) fn elections(facts: &Facts) -> Finding {
 
 /// Releases that fixed a loss of data: the version and what it fixed. Older patch releases of the same minor version
 /// are affected.
-const MENDED: [(u64, u64, u64, &str); 3] = [
+const FIXED_RELEASES: [(u64, u64, u64, &str); 3] = [
     (3, 4, 22, "3.4.22 fixes data loss after a crash during defragmentation"),
     (3, 5, 3, "3.5.0 to 3.5.2 can corrupt data after a crash"),
     (3, 5, 6, "3.5.3 to 3.5.5 fix more inconsistencies"),
@@ -177,7 +177,7 @@ pub(super) fn versions(facts: &Facts) -> Finding {
                 ctl(facts, "endpoint status -w table"),
             );
         }
-        if let Some((.., why)) = MENDED.iter().find(|(a, b, c, _)| (major, minor) == (*a, *b) && patch < *c) {
+        if let Some((.., why)) = FIXED_RELEASES.iter().find(|(a, b, c, _)| (major, minor) == (*a, *b) && patch < *c) {
             return warn(
                 "versions",
                 format!("{version}: {why}; upgrade to the newest patch release, members one by one"),

@@ -65,16 +65,17 @@ pub(super) fn log(log: &Log) -> Finding {
     if let Some(error) = &log.unread {
         return fail("log", format!("{path}: {error}"), format!("ls -la {path}"));
     }
-    let telling: Vec<String> = log.telling.iter().map(|(meaning, count)| format!("{count} of {meaning}")).collect();
-    let telling = if telling.is_empty() { String::new() } else { format!("; notable lines: {}", telling.join(", ")) };
+    let problems: Vec<String> = log.problems.iter().map(|(meaning, count)| format!("{count} of {meaning}")).collect();
+    let problems =
+        if problems.is_empty() { String::new() } else { format!("; notable lines: {}", problems.join(", ")) };
     match &log.last_error {
         Some(last) => {
             let next = format!(r#"grep -E '"level":"(error|fatal|panic)"|[EC] \|' {path}"#);
-            warn("log", format!("{} errors in {} lines{telling}; the last: {last}", log.errors, log.lines), next)
+            warn("log", format!("{} errors in {} lines{problems}; the last: {last}", log.errors, log.lines), next)
         }
-        None if !log.telling.is_empty() => {
+        None if !log.problems.is_empty() => {
             let next = format!("grep -E 'took too long|slow|heartbeat|space exceeded|lost leader' {path}");
-            warn("log", format!("no errors in {} lines{telling}", log.lines), next)
+            warn("log", format!("no errors in {} lines{problems}", log.lines), next)
         }
         None => pass("log", format!("no errors in {} lines", log.lines)),
     }
@@ -94,8 +95,8 @@ pub(super) fn space(facts: &Facts) -> Finding {
         return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
     }
     let quota = |endpoint: &Endpoint, status: &Status| {
-        let told = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
-        status.quota.or(told.filter(|quota| *quota > 0.0).map(|quota| quota as u64)).unwrap_or(2 << 30)
+        let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
+        status.quota.or(reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64)).unwrap_or(2 << 30)
     };
     let fullest =
         statuses(facts).max_by_key(|(endpoint, status)| status.db_size * 1000 / quota(endpoint, status).max(1));
@@ -217,13 +218,13 @@ pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
 
 /// Checks the number of keys and revisions, because a database needs space for objects × size × revisions.
 pub(super) fn data(facts: &Facts) -> Finding {
-    let told = facts.endpoints.iter().find_map(|endpoint| {
+    let reported = facts.endpoints.iter().find_map(|endpoint| {
         let page = endpoint.page.as_ref()?;
         let compacted = page.sum("etcd_debugging_mvcc_compact_revision")?.max(0.0);
         let kept = page.sum("etcd_debugging_mvcc_current_revision")? - compacted;
         Some((page.sum("etcd_debugging_mvcc_keys_total")?, kept, compacted, endpoint.status.as_ref()?))
     });
-    let Some((keys, kept, compacted, status)) = told else {
+    let Some((keys, kept, compacted, status)) = reported else {
         let next = ctl(facts, "get '' --from-key --count-only -w fields");
         return skip("data", "no endpoint shows etcd_debugging_mvcc_ metrics", next);
     };

@@ -318,7 +318,7 @@ fn logs_backups_and_policies_are_judged() {
     assert_eq!(verdict("log", log(Log { lines: 5, ..Log::default() })), Verdict::Pass);
     let bad = Log { lines: 5, errors: 1, last_error: Some("bad".into()), ..Log::default() };
     assert_eq!(verdict("log", log(bad)), Verdict::Warn);
-    let slow = Log { lines: 5, telling: vec![("slow disk", 3)], ..Log::default() };
+    let slow = Log { lines: 5, problems: vec![("slow disk", 3)], ..Log::default() };
     assert!(found("log", log(slow)).evidence.contains("3 of slow disk"));
     assert_eq!(verdict("log", log(Log { unread: Some("no such file".into()), ..Log::default() })), Verdict::Fail);
     let backup = |newest| move |facts: &mut Facts| facts.backups = Some(Backup { dir: PathBuf::from("/b"), newest });

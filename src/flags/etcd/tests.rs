@@ -48,12 +48,12 @@ fn variables(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-fn outcome(asked: Result<Asked<ServerConfig>, Box<Failure>>) -> (Status, Vec<String>) {
+fn outcome(asked: Result<Invocation<ServerConfig>, Box<Failure>>) -> (Status, Vec<String>) {
     match asked {
-        Ok(Asked::Help) => (Status::Exit(0), vec!["help".to_owned()]),
-        Ok(Asked::Version) => (Status::Exit(0), vec!["version".to_owned()]),
-        Ok(Asked::Print(_)) => panic!("etcd has nothing to print"),
-        Ok(Asked::Run(_)) => (Status::Accepted("accepted".to_owned()), Vec::new()),
+        Ok(Invocation::Help) => (Status::Exit(0), vec!["help".to_owned()]),
+        Ok(Invocation::Version) => (Status::Exit(0), vec!["version".to_owned()]),
+        Ok(Invocation::Print(_)) => panic!("etcd has nothing to print"),
+        Ok(Invocation::Run(_)) => (Status::Accepted("accepted".to_owned()), Vec::new()),
         Err(failure) => (
             Status::Exit(failure.kind.exit_status()),
             failure.problems.into_iter().map(|problem| problem.text).collect(),
@@ -97,7 +97,7 @@ fn etcd_was_seen_to_do_the_same() {
 
 fn config(argv: &[&str], env: &[(&str, &str)]) -> (ServerConfig, Vec<Notice>) {
     match load(&strings(argv), &variables(env), None) {
-        Ok(Asked::Run(ready)) => (ready.config, ready.notices),
+        Ok(Invocation::Run(ready)) => (ready.config, ready.notices),
         other => panic!("{argv:?} {env:?}: {other:?}"),
     }
 }
@@ -200,12 +200,12 @@ fn a_file_silences_flags_and_variables() {
 #[test]
 fn listening_everywhere_advertises_the_default_host() {
     let load = |argv: &[&str]| load(&strings(argv), &[], Some("10.1.2.3".to_owned()));
-    let Ok(Asked::Run(ready)) = load(&["--name=m1", "--listen-peer-urls=http://0.0.0.0:23800"]) else {
+    let Ok(Invocation::Run(ready)) = load(&["--name=m1", "--listen-peer-urls=http://0.0.0.0:23800"]) else {
         panic!("accepted")
     };
     assert_eq!(ready.config.initial_advertise_peer_urls[0].as_str(), "http://10.1.2.3:23800");
     assert_eq!(ready.config.initial_cluster[0].1[0].as_str(), "http://10.1.2.3:23800");
-    let Ok(Asked::Run(ready)) = load(&["--name=m1"]) else { panic!("accepted") };
+    let Ok(Invocation::Run(ready)) = load(&["--name=m1"]) else { panic!("accepted") };
     assert_eq!(ready.config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
 }
 

@@ -21,13 +21,13 @@ pub(super) fn complete(
     settings: &mut Settings,
     origins: &mut [Origin],
 ) -> Result<(), String> {
-    let place = |name| flags.iter().position(|flag| flag.name == name).expect("invariant: the flag is in the table");
-    let own: Vec<String> = match origins[place("listen-client-urls")] {
+    let index_of = |name| flags.iter().position(|flag| flag.name == name).expect("invariant: the flag is in the table");
+    let own: Vec<String> = match origins[index_of("listen-client-urls")] {
         Origin::Default => vec![LISTEN.to_owned()],
         _ => settings.listen_client_urls.iter().map(|url| url.as_str().to_owned()).collect(),
     };
-    for (name, value) in said(Path::new(dir), &own) {
-        let index = place(name);
+    for (name, value) in read_settings(Path::new(dir), &own) {
+        let index = index_of(name);
         if origins[index] == Origin::Default {
             flags[index].slot.set(settings, &value).map_err(|error| format!("{dir}: --{name} {value}: {error}"))?;
             origins[index] = Origin::File(dir.to_owned());
@@ -38,7 +38,7 @@ pub(super) fn complete(
 
 /// Returns a value for each flag, read from the directory. If the API server already uses the gateway, its manifest
 /// contains one of the gateway's addresses `own`. Those are not used as upstream.
-fn said(dir: &Path, own: &[String]) -> Vec<(&'static str, String)> {
+fn read_settings(dir: &Path, own: &[String]) -> Vec<(&'static str, String)> {
     let manifest = fs::read_to_string(dir.join("manifests/kube-apiserver.yaml")).unwrap_or_default();
     let argument = |name: &str| {
         let lines = manifest.lines().filter_map(|line| line.trim().strip_prefix("- "));
@@ -70,12 +70,12 @@ fn said(dir: &Path, own: &[String]) -> Vec<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flags::{Asked, gateway::load};
+    use crate::flags::{Invocation, gateway::load};
 
     fn config(args: &[&str]) -> crate::flags::gateway::GatewayConfig {
         let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
         match load(&args, &Vec::new()) {
-            Ok(Asked::Run(ready)) => ready.config,
+            Ok(Invocation::Run(ready)) => ready.config,
             Ok(_) => panic!("{args:?} runs nothing"),
             Err(failure) => panic!("{args:?}: {:?}", failure.problems),
         }

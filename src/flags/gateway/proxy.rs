@@ -6,7 +6,7 @@
 use super::{KEEPALIVE_MIN, Settings};
 use crate::{
     flags::{
-        Asked, Environment, Failure, FailureKind, Notice, Problem,
+        Environment, Failure, FailureKind, Invocation, Notice, Problem,
         gateway::GatewayConfig,
         go::{self, Duration},
         layered::{self, Layered, Origin, Sources},
@@ -85,11 +85,11 @@ fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
 }
 
 /// Reads the configuration. `args` are the arguments after `grpc-proxy start`.
-pub fn load(args: &[String], env: &Environment) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
     let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
-        return Ok(Asked::Help);
+        return Ok(Invocation::Help);
     }
     for (flag, _) in flags.iter().zip(&origins).filter(|(_, origin)| **origin != Origin::Default) {
         if let Some(because) = flag.unused() {
@@ -170,7 +170,7 @@ mod tests {
     fn load(args: &[&str]) -> Result<(GatewayConfig, Vec<Notice>), Vec<String>> {
         let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
         match super::load(&args, &[]) {
-            Ok(Asked::Run(ready)) => Ok((ready.config, ready.notices)),
+            Ok(Invocation::Run(ready)) => Ok((ready.config, ready.notices)),
             Ok(other) => panic!("{args:?} runs nothing: {other:?}"),
             Err(failure) => Err(failure.problems.into_iter().map(|problem| problem.text).collect()),
         }

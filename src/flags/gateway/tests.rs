@@ -1,7 +1,7 @@
 use super::*;
-use crate::flags::Asked;
+use crate::flags::Invocation;
 
-fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
     let env: Vec<_> = env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     super::load(&args, &env)
@@ -9,7 +9,7 @@ fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Asked<GatewayConfig>, Box
 
 fn config(args: &[&str], env: &[(&str, &str)]) -> GatewayConfig {
     match load(args, env) {
-        Ok(Asked::Run(ready)) => ready.config,
+        Ok(Invocation::Run(ready)) => ready.config,
         other => panic!("{args:?} {env:?}: {other:?}"),
     }
 }
@@ -53,7 +53,7 @@ fn a_flag_wins_over_our_variable_and_that_over_etcdctls_and_that_over_the_file()
 #[test]
 fn the_printed_configuration_tells_origins_and_can_be_read_again() {
     let args = ["--endpoints=a:1", "--print-config", "--cors=*", "--log-outputs=stderr,/tmp/a b"];
-    let Ok(Asked::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
+    let Ok(Invocation::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
     let line = |key: &str| text.lines().find(|line| line.starts_with(&format!("{key}:"))).expect("a line").to_owned();
     assert!(line("endpoints").ends_with("# command line"));
     assert!(line("log-level").ends_with("# FOREBAY_LOG_LEVEL"));
@@ -134,7 +134,7 @@ fn an_unknown_key_is_an_error_and_an_unknown_variable_a_warning() {
     let failure = load(&[&format!("--config-file={}", path.display())], &[]).expect_err("refused");
     assert_eq!(failure.problems[0].text, format!("{}: unknown key \"endpoint\"", path.display()));
     assert_eq!(failure.problems[0].hint.as_deref(), Some("did you mean endpoints?"));
-    let Ok(Asked::Run(ready)) = load(&["--endpoints=a:1"], &[("FOREBAY_LOGLEVEL", "debug")]) else {
+    let Ok(Invocation::Run(ready)) = load(&["--endpoints=a:1"], &[("FOREBAY_LOGLEVEL", "debug")]) else {
         panic!("accepted")
     };
     assert!(ready.notices[0].fields.contains(&("did-you-mean", "FOREBAY_LOG_LEVEL".to_owned())));

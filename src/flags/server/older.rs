@@ -4,7 +4,7 @@
 use super::settings::Settings;
 use crate::flags::{
     go,
-    table::{Flag, Kind, Slot, Today},
+    table::{Flag, Kind, Replacement, Slot},
 };
 
 /// Their heading on the help page.
@@ -37,13 +37,13 @@ const NO_V2_PROXY: &str = "leave it out, the etcd v2 proxy is not supported";
 /// Returns the rows for older flags. `current` are the rows of etcd 3.7.
 #[rustfmt::skip] // keeps one flag per row
 pub(super) fn flags(current: &[Flag<Settings>]) -> Vec<Flag<Settings>> {
-    let older = |name, slot, today| Flag { today: Some(today), ..Flag::new(OLDER, name, slot, "") };
-    let renamed = |name, today| {
-        let same = current.iter().find(|flag| flag.name == today).expect("invariant: the flag of today is in the table");
-        older(name, same.slot, Today::Flag(same.name))
+    let older = |name, slot, replacement| Flag { replacement: Some(replacement), ..Flag::new(OLDER, name, slot, "") };
+    let renamed = |name, replacement| {
+        let same = current.iter().find(|flag| flag.name == replacement).expect("invariant: the replacement is a flag");
+        older(name, same.slot, Replacement::Flag(same.name))
     };
-    let gate = |name, set, advice| older(name, Slot::Other(Kind::Bool, set), Today::Advice(advice));
-    let ignored = |name, kind, advice| older(name, Slot::Unused(kind, ""), Today::Advice(advice));
+    let gate = |name, set, advice| older(name, Slot::Other(Kind::Bool, set), Replacement::Advice(advice));
+    let ignored = |name, kind, advice| older(name, Slot::Unused(kind, ""), Replacement::Advice(advice));
     let mut flags: Vec<Flag<Settings>> = (EXPERIMENTAL.iter())
         .map(|name| renamed(name, name.strip_prefix("experimental-").expect("invariant: all begin so")))
         .map(|flag| match flag.name {
@@ -59,16 +59,16 @@ pub(super) fn flags(current: &[Flag<Settings>]) -> Vec<Flag<Settings>> {
         gate("experimental-enable-lease-checkpoint-persist", |s, on| s.feature_gates.add(&format!("LeaseCheckpointPersist={on}")), "write --feature-gates=LeaseCheckpointPersist=true"),
         gate("experimental-stop-grpc-service-on-defrag", |s, on| s.feature_gates.add(&format!("StopGRPCServiceOnDefrag={on}")), "write --feature-gates=StopGRPCServiceOnDefrag=true"),
         gate("experimental-txn-mode-write-with-shared-buffer", |s, on| s.feature_gates.add(&format!("TxnModeWriteWithSharedBuffer={on}")), "write --feature-gates=TxnModeWriteWithSharedBuffer=true"),
-        older("debug", Slot::Other(Kind::Bool, debug), Today::Advice("write --log-level=debug")),
+        older("debug", Slot::Other(Kind::Bool, debug), Replacement::Advice("write --log-level=debug")),
         renamed("log-output", "log-outputs"),
         ignored("experimental-backend-bbolt-freelist-type", Kind::Text, "leave it out, the database engine has no such option"),
         ignored("log-package-levels", Kind::Text, "use --log-level, which applies to all packages"),
-        older("discovery", Slot::Text(|s| &mut s.discovery_url), Today::Advice("list the members in --initial-cluster")),
+        older("discovery", Slot::Text(|s| &mut s.discovery_url), Replacement::Advice("list the members in --initial-cluster")),
         ignored("discovery-proxy", Kind::Text, "leave it out, the discovery service is not built in"),
         ignored("enable-v2", Kind::Bool, "leave it out, the etcd v2 API is not served"),
         ignored("experimental-enable-v2v3", Kind::Text, "leave it out, the etcd v2 API is not served"),
         ignored("next-cluster-version-compatible", Kind::Bool, "leave it out, members of the next release may join"),
-        older("proxy", Slot::Other(Kind::Choice(&["off", "readonly", "on"]), proxy), Today::Advice(NO_V2_PROXY)),
+        older("proxy", Slot::Other(Kind::Choice(&["off", "readonly", "on"]), proxy), Replacement::Advice(NO_V2_PROXY)),
         ignored("proxy-failure-wait", Kind::Uint, NO_V2_PROXY),
         ignored("proxy-refresh-interval", Kind::Uint, NO_V2_PROXY),
         ignored("proxy-dial-timeout", Kind::Uint, NO_V2_PROXY),

@@ -25,7 +25,7 @@ use crate::{
 
 /// The settings and their sources.
 #[derive(Clone, Debug)]
-pub struct Said {
+pub struct SourcedSettings {
     pub settings: Settings,
     /// The flags that were given in any source.
     pub given: BTreeSet<&'static str>,
@@ -43,13 +43,13 @@ const MIN_RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Problems and log lines that the rules have found so far.
-struct Found {
+struct Findings {
     problems: Vec<Problem>,
     notices: Vec<Notice>,
     kind: FailureKind,
 }
 
-impl Found {
+impl Findings {
     fn problem(&mut self, text: impl Into<String>, hint: impl Into<String>) {
         self.problems.push(Problem::new(text).hint(hint));
     }
@@ -60,44 +60,44 @@ impl Found {
 }
 
 /// Validates the settings and reports all problems at once.
-pub fn validate(mut said: Said) -> Verdict {
-    let mut found = Found { problems: Vec::new(), notices: Vec::new(), kind: FailureKind::Invalid };
-    complete::complete(&mut said, &mut found);
-    let log = rules::log(&said, &mut found);
-    rules::addresses(&said, &mut found);
-    rules::bootstrap(&said, &mut found);
-    rules::timing(&said, &mut found);
-    rules::advertised(&said, &mut found);
-    let auto_compaction = compaction::auto_compaction(&said.settings).unwrap_or_else(|problem| {
-        found.problems.push(problem);
+pub fn validate(mut input: SourcedSettings) -> Verdict {
+    let mut findings = Findings { problems: Vec::new(), notices: Vec::new(), kind: FailureKind::Invalid };
+    complete::complete(&mut input, &mut findings);
+    let log = rules::log(&input, &mut findings);
+    rules::addresses(&input, &mut findings);
+    rules::bootstrap(&input, &mut findings);
+    rules::timing(&input, &mut findings);
+    rules::advertised(&input, &mut findings);
+    let auto_compaction = compaction::auto_compaction(&input.settings).unwrap_or_else(|problem| {
+        findings.problems.push(problem);
         None
     });
-    let auth_token = tokens::auth_token(&said.settings).map(|(auth_token, unknown)| {
+    let auth_token = tokens::auth_token(&input.settings).map(|(auth_token, unknown)| {
         for option in unknown {
-            found.notice(Notice::new(Level::Warn, "unknown JWT options").with("key", option));
+            findings.notice(Notice::new(Level::Warn, "unknown JWT options").with("key", option));
         }
         auth_token
     });
     let auth_token = auth_token.unwrap_or_else(|problem| {
-        found.problems.push(problem);
+        findings.problems.push(problem);
         AuthToken::None
     });
-    rules::checks(&said, &mut found);
-    let (tls_min_version, tls_max_version) = rules::tls_versions(&said, &mut found);
-    rules::certificates(&said, &mut found);
-    rules::authorities(&said, &mut found);
-    let initial_cluster = rules::initial_cluster(&said, &mut found);
-    let tracing = said.settings.tracing.validate().unwrap_or_else(|problem| {
-        found.problems.push(problem);
+    rules::checks(&input, &mut findings);
+    let (tls_min_version, tls_max_version) = rules::tls_versions(&input, &mut findings);
+    rules::certificates(&input, &mut findings);
+    rules::authorities(&input, &mut findings);
+    let initial_cluster = rules::initial_cluster(&input, &mut findings);
+    let tracing = input.settings.tracing.validate().unwrap_or_else(|problem| {
+        findings.problems.push(problem);
         None
     });
-    let memory_limit = rules::memory_limit(&said, &mut found);
-    remarks::remarks(&said, &mut found);
-    if !found.problems.is_empty() {
-        return Err((found.kind, found.problems));
+    let memory_limit = rules::memory_limit(&input, &mut findings);
+    remarks::remarks(&input, &mut findings);
+    if !findings.problems.is_empty() {
+        return Err((findings.kind, findings.problems));
     }
 
-    let s = said.settings;
+    let s = input.settings;
     let config = ServerConfig {
         data_dir: PathBuf::from(&s.data_dir),
         wal_dir: path(&s.wal_dir),
@@ -183,7 +183,7 @@ pub fn validate(mut said: Said) -> Verdict {
         log,
         tracing,
     };
-    Ok((config, found.notices))
+    Ok((config, findings.notices))
 }
 
 /// Returns the interval of progress notifications, by etcd's rules for `--watch-progress-notify-interval`.

@@ -7,7 +7,7 @@ use super::{
     freelist::PageRun,
     node::Leaf,
     page::{self, BUCKET_HEADER, BucketValue},
-    sink::{Sink, Staged},
+    sink::{Sink, StagedPages},
     store::Pages,
     tree::Tree,
     write::Writer,
@@ -29,7 +29,7 @@ const WEIGHT_MAX: usize = 4 << 20;
 
 /// A bucket that the write transaction has opened.
 #[derive(Debug)]
-pub(super) struct Opened {
+pub(super) struct OpenBucket {
     name: Vec<u8>,
     sequence: u64,
     tree: Tree,
@@ -39,10 +39,10 @@ pub(super) struct Opened {
     weight: usize,
     /// Set while the tree is being written. It stays set after an error, and then the transaction cannot commit.
     broken: bool,
-    nested: Vec<Opened>,
+    nested: Vec<OpenBucket>,
 }
 
-impl Opened {
+impl OpenBucket {
     pub(super) fn new(name: Vec<u8>, sequence: u64, tree: Tree) -> Self {
         Self { name, sequence, tree, fill: DEFAULT_FILL, changed: false, weight: 0, broken: false, nested: Vec::new() }
     }
@@ -131,12 +131,12 @@ impl Opened {
 #[derive(Debug)]
 pub struct BucketMut<'t> {
     writer: &'t mut Writer,
-    staged: &'t mut Staged,
-    bucket: &'t mut Opened,
+    staged: &'t mut StagedPages,
+    bucket: &'t mut OpenBucket,
 }
 
 impl<'t> BucketMut<'t> {
-    pub(super) fn new(writer: &'t mut Writer, staged: &'t mut Staged, bucket: &'t mut Opened) -> Self {
+    pub(super) fn new(writer: &'t mut Writer, staged: &'t mut StagedPages, bucket: &'t mut OpenBucket) -> Self {
         Self { writer, staged, bucket }
     }
 
@@ -215,7 +215,7 @@ impl<'t> BucketMut<'t> {
         Leaf::empty().write_inline(&mut value);
         let mut pages = Pages::new(&self.writer.store, self.staged.high_water);
         self.bucket.tree.put(&mut pages, name, &value, page::BUCKET)?;
-        let mut created = Opened::new(name.to_vec(), 0, Tree::empty());
+        let mut created = OpenBucket::new(name.to_vec(), 0, Tree::empty());
         (self.bucket.changed, created.changed) = (true, true);
         self.bucket.nested.push(created);
         let last = self.bucket.nested.len() - 1;

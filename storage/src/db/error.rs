@@ -89,12 +89,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A defect of a page, before the page's number and file are known.
 #[derive(Debug)]
-pub(super) struct Flaw {
+pub(super) struct PageDefect {
     pub(super) expected: &'static str,
     pub(super) found: String,
 }
 
-impl Flaw {
+impl PageDefect {
     pub(super) fn new(expected: &'static str, found: impl Into<String>) -> Self {
         Self { expected, found: found.into() }
     }

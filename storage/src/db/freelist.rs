@@ -78,7 +78,7 @@ impl PageSet {
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingFree {
     run: PageRun,
     /// The transaction that wrote the pages. 0 if it is unknown, or if no reader was open at that time.
     born: u64,
@@ -86,7 +86,7 @@ struct Pending {
     died: u64,
 }
 
-impl Pending {
+impl PendingFree {
     /// Returns true if an open reader can see the pages, because it began at a state from `born` up to, but not
     /// including, `died`.
     fn is_seen(&self, pins: &Pins) -> bool {
@@ -101,7 +101,7 @@ pub(super) struct Freelist {
     lowest: u64,
     /// No run of `.0` free pages begins below page `.1`. This saves searching the same gaps for every large value.
     large: (u64, u64),
-    pending: Vec<Pending>,
+    pending: Vec<PendingFree>,
     /// The index of the first item of `pending` that has not been compared with the open readers yet.
     unchecked: usize,
     /// The number of closed readers when all of `pending` was last checked.
@@ -174,7 +174,7 @@ impl Freelist {
     pub(super) fn commit(&mut self, txid: u64, written: &[PageRun], freed: &[PageRun], readers: bool) {
         for run in freed {
             let born = self.born.remove(&run.page).unwrap_or(0);
-            self.pending.push(Pending { run: *run, born, died: txid });
+            self.pending.push(PendingFree { run: *run, born, died: txid });
         }
         if readers {
             self.born.extend(written.iter().map(|run| (run.page, txid)));

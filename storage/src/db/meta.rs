@@ -15,7 +15,7 @@
 //! | 48 | 8 | transaction id |
 //! | 56 | 8 | FNV-1a 64 of the 56 bytes before |
 
-use super::error::Flaw;
+use super::error::PageDefect;
 use super::page::{self, Header};
 
 /// The value of `freelist` in a file without a freelist. etcd's files never have one.
@@ -48,25 +48,25 @@ impl Meta {
     }
 
     /// Reads a meta page from its first bytes.
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, Flaw> {
+    pub(super) fn read(bytes: &[u8]) -> Result<Self, PageDefect> {
         let Some(fields) = bytes.get(page::HEADER..META_LENGTH) else {
-            return Err(Flaw::new("a meta page", format!("{} bytes", bytes.len())));
+            return Err(PageDefect::new("a meta page", format!("{} bytes", bytes.len())));
         };
         let u32_at = |at: usize| page::u32_at(fields, at);
         let u64_at = |at: usize| page::u64_at(fields, at);
         if u32_at(0) != MAGIC {
-            return Err(Flaw::new("magic 0xed0cdaed", format!("{:#010x}", u32_at(0))));
+            return Err(PageDefect::new("magic 0xed0cdaed", format!("{:#010x}", u32_at(0))));
         }
         if u32_at(4) != VERSION {
-            return Err(Flaw::new("version 2", format!("version {}", u32_at(4))));
+            return Err(PageDefect::new("version 2", format!("version {}", u32_at(4))));
         }
         let sum = fnv1a(&fields[..CHECKSUMMED]);
         if u64_at(56) != sum {
-            return Err(Flaw::new("a matching checksum", format!("{:#018x}, computed {sum:#018x}", u64_at(56))));
+            return Err(PageDefect::new("a matching checksum", format!("{:#018x}, computed {sum:#018x}", u64_at(56))));
         }
         let page_size = u32_at(8) as usize;
         if !PAGE_SIZES.contains(&page_size) || !page_size.is_power_of_two() {
-            return Err(Flaw::new("a page size of 1 to 64 KiB", page_size.to_string()));
+            return Err(PageDefect::new("a page size of 1 to 64 KiB", page_size.to_string()));
         }
         let meta = Self {
             page_size,
@@ -78,7 +78,7 @@ impl Meta {
         };
         // This limit ensures that `page * page_size` is always a valid file offset.
         if meta.high_water < 4 || meta.high_water > i64::MAX as u64 / page_size as u64 {
-            return Err(Flaw::new("a high-water page inside a file", meta.high_water.to_string()));
+            return Err(PageDefect::new("a high-water page inside a file", meta.high_water.to_string()));
         }
         Ok(meta)
     }

@@ -83,11 +83,11 @@ impl Default for Options {
 /// An open database file. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Db {
-    shared: Arc<Shared>,
+    shared: Arc<DbInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DbInner {
     path: PathBuf,
     options: Options,
     /// The file that new readers read. A defragmentation replaces it.
@@ -157,7 +157,7 @@ impl Db {
 
     fn new(path: PathBuf, options: Options, writer: Writer, locked: Option<LockedDataDir>) -> Self {
         let store = Mutex::new(writer.store.clone());
-        Self { shared: Arc::new(Shared { path, options, store, writer: Mutex::new(writer), _locked: locked }) }
+        Self { shared: Arc::new(DbInner { path, options, store, writer: Mutex::new(writer), _locked: locked }) }
     }
 
     #[must_use]
@@ -218,7 +218,7 @@ impl Db {
     ///
     /// Reads the whole file, as [`Db::open_showing`] does. The file must be durable and on the same file system.
     pub fn open_replacement(&self, from: PathBuf, bucket: &[u8], leaf: &mut dyn FnMut(Leaf)) -> Result<Replacement> {
-        let Shared { path, options, .. } = &*self.shared;
+        let DbInner { path, options, .. } = &*self.shared;
         let file = lock_db(&*options.disk, &from)?;
         let writer = open_writer(file, &from, path, options, Some(LeafVisitor { bucket, leaf }))?;
         Ok(Replacement { from, writer })

@@ -130,8 +130,13 @@ impl Leaf {
     pub(super) fn from_page(page: Page, origin: Option<PageRun>) -> Self {
         let items: Vec<Item> = (0..page.count())
             .map(|index| {
-                let place = page.place(index);
-                Item { at: place.key_at, key_size: place.key_size, value_size: place.value_size, flags: place.flags }
+                let position = page.position(index);
+                Item {
+                    at: position.key_at,
+                    key_size: position.key_size,
+                    value_size: position.value_size,
+                    flags: position.flags,
+                }
             })
             .collect();
         let size = page::HEADER + items.iter().map(|item| item.size()).sum::<usize>();
@@ -166,13 +171,13 @@ impl Leaf {
         }
     }
 
-    pub(super) fn put(&mut self, place: Result<usize, usize>, key: &[u8], value: &[u8], flags: u32) {
+    pub(super) fn put(&mut self, position: Result<usize, usize>, key: &[u8], value: &[u8], flags: u32) {
         let item = Item { at: self.bytes.len(), key_size: key.len() as u32, value_size: value.len() as u32, flags };
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
         self.size += item.size();
         self.dirty = true;
-        match place {
+        match position {
             Ok(index) => {
                 self.size -= self.items[index].size();
                 self.items[index] = item;
@@ -260,8 +265,8 @@ impl Branch {
     fn from_page(page: Page, origin: Option<PageRun>) -> Self {
         let items = (0..page.count())
             .map(|index| {
-                let place = page.place(index);
-                Pointer { key_at: place.key_at, key_size: place.key_size, child: Child::Page(page.child(index)) }
+                let position = page.position(index);
+                Pointer { key_at: position.key_at, key_size: position.key_size, child: Child::Page(page.child(index)) }
             })
             .collect();
         Self { bytes: page.into_vec(), items, origin, dirty: false, shrunk: false }

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 
-use super::error::Flaw;
+use super::error::PageDefect;
 
 pub(super) const HEADER: usize = 16;
 pub(super) const ELEMENT: usize = 16;
@@ -79,29 +79,29 @@ pub(super) struct Page {
 
 impl Page {
     /// Parses a page with its overflow pages. The order of the keys is not checked here but when the tree is walked.
-    pub(super) fn parse(bytes: Bytes) -> Result<Self, Flaw> {
+    pub(super) fn parse(bytes: Bytes) -> Result<Self, PageDefect> {
         if bytes.len() < HEADER {
-            return Err(Flaw::new("a page header", format!("{} bytes", bytes.len())));
+            return Err(PageDefect::new("a page header", format!("{} bytes", bytes.len())));
         }
         let header = Header::read(&bytes);
         let kind = match header.flags {
             BRANCH => Kind::Branch,
             LEAF => Kind::Leaf,
-            flags => return Err(Flaw::new("a branch or leaf page", format!("flags {flags:#x}"))),
+            flags => return Err(PageDefect::new("a branch or leaf page", format!("flags {flags:#x}"))),
         };
         let page = Self { kind, count: usize::from(header.count), bytes };
         if HEADER + page.count * ELEMENT > page.bytes.len() {
-            return Err(Flaw::new("elements inside the page", format!("{} elements", page.count)));
+            return Err(PageDefect::new("elements inside the page", format!("{} elements", page.count)));
         }
         if kind == Kind::Branch && page.count == 0 {
-            return Err(Flaw::new("a branch page with children", "none"));
+            return Err(PageDefect::new("a branch page with children", "none"));
         }
         for index in 0..page.count {
-            let place = page.place(index);
+            let position = page.position(index);
             // A u64 can hold the sum of a usize offset and any three u32.
-            let end = place.key_at as u64 + u64::from(place.key_size) + u64::from(place.value_size);
+            let end = position.key_at as u64 + u64::from(position.key_size) + u64::from(position.value_size);
             if end > page.bytes.len() as u64 {
-                return Err(Flaw::new("elements inside the page", format!("element {index} ending at {end}")));
+                return Err(PageDefect::new("elements inside the page", format!("element {index} ending at {end}")));
             }
         }
         Ok(page)
@@ -120,7 +120,7 @@ impl Page {
     }
 
     /// The position of the element's key and value in the page.
-    pub(super) fn place(&self, index: usize) -> ElementPosition {
+    pub(super) fn position(&self, index: usize) -> ElementPosition {
         debug_assert!(index < self.count);
         let element = HEADER + index * ELEMENT;
         let word = |n: usize| u32_at(&self.bytes, element + n * 4);
@@ -138,22 +138,22 @@ impl Page {
     }
 
     pub(super) fn key(&self, index: usize) -> &[u8] {
-        let place = self.place(index);
-        &self.bytes[place.key_at..place.value_at()]
+        let position = self.position(index);
+        &self.bytes[position.key_at..position.value_at()]
     }
 
     pub(super) fn key_and_value(&self, index: usize) -> (&[u8], &[u8]) {
-        let place = self.place(index);
-        (&self.bytes[place.key_at..place.value_at()], &self.bytes[place.value_at()..place.end()])
+        let position = self.position(index);
+        (&self.bytes[position.key_at..position.value_at()], &self.bytes[position.value_at()..position.end()])
     }
 
     pub(super) fn is_bucket(&self, index: usize) -> bool {
-        self.kind == Kind::Leaf && self.place(index).flags & BUCKET != 0
+        self.kind == Kind::Leaf && self.position(index).flags & BUCKET != 0
     }
 
     pub(super) fn value_bytes(&self, index: usize) -> Bytes {
-        let place = self.place(index);
-        self.bytes.slice(place.value_at()..place.end())
+        let position = self.position(index);
+        self.bytes.slice(position.value_at()..position.end())
     }
 
     /// The child page of a branch element.
@@ -214,9 +214,9 @@ pub(super) struct BucketValue {
 }
 
 impl BucketValue {
-    pub(super) fn parse(value: &Bytes) -> Result<Self, Flaw> {
+    pub(super) fn parse(value: &Bytes) -> Result<Self, PageDefect> {
         if value.len() < BUCKET_HEADER {
-            return Err(Flaw::new("a bucket header of 16 bytes", format!("{} bytes", value.len())));
+            return Err(PageDefect::new("a bucket header of 16 bytes", format!("{} bytes", value.len())));
         }
         let (root, sequence) = (u64_at(value, 0), u64_at(value, 8));
         if root != 0 {
@@ -224,10 +224,10 @@ impl BucketValue {
         }
         let page = Page::parse(value.slice(BUCKET_HEADER..))?;
         if page.kind != Kind::Leaf {
-            return Err(Flaw::new("an inline leaf page", "a branch page"));
+            return Err(PageDefect::new("an inline leaf page", "a branch page"));
         }
         if (0..page.count()).any(|index| page.is_bucket(index)) {
-            return Err(Flaw::new("an inline bucket without buckets", "a bucket"));
+            return Err(PageDefect::new("an inline bucket without buckets", "a bucket"));
         }
         Ok(Self { root, sequence, inline: Some(page) })
     }

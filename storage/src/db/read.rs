@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    error::{Error, Flaw, Result},
+    error::{Error, PageDefect, Result},
     meta::Meta,
     page::{self, BucketValue, Kind, Page},
     store::{DEPTH_LIMIT, Pages, Store},
@@ -115,7 +115,7 @@ impl<'t> Bucket<'t> {
         match &self.root {
             Root::Page(id) => lookup(&mut self.pages(), *id, key),
             Root::Inline(page) => {
-                Ok(page.search(key).ok().map(|index| (page.value_bytes(index), page.place(index).flags)))
+                Ok(page.search(key).ok().map(|index| (page.value_bytes(index), page.position(index).flags)))
             }
         }
     }
@@ -139,7 +139,7 @@ impl<'t> Bucket<'t> {
         Ok(Some(Self { txn: self.txn, root, sequence: value.sequence }))
     }
 
-    fn corrupt(&self, flaw: Flaw) -> Error {
+    fn corrupt(&self, flaw: PageDefect) -> Error {
         let page = match self.root {
             Root::Page(id) => id,
             Root::Inline(_) => 0,

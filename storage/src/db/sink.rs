@@ -13,7 +13,7 @@ const BUFFER: usize = 4 << 20;
 /// None of them takes effect before the meta page is written. So a transaction that is dropped only has to return the
 /// pages that it took from the freelist.
 #[derive(Debug)]
-pub(super) struct Staged {
+pub(super) struct StagedPages {
     /// The high-water page of the committed state.
     low: u64,
     /// The current high-water page.
@@ -22,7 +22,7 @@ pub(super) struct Staged {
     pub(super) freed: Vec<PageRun>,
 }
 
-impl Staged {
+impl StagedPages {
     pub(super) fn new(high_water: u64) -> Self {
         Self { low: high_water, high_water, written: Vec::new(), freed: Vec::new() }
     }
@@ -37,14 +37,14 @@ impl Staged {
 #[derive(Debug)]
 pub(super) struct Sink<'w> {
     writer: &'w mut Writer,
-    pub(super) staged: &'w mut Staged,
+    pub(super) staged: &'w mut StagedPages,
     buffer: Vec<u8>,
     /// The runs of consecutive pages in `buffer`, in the same order.
     rows: Vec<PageRun>,
 }
 
 impl<'w> Sink<'w> {
-    pub(super) fn new(writer: &'w mut Writer, staged: &'w mut Staged) -> Self {
+    pub(super) fn new(writer: &'w mut Writer, staged: &'w mut StagedPages) -> Self {
         Self { writer, staged, buffer: Vec::new(), rows: Vec::new() }
     }
 

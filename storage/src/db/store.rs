@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::disk::DiskFile;
 
 use super::{
-    error::{Error, Flaw, Result},
+    error::{Error, PageDefect, Result},
     freelist::Pins,
     meta::Meta,
     page::{self, Header, Page},
@@ -37,12 +37,12 @@ pub(super) struct Store {
     pub(super) page_size: usize,
     pub(super) read_only: bool,
     poisoned: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<CommittedState>,
 }
 
 /// The last committed state and its readers.
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct CommittedState {
     pub(super) meta: Meta,
     pub(super) free_pages: u64,
     pub(super) pins: Pins,
@@ -52,7 +52,7 @@ pub(super) struct State {
 
 impl Store {
     pub(super) fn new(path: PathBuf, file: Box<dyn DiskFile>, meta: Meta, read_only: bool) -> Self {
-        let state = State { meta, free_pages: 0, pins: BTreeMap::new(), closed: 0 };
+        let state = CommittedState { meta, free_pages: 0, pins: BTreeMap::new(), closed: 0 };
         Self {
             path,
             file,
@@ -63,7 +63,7 @@ impl Store {
         }
     }
 
-    pub(super) fn state<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn state<T>(&self, f: impl FnOnce(&mut CommittedState) -> T) -> T {
         f(&mut self.state.lock())
     }
 
@@ -82,7 +82,7 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn corrupt(&self, page: u64, flaw: Flaw) -> Error {
+    pub(super) fn corrupt(&self, page: u64, flaw: PageDefect) -> Error {
         // The page number may come from a damaged pointer, so it can be any value.
         let offset = page.saturating_mul(self.page_size as u64);
         Error::Corrupt { path: self.path.clone(), page, offset, expected: flaw.expected, found: flaw.found }
@@ -225,7 +225,7 @@ impl<'s> Pages<'s> {
         let store = self.store;
         if !(2..self.high_water).contains(&id) {
             let found = format!("page {id} of {}", self.high_water);
-            return Err(store.corrupt(id, Flaw::new("a page inside the file", found)));
+            return Err(store.corrupt(id, PageDefect::new("a page inside the file", found)));
         }
         let bytes = match self.windowed(id) {
             Some(bytes) => bytes,
@@ -237,12 +237,12 @@ impl<'s> Pages<'s> {
         };
         let header = Header::read(&bytes);
         if header.id != id {
-            return Err(store.corrupt(id, Flaw::new("its own page id", header.id.to_string())));
+            return Err(store.corrupt(id, PageDefect::new("its own page id", header.id.to_string())));
         }
         let count = u64::from(header.overflow) + 1;
         if count > self.high_water - id {
             let found = format!("{} overflow pages", header.overflow);
-            return Err(store.corrupt(id, Flaw::new("overflow inside the file", found)));
+            return Err(store.corrupt(id, PageDefect::new("overflow inside the file", found)));
         }
         let length = count as usize * store.page_size;
         let bytes = if length <= bytes.len() {
@@ -288,7 +288,7 @@ impl<'s> Pages<'s> {
         let pages = end.map_or(0, |end| end.div_ceil(store.page_size as u64));
         if u64::from(header.overflow) > pages {
             let found = format!("{} overflow pages for elements of {pages} pages", header.overflow);
-            return Err(store.corrupt(id, Flaw::new("as much overflow as the elements need", found)));
+            return Err(store.corrupt(id, PageDefect::new("as much overflow as the elements need", found)));
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! etcd's files have no freelist, so every page must be found before the first write. bbolt's pages have no checksums,
 //! so this walk is also where damage is noticed before anything is served.
 
-use super::error::{Flaw, Result};
+use super::error::{PageDefect, Result};
 use super::{
     freelist::PageSet,
     leaves::Leaf,
@@ -52,9 +52,9 @@ enum BucketOfPage {
 }
 
 impl Survey<'_, '_> {
-    fn tree(&mut self, root: u64, place: BucketOfPage, depth: usize) -> Result<()> {
+    fn tree(&mut self, root: u64, position: BucketOfPage, depth: usize) -> Result<()> {
         let page = self.pages.get(root)?;
-        self.subtree(root, &page, (None, None), place, depth)
+        self.subtree(root, &page, (None, None), position, depth)
     }
 
     /// Checks a subtree, whose keys must be at least `low` and below `high`.
@@ -63,12 +63,12 @@ impl Survey<'_, '_> {
         id: u64,
         page: &Page,
         (low, high): (Option<&[u8]>, Option<&[u8]>),
-        place: BucketOfPage,
+        position: BucketOfPage,
         depth: usize,
     ) -> Result<()> {
         let store = self.pages.store;
         if depth > DEPTH_LIMIT {
-            return Err(store.corrupt(id, Flaw::new("a tree of at most 64 levels", "more")));
+            return Err(store.corrupt(id, PageDefect::new("a tree of at most 64 levels", "more")));
         }
         let count = (page.bytes().len() / store.page_size) as u64;
         self.mark(id, count)?;
@@ -78,20 +78,20 @@ impl Survey<'_, '_> {
                 for index in 0..page.count() {
                     let child = self.pages.get_child(page, index)?;
                     let next = if index + 1 < page.count() { Some(page.key(index + 1)) } else { high };
-                    self.subtree(page.child(index), &child, (Some(page.key(index)), next), place, depth + 1)?;
+                    self.subtree(page.child(index), &child, (Some(page.key(index)), next), position, depth + 1)?;
                 }
             }
             Kind::Leaf => {
                 // If damage made a bucket look like a value, its pages would count as free and be overwritten.
-                if place == BucketOfPage::Root && (0..page.count()).any(|index| !page.is_bucket(index)) {
-                    return Err(store.corrupt(id, Flaw::new("nothing but buckets in the root", "a value")));
+                if position == BucketOfPage::Root && (0..page.count()).any(|index| !page.is_bucket(index)) {
+                    return Err(store.corrupt(id, PageDefect::new("nothing but buckets in the root", "a value")));
                 }
-                self.show(id, page, place);
+                self.show(id, page, position);
                 for index in (0..page.count()).filter(|index| page.is_bucket(*index)) {
                     let bucket =
                         BucketValue::parse(&page.value_bytes(index)).map_err(|flaw| store.corrupt(id, flaw))?;
                     let is_named = self.show.as_ref().is_some_and(|show| show.bucket == page.key(index));
-                    let within = BucketOfPage::Bucket { is_shown: place == BucketOfPage::Root && is_named };
+                    let within = BucketOfPage::Bucket { is_shown: position == BucketOfPage::Root && is_named };
                     match bucket.inline {
                         Some(inline) => {
                             self.check_order(id, &inline, None, None)?;
@@ -105,9 +105,9 @@ impl Survey<'_, '_> {
         Ok(())
     }
 
-    fn show(&mut self, id: u64, page: &Page, place: BucketOfPage) {
+    fn show(&mut self, id: u64, page: &Page, position: BucketOfPage) {
         if let Some(show) = &mut self.show
-            && place == (BucketOfPage::Bucket { is_shown: true })
+            && position == (BucketOfPage::Bucket { is_shown: true })
             && page.count() > 0
         {
             (show.leaf)(Leaf::new(id, page.clone()));
@@ -117,14 +117,15 @@ impl Survey<'_, '_> {
     fn mark(&mut self, id: u64, count: u64) -> Result<()> {
         for page in id..id + count {
             if !self.used.insert(page) {
-                return Err(self.pages.store.corrupt(page, Flaw::new("one reference to the page", "two")));
+                return Err(self.pages.store.corrupt(page, PageDefect::new("one reference to the page", "two")));
             }
         }
         Ok(())
     }
 
     fn check_order(&self, id: u64, page: &Page, low: Option<&[u8]>, high: Option<&[u8]>) -> Result<()> {
-        let wrong = |expected, index| Err(self.pages.store.corrupt(id, Flaw::new(expected, format!("key {index}"))));
+        let wrong =
+            |expected, index| Err(self.pages.store.corrupt(id, PageDefect::new(expected, format!("key {index}"))));
         for index in 0..page.count() {
             let key = page.key(index);
             if key.is_empty() {
@@ -148,7 +149,7 @@ impl Survey<'_, '_> {
     /// But if it names a page in use, either the list or the tree is damaged.
     fn freelist(&mut self, meta: &Meta) -> Result<()> {
         let (store, id) = (self.pages.store, meta.freelist);
-        let wrong = |expected, found: String| Err(store.corrupt(id, Flaw::new(expected, found)));
+        let wrong = |expected, found: String| Err(store.corrupt(id, PageDefect::new(expected, found)));
         if !(2..meta.high_water).contains(&id) {
             return wrong("a freelist page inside the file", format!("page {id} of {}", meta.high_water));
         }

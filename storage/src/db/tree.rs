@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use super::{
-    error::{Error, Flaw, Result},
+    error::{Error, PageDefect, Result},
     freelist::PageRun,
     node::{Branch, Child, Leaf, Node},
     page::{self, Kind, Page},
@@ -57,11 +57,11 @@ impl Tree {
     /// Stores a value, or a bucket if `flags` has [`page::BUCKET`]. Fails if the key exists and is of the other kind.
     pub(super) fn put(&mut self, pages: &mut Pages<'_>, key: &[u8], value: &[u8], flags: u32) -> Result<()> {
         let leaf = leaf_mut(&mut self.root, pages, key)?;
-        let place = leaf.search(key);
-        if let Ok(index) = place {
+        let position = leaf.search(key);
+        if let Ok(index) = position {
             check_kind(leaf, index, flags)?;
         }
-        leaf.put(place, key, value, flags);
+        leaf.put(position, key, value, flags);
         Ok(())
     }
 
@@ -108,8 +108,8 @@ impl Tree {
     pub(super) fn spill(&mut self, sink: &mut Sink<'_>, fill: f64) -> Result<u64> {
         let root = std::mem::replace(&mut self.root, Child::Page(0));
         let mut placed = match spill(root, sink, fill)? {
-            Spilled::Kept(page) => vec![WrittenPage { key: Vec::new(), page }],
-            Spilled::Moved(placed) => placed,
+            SpillOutcome::Kept(page) => vec![WrittenPage { key: Vec::new(), page }],
+            SpillOutcome::Moved(placed) => placed,
         };
         // The root was split into several pages, so add a new level above them.
         while placed.len() > 1 {
@@ -138,7 +138,7 @@ pub(super) fn lookup(pages: &mut Pages<'_>, root: u64, key: &[u8]) -> Result<Opt
         match page.kind {
             Kind::Branch => id = page.child(page.child_index(key)),
             Kind::Leaf => {
-                return Ok(page.search(key).ok().map(|index| (page.value_bytes(index), page.place(index).flags)));
+                return Ok(page.search(key).ok().map(|index| (page.value_bytes(index), page.position(index).flags)));
             }
         }
     }
@@ -146,7 +146,7 @@ pub(super) fn lookup(pages: &mut Pages<'_>, root: u64, key: &[u8]) -> Result<Opt
 }
 
 pub(super) fn too_deep(pages: &Pages<'_>, id: u64) -> Error {
-    pages.store.corrupt(id, Flaw::new("a tree of at most 64 levels", "more"))
+    pages.store.corrupt(id, PageDefect::new("a tree of at most 64 levels", "more"))
 }
 
 fn check_kind(leaf: &Leaf, index: usize, flags: u32) -> Result<()> {
@@ -222,7 +222,7 @@ fn rebalance(branch: &mut Branch, pages: &mut Pages<'_>, threshold: usize, freed
         let merged = node_mut(&mut branch.items[left].child, pages)?;
         let page = merged.origin().map_or(0, |run| run.page);
         if !merged.absorb(*right) {
-            return Err(pages.store.corrupt(page, Flaw::new("siblings of one kind", "a branch beside a leaf")));
+            return Err(pages.store.corrupt(page, PageDefect::new("siblings of one kind", "a branch beside a leaf")));
         }
         // Two merged nodes may still be too small, so check the result again.
         merged.set_shrunk();
@@ -237,33 +237,33 @@ struct WrittenPage {
     page: u64,
 }
 
-enum Spilled {
+enum SpillOutcome {
     /// The subtree is unchanged and stays in its page.
     Kept(u64),
     Moved(Vec<WrittenPage>),
 }
 
-fn spill(child: Child, sink: &mut Sink<'_>, fill: f64) -> Result<Spilled> {
+fn spill(child: Child, sink: &mut Sink<'_>, fill: f64) -> Result<SpillOutcome> {
     let node = match child {
-        Child::Page(id) => return Ok(Spilled::Kept(id)),
+        Child::Page(id) => return Ok(SpillOutcome::Kept(id)),
         Child::Node(node) => *node,
     };
     match node {
         Node::Leaf(leaf) => {
             if let (false, Some(origin)) = (leaf.dirty, leaf.origin) {
-                return Ok(Spilled::Kept(origin.page));
+                return Ok(SpillOutcome::Kept(origin.page));
             }
             sink.free(leaf.origin);
-            write_leaf(&leaf, sink, fill).map(Spilled::Moved)
+            write_leaf(&leaf, sink, fill).map(SpillOutcome::Moved)
         }
         Node::Branch(mut branch) => {
             for mut pointer in std::mem::take(&mut branch.items) {
                 match spill(pointer.child, sink, fill)? {
-                    Spilled::Kept(page) => {
+                    SpillOutcome::Kept(page) => {
                         pointer.child = Child::Page(page);
                         branch.items.push(pointer);
                     }
-                    Spilled::Moved(parts) => {
+                    SpillOutcome::Moved(parts) => {
                         branch.dirty = true;
                         for part in parts {
                             branch.push(&part.key, Child::Page(part.page));
@@ -272,10 +272,10 @@ fn spill(child: Child, sink: &mut Sink<'_>, fill: f64) -> Result<Spilled> {
                 }
             }
             if let (false, Some(origin)) = (branch.dirty, branch.origin) {
-                return Ok(Spilled::Kept(origin.page));
+                return Ok(SpillOutcome::Kept(origin.page));
             }
             sink.free(branch.origin);
-            write_branch(&branch, sink, fill).map(Spilled::Moved)
+            write_branch(&branch, sink, fill).map(SpillOutcome::Moved)
         }
     }
 }

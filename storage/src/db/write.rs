@@ -9,12 +9,12 @@ use parking_lot::MutexGuard;
 use crate::failpoint::{Point, reach};
 
 use super::{
-    bucket::{BucketMut, DEFAULT_FILL, Opened},
+    bucket::{BucketMut, DEFAULT_FILL, OpenBucket},
     error::{Error, Result},
     freelist::{Freelist, PageRun},
     meta::{META_LENGTH, Meta, NO_FREELIST},
     page::Header,
-    sink::{Sink, Staged},
+    sink::{Sink, StagedPages},
     store::{Pages, Store},
     tree::Tree,
 };
@@ -39,8 +39,8 @@ pub(super) struct Writer {
 pub struct WriteTxn<'db> {
     writer: MutexGuard<'db, Writer>,
     meta: Meta,
-    root: Opened,
-    staged: Staged,
+    root: OpenBucket,
+    staged: StagedPages,
 }
 
 impl<'db> WriteTxn<'db> {
@@ -51,8 +51,8 @@ impl<'db> WriteTxn<'db> {
             freelist.release(&state.pins, state.closed);
             state.meta
         });
-        let root = Opened::new(Vec::new(), meta.sequence, Tree::at(meta.root));
-        Ok(Self { writer, meta, root, staged: Staged::new(meta.high_water) })
+        let root = OpenBucket::new(Vec::new(), meta.sequence, Tree::at(meta.root));
+        Ok(Self { writer, meta, root, staged: StagedPages::new(meta.high_water) })
     }
 
     /// Opens a bucket of the root. The bucket must exist.

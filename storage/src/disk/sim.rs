@@ -27,11 +27,11 @@ pub const SECTOR: usize = 512;
 /// A handle to a simulated disk. Clones share the disk.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct SimState {
     /// The file names that a process sees.
     names: BTreeMap<PathBuf, Inode>,
     /// The file names that remain after a power cut.
@@ -65,7 +65,7 @@ pub enum Corruption {
 #[derive(Debug)]
 struct Misread {
     /// Only paths that contain this text are affected.
-    place: &'static str,
+    path_filter: &'static str,
     /// The number of matching reads to let pass first.
     spared: u64,
     wrong: Corruption,
@@ -74,7 +74,7 @@ struct Misread {
 #[derive(Debug)]
 struct Fault {
     /// Only paths that contain this text are affected.
-    place: &'static str,
+    path_filter: &'static str,
     /// The number of matching calls to let pass first.
     spared: u64,
     kind: io::ErrorKind,
@@ -86,14 +86,14 @@ type Inode = Arc<Mutex<Content>>;
 struct Content {
     live: Vec<u8>,
     durable: Vec<u8>,
-    pending: Vec<Pending>,
+    pending: Vec<UnsyncedChange>,
     /// For each unit by number: its content from before the last write.
     before: BTreeMap<usize, Vec<u8>>,
     locked: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
-enum Pending {
+enum UnsyncedChange {
     Write { offset: usize, data: Vec<u8> },
     Len(usize),
 }
@@ -109,9 +109,10 @@ impl SimDisk {
         self.fail_at("", after, kind);
     }
 
-    /// Like [`SimDisk::fail_after`], but counts only calls on files whose path contained `place` when they were opened.
-    pub fn fail_at(&self, place: &'static str, after: u64, kind: io::ErrorKind) {
-        self.state.lock().fault = Some(Fault { place, spared: after, kind });
+    /// Like [`SimDisk::fail_after`], but counts only calls on files whose path contained `path_filter` when they were
+    /// opened.
+    pub fn fail_at(&self, path_filter: &'static str, after: u64, kind: io::ErrorKind) {
+        self.state.lock().fault = Some(Fault { path_filter, spared: after, kind });
     }
 
     /// Cancels a failure requested by [`SimDisk::fail_after`].
@@ -141,10 +142,10 @@ impl SimDisk {
 
     /// Makes one read return wrong data, after `after` reads have passed.
     ///
-    /// Only reads of files whose path contains `place` count. Queries of a file's length count too, if `wrong` can
-    /// affect them.
-    pub fn misread_at(&self, place: &'static str, after: u64, wrong: Corruption) {
-        self.state.lock().misread = Some(Misread { place, spared: after, wrong });
+    /// Only reads of files whose path contains `path_filter` count. Queries of a file's length count too, if `wrong`
+    /// can affect them.
+    pub fn misread_at(&self, path_filter: &'static str, after: u64, wrong: Corruption) {
+        self.state.lock().misread = Some(Misread { path_filter, spared: after, wrong });
     }
 
     /// Cancels a wrong read requested by [`SimDisk::misread_at`]. Returns true if it had not happened yet.
@@ -156,7 +157,7 @@ impl SimDisk {
     fn misread(&self, path: &Path, is_struck: impl Fn(&Corruption) -> bool) -> Option<(Corruption, usize)> {
         let mut state = self.state.lock();
         let misread = state.misread.as_mut().filter(|misread| is_struck(&misread.wrong))?;
-        if !path.to_string_lossy().contains(misread.place) {
+        if !path.to_string_lossy().contains(misread.path_filter) {
             return None;
         }
         match misread.spared.checked_sub(1) {
@@ -200,7 +201,16 @@ impl SimDisk {
         };
         let (names, durable_names) = (copy_all(&state.names), copy_all(&state.durable_names));
         let (dirs, lies, remembers) = (state.dirs.clone(), state.lies, state.remembers);
-        Self { state: Arc::new(Mutex::new(State { names, durable_names, dirs, lies, remembers, ..State::default() })) }
+        Self {
+            state: Arc::new(Mutex::new(SimState {
+                names,
+                durable_names,
+                dirs,
+                lies,
+                remembers,
+                ..SimState::default()
+            })),
+        }
     }
 
     /// Returns the disk as it is after a power cut. `survives` is called once for every unsynced sector. Locks are
@@ -213,7 +223,7 @@ impl SimDisk {
             .map(|(path, inode)| (path.clone(), Arc::new(Mutex::new(inode.lock().after_crash(&mut survives)))))
             .collect();
         let (dirs, lies) = (state.dirs.clone(), state.lies);
-        let state = State { durable_names: names.clone(), names, dirs, lies, ..State::default() };
+        let state = SimState { durable_names: names.clone(), names, dirs, lies, ..SimState::default() };
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
@@ -230,14 +240,14 @@ impl SimDisk {
         state.durable_names.insert(path.to_owned(), inode);
     }
 
-    fn mutate(&self, path: &Path) -> io::Result<MutexGuard<'_, State>> {
+    fn mutate(&self, path: &Path) -> io::Result<MutexGuard<'_, SimState>> {
         let mut state = self.state.lock();
         state.mutations += 1;
         if state.is_read_only {
             return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, "the file system is read-only"));
         }
         match &mut state.fault {
-            Some(fault) if path.to_string_lossy().contains(fault.place) => match fault.spared.checked_sub(1) {
+            Some(fault) if path.to_string_lossy().contains(fault.path_filter) => match fault.spared.checked_sub(1) {
                 Some(spared) => fault.spared = spared,
                 None => {
                     let kind = fault.kind;
@@ -266,12 +276,12 @@ impl Content {
         let mut durable = self.durable.clone();
         for pending in &self.pending {
             match pending {
-                Pending::Len(len) => {
+                UnsyncedChange::Len(len) => {
                     if survives() {
                         durable.resize(*len, 0);
                     }
                 }
-                Pending::Write { offset, data } => {
+                UnsyncedChange::Write { offset, data } => {
                     let mut at = 0;
                     while at < data.len() {
                         let end = data.len().min(at + SECTOR - (offset + at) % SECTOR);
@@ -437,7 +447,7 @@ impl DiskFile for SimFile {
             content.keep(offset..offset + data.len(), unit);
         }
         put_at(&mut content.live, offset, data);
-        content.pending.push(Pending::Write { offset, data: data.to_vec() });
+        content.pending.push(UnsyncedChange::Write { offset, data: data.to_vec() });
         failed.map_or(Ok(()), Err)
     }
 
@@ -458,8 +468,8 @@ impl DiskFile for SimFile {
         }
         for op in pending {
             match op {
-                Pending::Write { offset, data } => put_at(&mut content.durable, offset, &data),
-                Pending::Len(len) => content.durable.resize(len, 0),
+                UnsyncedChange::Write { offset, data } => put_at(&mut content.durable, offset, &data),
+                UnsyncedChange::Len(len) => content.durable.resize(len, 0),
             }
         }
         Ok(())
@@ -483,7 +493,7 @@ impl DiskFile for SimFile {
         let mut content = self.inode.lock();
         let len = usize::try_from(len).expect("simulated files are small");
         content.live.resize(len, 0);
-        content.pending.push(Pending::Len(len));
+        content.pending.push(UnsyncedChange::Len(len));
         Ok(())
     }
 

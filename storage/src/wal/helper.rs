@@ -14,7 +14,7 @@ pub(super) struct PreparedSegment {
     pub(super) file: Box<dyn DiskFile>,
 }
 
-pub(super) struct Helper {
+pub(super) struct SegmentWorker {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
@@ -39,7 +39,7 @@ pub(super) fn is_temporary(name: &str) -> bool {
     name.strip_suffix(".tmp").is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-impl Helper {
+impl SegmentWorker {
     pub(super) fn new(disk: Arc<dyn Disk>, dir: PathBuf, segment_bytes: u64) -> Self {
         Self { disk, dir, segment_bytes, next: None, superfluous: Vec::new(), removal: None, count: 0 }
     }
@@ -87,7 +87,7 @@ impl Helper {
     }
 }
 
-impl Drop for Helper {
+impl Drop for SegmentWorker {
     fn drop(&mut self) {
         // If that thread panicked, it has already reported the panic.
         let _ = self.removal.take().map(BackgroundWork::join);

@@ -43,7 +43,7 @@ use prost::Message as _;
 pub(crate) use self::segment::SegmentName;
 use self::{
     error::Context as _,
-    helper::{Helper, PreparedSegment},
+    helper::{PreparedSegment, SegmentWorker},
     reader::{Reader, Step},
     record::{Encoder, Kind},
     recover::Collector,
@@ -51,7 +51,7 @@ use self::{
 pub use self::{
     error::WalError,
     first::first_entries,
-    recover::{Recovered, Repair},
+    recover::{RecoveredLog, Repair},
 };
 use crate::{
     data_dir::LockedDataDir,
@@ -77,7 +77,7 @@ impl Default for Options {
 
 /// The number of bytes and the times of an append, for the metrics.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Written {
+pub struct WriteStats {
     pub bytes: u64,
     pub write: Duration,
     /// `None` if nothing was synced.
@@ -98,10 +98,10 @@ pub struct Wal {
     /// The offset in the tail at which the next record is written.
     offset: u64,
     /// Segments before the tail that may still be needed, oldest first.
-    held: VecDeque<Segment>,
+    retained: VecDeque<Segment>,
     /// Segments that are not needed since a snapshot, oldest first. Up to `segments_max` segments are kept.
     released: VecDeque<SegmentName>,
-    helper: Helper,
+    helper: SegmentWorker,
     poison: Option<String>,
 }
 
@@ -164,7 +164,7 @@ impl Wal {
         disk.sync_dir(parent).context("sync", parent)?;
         let offset = encoder.bytes().len() as u64;
         Ok(Self {
-            helper: Helper::new(disk.clone(), dir.to_owned(), options.segment_bytes),
+            helper: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
             disk,
             dir: dir.to_owned(),
             options,
@@ -174,7 +174,7 @@ impl Wal {
             encoder,
             tail: Segment { name, file },
             offset,
-            held: VecDeque::new(),
+            retained: VecDeque::new(),
             released: VecDeque::new(),
             poison: None,
         })
@@ -188,14 +188,14 @@ impl Wal {
         locked: &LockedDataDir,
         options: Options,
         start: Option<walpb::Snapshot>,
-    ) -> Result<(Self, Recovered), WalError> {
+    ) -> Result<(Self, RecoveredLog), WalError> {
         let (disk, dir) = (locked.disk().clone(), locked.wal_dir());
         let names = segment::list(&*disk, dir)?;
-        let mut held = VecDeque::from(locked.take_segments()?);
+        let mut retained = VecDeque::from(locked.take_segments()?);
         let mut released = VecDeque::new();
         if let Some(start) = &start {
             let first = names.iter().rposition(|name| name.index <= start.index()).unwrap_or(0);
-            released.extend(held.drain(..first).map(|segment| segment.name));
+            released.extend(retained.drain(..first).map(|segment| segment.name));
         }
         for stale in disk.list(dir).context("list", dir)?.iter().filter(|name| helper::is_temporary(name)) {
             let path = dir.join(stale);
@@ -205,19 +205,19 @@ impl Wal {
         // If a sync of the previous process failed, the page cache may hold data that is not on the disk. The member
         // must not acknowledge such entries. So sync again, then drop the cache and read from the disk. Only the last
         // segment needs this: the others were synced before it got its name.
-        let tail = held.back().expect("a log has at least one segment");
+        let tail = retained.back().expect("a log has at least one segment");
         let path = tail.name.path(dir);
         tail.file.sync_data().context("sync", &path)?;
         tail.file.len().and_then(|len| tail.file.forget(len)).context("reread", &path)?;
 
-        let mut collector = Collector::new(held[0].name.index, start);
+        let mut collector = Collector::new(retained[0].name.index, start);
         let (mut crc, mut offset, mut is_torn) = (None, 0, false);
-        for (position, segment) in held.iter().enumerate() {
-            let is_last = position + 1 == held.len();
+        for (position, segment) in retained.iter().enumerate() {
+            let is_last = position + 1 == retained.len();
             let path = segment.name.path(dir);
             (crc, offset, is_torn) = read_segment(segment, &path, is_last, crc, &mut collector)?;
         }
-        let tail = held.pop_back().expect("a log has at least one segment");
+        let tail = retained.pop_back().expect("a log has at least one segment");
         let path = tail.name.path(dir);
         confirm_end(&tail, &path, crc, offset, is_torn)?;
         let last_index = collector.last_index();
@@ -249,7 +249,7 @@ impl Wal {
         let parent = parent(dir);
         disk.sync_dir(parent).context("sync", parent)?;
         let wal = Self {
-            helper: Helper::new(disk.clone(), dir.to_owned(), options.segment_bytes),
+            helper: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
             disk,
             dir: dir.to_owned(),
             options,
@@ -259,7 +259,7 @@ impl Wal {
             encoder: Encoder::new(crc.unwrap_or_default()),
             tail,
             offset,
-            held,
+            retained,
             released,
             poison: None,
         };
@@ -274,12 +274,12 @@ impl Wal {
         hard_state: Option<&HardState>,
         entries: &[Entry],
         sync: bool,
-    ) -> Result<Written, WalError> {
+    ) -> Result<WriteStats, WalError> {
         /// A larger batch is written in parts, so that the buffer stays small.
         const BUFFER_BYTES_MAX: usize = 4 << 20;
         self.guarded(|wal| {
             reach(Point::WalAppend);
-            let mut written = Written::default();
+            let mut written = WriteStats::default();
             wal.encoder.clear();
             for entry in entries {
                 wal.encoder.entry(entry);
@@ -304,14 +304,14 @@ impl Wal {
     ///
     /// A snapshot with an index above 0 needs its conf state, because a restarting member reads its configuration from
     /// here.
-    pub fn save_snapshot(&mut self, snapshot: &walpb::Snapshot) -> Result<Written, WalError> {
+    pub fn save_snapshot(&mut self, snapshot: &walpb::Snapshot) -> Result<WriteStats, WalError> {
         assert!(
             snapshot.index() == 0 || snapshot.conf_state.is_some(),
             "invariant: a snapshot record above index 0 carries its conf state"
         );
         self.guarded(|wal| {
             reach(Point::WalMark);
-            let mut written = Written::default();
+            let mut written = WriteStats::default();
             wal.encoder.clear();
             wal.encoder.record(Kind::Snapshot, &snapshot.encode_to_vec());
             wal.last_index = wal.last_index.max(snapshot.index());
@@ -326,9 +326,9 @@ impl Wal {
     /// beyond [`Options::segments_max`]. One more segment than necessary is kept, as in etcd.
     pub fn release_to(&mut self, index: u64) {
         reach(Point::WalRelease);
-        let names = self.held.iter().chain([&self.tail]).map(|segment| segment.name);
+        let names = self.retained.iter().chain([&self.tail]).map(|segment| segment.name);
         let needed = names.take_while(|name| name.index < index).count().saturating_sub(1);
-        self.released.extend(self.held.drain(..needed).map(|segment| segment.name));
+        self.released.extend(self.retained.drain(..needed).map(|segment| segment.name));
         let beyond = match self.options.segments_max {
             0 => 0,
             max => self.segments().saturating_sub(max).min(self.released.len()),
@@ -338,7 +338,7 @@ impl Wal {
 
     /// The number of segments, without those that are being removed.
     pub fn segments(&self) -> usize {
-        self.released.len() + self.held.len() + 1
+        self.released.len() + self.retained.len() + 1
     }
 
     /// Runs a step that writes. After the first failure, the log refuses all further steps.
@@ -358,7 +358,7 @@ impl Wal {
         self.encoder.record(Kind::State, &hard_state.encode_to_vec());
     }
 
-    fn write(&mut self, written: &mut Written) -> Result<(), WalError> {
+    fn write(&mut self, written: &mut WriteStats) -> Result<(), WalError> {
         let bytes = self.encoder.bytes();
         let start = Instant::now();
         self.tail.file.write_at(bytes, self.offset).map_err(|source| self.failed("write", source))?;
@@ -369,7 +369,7 @@ impl Wal {
         Ok(())
     }
 
-    fn settle(&mut self, sync: bool, written: &mut Written) -> Result<(), WalError> {
+    fn settle(&mut self, sync: bool, written: &mut WriteStats) -> Result<(), WalError> {
         if self.offset >= self.options.segment_bytes {
             return self.cut(written);
         }
@@ -382,7 +382,7 @@ impl Wal {
         Ok(())
     }
 
-    fn sync(&self, written: &mut Written) -> Result<(), WalError> {
+    fn sync(&self, written: &mut WriteStats) -> Result<(), WalError> {
         /// etcd's threshold. Slower syncs begin to disturb heartbeats and elections.
         const SLOW_SYNC: Duration = Duration::from_secs(1);
         let start = Instant::now();
@@ -398,7 +398,7 @@ impl Wal {
     /// Truncates the tail to its real length and continues in a new segment.
     ///
     /// The new segment gets its name only after its first records are durable. So every named segment has them.
-    fn cut(&mut self, written: &mut Written) -> Result<(), WalError> {
+    fn cut(&mut self, written: &mut WriteStats) -> Result<(), WalError> {
         reach(Point::WalCut);
         self.tail.file.set_len(self.offset).map_err(|source| self.failed("truncate", source))?;
         self.sync(written)?;
@@ -425,7 +425,7 @@ impl Wal {
 
         self.offset = self.encoder.bytes().len() as u64;
         let sealed = std::mem::replace(&mut self.tail, Segment { name, file });
-        self.held.push_back(sealed);
+        self.retained.push_back(sealed);
         tracing::info!(path = %final_path.display(), "created a new WAL segment");
         Ok(())
     }
@@ -499,7 +499,7 @@ fn keep_broken(disk: &dyn Disk, segment: &Segment, path: &Path, offset: u64) -> 
         at += read as u64;
     }
     copy.sync_data().context("sync", &broken)?;
-    tracing::warn!(path = %path.display(), offset, "removed a torn write from the WAL; the original file has suffix .broken");
+    tracing::warn!(path = %path.display(), offset, "cut a torn write off the WAL; the original has suffix .broken");
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use super::record::{Kind, Record};
 
 /// The state that a log contains.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Recovered {
+pub struct RecoveredLog {
     /// The metadata with which the log was created.
     pub metadata: Bytes,
     /// The last hard state. All fields are zero if the log has none.
@@ -152,7 +152,7 @@ impl Collector {
 
     /// Returns the collected state. If the needed snapshot record is missing, `Err` has its index and term, and
     /// describes the snapshot records that exist.
-    pub(super) fn finish(mut self) -> Result<Recovered, (u64, u64, String)> {
+    pub(super) fn finish(mut self) -> Result<RecoveredLog, (u64, u64, String)> {
         let snapshot = match &self.wanted {
             Some(wanted) => self
                 .snapshots
@@ -167,7 +167,7 @@ impl Collector {
         .clone();
         let covered = self.entries.len().min((snapshot.index() - self.base) as usize);
         self.entries.drain(..covered);
-        Ok(Recovered {
+        Ok(RecoveredLog {
             metadata: self.metadata.unwrap_or_default(),
             hard_state: self.hard_state,
             snapshot,

@@ -117,8 +117,8 @@ impl Scan {
             }
         }
         let mut end = None;
-        for (place, name) in names.iter().enumerate() {
-            let is_last = place + 1 == names.len();
+        for (i, name) in names.iter().enumerate() {
+            let is_last = i + 1 == names.len();
             let ended = self.segment(*name, is_last, crc, offset, visit)?;
             (crc, offset) = (ended.position.crc, 0);
             end = Some(ended);
@@ -140,8 +140,8 @@ impl Scan {
         loop {
             let (offset, is_torn) = match reader.next()? {
                 Step::Record { offset, record } => {
-                    let place = RecordPosition { path: &path, offset };
-                    scanned(record).and_then(|record| visit(place, record)).map_err(|(expected, found)| {
+                    let position = RecordPosition { path: &path, offset };
+                    scanned(record).and_then(|record| visit(position, record)).map_err(|(expected, found)| {
                         WalError::Corrupt { path: path.clone(), offset, expected, found }
                     })?;
                     continue;

@@ -70,7 +70,8 @@ fn b02_events_are_taken_at_the_revisions_they_have_and_progress_fills_the_gaps()
 #[test]
 fn b32_whatever_does_not_continue_what_is_known_ends_the_mirror_and_shows_nothing_of_it() {
     let malformed = |revision| Desync::Malformed { key: Key::of(b"c"), revision };
-    let discontinuous = |told, expected| Desync::Discontinuous { key: Key::of(b"a"), revision: 10, told, expected };
+    let discontinuous =
+        |received, expected| Desync::Discontinuous { key: Key::of(b"a"), revision: 10, received, expected };
     let cases = [
         (vec![put("a", "2", 2, 5, 10)], discontinuous((2, 5), (2, 4))),
         (vec![put("a", "2", 3, 4, 10)], discontinuous((3, 4), (2, 4))),

@@ -313,9 +313,9 @@ fn send_away(rider: &mut Rider, revision: i64) {
     let before = rider.recorder.responses.len();
     rider.recorder.drain();
     assert_eq!(rider.recorder.poll(1), StreamPoll::Over);
-    let told = &rider.recorder.responses[before..];
-    let pieces = told.iter().take_while(|response| !response.events.is_empty()).count();
-    for response in &told[pieces..] {
+    let received = &rider.recorder.responses[before..];
+    let pieces = received.iter().take_while(|response| !response.events.is_empty()).count();
+    for response in &received[pieces..] {
         assert!(response.events.is_empty(), "nothing of either store: {}", show(response));
         assert!([0, revision].contains(&response.compact_revision), "{}", show(response));
     }

@@ -24,13 +24,13 @@ impl WatchStream {
         let found = self.mailbox.take(&mut self.taken, &mut lagging);
         for Lagging { watcher: handle, next } in lagging {
             let watcher = &mut self.watchers[handle];
-            let member = match watcher.sync {
-                Sync::Synced(member) => member,
+            let entry = match watcher.sync {
+                Sync::Synced(entry) => entry,
                 // It has ended while the entry was in the mailbox, because a value could not be read.
                 Sync::Ended => continue,
                 Sync::Unsynced { .. } | Sync::Fed { .. } => unreachable!("only a synced watcher starts to lag"),
             };
-            watcher.sync = Sync::Unsynced { member, next };
+            watcher.sync = Sync::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
         self.lap = self.reading.len();
@@ -115,7 +115,7 @@ impl WatchStream {
         let readers = self.reading.len();
         let handle = self.reading.pop_front().expect("a reader's turn comes while there are readers");
         let watcher = &mut self.watchers[handle];
-        let Sync::Unsynced { member, next } = watcher.sync else { unreachable!("only unsynced watchers read") };
+        let Sync::Unsynced { entry, next } = watcher.sync else { unreachable!("only unsynced watchers read") };
         let is_past = next <= watcher.created_at;
         if is_past && self.past == HistoryAccess::Paused {
             self.resting.push_back(handle);
@@ -134,7 +134,7 @@ impl WatchStream {
                     return 1;
                 }
                 Read::Outside => {
-                    watcher.sync = Sync::Fed { member, next, lasting: false };
+                    watcher.sync = Sync::Fed { entry, next, lasting: false };
                     self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), false);
                     return 1;
                 }
@@ -157,10 +157,10 @@ impl WatchStream {
             self.past_bytes += due.bytes;
         }
         let next = slice.next;
-        if self.shared.state.lock().splice(member, next) {
-            watcher.sync = Sync::Synced(member);
+        if self.shared.state.lock().splice(entry, next) {
+            watcher.sync = Sync::Synced(entry);
         } else {
-            watcher.sync = Sync::Unsynced { member, next };
+            watcher.sync = Sync::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
         slice.revisions.max(1)
@@ -174,7 +174,7 @@ impl WatchStream {
     pub(super) fn write_fed(&mut self, ticket: Ticket, fed: FeedItem, base: &HeaderBase, out: &mut BytesMut) {
         let handle = ticket.watcher();
         let watcher = &mut self.watchers[handle];
-        let Sync::Fed { member, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
+        let Sync::Fed { entry, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
         let feeds = self.feeds.as_mut().expect("what was fed came through a feed");
         let current = self.shared.history.revision();
         let next = match fed {
@@ -200,10 +200,10 @@ impl WatchStream {
             }
         };
         if lasting || next < self.shared.history.retained() {
-            watcher.sync = Sync::Fed { member, next, lasting };
+            watcher.sync = Sync::Fed { entry, next, lasting };
             feeds.go_on(ticket);
         } else {
-            watcher.sync = Sync::Unsynced { member, next };
+            watcher.sync = Sync::Unsynced { entry, next };
             feeds.end(handle);
             self.reading.push_back(handle);
         }

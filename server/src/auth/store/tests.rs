@@ -61,13 +61,13 @@ impl Fixture {
         fixture
     }
 
-    fn judge(&self, user: &str, judge: impl FnOnce(&Rights<'_>) -> Result<(), Error>) -> Result<(), Error> {
+    fn authorize(&self, user: &str, authorize: impl FnOnce(&Rights<'_>) -> Result<(), Error>) -> Result<(), Error> {
         let caller = Caller::new(user, self.store.revision());
-        judge(&Rights::of(&self.store, &caller).expect("auth is on"))
+        authorize(&Rights::of(&self.store, &caller).expect("auth is on"))
     }
 
     fn may_read(&self, user: &str, key: &'static str) -> Result<(), Error> {
-        self.judge(user, |rights| rights.read(&KeyRange::Key(key.into())))
+        self.authorize(user, |rights| rights.read(&KeyRange::Key(key.into())))
     }
 
     fn reread(&self) -> Store {
@@ -109,9 +109,9 @@ fn the_roles_of_a_user_cover_a_range_together() {
     fixture.permit("other", permission(Type::Read, "c", "e")).unwrap();
     fixture.grant_role("alice", "other").unwrap();
     let range = KeyRange::Range("b".into(), "d".into());
-    assert_eq!(fixture.judge("alice", |rights| rights.read(&range)), Ok(()));
-    assert_eq!(fixture.judge("alice", |rights| rights.write(&range)), Err(Error::PermissionDenied));
-    assert_eq!(fixture.judge(ROOT, |rights| rights.write(&KeyRange::all())), Ok(()));
+    assert_eq!(fixture.authorize("alice", |rights| rights.read(&range)), Ok(()));
+    assert_eq!(fixture.authorize("alice", |rights| rights.write(&range)), Err(Error::PermissionDenied));
+    assert_eq!(fixture.authorize(ROOT, |rights| rights.write(&KeyRange::all())), Ok(()));
 }
 
 #[test]
@@ -162,19 +162,19 @@ fn of_permissions_that_begin_alike_the_first_alone_is_changed_in_place() {
 #[test]
 fn a_caller_of_an_older_revision_may_do_nothing_with_keys() {
     let fixture = Fixture::with_people();
-    let judge = |caller: &Caller| {
+    let authorize = |caller: &Caller| {
         let rights = Rights::of(&fixture.store, caller).unwrap();
         [rights.read(&KeyRange::Key("b".into())), rights.user(), rights.admin()]
     };
     let current = fixture.store.revision();
-    assert_eq!(judge(&Caller::nobody()), [Err(Error::UserEmpty); 3]);
+    assert_eq!(authorize(&Caller::nobody()), [Err(Error::UserEmpty); 3]);
     let old = Caller::new("alice", current - 1);
-    assert_eq!(judge(&old), [Err(Error::AuthOldRevision), Ok(()), Err(Error::PermissionDenied)]);
-    assert_eq!(judge(&Caller::new("alice", current))[0], Ok(()));
+    assert_eq!(authorize(&old), [Err(Error::AuthOldRevision), Ok(()), Err(Error::PermissionDenied)]);
+    assert_eq!(authorize(&Caller::new("alice", current))[0], Ok(()));
     let gone = Caller::new("gone", current);
-    assert_eq!(judge(&gone), [Err(Error::PermissionDenied), Ok(()), Err(Error::UserNotFound)]);
+    assert_eq!(authorize(&gone), [Err(Error::PermissionDenied), Ok(()), Err(Error::UserNotFound)]);
     // As in etcd, root can manage users with a token of an older auth revision, but not read keys.
-    assert_eq!(judge(&Caller::new(ROOT, current - 1)), [Err(Error::AuthOldRevision), Ok(()), Ok(())]);
+    assert_eq!(authorize(&Caller::new(ROOT, current - 1)), [Err(Error::AuthOldRevision), Ok(()), Ok(())]);
 }
 
 #[test]
@@ -188,10 +188,10 @@ fn every_key_of_a_txn_is_asked_for_however_deep_it_stands() {
     let success = |ops| TxnRequest { success: ops, ..Default::default() };
     let failure = |ops| TxnRequest { failure: ops, ..Default::default() };
     let compare = |key: &'static str| Compare { key: key.into(), ..Default::default() };
-    let judge = |txn: &TxnRequest| {
-        fixture.judge("alice", |rights| rights.txn(txn, &Lessor::new(Rules { min_ttl: 1, ..Rules::default() })))
+    let authorize = |txn: &TxnRequest| {
+        fixture.authorize("alice", |rights| rights.txn(txn, &Lessor::new(Rules { min_ttl: 1, ..Rules::default() })))
     };
-    assert_eq!(judge(&success(vec![range("a"), nest(failure(vec![range("b")]))])), Ok(()));
+    assert_eq!(authorize(&success(vec![range("a"), nest(failure(vec![range("b")]))])), Ok(()));
     for txn in [
         success(vec![range("a"), range("c")]),
         failure(vec![range("c")]),
@@ -200,7 +200,7 @@ fn every_key_of_a_txn_is_asked_for_however_deep_it_stands() {
         failure(vec![nest(TxnRequest { compare: vec![compare("c")], ..Default::default() })]),
         TxnRequest { compare: vec![compare("a"), compare("c")], ..Default::default() },
     ] {
-        assert_eq!(judge(&txn), Err(Error::PermissionDenied), "{txn:?}");
+        assert_eq!(authorize(&txn), Err(Error::PermissionDenied), "{txn:?}");
     }
 }
 
@@ -216,24 +216,26 @@ fn whoever_may_not_write_the_keys_of_a_lease_may_not_touch_it() {
         lessor.attach(id, key.as_bytes());
     }
     let put = |lease| PutRequest { key: "b".into(), lease, ..Default::default() };
-    let judge = |user: &str, lease| {
-        fixture.judge(user, |rights| rights.put(&put(lease), &lessor).and_then(|()| rights.write_lease(lease, &lessor)))
+    let authorize = |user: &str, lease| {
+        fixture.authorize(user, |rights| {
+            rights.put(&put(lease), &lessor).and_then(|()| rights.write_lease(lease, &lessor))
+        })
     };
-    assert_eq!((judge("alice", 1), judge("alice", 2)), (Ok(()), Err(Error::PermissionDenied)));
-    assert_eq!((judge("alice", 3), judge(ROOT, 2)), (Ok(()), Ok(())));
+    assert_eq!((authorize("alice", 1), authorize("alice", 2)), (Ok(()), Err(Error::PermissionDenied)));
+    assert_eq!((authorize("alice", 3), authorize(ROOT, 2)), (Ok(()), Ok(())));
     let prev = PutRequest { key: "b".into(), prev_kv: true, ..Default::default() };
     fixture.forbid("some", "a", "c").unwrap();
     fixture.permit("some", permission(Type::Write, "a", "c")).unwrap();
-    assert_eq!(fixture.judge("alice", |rights| rights.put(&prev, &lessor)), Err(Error::PermissionDenied));
+    assert_eq!(fixture.authorize("alice", |rights| rights.put(&prev, &lessor)), Err(Error::PermissionDenied));
 }
 
 #[test]
 fn everybody_may_ask_about_themselves() {
     let fixture = Fixture::with_people();
-    let about = |user: &'static str, name: &'static str| fixture.judge(user, |rights| rights.about_user(name));
+    let about = |user: &'static str, name: &'static str| fixture.authorize(user, |rights| rights.about_user(name));
     assert_eq!((about("alice", "alice"), about("alice", ROOT)), (Ok(()), Err(Error::PermissionDenied)));
     assert_eq!(about(ROOT, "alice"), Ok(()));
-    let role = |user: &'static str, role: &'static str| fixture.judge(user, |rights| rights.about_role(role));
+    let role = |user: &'static str, role: &'static str| fixture.authorize(user, |rights| rights.about_role(role));
     assert_eq!((role("alice", "some"), role("alice", ROOT)), (Ok(()), Err(Error::PermissionDenied)));
 }
 

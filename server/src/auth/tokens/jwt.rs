@@ -222,7 +222,7 @@ impl Jwt {
     }
 
     /// Creates a token for a user who logged in at this auth revision. Returns `None` if there is no private key.
-    pub fn give(&self, user: &str, revision: u64, now: SystemTime) -> Option<String> {
+    pub fn issue(&self, user: &str, revision: u64, now: SystemTime) -> Option<String> {
         let expiry = unix_time(now) + self.ttl.as_secs_f64();
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let claims = json!({ "username": user, "revision": revision, "exp": expiry as u64 });

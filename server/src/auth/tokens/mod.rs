@@ -6,7 +6,7 @@ mod simple;
 use std::time::{Duration, Instant};
 
 pub use jwt::{Jwt, JwtError, JwtOptions};
-pub use simple::{Found, SimpleTokens, new_prefix};
+pub use simple::{SimpleTokens, TokenLookup, new_prefix};
 
 /// The tokens of a member. All members of a cluster should use the same kind.
 #[derive(Debug)]

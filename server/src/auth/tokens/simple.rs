@@ -46,7 +46,7 @@ struct Token {
 
 /// The result of looking up a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum TokenLookup {
     /// The token belongs to this user.
     User(Arc<str>),
     /// The token is unknown. It may still be valid if the entry that assigns it is not applied here yet. That entry has
@@ -95,18 +95,18 @@ impl SimpleTokens {
     }
 
     /// Looks up the user of a token, and extends the token's lifetime.
-    pub fn find(&self, token: &str, now: Instant) -> Found {
-        let Some((prefix, index)) = token.split_once('.') else { return Found::Malformed };
+    pub fn find(&self, token: &str, now: Instant) -> TokenLookup {
+        let Some((prefix, index)) = token.split_once('.') else { return TokenLookup::Malformed };
         let digits = index.bytes().all(|byte| byte.is_ascii_digit());
-        let Some(index) = index.parse::<u64>().ok().filter(|_| digits) else { return Found::Malformed };
+        let Some(index) = index.parse::<u64>().ok().filter(|_| digits) else { return TokenLookup::Malformed };
         match self.table.lock().known.get_mut(prefix) {
             // etcd before 3.5.3 writes the index of the entry that assigned the token; later releases write the index
             // before it.
             Some(known) if known.expiry > now && [Some(index), index.checked_add(1)].contains(&Some(known.index)) => {
                 known.expiry = now + self.ttl;
-                Found::User(Arc::clone(&known.user))
+                TokenLookup::User(Arc::clone(&known.user))
             }
-            _ => Found::Nobody { index },
+            _ => TokenLookup::Nobody { index },
         }
     }
 
@@ -142,8 +142,8 @@ mod tests {
         Instant::now()
     }
 
-    fn user(name: &str) -> Found {
-        Found::User(name.into())
+    fn user(name: &str) -> TokenLookup {
+        TokenLookup::User(name.into())
     }
 
     #[test]
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(tokens.find("abc.7", now + TTL / 2), user("alice"));
         tokens.expire(now + TTL);
         assert_eq!(tokens.find("abc.6", now + TTL * 5 / 4), user("alice"));
-        assert_eq!(tokens.find("abc.7", now + TTL * 9 / 4), Found::Nobody { index: 7 });
+        assert_eq!(tokens.find("abc.7", now + TTL * 9 / 4), TokenLookup::Nobody { index: 7 });
         tokens.expire(now + TTL * 3);
         assert!(tokens.table.lock().known.is_empty() && tokens.table.lock().due.is_empty());
     }
@@ -164,17 +164,17 @@ mod tests {
         tokens.assign("alice", "abc", 7, now);
         tokens.assign("eve", "", 8, now);
         for (token, found) in [
-            ("abc.8", Found::Nobody { index: 8 }),
-            ("abd.7", Found::Nobody { index: 7 }),
-            (".8", Found::Nobody { index: 8 }),
-            (".7", Found::Nobody { index: 7 }),
-            ("abc", Found::Malformed),
-            ("abc.", Found::Malformed),
-            ("abc.+7", Found::Malformed),
-            ("abc.7.7", Found::Malformed),
-            ("abc.99999999999999999999", Found::Malformed),
-            ("abc.18446744073709551615", Found::Nobody { index: u64::MAX }),
-            ("", Found::Malformed),
+            ("abc.8", TokenLookup::Nobody { index: 8 }),
+            ("abd.7", TokenLookup::Nobody { index: 7 }),
+            (".8", TokenLookup::Nobody { index: 8 }),
+            (".7", TokenLookup::Nobody { index: 7 }),
+            ("abc", TokenLookup::Malformed),
+            ("abc.", TokenLookup::Malformed),
+            ("abc.+7", TokenLookup::Malformed),
+            ("abc.7.7", TokenLookup::Malformed),
+            ("abc.99999999999999999999", TokenLookup::Malformed),
+            ("abc.18446744073709551615", TokenLookup::Nobody { index: u64::MAX }),
+            ("", TokenLookup::Malformed),
         ] {
             assert_eq!(tokens.find(token, now), found, "{token:?}");
         }
@@ -187,10 +187,10 @@ mod tests {
             tokens.assign(name, prefix, 7, now);
         }
         tokens.revoke("alice");
-        assert_eq!([tokens.find("a.7", now), tokens.find("c.7", now)], [const { Found::Nobody { index: 7 } }; 2]);
+        assert_eq!([tokens.find("a.7", now), tokens.find("c.7", now)], [const { TokenLookup::Nobody { index: 7 } }; 2]);
         assert_eq!(tokens.find("b.7", now), user("bob"));
         tokens.clear();
-        assert_eq!(tokens.find("b.7", now), Found::Nobody { index: 7 });
+        assert_eq!(tokens.find("b.7", now), TokenLookup::Nobody { index: 7 });
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
             tokens.assign("alice", &format!("p{n}"), n, now);
         }
         assert_eq!(tokens.table.lock().known.len(), TOKENS_MAX);
-        assert_eq!(tokens.find("p9.9", now), Found::Nobody { index: 9 });
+        assert_eq!(tokens.find("p9.9", now), TokenLookup::Nobody { index: 9 });
         assert_eq!(tokens.find("p10.10", now), user("alice"));
     }
 

@@ -20,8 +20,8 @@ use prometheus::Registry;
 
 use super::*;
 use crate::raft::{
-    Applied, Bootstrap, BoxError, Dropped, Leadership, NoPeers, OpenedLog, Proposal, QueueError, RaftConfig, RaftError,
-    RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
+    AppliedPosition, Bootstrap, BoxError, Dropped, Leadership, NoPeers, OpenedLog, Proposal, QueueError, RaftConfig,
+    RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
 };
 
 /// The calls that the state machine received. The test can read them while the thread runs.
@@ -70,11 +70,11 @@ impl Seen {
 
 struct Recorder {
     seen: Arc<Seen>,
-    start: Applied,
+    start: AppliedPosition,
 }
 
 impl StateMachine for Recorder {
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> AppliedPosition {
         self.start.clone()
     }
 
@@ -198,7 +198,7 @@ fn try_start(
     disk: &SimDisk,
     config: RaftConfig,
     voters: &[u64],
-    applied: Applied,
+    applied: AppliedPosition,
     transport: impl Transport,
 ) -> Result<Rig, RaftError> {
     let members = voters.iter().copied().map(member).collect();
@@ -211,7 +211,7 @@ fn try_start(
     Ok(Rig { disk: disk.clone(), config, registry, seen, thread })
 }
 
-fn start(disk: &SimDisk, config: RaftConfig, applied: Applied) -> Rig {
+fn start(disk: &SimDisk, config: RaftConfig, applied: AppliedPosition) -> Rig {
     try_start(disk, config, &[7], applied, NoPeers).unwrap()
 }
 
@@ -269,7 +269,7 @@ fn expected(ids: std::ops::Range<u64>, first_index: u64) -> Vec<(u64, Bytes)> {
 
 #[test]
 fn a_new_member_adds_itself_leads_and_applies_in_order() {
-    let rig = start(&disk(), config(), Applied::default());
+    let rig = start(&disk(), config(), AppliedPosition::default());
     rig.propose(0..500);
     rig.wait_for_values(500);
     // Entry 1 adds the member, and entry 2 is the first of the leader's term.
@@ -286,7 +286,7 @@ fn a_new_member_adds_itself_leads_and_applies_in_order() {
 
 #[test]
 fn everything_that_waits_becomes_one_batch_with_one_sync() {
-    let rig = start(&disk(), config(), Applied::default());
+    let rig = start(&disk(), config(), AppliedPosition::default());
     rig.propose(0..1);
     rig.wait_for_values(1);
     rig.hold(1);
@@ -304,7 +304,7 @@ fn everything_that_waits_becomes_one_batch_with_one_sync() {
 #[test]
 fn a_member_whose_ticks_are_advanced_waits_less_for_a_leader() {
     let slow = RaftConfig { tick: Duration::from_secs(3600), ..config() };
-    let rig = try_start(&disk(), slow, &[7, 8, 9], Applied::default(), NoPeers).unwrap();
+    let rig = try_start(&disk(), slow, &[7, 8, 9], AppliedPosition::default(), NoPeers).unwrap();
     let handle = rig.handle();
     let role_after = |ticks| {
         handle.advance_ticks(ticks).unwrap();
@@ -322,7 +322,7 @@ fn a_member_whose_ticks_are_advanced_waits_less_for_a_leader() {
 
 #[tokio::test]
 async fn reads_see_what_was_acknowledged_before_them() {
-    let rig = start(&disk(), config(), Applied::default());
+    let rig = start(&disk(), config(), AppliedPosition::default());
     let handle = rig.handle();
     // There is no leader yet, so the read waits for one.
     assert!(handle.read_index().await.unwrap() >= 2);
@@ -340,7 +340,7 @@ async fn reads_see_what_was_acknowledged_before_them() {
 #[test]
 fn a_restart_applies_what_the_db_lacks_and_nothing_else() {
     let disk = disk();
-    let rig = start(&disk, config(), Applied::default());
+    let rig = start(&disk, config(), AppliedPosition::default());
     rig.propose(0..300);
     rig.wait_for_values(300);
     rig.stop();
@@ -348,7 +348,7 @@ fn a_restart_applies_what_the_db_lacks_and_nothing_else() {
     for (index, conf_state) in
         [(0, None), (1, None), (100, Some(conf_state.clone())), (100, None), (302, Some(conf_state))]
     {
-        let rig = start(&disk, config(), Applied { index, conf_state });
+        let rig = start(&disk, config(), AppliedPosition { index, conf_state });
         rig.seen.wait("its own entry", |state| {
             state.settled_at.is_some() && state.applies.iter().flatten().any(|(i, data)| *i > 302 && data.is_empty())
         });
@@ -364,12 +364,12 @@ fn a_restart_applies_what_the_db_lacks_and_nothing_else() {
 fn a_power_cut_loses_nothing_that_was_applied() {
     for odds in [false, true] {
         let disk = disk();
-        let rig = start(&disk, config(), Applied::default());
+        let rig = start(&disk, config(), AppliedPosition::default());
         rig.propose(0..200);
         rig.wait_for_values(200);
         let crashed = rig.disk.crash(|| odds);
         rig.stop();
-        let rig = start(&crashed, config(), Applied::default());
+        let rig = start(&crashed, config(), AppliedPosition::default());
         rig.wait_for_values(200);
         assert_eq!(rig.seen.values(), expected(0..200, 3));
         rig.stop();
@@ -379,11 +379,11 @@ fn a_power_cut_loses_nothing_that_was_applied() {
 #[test]
 fn a_db_that_the_log_does_not_know_is_refused() {
     let disk = disk();
-    let rig = start(&disk, config(), Applied::default());
+    let rig = start(&disk, config(), AppliedPosition::default());
     rig.propose(0..5);
     rig.wait_for_values(5);
     rig.stop();
-    let applied = Applied { index: 99, conf_state: None };
+    let applied = AppliedPosition { index: 99, conf_state: None };
     let Err(error) = try_start(&disk, config(), &[7], applied, NoPeers) else { panic!("not refused") };
     assert!(error.to_string().contains("invariant: the db is at an index the WAL knows"), "{error}");
 }
@@ -392,7 +392,7 @@ fn a_db_that_the_log_does_not_know_is_refused() {
 fn a_snapshot_waits_for_the_db_and_lets_the_log_go() {
     let disk = disk();
     let config = RaftConfig { snapshot_count: 100, ..config() };
-    let rig = start(&disk, config, Applied::default());
+    let rig = start(&disk, config, AppliedPosition::default());
     let snap_files = || disk.list(Path::new("/data/member/snap")).unwrap();
     for batch in 0..40 {
         rig.propose(batch * 10..batch * 10 + 10);
@@ -417,9 +417,11 @@ fn a_snapshot_waits_for_the_db_and_lets_the_log_go() {
     );
     let index = opened.unwrap().snapshot_index();
     assert!(index >= 100, "{index}");
-    let Err(error) = try_start(&disk, config.clone(), &[7], Applied::default(), NoPeers) else { panic!("not refused") };
+    let Err(error) = try_start(&disk, config.clone(), &[7], AppliedPosition::default(), NoPeers) else {
+        panic!("not refused")
+    };
     assert!(error.to_string().contains("the db is at an index the WAL knows"), "{error}");
-    let rig = start(&disk, config, Applied { index, conf_state: None });
+    let rig = start(&disk, config, AppliedPosition { index, conf_state: None });
     rig.wait_for_values((402 - index) as usize);
     let rest: Vec<_> = expected(0..400, 3).into_iter().filter(|(i, _)| *i > index).collect();
     assert_eq!(rig.seen.values(), rest);
@@ -429,7 +431,7 @@ fn a_snapshot_waits_for_the_db_and_lets_the_log_go() {
 #[tokio::test]
 async fn a_failing_disk_stops_the_member_without_acknowledging() {
     for after in 0..4 {
-        let rig = start(&disk(), config(), Applied::default());
+        let rig = start(&disk(), config(), AppliedPosition::default());
         rig.propose(0..10);
         rig.wait_for_values(10);
         let handle = rig.handle();
@@ -448,7 +450,7 @@ async fn a_failing_disk_stops_the_member_without_acknowledging() {
         let Err(error) = rig.thread.join() else { panic!("not stopped") };
         assert!(matches!(error, RaftError::Wal(_)), "{error}");
         // All applied entries are in the log after a restart.
-        let rig = start(&rig.disk.crash(|| false), config(), Applied::default());
+        let rig = start(&rig.disk.crash(|| false), config(), AppliedPosition::default());
         rig.wait_for_values(applied.len());
         assert_eq!(rig.seen.values()[..applied.len()], applied);
         rig.stop();
@@ -457,7 +459,7 @@ async fn a_failing_disk_stops_the_member_without_acknowledging() {
 
 #[test]
 fn a_state_machine_that_cannot_go_on_stops_the_member() {
-    let rig = start(&disk(), config(), Applied::default());
+    let rig = start(&disk(), config(), AppliedPosition::default());
     rig.seen.change(|state| state.fails = true);
     rig.propose(0..1);
     let Err(error) = rig.thread.join() else { panic!("not stopped") };
@@ -486,7 +488,7 @@ impl Transport for Outbox {
 #[test]
 fn without_a_leader_proposals_wait_and_are_dropped_when_the_member_stops() {
     let outbox = Outbox::default();
-    let rig = try_start(&disk(), config(), &[7, 8, 9], Applied::default(), outbox.clone()).unwrap();
+    let rig = try_start(&disk(), config(), &[7, 8, 9], AppliedPosition::default(), outbox.clone()).unwrap();
     rig.propose(0..5);
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while outbox.0.lock().unwrap().is_empty() {
@@ -506,7 +508,7 @@ fn without_a_leader_proposals_wait_and_are_dropped_when_the_member_stops() {
 fn a_follower_beyond_the_log_is_sent_the_state_of_this_moment() {
     let outbox = Outbox::default();
     let config = RaftConfig { snapshot_catchup_entries: 0, ..config() };
-    let rig = try_start(&disk(), config, &[7], Applied::default(), outbox.clone()).unwrap();
+    let rig = try_start(&disk(), config, &[7], AppliedPosition::default(), outbox.clone()).unwrap();
     rig.propose(0..50);
     rig.wait_for_values(50);
     let kind = Some(ConfChangeType::ConfChangeAddLearnerNode as i32);
@@ -544,7 +546,7 @@ fn a_follower_beyond_the_log_is_sent_the_state_of_this_moment() {
 
 #[test]
 fn a_change_that_is_not_accepted_changes_nothing_and_removal_ends_the_member() {
-    let rig = start(&disk(), config(), Applied::default());
+    let rig = start(&disk(), config(), AppliedPosition::default());
     let propose = |kind: ConfChangeType, id: u64| {
         let change = ConfChange { id: Some(id), r#type: Some(kind as i32), node_id: Some(id), context: None };
         rig.handle().propose_conf_change(change).unwrap();
@@ -569,7 +571,7 @@ fn a_crash_right_after_the_log_was_created_is_made_up_for() {
     let disk = disk();
     let metadata = forebay_proto::etcdserverpb::Metadata { node_id: Some(7), cluster_id: Some(9) };
     drop(wal::Wal::create(&locked(&disk), config().wal, metadata.encode_to_vec().into()).unwrap());
-    let rig = start(&disk, config(), Applied::default());
+    let rig = start(&disk, config(), AppliedPosition::default());
     rig.propose(0..3);
     rig.wait_for_values(3);
     rig.stop();

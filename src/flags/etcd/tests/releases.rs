@@ -14,9 +14,9 @@ const RELEASES: [(&str, &str); 3] = [
 ];
 
 /// Returns `accepted`, `warning` or `refused`, and the message about the flag.
-fn outcome_of(flag: &str, asked: Result<Asked<ServerConfig>, Box<Failure>>) -> (&'static str, String) {
+fn outcome_of(flag: &str, asked: Result<Invocation<ServerConfig>, Box<Failure>>) -> (&'static str, String) {
     match asked {
-        Ok(Asked::Run(ready)) => {
+        Ok(Invocation::Run(ready)) => {
             let is_about = |notice: &&Notice| notice.fields.contains(&("flag-name", flag.to_owned()));
             match ready.notices.iter().find(is_about) {
                 None => ("accepted", String::new()),

@@ -1,6 +1,6 @@
 //! Fills in settings that etcd derives from other settings.
 
-use super::{Found, Said, list};
+use super::{Findings, SourcedSettings, list};
 use crate::{
     flags::{
         Notice,
@@ -11,7 +11,7 @@ use crate::{
     logging::Level,
 };
 
-impl Said {
+impl SourcedSettings {
     /// Returns true if the cluster comes from a discovery flag instead of `initial-cluster`.
     pub(super) fn seeks_cluster(&self) -> bool {
         let s = &self.settings;
@@ -20,30 +20,30 @@ impl Said {
     }
 }
 
-pub(super) fn complete(said: &mut Said, found: &mut Found) {
-    raise_negative(&mut said.settings, found);
-    if said.seeks_cluster() && !said.given.contains("initial-cluster") {
-        said.settings.initial_cluster.clear();
+pub(super) fn complete(input: &mut SourcedSettings, findings: &mut Findings) {
+    raise_negative(&mut input.settings, findings);
+    if input.seeks_cluster() && !input.given.contains("initial-cluster") {
+        input.settings.initial_cluster.clear();
     }
-    if let Some(host) = said.default_host.clone()
-        && advertise(said, &host)
+    if let Some(host) = input.default_host.clone()
+        && advertise(input, &host)
     {
-        found.notice(Notice::new(Level::Info, "detected default host for advertise").with("host", host));
+        findings.notice(Notice::new(Level::Info, "detected default host for advertise").with("host", host));
     }
-    rename_default_cluster(said);
-    let s = &mut said.settings;
+    rename_default_cluster(input);
+    let s = &mut input.settings;
     if s.data_dir.is_empty() {
         s.data_dir = format!("{}.etcd", s.name);
-        found.notice(Notice::new(Level::Warn, "'data-dir' was empty; using default").with("data-dir", &s.data_dir));
+        findings.notice(Notice::new(Level::Warn, "'data-dir' was empty; using default").with("data-dir", &s.data_dir));
     }
 }
 
 /// Replaces negative values by 0, which is the default or off. etcd starts with negative values too, but some of them
 /// keep it busy.
-fn raise_negative(s: &mut Settings, found: &mut Found) {
+fn raise_negative(s: &mut Settings, findings: &mut Findings) {
     let mut say = |flag: &str, given: String| {
         let text = format!("--{flag} is negative; using 0, which means the default or off");
-        found.notice(Notice::new(Level::Warn, text).with("given", given));
+        findings.notice(Notice::new(Level::Warn, text).with("given", given));
     };
     for (flag, duration) in [
         ("backend-batch-interval", &mut s.backend_batch_interval),
@@ -72,8 +72,8 @@ fn raise_negative(s: &mut Settings, found: &mut Found) {
 
 /// Advertises this machine's address if the member listens on every interface and no advertised URL was given. Returns
 /// true if the address was used.
-fn advertise(said: &mut Said, host: &str) -> bool {
-    let s = &mut said.settings;
+fn advertise(input: &mut SourcedSettings, host: &str) -> bool {
+    let s = &mut input.settings;
     let pairs = [
         (&s.listen_peer_urls, &mut s.initial_advertise_peer_urls, settings::DEFAULT_PEER_URL),
         (&s.listen_client_urls, &mut s.advertise_client_urls, settings::DEFAULT_CLIENT_URL),
@@ -92,8 +92,8 @@ fn advertise(said: &mut Said, host: &str) -> bool {
 }
 
 /// If only the name is given, the cluster consists of this member.
-fn rename_default_cluster(said: &mut Said) {
-    let s = &mut said.settings;
+fn rename_default_cluster(input: &mut SourcedSettings) {
+    let s = &mut input.settings;
     if s.name != settings::DEFAULT_NAME && s.initial_cluster == settings::DEFAULT_INITIAL_CLUSTER {
         let name = if s.name.is_empty() { settings::DEFAULT_NAME } else { &s.name };
         let pairs: Vec<String> = s.initial_advertise_peer_urls.iter().map(|url| format!("{name}={url}")).collect();

@@ -1,6 +1,6 @@
 //! etcd's validation rules, one function for each group of flags, in etcd's order.
 
-use super::{Found, Said, Settings, list};
+use super::{Findings, Settings, SourcedSettings, list};
 use crate::{
     flags::{
         FailureKind, Notice,
@@ -16,36 +16,36 @@ use crate::{
 const MAX_ELECTION_MS: u64 = 50_000;
 
 /// Runs first, because etcd also sets up its logger before all other checks.
-pub(super) fn log(said: &Said, found: &mut Found) -> LogConfig {
-    let s = &said.settings;
+pub(super) fn log(input: &SourcedSettings, findings: &mut Findings) -> LogConfig {
+    let s = &input.settings;
     match s.logger.as_str() {
         "zap" => {}
-        "capnslog" => found.notice(Notice::new(
+        "capnslog" => findings.notice(Notice::new(
             Level::Warn,
             "--logger=capnslog is an option of an older etcd: logs always have zap's format, leave it out",
         )),
-        other => found.problem(format!("unknown logger option {}", go::quote(other)), "leave --logger out"),
+        other => findings.problem(format!("unknown logger option {}", go::quote(other)), "leave --logger out"),
     }
     if s.log_outputs.len() > 1 && s.log_outputs.contains("default") {
-        found.problem(
+        findings.problem(
             "multi logoutput for \"default\" is not supported yet",
             "list stderr or stdout with the files in --log-outputs",
         );
     }
     let outputs: Vec<LogOutput> = s.log_outputs.iter().map(|output| LogOutput::parse(output)).collect();
-    let rotation = s.enable_log_rotation.then(|| rotation(s, &outputs, found)).flatten();
+    let rotation = s.enable_log_rotation.then(|| rotation(s, &outputs, findings)).flatten();
     let level = Level::parse(&s.log_level).unwrap_or_else(|| {
-        if found.problems.is_empty() {
-            found.kind = FailureKind::Panic;
+        if findings.problems.is_empty() {
+            findings.kind = FailureKind::Panic;
         }
-        found.problem(
+        findings.problem(
             format!("unrecognized level: {}", go::quote(&s.log_level)),
             "--log-level takes debug, info, warn, error, panic or fatal",
         );
         Level::Info
     });
     let format = LogFormat::parse(&s.log_format).unwrap_or_else(|| {
-        found.problem(
+        findings.problem(
             format!("unknown log format: {}, supported values json, console", s.log_format),
             "--log-format takes json or console",
         );
@@ -58,14 +58,14 @@ pub(super) fn log(said: &Said, found: &mut Found) -> LogConfig {
 const MEMORY_LIMIT_MIN: u64 = 128 << 20;
 
 /// Returns the memory limit; `None` if it is derived from the machine.
-pub(super) fn memory_limit(said: &Said, found: &mut Found) -> Option<u64> {
-    let text = &said.settings.memory_limit;
+pub(super) fn memory_limit(input: &SourcedSettings, findings: &mut Findings) -> Option<u64> {
+    let text = &input.settings.memory_limit;
     if text.is_empty() {
         return None;
     }
     let limit = bytes(text).filter(|limit| *limit == 0 || *limit >= MEMORY_LIMIT_MIN);
     if limit.is_none() {
-        found.problem(
+        findings.problem(
             format!("--memory-limit of {} is not a size of 128MiB or more", go::quote(text)),
             "write bytes, or a number with KiB, MiB or GiB: --memory-limit=2GiB; 0 for no limit",
         );
@@ -73,25 +73,25 @@ pub(super) fn memory_limit(said: &Said, found: &mut Found) -> Option<u64> {
     limit
 }
 
-fn rotation(s: &Settings, outputs: &[LogOutput], found: &mut Found) -> Option<Rotation> {
+fn rotation(s: &Settings, outputs: &[LogOutput], findings: &mut Findings) -> Option<Rotation> {
     let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
     if files > 1 || (files == 0 && outputs.len() == 1) {
-        found.problem(
+        findings.problem(
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
             "name the file in --log-outputs",
         );
         return None;
     }
     Rotation::parse(&s.log_rotation_config_json)
-        .map_err(|error| found.problem(error, r#"write {"maxsize": 100} for files of 100 MiB"#))
+        .map_err(|error| findings.problem(error, r#"write {"maxsize": 100} for files of 100 MiB"#))
         .ok()
 }
 
-pub(super) fn addresses(said: &Said, found: &mut Found) {
-    let s = &said.settings;
+pub(super) fn addresses(input: &SourcedSettings, findings: &mut Findings) {
+    let s = &input.settings;
     for urls in [&s.listen_peer_urls, &s.listen_client_urls, &s.listen_client_http_urls, &s.listen_metrics_urls] {
         if let Some(url) = urls.iter().find(|url| !url.can_bind()) {
-            found.problem(
+            findings.problem(
                 format!("expected IP in URL for binding ({url})"),
                 "listen on an IP address, on 0.0.0.0 for every interface, or on localhost",
             );
@@ -99,7 +99,7 @@ pub(super) fn addresses(said: &Said, found: &mut Found) {
     }
     let nobody = |urls: &[Url]| urls.iter().find(|url| url.host() == Some("")).cloned();
     if let Some(url) = nobody(&s.initial_advertise_peer_urls) {
-        found.problem(
+        findings.problem(
             format!(
                 "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host ({url}))",
                 go::quote(&list(&s.initial_advertise_peer_urls))
@@ -108,7 +108,7 @@ pub(super) fn addresses(said: &Said, found: &mut Found) {
         );
     }
     if let Some(url) = nobody(&s.advertise_client_urls) {
-        found.problem(
+        findings.problem(
             format!(
                 "--advertise-client-urls {} must be in the format \"host:port\", \"unix:/path/to/socket\" or \
                  \"unixs:/path/to/socket\" (unexpected empty host ({url}))",
@@ -119,35 +119,35 @@ pub(super) fn addresses(said: &Said, found: &mut Found) {
     }
 }
 
-pub(super) fn bootstrap(said: &Said, found: &mut Found) {
-    let s = &said.settings;
+pub(super) fn bootstrap(input: &SourcedSettings, findings: &mut Findings) {
+    let s = &input.settings;
     let discovery = !s.discovery_endpoints.is_empty();
     let ways = [!s.initial_cluster.is_empty(), !s.discovery_srv.is_empty(), discovery, !s.discovery_url.is_empty()];
     if ways.into_iter().filter(|way| *way).count() > 1 {
-        found.problem(
+        findings.problem(
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
              \"discovery-endpoints\" or \"discovery-srv\"",
             "keep --initial-cluster",
         );
     }
     if s.discovery_token.is_empty() == discovery {
-        found.problem(
+        findings.problem(
             "both --discovery-token and --discovery-endpoints must be set",
             "leave both out and list the members in --initial-cluster",
         );
     }
 }
 
-pub(super) fn timing(said: &Said, found: &mut Found) {
-    let (heartbeat, election) = (said.settings.heartbeat_interval, said.settings.election_timeout);
+pub(super) fn timing(input: &SourcedSettings, findings: &mut Findings) {
+    let (heartbeat, election) = (input.settings.heartbeat_interval, input.settings.election_timeout);
     let ten = format!("for a heartbeat of {heartbeat} write --election-timeout={}", heartbeat.saturating_mul(10));
     if heartbeat == 0 {
-        found.problem("--heartbeat-interval must be >0 (set to 0ms)", "the default is 100");
+        findings.problem("--heartbeat-interval must be >0 (set to 0ms)", "the default is 100");
     }
     if election == 0 {
-        found.problem("--election-timeout must be >0 (set to 0ms)", "the default is 1000");
+        findings.problem("--election-timeout must be >0 (set to 0ms)", "the default is 1000");
     } else if heartbeat.saturating_mul(5) > election {
-        found.problem(
+        findings.problem(
             format!(
                 "--election-timeout[{election}ms] should be at least as 5 times as \
                  --heartbeat-interval[{heartbeat}ms]"
@@ -156,42 +156,43 @@ pub(super) fn timing(said: &Said, found: &mut Found) {
         );
     }
     if election > MAX_ELECTION_MS {
-        found.problem(
+        findings.problem(
             format!("--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_MS}ms"),
             "ten times the heartbeat is usual",
         );
     }
 }
 
-pub(super) fn advertised(said: &Said, found: &mut Found) {
-    if !said.from_file && said.given.contains("listen-client-urls") && !said.given.contains("advertise-client-urls") {
-        found.problem(
+pub(super) fn advertised(input: &SourcedSettings, findings: &mut Findings) {
+    if !input.from_file && input.given.contains("listen-client-urls") && !input.given.contains("advertise-client-urls")
+    {
+        findings.problem(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly",
             format!("if clients reach this member there, add --advertise-client-urls={}", {
-                list(&said.settings.listen_client_urls)
+                list(&input.settings.listen_client_urls)
             }),
         );
     }
 }
 
-pub(super) fn checks(said: &Said, found: &mut Found) {
-    let s = &said.settings;
+pub(super) fn checks(input: &SourcedSettings, findings: &mut Findings) {
+    let s = &input.settings;
     let gates = s.feature_gates.resolve();
     if gates.lease_checkpoint_persist && !gates.lease_checkpoint {
-        found.problem(
+        findings.problem(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
             "add LeaseCheckpoint=true to --feature-gates",
         );
     }
     if gates.lease_checkpoint && !gates.lease_checkpoint_persist {
-        found.notice(Notice::new(
+        findings.notice(Notice::new(
             Level::Warn,
             "Detected that checkpointing is enabled without persistence. Consider enabling feature gate \
              LeaseCheckpointPersist",
         ));
     }
     if s.compact_hash_check_time <= Duration(0) {
-        found.problem(
+        findings.problem(
             format!("--compact-hash-check-time must be >0 (set to {})", s.compact_hash_check_time),
             "the default is 1m",
         );
@@ -199,22 +200,23 @@ pub(super) fn checks(said: &Said, found: &mut Found) {
     // etcd ends at start with these values.
     if s.corrupt_check_time < Duration(0) {
         let given = s.corrupt_check_time;
-        found.problem(format!("--corrupt-check-time must not be negative (set to {given})"), "0 never compares");
+        findings.problem(format!("--corrupt-check-time must not be negative (set to {given})"), "0 never compares");
     }
     if s.max_learners < 0 {
         let given = s.max_learners;
-        found.problem(format!("--max-learners must not be negative (set to {given})"), "leave it out for the default");
+        findings
+            .problem(format!("--max-learners must not be negative (set to {given})"), "leave it out for the default");
     }
 }
 
-pub(super) fn tls_versions(said: &Said, found: &mut Found) -> (TlsVersion, Option<TlsVersion>) {
-    let s = &said.settings;
-    tls::versions(&s.tls_min_version, &s.tls_max_version, &s.cipher_suites, &mut found.problems)
+pub(super) fn tls_versions(input: &SourcedSettings, findings: &mut Findings) -> (TlsVersion, Option<TlsVersion>) {
+    let s = &input.settings;
+    tls::versions(&s.tls_min_version, &s.tls_max_version, &s.cipher_suites, &mut findings.problems)
 }
 
 /// Requires a certificate for every `https` address. Logs a warning if no address uses the given certificate.
-pub(super) fn certificates(said: &Said, found: &mut Found) {
-    let s = &said.settings;
+pub(super) fn certificates(input: &SourcedSettings, findings: &mut Findings) {
+    let s = &input.settings;
     let client_urls: Vec<Url> = s.listen_client_urls.iter().chain(&s.listen_client_http_urls).cloned().collect();
     for (side, prefix, urls, tls) in
         [("client", "", &client_urls, &s.client_tls), ("peer", "peer-", &s.listen_peer_urls, &s.peer_tls)]
@@ -222,7 +224,7 @@ pub(super) fn certificates(said: &Said, found: &mut Found) {
         let present = !tls.cert_file.is_empty() || !tls.key_file.is_empty();
         for url in urls {
             if url.is_tls() && !present && !tls.auto_tls {
-                found.problem(
+                findings.problem(
                     format!(
                         "TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for {side} url \
                          {url} with HTTPS scheme"
@@ -231,7 +233,7 @@ pub(super) fn certificates(said: &Said, found: &mut Found) {
                 );
             }
             if !url.is_tls() && present {
-                found.notice(
+                findings.notice(
                     Notice::new(
                         Level::Warn,
                         "scheme is http or unix while key and cert files are present; ignoring key and cert files",
@@ -240,7 +242,7 @@ pub(super) fn certificates(said: &Said, found: &mut Found) {
                 );
             }
             if !url.is_tls() && tls.client_cert_auth {
-                found.notice(
+                findings.notice(
                     Notice::new(
                         Level::Warn,
                         format!(
@@ -253,33 +255,33 @@ pub(super) fn certificates(said: &Said, found: &mut Found) {
             }
         }
         if present && (tls.cert_file.is_empty() || tls.key_file.is_empty()) && urls.iter().any(Url::is_tls) {
-            found.problem(
+            findings.problem(
                 format!("KeyFile and CertFile must both be present[key: {}, cert: {}]", tls.key_file, tls.cert_file),
                 format!("give both --{prefix}cert-file and --{prefix}key-file"),
             );
         }
         if present && tls.auto_tls {
-            found.notice(Notice::new(Level::Warn, format!("ignoring {side} auto TLS since certs given")));
+            findings.notice(Notice::new(Level::Warn, format!("ignoring {side} auto TLS since certs given")));
         }
     }
 }
 
 /// Refuses options that verify client certificates if no CA file is given.
-pub(super) fn authorities(said: &Said, found: &mut Found) {
-    let tls = &said.settings.client_tls;
+pub(super) fn authorities(input: &SourcedSettings, findings: &mut Findings) {
+    let tls = &input.settings.client_tls;
     if tls.trusted_ca_file.is_empty() {
         let restrictions = [
-            ("client-cert-auth", tls.client_cert_auth && said.settings.listen_client_urls.iter().any(Url::is_tls)),
+            ("client-cert-auth", tls.client_cert_auth && input.settings.listen_client_urls.iter().any(Url::is_tls)),
             ("client-crl-file", !tls.crl_file.is_empty()),
             ("client-cert-allowed-hostname", !tls.allowed_hostname.is_empty()),
         ];
-        tls::without_authority("", &restrictions, &mut found.problems);
+        tls::without_authority("", &restrictions, &mut findings.problems);
     }
 }
 
-pub(super) fn initial_cluster(said: &Said, found: &mut Found) -> Vec<(String, Vec<Url>)> {
+pub(super) fn initial_cluster(input: &SourcedSettings, findings: &mut Findings) -> Vec<(String, Vec<Url>)> {
     let mut members: Vec<(String, Vec<Url>)> = Vec::new();
-    let text = &said.settings.initial_cluster;
+    let text = &input.settings.initial_cluster;
     for item in text.split(',').filter(|item| !item.is_empty()) {
         let (name, url) = item.split_once('=').unwrap_or((item, ""));
         match Url::parse(url) {
@@ -287,7 +289,7 @@ pub(super) fn initial_cluster(said: &Said, found: &mut Found) -> Vec<(String, Ve
                 Some((_, urls)) => urls.push(url),
                 None => members.push((name.to_owned(), vec![url])),
             },
-            Err(error) => found.problem(
+            Err(error) => findings.problem(
                 format!("error setting up initial cluster: {error}"),
                 "--initial-cluster takes NAME=URL,NAME=URL, such as m1=http://10.0.0.1:2380",
             ),

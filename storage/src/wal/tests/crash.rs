@@ -21,7 +21,7 @@ fn append_until_stopped(wal: &mut Wal, from: u64, to: u64, rng: &mut StdRng) -> 
     (acknowledged, None)
 }
 
-fn assert_holds(recovered: &Recovered, acknowledged: u64, seed: u64) {
+fn assert_holds(recovered: &RecoveredLog, acknowledged: u64, seed: u64) {
     let found = indexes(recovered);
     let last = found.last().copied().unwrap_or(0);
     assert!(last >= acknowledged, "seed {seed}: acknowledged up to {acknowledged}, found up to {last}");

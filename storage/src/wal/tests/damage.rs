@@ -24,7 +24,7 @@ fn sample() -> (SimDisk, &'static Path, PathBuf, Vec<u8>, Vec<usize>) {
     (disk, dir, path, bytes, ends)
 }
 
-fn reopen(disk: &SimDisk, dir: &Path, path: &Path, bytes: Vec<u8>) -> Result<Recovered, WalError> {
+fn reopen(disk: &SimDisk, dir: &Path, path: &Path, bytes: Vec<u8>) -> Result<RecoveredLog, WalError> {
     disk.put(path, bytes);
     open(disk, dir, SMALL).map(|(_wal, recovered)| recovered)
 }

@@ -43,11 +43,11 @@ fn create(disk: &SimDisk, dir: &Path, options: Options) -> Wal {
     Wal::create(&locked(disk.clone(), dir).unwrap(), options, Bytes::from_static(b"meta")).unwrap()
 }
 
-fn open(disk: &SimDisk, dir: &Path, options: Options) -> Result<(Wal, Recovered), WalError> {
+fn open(disk: &SimDisk, dir: &Path, options: Options) -> Result<(Wal, RecoveredLog), WalError> {
     Wal::open(&locked(disk.clone(), dir)?, options, None)
 }
 
-fn indexes(recovered: &Recovered) -> Vec<u64> {
+fn indexes(recovered: &RecoveredLog) -> Vec<u64> {
     recovered.entries.iter().map(Entry::index).collect()
 }
 
@@ -236,7 +236,7 @@ fn a_second_opener_is_refused() {
 
 /// Opens a log that was just closed, and retries while it is locked. Another test may be starting a process, which
 /// holds the locks between its fork and its exec.
-fn reopen(dir: &Path, options: Options) -> (Wal, Recovered) {
+fn reopen(dir: &Path, options: Options) -> (Wal, RecoveredLog) {
     let mut tries = 0..1000;
     loop {
         match locked(OsDisk, dir).and_then(|dir| Wal::open(&dir, options, None)) {

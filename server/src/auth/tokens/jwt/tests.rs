@@ -62,12 +62,12 @@ fn a_token_of_every_method_is_read_by_whoever_has_the_public_key() {
         let (private, public) = new_pair(method);
         let (private, public) = (files.write("private", &private), files.write("public", &public));
         let both = open(method, public.clone(), private.clone()).unwrap();
-        let token = both.give("alice", 7, now).unwrap();
+        let token = both.issue("alice", 7, now).unwrap();
         let reader = open(method, public, None).unwrap();
         for jwt in [&both, &reader, &open(method, None, private).unwrap()] {
             assert_eq!(jwt.read(&token, now), Some(Caller::new("alice", 7)), "{method}");
         }
-        assert_eq!(reader.give("alice", 7, now), None, "{method}");
+        assert_eq!(reader.issue("alice", 7, now), None, "{method}");
         let other = open(method, None, files.write("other", &new_pair(method).0)).unwrap();
         assert_eq!(other.read(&token, now), None, "{method}");
     }
@@ -80,7 +80,7 @@ fn the_public_key_may_stand_in_a_certificate() {
     let pair = forebay_edge::tls::self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
     let both = open("ES256", Some(pair.certificate.clone()), Some(pair.key)).unwrap();
     let reader = open("ES256", Some(pair.certificate.clone()), None).unwrap();
-    let token = both.give("alice", 7, now).unwrap();
+    let token = both.issue("alice", 7, now).unwrap();
     assert_eq!(reader.read(&token, now), Some(Caller::new("alice", 7)));
     assert!(matches!(open("RS256", Some(pair.certificate), None), Err(JwtError::Key { .. })));
 }
@@ -88,7 +88,7 @@ fn the_public_key_may_stand_in_a_certificate() {
 #[test]
 fn a_token_expires() {
     let (jwt, now) = (secret("s"), SystemTime::now());
-    let token = jwt.give("alice", 7, now).unwrap();
+    let token = jwt.issue("alice", 7, now).unwrap();
     assert!(jwt.read(&token, now + TTL - Duration::from_secs(2)).is_some());
     assert_eq!(jwt.read(&token, now + TTL), None);
 }
@@ -96,7 +96,7 @@ fn a_token_expires() {
 #[test]
 fn a_token_that_was_touched_is_none() {
     let (jwt, now) = (secret("s"), SystemTime::now());
-    let token = jwt.give("alice", 7, now).unwrap();
+    let token = jwt.issue("alice", 7, now).unwrap();
     for at in (0..token.len()).filter(|at| token.as_bytes()[*at] != b'.') {
         let mut touched = token.clone().into_bytes();
         touched[at] = if touched[at] == b'A' { b'B' } else { b'A' };
@@ -117,7 +117,7 @@ fn a_token_does_not_choose_its_algorithm() {
     let public = files.write("public", &public);
     let reader = open("ES256", public.clone(), None).unwrap();
     // The attacker uses the public key as the shared secret.
-    let forged = open("HS256", None, public).unwrap().give("root", 7, now).unwrap();
+    let forged = open("HS256", None, public).unwrap().issue("root", 7, now).unwrap();
     let claims = forged.split('.').nth(1).unwrap();
     let none = format!("{}.{claims}.", BASE64_URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#));
     assert_eq!((reader.read(&forged, now), reader.read(&none, now)), (None, None));
