@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_read_is_said_with_status_two() {
+    fn an_invalid_command_line_exits_with_status_two() {
         for line in ["--enpoints=a", "--output=xml", "stray"] {
             let report = run(&[line.to_owned()]);
             assert_eq!((report.status, report.problems.len()), (2, 1), "{line}: {report:?}");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_run_fails_with_the_next_command_and_status_two() {
+    fn a_stopped_member_fails_with_a_suggested_command_and_status_two() {
         let free = forebay_loadtest::process::free_address().expect("an address");
         let report = run(&[format!("--endpoints={free}"), "-o".to_owned(), "json".to_owned()]);
         assert_eq!(report.status, 2, "{report:?}");

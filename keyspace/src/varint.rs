@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_varint_is_as_long_as_said_and_reads_back() {
+    fn a_varint_has_the_predicted_length_and_reads_back() {
         for bit in 0..64 {
             for value in [1u64 << bit, (1 << bit) - 1, (1 << bit) | 1] {
                 let mut out = Vec::new();

@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_wrong_is_told_at_once() {
+    fn all_problems_are_reported_at_once() {
         let problems = bench("ptu --rate fast --conns 0 --assert p99").err().expect("four things are wrong");
         assert_eq!(problems.len(), 4, "{problems:?}");
         assert_eq!(problems[0].hint.as_deref(), Some("did you mean put?"));

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_tells_both_halves_and_the_sentence_what_it_means() {
+    fn the_table_shows_both_phases_and_the_summary_compares_them() {
         let verdict = Verdict { bare: outcome(1000), guarded: outcome(10) };
         let page = verdict.to_string();
         let words = page.split_whitespace().collect::<Vec<_>>().join(" ");

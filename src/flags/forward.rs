@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_forwarded_to_is_refused() {
+    fn unusable_endpoints_are_refused() {
         for (args, text) in [
             (["--endpoints=a"], "--endpoints: \"a\" is not HOST:PORT"),
             (["--endpoints=127.0.0.1:23790"], "the endpoint 127.0.0.1:23790 is the gateway itself"),

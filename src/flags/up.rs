@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_listened_on_is_advertised_unless_it_is_everything() {
+    fn the_listen_url_is_advertised_unless_it_means_all_interfaces() {
         let Invocation::Run(ready) = load(&["--listen-client-urls=http://127.0.0.1:23790"], &[]) else {
             panic!("runs")
         };

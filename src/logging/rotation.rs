@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_old_or_too_much_goes_and_the_rest_is_compressed() {
+    fn old_and_surplus_files_are_removed_and_the_rest_is_compressed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let now = UNIX_EPOCH + Duration::from_secs(100 * 86_400);

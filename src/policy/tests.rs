@@ -24,7 +24,7 @@ spec:
 ";
 
 #[test]
-fn a_good_file_is_called_good_and_a_wrong_one_has_its_lines_told() {
+fn a_valid_file_passes_and_an_invalid_one_is_reported_with_line_numbers() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let good = file(&dir, "good.yaml", GOOD);
     let report = run(&format!("check {good}"));
@@ -89,7 +89,7 @@ fn files_are_compared() {
 }
 
 #[test]
-fn what_is_no_command_is_answered_with_the_nearest() {
+fn an_unknown_command_suggests_the_nearest_one() {
     assert!(run("chek a").problems[0].hint.as_deref().is_some_and(|hint| hint.contains("policy check")));
     for words in ["", "check", "check a b", "diff a", "explain", "explain --key a", "schema x"] {
         assert_eq!(run(words).status, 2, "{words}");

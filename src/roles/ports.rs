@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_is_shared_only_by_those_who_say_so() {
+    async fn a_port_is_shared_only_on_request() {
         let first = listen("127.0.0.1", 0, true).await.unwrap();
         let port = first.local_addr().unwrap().port();
         let second = listen("localhost", port, true).await.unwrap();

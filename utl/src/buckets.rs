@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_decode_is_refused_and_not_guessed() {
+    fn undecodable_input_is_refused_and_not_guessed() {
         for (bucket, key, value) in [
             ("key", &b"x"[..], &b""[..]),
             ("lease", b"1234", b""),

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_none() {
+    fn invalid_bytes_are_not_read_as_a_message() {
         for bytes in [&b"\xff"[..], b"\x0a\x05ab", b"\x0b", b"\x00\x01"] {
             assert_eq!(print("etcdserverpb.PutRequest", bytes), None, "{bytes:?}");
         }

@@ -120,7 +120,7 @@ fn a_stream_with_a_target_and_no_order_sorts_each_chunk_and_leaves_no_key_out() 
 }
 
 #[test]
-fn keys_only_tells_the_lease_only_when_it_sorts_by_value() {
+fn keys_only_returns_the_lease_only_when_it_sorts_by_value() {
     let mut keyspace = store(&[]);
     keyspace.write().put(b"key", b"value", 7);
     keyspace.publish();
@@ -237,7 +237,7 @@ fn a_missing_key_is_zero_in_a_comparison_and_has_no_value_at_all() {
 }
 
 #[test]
-fn an_operation_that_says_nothing_is_answered_by_one_that_says_nothing() {
+fn an_empty_operation_gets_an_empty_response() {
     let result = txn(&mut store(&[]).write(), &|_| false, &of(vec![RequestOp { request: None }])).unwrap();
     let mut out = BytesMut::new();
     result.encode(&ResponseHeader::default(), &mut out);

@@ -142,7 +142,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_range_is_covered_if_each_of_its_keys_belongs(of in prop::collection::vec(range(), 0..5), requested in range()) {
+        fn a_range_is_covered_if_all_its_keys_are(of in prop::collection::vec(range(), 0..5), requested in range()) {
             let ranges = Ranges::new(of.clone());
             for key in keys() {
                 prop_assert_eq!(ranges.contains(&key), of.iter().any(|range| range.contains(&key)));

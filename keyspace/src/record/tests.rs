@@ -35,7 +35,7 @@ fn a_record_is_the_key_value_as_prost_encodes_it() {
 }
 
 #[test]
-fn every_form_is_as_long_as_said_and_equals_prost() {
+fn every_form_has_the_predicted_length_and_equals_prost() {
     for version in samples() {
         let full = expected(&version);
         let without_value = KeyValue { value: Default::default(), ..full.clone() };

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_equals_prost_and_is_as_long_as_said() {
+    fn a_response_equals_prost_and_has_the_predicted_length() {
         let revision = Revision { main: 300, sub: 1 };
         let tombstone = Version::tombstone(revision, b"some/key", &mut Vec::new());
         let (small, large) = (put(200, 1, b""), put(i64::MAX, i64::MAX, &[7; 70_000]));

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_announced_in_the_old_form_is_read_as_that_of_today() {
+    fn an_announcement_in_the_old_format_is_read_like_a_current_one() {
         let attributes = Attributes { name: "m\"1".into(), client_urls: vec!["http://a:1".into()] };
         let set = ClusterMemberAttrSetRequest { member_id: 0xab, member_attributes: Some(attributes) };
         let version = ClusterVersionSetRequest { ver: "3.4.0".into() };
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_wrote_into_the_old_store_is_refused_by_its_path() {
+    fn client_writes_to_the_v2_store_are_refused_with_their_path() {
         for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("SYNC", ""), ("PUT", "/0/members/x")] {
             let error = read(request2(method, path, "")).unwrap_err();
             assert!(matches!(error, EntryError::Store2 { .. }), "{error}");

@@ -108,8 +108,7 @@ impl StateMachineState {
         replace: impl FnOnce() -> Result<(), Status>,
     ) -> Result<(), BoxError> {
         let snapshot_membership = snapshot_membership.filter(|_| history::may_have_stale_members(&state));
-        let repairs = snapshot_membership
-            .map_or_else(Vec::new, |snapshot_membership| history::repair(&mut state, snapshot_membership));
+        let repairs = snapshot_membership.map_or_else(Vec::new, |members| history::repair(&mut state, members));
         // Keep the keyspace locked. Otherwise the compactor could remove versions of the old keyspace from the new
         // file.
         let mut keyspace = self.keyspace.lock();
@@ -136,7 +135,7 @@ impl StateMachineState {
     /// Publishes the membership and the alarms to readers.
     fn publish_cluster_state(&self) {
         self.auth.follow_cluster(self.membership.cluster_version.as_deref());
-        self.cluster.publish_cluster_state(&self.membership, self.downgrade.as_deref(), &self.alarms);
+        self.cluster.publish(&self.membership, self.downgrade.as_deref(), &self.alarms);
     }
 
     /// The current and the removed members.

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_covered_is_what_a_list_of_ranges_covers_key_by_key() {
+    fn coverage_equals_that_of_a_list_of_ranges_key_by_key() {
         let seed: u64 = rand::random();
         println!("seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_bcrypt_cannot_tell_apart_is_refused_and_an_empty_password_is_not() {
+    fn a_password_too_long_for_bcrypt_is_refused_and_an_empty_one_is_not() {
         assert_eq!(hash(&"x".repeat(73), CHEAP), Err(TooLong));
         let longest = "x".repeat(72);
         let kept = user(&hash(&longest, CHEAP).unwrap());

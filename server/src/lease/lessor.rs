@@ -452,7 +452,7 @@ mod tests {
     const RENEWED_AFTER_CHECKPOINT: Renewal = Renewal::Renewed { ttl: 1000, was_checkpointed: true };
 
     #[test]
-    fn a_renewal_that_a_checkpoint_may_follow_is_told_to_the_log() {
+    fn a_renewal_that_a_checkpoint_may_follow_is_written_to_the_log() {
         let rules = Rules { min_ttl: 2, checkpoint_interval: Some(seconds(300)), ..Rules::default() };
         let (now, mut lessor) = (start(), Lessor::new(rules));
         lessor.promote(1, now, Duration::ZERO);
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_of_a_lease_from_a_file_is_told_to_the_log_once() {
+    fn a_renewal_of_a_restored_lease_is_written_to_the_log_once() {
         let (now, mut lessor) = (start(), Lessor::new(rules()));
         lessor.restore(&leasepb::Lease { id: 1, ttl: 1000, remaining_ttl: 0 }, now);
         lessor.promote(1, now, Duration::ZERO);

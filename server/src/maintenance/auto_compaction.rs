@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_stands_still_is_not_compacted_again() {
+    async fn an_unchanged_revision_is_not_compacted_again() {
         let cluster = Cluster::new();
         cluster.behind.store(1_000_000, Ordering::Relaxed);
         let standing = AutoCompaction::Revision(10);

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_let_in_between_two_looks_has_room_in_log_and_db() {
+    fn writes_accepted_between_two_measurements_fit_into_log_and_db() {
         let reserve = DiskReserve { room: AtomicI64::new(100), taken: AtomicI64::new(0) };
         assert!(reserve.try_reserve(30) && reserve.try_reserve(20) && !reserve.is_short());
         assert!(!reserve.try_reserve(1) && reserve.is_short());

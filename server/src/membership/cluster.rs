@@ -53,7 +53,7 @@ impl ClusterView {
     }
 
     /// Publishes a new state.
-    pub(crate) fn publish_cluster_state(&self, membership: &Membership, downgrade: Option<&str>, alarms: &Alarms) {
+    pub(crate) fn publish(&self, membership: &Membership, downgrade: Option<&str>, alarms: &Alarms) {
         let mut members = membership.members.clone();
         members.sort_unstable_by_key(|member| member.id);
         let (removed, version) = (membership.removed.clone(), membership.cluster_version.clone());

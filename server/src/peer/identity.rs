@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_told_why() {
+    fn strangers_are_refused_with_a_reason() {
         let with = |name: HeaderName, value: &'static str| {
             let mut headers = identity().headers();
             headers.insert(name, HeaderValue::from_static(value));

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_at_which_no_member_can_be_reached_is_none() {
+    fn a_url_that_cannot_address_a_member_is_invalid() {
         for text in [
             "",
             "a:1",

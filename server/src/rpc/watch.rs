@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_stream_rests_on_takes_no_more_memory_than_it_may() {
+    fn the_granted_rights_of_a_stream_stay_within_their_memory_limit() {
         let mut granted_rights = GrantedRights::default();
         let mut add = |text: String, revision| {
             granted_rights.add("alice", revision, &KeyRange::Key(text.into()));

@@ -67,7 +67,7 @@ fn denied() -> Result<i64, (Code, String)> {
 }
 
 #[tokio::test]
-async fn a_user_may_do_what_its_roles_say_and_nobody_else_anything() {
+async fn only_users_have_permissions_and_only_those_of_their_roles() {
     let node = Node::start().await;
     people(&node).await;
     let alice = log_in(&node, "alice").await;
@@ -291,7 +291,7 @@ async fn passwords_are_refused_for_the_reasons_of_etcd() {
 }
 
 #[tokio::test]
-async fn nobody_has_hashes_computed_for_them_whom_apply_would_refuse() {
+async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
     // So slow that the test would not end.
     let node = Node::with(|config| config.bcrypt_cost = 4).await;
     people(&node).await;

@@ -51,7 +51,7 @@ async fn keys(node: &Node) -> Vec<Bytes> {
 }
 
 #[tokio::test]
-async fn a_lock_goes_to_those_who_wait_in_the_order_in_which_they_came() {
+async fn a_lock_is_granted_in_the_order_of_arrival() {
     let node = with_leases(3).await;
     let first: LockResponse = node.call(LOCK, &lock(3)).await.unwrap();
     assert_eq!((&first.key[..], first.header.unwrap().revision), (&b"l/3"[..], 2));
@@ -65,7 +65,7 @@ async fn a_lock_goes_to_those_who_wait_in_the_order_in_which_they_came() {
 }
 
 #[tokio::test]
-async fn who_has_a_lock_gets_it_again_at_once() {
+async fn the_holder_of_a_lock_gets_it_again_at_once() {
     let node = with_leases(1).await;
     let first: LockResponse = node.call(LOCK, &lock(1)).await.unwrap();
     let again: LockResponse = node.call(LOCK, &lock(1)).await.unwrap();
@@ -73,7 +73,7 @@ async fn who_has_a_lock_gets_it_again_at_once() {
 }
 
 #[tokio::test]
-async fn a_caller_who_goes_away_keeps_nobody_waiting() {
+async fn a_disconnected_caller_does_not_block_other_callers() {
     for path in [LOCK, CAMPAIGN] {
         let node = with_leases(3).await;
         let request = |lease| match path {
@@ -132,7 +132,7 @@ async fn errors_of_the_steps_lose_their_codes_and_keep_their_texts() {
 }
 
 #[tokio::test]
-async fn an_observer_is_told_of_each_leader_and_of_each_value() {
+async fn an_observer_receives_each_leader_and_each_value() {
     let node = with_leases(2).await;
     let mut observer = begin(&node, "/v3electionpb.Election/Observe", &LeaderRequest { name: bytes("e") }).await;
     let first: CampaignResponse = node.call(CAMPAIGN, &campaign(1, "one")).await.unwrap();

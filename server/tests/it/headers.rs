@@ -18,7 +18,7 @@ fn revision(node: &Node, header: Option<ResponseHeader>) -> i64 {
 }
 
 #[tokio::test]
-async fn every_answer_says_who_gave_it_and_the_revision_it_left() {
+async fn every_response_has_the_member_id_and_the_resulting_revision() {
     let node = Node::start().await;
     let at = |header| revision(&node, header);
     assert_eq!(at(node.range(get("a")).await.unwrap().header), 1);

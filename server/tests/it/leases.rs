@@ -199,7 +199,7 @@ async fn the_time_to_live_of_an_unknown_lease_is_minus_1() {
 }
 
 #[tokio::test]
-async fn a_lease_runs_anew_after_a_restart_and_still_ends() {
+async fn a_lease_is_renewed_by_a_restart_and_still_expires() {
     let node = Node::start().await;
     node.grant(grant(7, 3)).await.unwrap();
     node.put(leased("a", 7)).await.unwrap();

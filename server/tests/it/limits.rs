@@ -31,7 +31,7 @@ async fn names_that_are_no_keys_of_the_db_file_are_refused() {
 }
 
 #[tokio::test]
-async fn what_ends_an_etcd_when_it_is_applied_is_refused() {
+async fn requests_that_would_crash_etcd_at_apply_are_refused() {
     let node = Node::start().await;
     let alarm = |action, alarm| AlarmRequest { action, member_id: 1, alarm };
     assert_eq!(refusal(node.alarm(alarm(9, 1)).await), (Code::InvalidArgument, "unknown alarm action 9".into()));

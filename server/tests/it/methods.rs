@@ -42,7 +42,7 @@ async fn every_method_of_the_protocol_is_served() {
 }
 
 #[tokio::test]
-async fn what_does_not_exist_is_refused_with_the_words_of_grpc_go() {
+async fn unknown_methods_are_refused_with_the_messages_of_grpc_go() {
     let node = Node::start().await;
     for (path, text) in [
         ("/etcdserverpb.KV/Get", "unknown method Get for service etcdserverpb.KV"),

@@ -66,7 +66,7 @@ async fn fill(nodes: Arc<Vec<Node>>, writer: usize) -> usize {
 }
 
 #[tokio::test]
-async fn one_member_holds_exactly_what_it_may_and_lets_everything_else_pass() {
+async fn one_member_enforces_quotas_exactly_and_accepts_all_other_writes() {
     let node = Node::start().await;
     node.member.store_quotas("p", &objects(100)).await.unwrap();
     let nodes = Arc::new(vec![node]);
@@ -142,7 +142,7 @@ async fn bytes_and_revisions_are_counted() {
 }
 
 #[tokio::test]
-async fn a_record_that_cannot_be_read_is_none() {
+async fn an_unreadable_record_is_ignored() {
     let node = Node::start().await;
     node.put(put("forebay/quotas/p", "{\"quotas\": 1}")).await.unwrap();
     node.put(put("/q/1", "")).await.unwrap();
@@ -182,7 +182,7 @@ async fn a_quota_for_everything_can_be_raised() {
 
 /// Writers at all members, while the leader changes: those who lead hold together what one alone would.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_holds_exactly_what_it_may_whoever_leads() {
+async fn a_cluster_enforces_quotas_exactly_under_every_leader() {
     let cluster = Cluster::start(3, |_| {}).await;
     cluster.nodes[0].member.store_quotas("p", &objects(400)).await.unwrap();
     // A member that has not heard of a quota yet cannot ask for it.

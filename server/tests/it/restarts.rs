@@ -415,7 +415,7 @@ async fn a_directory_is_used_by_one_member_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_member_that_was_stopped_gives_its_files_back_whoever_still_knows_it() {
+async fn a_stopped_member_unlocks_its_files_even_if_handles_remain() {
     let node = Node::start().await;
     node.put(put("a", "1")).await.unwrap();
     let still_known = node.member.clone();

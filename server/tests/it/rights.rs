@@ -84,7 +84,7 @@ async fn each_method_lets_in_whom_it_should_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn whoever_called_before_auth_came_on_is_judged_when_the_message_is_there() {
+async fn a_call_begun_before_auth_was_enabled_is_authorized_when_its_message_arrives() {
     let node = Node::start().await;
     let mut calls = Vec::new();
     for row in &TABLE.rows {

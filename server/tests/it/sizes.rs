@@ -78,7 +78,7 @@ async fn a_message_beyond_the_transport_limit_is_refused_by_the_transport() {
 }
 
 #[tokio::test]
-async fn what_is_not_proposed_is_bounded_by_the_transport_alone() {
+async fn requests_that_are_not_proposed_are_limited_only_by_the_transport() {
     let node = Node::start().await;
     let long_key = |len| RangeRequest { key: Bytes::from(vec![b'k'; len]), ..Default::default() };
     let fits = longest(MESSAGE_MAX, |len| long_key(len).encoded_len());

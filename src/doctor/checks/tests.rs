@@ -284,7 +284,7 @@ fn a_client_that_is_refused_or_heavy_is_named() {
 }
 
 #[test]
-fn a_gateway_that_tells_its_operator_alone_is_asked_with_the_token() {
+fn a_gateway_with_an_admin_token_is_queried_with_the_token() {
     for check in ["load", "policy"] {
         let finding = found(check, |facts| facts.endpoints[0].is_withheld = true);
         let next = finding.next.expect("a command");

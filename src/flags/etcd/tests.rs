@@ -103,7 +103,7 @@ fn config(argv: &[&str], env: &[(&str, &str)]) -> (ServerConfig, Vec<Notice>) {
 }
 
 #[test]
-fn nothing_said_gives_etcds_defaults() {
+fn no_settings_give_etcds_defaults() {
     let (config, _) = config(&[], &[]);
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
@@ -158,7 +158,7 @@ fn kubeadms_command_line_is_accepted_as_it_is() {
 }
 
 #[test]
-fn a_variable_says_what_the_command_line_left_out() {
+fn a_variable_sets_a_flag_that_the_command_line_omits() {
     let (config, notices) = config(
         &["--heartbeat-interval=200", "--election-timeout=2000"],
         &[("ETCD_NAME", "m1"), ("ETCD_DATA_DIR", "/d"), ("ETCD_NAEM", "x"), ("PATH", "/bin")],
@@ -234,7 +234,7 @@ fn every_wrong_thing_is_said_at_once() {
 }
 
 #[test]
-fn every_problem_comes_with_what_to_do() {
+fn every_problem_has_a_hint() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("observed.json")).expect("the observations parse");
     for case in cases.iter().filter(|case| case.file.is_none()) {
         let env: Vec<_> = case.env.clone().into_iter().collect();

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_registered_is_an_address_and_needs_a_prefix_and_a_time() {
+    fn a_registration_has_an_address_and_needs_a_prefix_and_a_ttl() {
         let with = |prefix: &str, resolver_ttl| {
             let s = said("http://10.0.0.1:2379", "");
             let s = Settings { resolver_prefix: prefix.to_owned(), resolver_ttl, namespace: "ns/".to_owned(), ..s };

@@ -51,7 +51,7 @@ fn a_flag_wins_over_our_variable_and_that_over_etcdctls_and_that_over_the_file()
 }
 
 #[test]
-fn the_printed_configuration_tells_origins_and_can_be_read_again() {
+fn the_printed_configuration_shows_origins_and_can_be_read_again() {
     let args = ["--endpoints=a:1", "--print-config", "--cors=*", "--log-outputs=stderr,/tmp/a b"];
     let Ok(Invocation::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
     let line = |key: &str| text.lines().find(|line| line.starts_with(&format!("{key}:"))).expect("a line").to_owned();
@@ -68,7 +68,7 @@ fn the_printed_configuration_tells_origins_and_can_be_read_again() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_at_once_and_all_of_it() {
+fn all_invalid_settings_are_refused_at_once() {
     assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an upstream etcd"]);
     assert_eq!(
         texts(&["--endpoints=unixs://a:1,a:1,a:1", "--keepalive-time=1s", "--log-format=xml", "--connections=0"], &[]),
@@ -89,7 +89,7 @@ fn what_cannot_work_is_refused_at_once_and_all_of_it() {
 }
 
 #[test]
-fn endpoints_without_a_scheme_are_encrypted_when_flags_tell_how() {
+fn endpoints_without_a_scheme_use_tls_if_tls_flags_are_given() {
     let sure = config(&["--endpoints=a,http://b", "--cacert=ca.pem"], &[("ETCDCTL_CERT", "c"), ("ETCDCTL_KEY", "k")]);
     assert_eq!(sure.endpoints, ["https://a:2379", "http://b:2379"]);
     let upstream = sure.tls.upstream;

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_visitor_refuses_is_named_with_its_place() {
+    fn a_record_that_the_visitor_refuses_is_reported_with_its_position() {
         let disk = Arc::new(SimDisk::new());
         disk.create_dir_all(Path::new("/d")).unwrap();
         drop(create(&disk, Options::default(), b""));

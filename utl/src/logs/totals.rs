@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_log_holds_is_put_down_to_prefixes_and_users() {
+    fn log_entries_are_summed_by_prefix_and_user() {
         let put =
             |key: &str| PutRequest { key: key.to_owned().into(), value: vec![b'v'; 100].into(), ..Default::default() };
         let header = Some(RequestHeader { username: "ann".into(), ..Default::default() });

@@ -87,7 +87,7 @@ fn a_damaged_page_is_named_with_its_byte_and_its_versions_can_still_be_read() {
 }
 
 #[test]
-fn files_that_are_none_of_ours_are_refused_in_a_sentence() {
+fn foreign_files_are_refused_with_a_short_message() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     for content in [&b""[..], b"SQLite format 3\0", &[0xff; 20_480]] {

@@ -78,7 +78,7 @@ fn a_verified_snapshot_was_restored_and_nothing_is_left_of_it() {
 }
 
 #[test]
-fn what_cannot_be_restored_leaves_nothing_behind() {
+fn a_failed_restore_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = snapshot(dir.path(), &[]);
     let whole = fs::read(&snapshot).unwrap();

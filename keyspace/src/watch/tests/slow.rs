@@ -144,7 +144,7 @@ fn a_long_search_in_the_history_lets_others_run() {
 }
 
 #[test]
-fn who_rests_reads_nothing_of_the_past_and_hears_of_the_present() {
+fn a_paused_stream_reads_no_history_but_receives_new_events() {
     let world = World::new();
     let past = world.put("a", "1");
     let mut client = world.open();

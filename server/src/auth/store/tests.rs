@@ -115,7 +115,7 @@ fn the_roles_of_a_user_cover_a_range_together() {
 }
 
 #[test]
-fn what_would_lock_everybody_out_is_refused_while_auth_is_on() {
+fn changes_that_lock_out_all_users_are_refused_while_auth_is_enabled() {
     let mut fixture = Fixture::default();
     assert_eq!(fixture.store.enable(&mut fixture.ops), Err(Error::RootUserNotExist));
     fixture.add_user(ROOT).unwrap();
@@ -205,7 +205,7 @@ fn every_key_of_a_txn_is_asked_for_however_deep_it_stands() {
 }
 
 #[test]
-fn whoever_may_not_write_the_keys_of_a_lease_may_not_touch_it() {
+fn a_lease_needs_write_permission_for_its_keys() {
     use forebay_proto::etcdserverpb::PutRequest;
     let mut fixture = Fixture::with_people();
     fixture.permit("some", permission(Type::Write, "a", "c")).unwrap();

@@ -46,7 +46,7 @@ fn one_batch_is_one_append_and_keeps_its_order() {
 }
 
 #[test]
-fn what_the_leader_commits_all_members_apply() {
+fn all_members_apply_the_committed_entries() {
     let mut cluster = Cluster::new(&[1, 2, 3], 5);
     let leader = cluster.elect();
     for value in ["a", "b", "c"] {

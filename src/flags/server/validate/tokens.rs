@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_kind_or_option_is_a_problem() {
+    fn an_unknown_token_type_or_option_is_a_problem() {
         for text in [
             "simpel",
             "JWT",

@@ -55,7 +55,7 @@ fn secret(text: &str) -> Jwt {
 }
 
 #[test]
-fn a_token_of_every_method_is_read_by_whoever_has_the_public_key() {
+fn a_token_of_every_method_is_verified_with_the_public_key() {
     let now = SystemTime::now();
     for method in ["RS256", "PS384", "RS512", "ES256", "ES384", "ES512", "EdDSA"] {
         let files = Files::new();
@@ -94,7 +94,7 @@ fn a_token_expires() {
 }
 
 #[test]
-fn a_token_that_was_touched_is_none() {
+fn a_modified_token_is_invalid() {
     let (jwt, now) = (secret("s"), SystemTime::now());
     let token = jwt.issue("alice", 7, now).unwrap();
     for at in (0..token.len()).filter(|at| token.as_bytes()[*at] != b'.') {
