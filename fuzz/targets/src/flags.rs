@@ -4,7 +4,7 @@ use std::{cell::LazyCell, path::PathBuf};
 
 use forebay::{
     cli::Command,
-    flags::{Asked, Environment, Failure, etcd, gateway, up},
+    flags::{Environment, Failure, Invocation, etcd, gateway, up},
 };
 
 /// Every command line and environment starts a role, prints something, or is refused with reasons.
@@ -51,10 +51,10 @@ fn load(args: &[String], env: &Environment) {
     check(gateway::load(args, env));
 }
 
-fn check<C>(asked: Result<Asked<C>, Box<Failure>>) {
+fn check<C>(asked: Result<Invocation<C>, Box<Failure>>) {
     match asked {
-        Ok(Asked::Help | Asked::Version | Asked::Run(_)) => {}
-        Ok(Asked::Print(text)) => assert!(text.ends_with('\n'), "{text:?}"),
+        Ok(Invocation::Help | Invocation::Version | Invocation::Run(_)) => {}
+        Ok(Invocation::Print(text)) => assert!(text.ends_with('\n'), "{text:?}"),
         Err(failure) => {
             assert!(!failure.problems.is_empty(), "a refusal has a reason");
             for problem in &failure.problems {

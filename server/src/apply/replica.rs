@@ -53,7 +53,7 @@ pub struct Replica {
     /// A received snapshot that waits to be installed.
     pub prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     /// The position of the db file when it was opened.
-    pub restored: raft::Applied,
+    pub restored: raft::AppliedPosition,
     /// Index, term and kind of the entry that is being applied.
     pub applying: Option<(u64, u64, Kind)>,
 }
@@ -76,7 +76,7 @@ impl Replica {
 }
 
 impl StateMachine for Replica {
-    fn applied(&self) -> raft::Applied {
+    fn applied(&self) -> raft::AppliedPosition {
         self.restored.clone()
     }
 

@@ -17,5 +17,5 @@ pub(super) async fn hold(member: &Member, request: Request) -> Result<Response, 
     }
     let quotas = member.stored_quotas(&hold.policy);
     let (header, usage) = (Some(member.header()), member.quota_usage());
-    Ok(grpc::reply_message(&HoldResponse { header, is_enforced, quotas, usage }))
+    Ok(grpc::reply_message(&HoldResponse { header, held: is_enforced, quotas, usage }))
 }

@@ -140,7 +140,7 @@ const UNLIKE: &str = "its keys are not those of the others";
 pub(super) fn compare(machine: &Machine, own: &RevisionHash, others: &[Reader]) -> Result<(), String> {
     let answers: Vec<_> =
         others.iter().filter_map(|other| other.hash(own.revision).ok()).map(|(hash, _)| hash).collect();
-    if answers.iter().any(|other| corruption::is_unlike(own, other)) {
+    if answers.iter().any(|other| corruption::is_mismatch(own, other)) {
         return Err(UNLIKE.to_owned());
     }
     let is_vouched_for = answers.iter().any(|other| other.compact_revision == own.compact_revision);
