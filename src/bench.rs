@@ -22,8 +22,8 @@ use crate::{cli::print, doctor::identify::identify, flags::Problem, observe};
 /// Runs `forebay bench` with its arguments.
 pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
     let bench = match flags::read(args).map_err(|problems| (2, problems))? {
-        flags::Asked::Help => return Ok(print(&crate::help::bench())),
-        flags::Asked::Run(bench) => bench,
+        flags::Invocation::Help => return Ok(print(&crate::help::bench())),
+        flags::Invocation::Run(bench) => bench,
     };
     let failed = |error: anyhow::Error| (1, vec![Problem::new(format!("{error:#}"))]);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -48,7 +48,7 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let fleet = (bench.processes > 1).then(|| -> anyhow::Result<Fleet> {
-        let program = std::env::current_exe().context("cannot find this program")?;
+        let program = std::env::current_exe().context("cannot find the path of this program")?;
         let arguments = [&["bench".to_owned()], args].concat();
         Ok(Fleet { program, arguments, processes: bench.processes })
     });
@@ -57,7 +57,7 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
     if let Some(recording) = &bench.plan.shape.recording {
         let (clients, sent) = (recording.clients, recording.times().count());
         view.say(&format!(
-            "{sent} requests of {clients} clients; {} calls are left out, {} were not recorded",
+            "{sent} requests from {clients} clients; {} calls are skipped, {} were not recorded",
             recording.left_out, recording.missed
         ));
     }
@@ -76,9 +76,9 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
     for target in &report.targets {
         all_hold &= target.is_consistent();
         for assertion in &bench.assertions {
-            let (holds, said) = assertion.holds(target);
+            let (holds, summary) = assertion.holds(target);
             all_hold &= holds;
-            view.say(&format!("{}: {said}", target.name));
+            view.say(&format!("{}: {summary}", target.name));
         }
     }
     Ok(if all_hold { printed } else { ExitCode::FAILURE })
@@ -88,10 +88,10 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
 async fn name_targets(report: &mut Report, settings: &Settings) {
     let labels = settings.labels();
     let options = client_options(settings);
-    for (place, target) in report.targets.iter_mut().enumerate() {
+    for (index, target) in report.targets.iter_mut().enumerate() {
         let endpoint = target.name.split(',').next().unwrap_or_default();
         let found = identify(endpoint, &options).await.unwrap_or_default();
-        let given = labels.get(place).filter(|label| !label.is_empty());
+        let given = labels.get(index).filter(|label| !label.is_empty());
         target.label = given.map_or(found.name, String::as_str).to_owned();
         target.version = found.version;
     }
@@ -128,7 +128,7 @@ fn shown(report: &Report, form: &str) -> anyhow::Result<String> {
         "html" => report::html(report),
         "hgrm" => {
             let main = report.targets.first().map(TargetReport::main_latencies);
-            report::hgrm(&main.filter(|main| !main.0.is_empty()).context("nothing was answered")?)
+            report::hgrm(&main.filter(|main| !main.0.is_empty()).context("no request got a response")?)
         }
         _ => report::text(report),
     })
@@ -153,7 +153,7 @@ fn tls(settings: &Settings) -> anyhow::Result<Tls> {
     Ok(Arc::new(move |stream, host| {
         let connector = connector.clone();
         Box::pin(async move {
-            let connector = connector.ok_or_else(|| std::io::Error::other("no endpoint has the scheme https"))?;
+            let connector = connector.ok_or_else(|| std::io::Error::other("no endpoint uses https"))?;
             Ok(Stream::new(connector.connect(stream, &host).await?))
         })
     }))

@@ -72,7 +72,7 @@ impl Default for Settings {
 }
 
 const WHAT: &str = "What to examine";
-const HOW: &str = "How to ask";
+const HOW: &str = "Connection and output";
 
 /// The flags. Where etcdctl has the same flag, the name is the same.
 #[rustfmt::skip] // keeps one flag per row
@@ -80,8 +80,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
     use Slot::{Bool, Choice, List, Text};
     let flag = Flag::<Settings>::new;
     vec![
-        flag(WHAT, "endpoints", List(|s| &mut s.endpoints), "Members or gateways, with commas. Metrics are read from the same ports."),
-        flag(WHAT, "data-dir", Text(|s| &mut s.data_dir), "The data directory of a member that is stopped."),
+        flag(WHAT, "endpoints", List(|s| &mut s.endpoints), "Members or gateways, separated by commas. Metrics are read from the same ports."),
+        flag(WHAT, "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
         flag(WHAT, "log", Text(|s| &mut s.log), "A member's log, as JSON or text."),
         flag(WHAT, "policy", Text(|s| &mut s.policy), "A policy file."),
         flag(WHAT, "backups", Text(|s| &mut s.backups), "Directory with saved snapshots."),
@@ -127,15 +127,15 @@ pub fn run(args: &[String]) -> Report {
 
 fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let patience = settings.timeout.to_std();
+    let timeout = settings.timeout.to_std();
     let is_tls = !settings.cacert.is_empty() || !settings.cert.is_empty() || settings.insecure_skip_tls_verify;
     let mut targets = Vec::new();
     for endpoint in &settings.endpoints {
-        targets.push(Target::parse(endpoint, is_tls, &tls(settings), patience)?);
+        targets.push(Target::parse(endpoint, is_tls, &tls(settings), timeout)?);
     }
     let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
     let tls = tls(settings);
-    let find = |url: &str| Target::parse(url, is_tls, &tls, patience).ok();
+    let find = |url: &str| Target::parse(url, is_tls, &tls, timeout).ok();
     let facts = Facts {
         endpoints: runtime.block_on(facts::ask(&targets, find, &settings.user)),
         access: Access {
@@ -180,7 +180,7 @@ fn table(findings: &[Finding]) -> String {
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count();
     let _ = writeln!(
         page,
-        "\n{} passed, {} warnings, {} failures, {} not looked at",
+        "\n{} passed, {} warnings, {} failures, {} skipped",
         count(Verdict::Pass),
         count(Verdict::Warn),
         count(Verdict::Fail),
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_read_is_said_with_status_two() {
+    fn an_invalid_command_line_exits_with_status_two() {
         for line in ["--enpoints=a", "--output=xml", "stray"] {
             let report = run(&[line.to_owned()]);
             assert_eq!((report.status, report.problems.len()), (2, 1), "{line}: {report:?}");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_run_fails_with_the_next_command_and_status_two() {
+    fn a_stopped_member_fails_with_a_suggested_command_and_status_two() {
         let free = forebay_loadtest::process::free_address().expect("an address");
         let report = run(&[format!("--endpoints={free}"), "-o".to_owned(), "json".to_owned()]);
         assert_eq!(report.status, 2, "{report:?}");
@@ -244,6 +244,6 @@ mod tests {
         };
         let page = table(&[finding]);
         assert!(page.starts_with("WARN  space       a\\nb\n                → next: forebay ctl defrag\n"), "{page}");
-        assert!(page.ends_with("0 passed, 1 warnings, 0 failures, 0 not looked at\n"));
+        assert!(page.ends_with("0 passed, 1 warnings, 0 failures, 0 skipped\n"));
     }
 }

@@ -48,7 +48,7 @@ use crate::{
         memory::MemoryLimit,
         upkeep,
     },
-    member::{Inner, MAINTENANCE_MAX, Member, MemberEnd, MemberThreads, SNAPSHOTS_MAX},
+    member::{MAINTENANCE_MAX, Member, MemberEnd, MemberInner, MemberThreads, SNAPSHOTS_MAX},
     membership::{
         bootstrap::{self, BootstrapError},
         cluster::ClusterView,
@@ -80,7 +80,9 @@ pub struct PeerPorts {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A directory of the member cannot be created or used.
-    #[error("cannot use the data directory {path}: {source}; give one that this user may write with --data-dir")]
+    #[error(
+        "cannot use the data directory {path}: {source}; set --data-dir to a directory that this user can write to"
+    )]
     Directory {
         /// The file or directory.
         path: PathBuf,
@@ -89,8 +91,8 @@ pub enum StartError {
     },
     /// Another process uses the directory.
     #[error(
-        "{0}, so another member, or a tool, runs on this data directory. Nothing was changed. Stop it first, or give this \
-         member a --data-dir of its own"
+        "{0}: another member or a tool is using this data directory. Nothing was changed. Stop it first, or give \
+         this member a --data-dir of its own"
     )]
     Locked(#[from] LockError),
     /// The db file cannot be used.
@@ -106,8 +108,8 @@ pub enum StartError {
     },
     /// A newer release wrote the db file.
     #[error(
-        "the db file {path} is of a newer release: {reason}; start the release that wrote it, run `etcdctl downgrade enable \
-         {}.{}`, and stop it once `etcdctl downgrade` is done", Version::server().major, Version::server().minor
+        "the db file {path} was written by a newer release: {reason}; start that release, run `etcdctl downgrade \
+         enable {}.{}`, and stop it once `etcdctl downgrade` is done", Version::server().major, Version::server().minor
     )]
     Newer {
         /// The file or directory.
@@ -118,7 +120,7 @@ pub enum StartError {
     /// The keys do not fit into memory.
     #[error(
         "the keys in {path} need {needed_mib} MiB of memory, but the limit is {limit_mib} MiB; start with \
-         --memory-limit={}MiB or more, on a machine that has as much", 2 * needed_mib
+         --memory-limit={}MiB or more, on a machine with that much memory", 2 * needed_mib
     )]
     Memory {
         /// The db file.
@@ -136,7 +138,7 @@ pub enum StartError {
     Bootstrap(#[from] BootstrapError),
     /// The files belong to a member that was removed from its cluster.
     #[error(
-        "member {0} was removed from its cluster and can never come back; add a new member, and start it with a new \
+        "member {0} was removed from its cluster and cannot rejoin; add a new member, and start it with a new \
          --data-dir"
     )]
     Removed(String),
@@ -158,9 +160,9 @@ pub enum StartError {
 fn remedy(is_damage: bool) -> &'static str {
     match is_damage {
         true => {
-            "; `forebay utl check` says what else is wrong. In a cluster it heals from the others: forebay utl heal \
-             --data-dir DIR --endpoints HOST:PORT of another member, then start it again. Alone, restore a backup: \
-             forebay utl snapshot restore FILE --data-dir DIR"
+            "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
+             utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
+             member, restore a backup: forebay utl snapshot restore FILE --data-dir DIR"
         }
         false => "",
     }
@@ -183,9 +185,9 @@ pub async fn start_on(
     failpoint::arm_from_environment().map_err(StartError::Failed)?;
     let tokens = Tokens::open(&config.auth_token)?;
     let memory = Arc::new(MemoryLimit::new(config.memory_limit));
-    let (opening, opening_memory) = (config.clone(), memory.clone());
-    let opening_disk = disk.clone();
-    let (dir, db, state, log) = blocking(move || open_files(&opening, &opening_memory, opening_disk)).await?;
+    let (task_config, task_memory) = (config.clone(), memory.clone());
+    let task_disk = disk.clone();
+    let (dir, db, state, log) = blocking(move || open_files(&task_config, &task_memory, task_disk)).await?;
     let timeouts = Timeouts { read: config.peer_read_timeout, write: config.peer_write_timeout };
     let client = Client::new(peer_ports.connector, timeouts, config.local_address());
     let plan = match log {
@@ -193,17 +195,17 @@ pub async fn start_on(
         None => Some(bootstrap::plan(&config, &client).await?),
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
-    let (opening, opening_memory) = (config.clone(), memory.clone());
+    let (task_config, task_memory) = (config.clone(), memory.clone());
     let (log, db, state, repairs) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
-            None => raft::OpenedLog::open(raft_config(&opening, &opening_memory), &dir, bootstrap.as_ref())?,
+            None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref())?,
         };
-        let mut state = files::install_received(&opening, &opening_memory, &dir, &db, state, log.snapshot_index())?;
-        let repairs = repair_members(&opening, &mut state, &log)?;
-        log.follow_db(&state.applied, state.term, &state.membership)?;
-        if opening.force_new_cluster {
-            let peer_urls = opening.advertise_peer_urls.clone();
+        let mut state = files::install_received(&task_config, &task_memory, &dir, &db, state, log.snapshot_index())?;
+        let repairs = repair_members(&task_config, &mut state, &log)?;
+        log.catch_up_with_db(&state.applied, state.term, &state.membership)?;
+        if task_config.force_new_cluster {
+            let peer_urls = task_config.advertise_peer_urls.clone();
             log.force_new_cluster(state.applied.index, &MemberRecord { peer_urls, ..MemberRecord::default() })?;
         }
         Ok((log, db, state, repairs))
@@ -227,7 +229,7 @@ pub async fn start_on(
     let fail = {
         let failed = failed.clone();
         move |message: String| {
-            tracing::error!(error = message, "the member cannot go on");
+            tracing::error!(error = message, "the member cannot continue");
             end(&failed, MemberEnd::Failed(message));
         }
     };
@@ -258,7 +260,7 @@ pub async fn start_on(
     let hub = Hub::new(Arc::new(reader.clone()), config.max_request_bytes);
     let pace =
         compactor::CompactionPace { limit: config.compaction_batch_limit, pause: config.compaction_sleep_interval };
-    let (compactor, compacting) = Compactor::start(
+    let (compactor, compactor_thread) = Compactor::start(
         keyspace.clone(),
         quotas.clone(),
         backend.clone(),
@@ -303,7 +305,7 @@ pub async fn start_on(
     };
     let thread = log.start(replica, peers.clone(), RaftMetrics::register(registry)?)?;
     let raft = thread.handle().clone();
-    let running = MemberThreads::new(compacting);
+    let running = MemberThreads::new(compactor_thread);
     let raft_failed = failed.clone();
     running.watch_raft(thread, waiters.clone(), move |error| match error {
         raft::RaftError::Removed => end(&raft_failed, MemberEnd::Removed),
@@ -316,7 +318,7 @@ pub async fn start_on(
         progress_interval: config.watch_progress_notify_interval,
     };
     let start_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let member = Member(Arc::new(Inner {
+    let member = Member(Arc::new(MemberInner {
         config,
         cluster_id,
         member_id,
@@ -351,7 +353,7 @@ pub async fn start_on(
         tokio::spawn(upkeep::advance_first_election(member.clone()));
     }
     serve_peers(peer_ports.ports, &PeerService::new(peers, receiver, member.clone()), timeouts, &member);
-    if let Err(error) = go_public(&member, registry).await {
+    if let Err(error) = announce_after_replay(&member, registry).await {
         member.stop().await;
         return Err(error);
     }
@@ -393,16 +395,16 @@ fn repair_members(
     state: &mut StoredState,
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
-    if !history::is_doubtful(state) {
+    if !history::may_have_stale_members(state) {
         return Ok(Vec::new());
     }
     let Some((base, entries)) = log.entries()? else { return Ok(Vec::new()) };
-    let told = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
-    Ok(told.map_or_else(Vec::new, |told| history::repair(state, &told)))
+    let from_log = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
+    Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)))
 }
 
 /// Waits until the member has applied all entries that were committed before, and then publishes its attributes.
-async fn go_public(member: &Member, registry: &Registry) -> Result<(), StartError> {
+async fn announce_after_replay(member: &Member, registry: &Registry) -> Result<(), StartError> {
     member.0.raft.replayed().await;
     tokio::select! {
         published = publish(member) => published.map_err(StartError::Publish)?,
@@ -441,7 +443,7 @@ fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, memb
         if let Listener::Tcp(listener) = &port.listener
             && let Err(error) = timeouts.bound(listener)
         {
-            tracing::warn!(%error, "members that acknowledge nothing are noticed late");
+            tracing::warn!(%error, "cannot set timeouts on the peer port; unresponsive members will be detected late");
         }
         let closing = member.0.peers_closing.clone();
         tokio::spawn(listener::serve(port, service.clone(), Limits::default(), closing, PEER_GRACE));

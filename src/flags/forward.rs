@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time};
 
 use super::{
-    Asked, Environment, Failure, FailureKind, Problem, Ready,
+    Environment, Failure, FailureKind, Invocation, Problem, Ready,
     go::{self, Duration},
     layered::{self, Layered, Sources},
     table::{Flag, Kind, Slot},
@@ -67,7 +67,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag("listen-addr", Text(|s| &mut s.listen_addr), "Host and port where clients connect."),
         flag("endpoints", Other(Kind::Text, endpoints), "Endpoints to forward to, separated by commas or given several times; 127.0.0.1:2379 when empty."),
         flag("discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints."),
-        flag("discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of these services' names, after a hyphen."),
+        flag("discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag("insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints from DNS without verifying them."),
         flag("trusted-ca-file", Text(|s| &mut s.trusted_ca_file), "File with the CAs that sign the certificates of endpoints from DNS."),
         flag("retry-delay", Slot::Duration(|s| &mut s.retry_delay), "Pause before an unreachable endpoint is tried again, while others can be reached."),
@@ -96,13 +96,13 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
 }
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
-pub fn load(args: &[String], env: &Environment) -> Result<Asked<ForwardConfig>, Box<Failure>> {
+pub fn load(args: &[String], env: &Environment) -> Result<Invocation<ForwardConfig>, Box<Failure>> {
     let Layered { settings, given, notices, .. } = layered::load(&flags(), &SOURCES, args, env)?;
     if given.help {
-        return Ok(Asked::Help);
+        return Ok(Invocation::Help);
     }
     match validate(settings) {
-        Ok(config) => Ok(Asked::Run(Box::new(Ready { config, notices }))),
+        Ok(config) => Ok(Invocation::Run(Box::new(Ready { config, notices }))),
         Err(problems) => Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid })),
     }
 }
@@ -163,15 +163,15 @@ mod tests {
     #[test]
     fn endpoints_lose_their_scheme_and_may_be_given_several_times() {
         let args = words(&["--endpoints=https://a:1,b:2", "--endpoints", "[::1]:3", "--retry-delay=5s"]);
-        let Ok(Asked::Run(ready)) = load(&args, &[]) else { panic!("accepted") };
+        let Ok(Invocation::Run(ready)) = load(&args, &[]) else { panic!("accepted") };
         assert_eq!(ready.config.endpoints, ["a:1", "b:2", "[::1]:3"]);
         assert_eq!((ready.config.retry_delay.as_secs(), ready.config.listen.port()), (5, Some(23790)));
-        let Ok(Asked::Run(ready)) = load(&[], &[]) else { panic!("accepted") };
+        let Ok(Invocation::Run(ready)) = load(&[], &[]) else { panic!("accepted") };
         assert_eq!(ready.config.endpoints, ["127.0.0.1:2379"]);
     }
 
     #[test]
-    fn what_cannot_be_forwarded_to_is_refused() {
+    fn unusable_endpoints_are_refused() {
         for (args, text) in [
             (["--endpoints=a"], "--endpoints: \"a\" is not HOST:PORT"),
             (["--endpoints=127.0.0.1:23790"], "the endpoint 127.0.0.1:23790 is the gateway itself"),

@@ -34,8 +34,8 @@ pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<TcpStream>,
     open(endpoint, page, None)
 }
 
-fn open(endpoint: &str, page: &str, patience: Option<Duration>) -> Result<BufReader<TcpStream>, Problem> {
-    exchange(endpoint, "GET", page, "", patience)
+fn open(endpoint: &str, page: &str, timeout: Option<Duration>) -> Result<BufReader<TcpStream>, Problem> {
+    exchange(endpoint, "GET", page, "", timeout)
 }
 
 fn exchange(
@@ -43,13 +43,13 @@ fn exchange(
     method: &str,
     page: &str,
     body: &str,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<BufReader<TcpStream>, Problem> {
     let mut addresses = endpoint.to_socket_addrs().map_err(|error| failed(endpoint, &error.to_string()))?;
-    let address = addresses.next().ok_or_else(|| failed(endpoint, "the name has no address"))?;
+    let address = addresses.next().ok_or_else(|| failed(endpoint, "the host name has no address"))?;
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-        stream.set_read_timeout(patience)?;
+        stream.set_read_timeout(timeout)?;
         let length = body.len();
         write!(stream, "{method} /forebay/v1/{page} HTTP/1.0\r\nHost: {address}\r\n")?;
         write!(stream, "Content-Length: {length}\r\n{}\r\n{body}", authorization())?;
@@ -80,7 +80,7 @@ pub(crate) fn authorization() -> String {
 
 fn failed(endpoint: &str, error: &str) -> Problem {
     Problem::new(format!("no answer from {endpoint}: {error}")).hint(
-        "name a gateway of this machine: --endpoint=127.0.0.1:2379, its client or its metrics port without TLS; one \
-             of another machine, or with --admin-token-file, wants its admin token in FOREBAY_ADMIN_TOKEN",
+        "give the client or metrics port of a local gateway, without TLS: --endpoint=127.0.0.1:2379. For a \
+             remote gateway, or one with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its admin token",
     )
 }

@@ -48,7 +48,7 @@ pub async fn forward(config: ForwardConfig) -> anyhow::Result<Ended> {
     notify::watch();
     let stop = signals::stop(None).await?;
     notify::stopping();
-    Ok(Ended::Told(stop))
+    Ok(Ended::Signalled(stop))
 }
 
 async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
@@ -68,17 +68,17 @@ impl Endpoints {
         let Some(mut endpoint) = self.connect().await else { return };
         let _ = (client.set_nodelay(true), endpoint.set_nodelay(true));
         if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut endpoint).await {
-            tracing::debug!(%error, "a forwarded connection broke");
+            tracing::debug!(%error, "a forwarded connection failed");
         }
     }
 
     /// Connects to the next reachable endpoint. Endpoints that failed recently are tried last.
     async fn connect(&self) -> Option<TcpStream> {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
-        let turns = (0..self.all.len()).map(|offset| &self.all[(start + offset) % self.all.len()]);
+        let candidates = (0..self.all.len()).map(|offset| &self.all[(start + offset) % self.all.len()]);
         let now = Instant::now();
         let (resting, active): (Vec<&Endpoint>, Vec<&Endpoint>) =
-            turns.partition(|endpoint| endpoint.rests.lock().is_some_and(|until| now < until));
+            candidates.partition(|endpoint| endpoint.rests.lock().is_some_and(|until| now < until));
         for endpoint in active.into_iter().chain(resting) {
             let connected = time::timeout(CONNECT_MAX, TcpStream::connect(&endpoint.address)).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -124,7 +124,7 @@ async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<String>> {
             Err(error) => tracing::warn!(endpoint, %error, "failed to validate a discovered endpoint"),
         }
     }
-    anyhow::ensure!(!usable.is_empty(), "DNS names no endpoint under {} that may be used", discovery.domain);
+    anyhow::ensure!(!usable.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     Ok(usable)
 }
 

@@ -38,7 +38,7 @@ pub fn iterate(
         let names: Vec<_> = txn.buckets()?.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         return Err(Error::refused_with(
             format!("got nil bucket for {bucket}"),
-            format!("there is {}", names.join(", ")),
+            format!("choose one of {}", names.join(", ")),
         ));
     };
     let mut entries = entries.backward();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_decode_is_refused_and_not_guessed() {
+    fn undecodable_input_is_refused_and_not_guessed() {
         for (bucket, key, value) in [
             ("key", &b"x"[..], &b""[..]),
             ("lease", b"1234", b""),

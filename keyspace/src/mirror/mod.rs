@@ -206,7 +206,7 @@ impl Mirror {
     fn loaded(&mut self, load: MirrorLoader) -> Result<Keyspace, Desync> {
         let journal = load.has_file().then(Journal::default);
         let (ranges, live_bytes, keyspace) = load.finish()?;
-        assert_eq!(ranges, *self.window.ranges(), "a mirror is filled anew with the ranges it has");
+        assert_eq!(ranges, *self.window.ranges(), "a mirror is reloaded with the same ranges");
         self.trim = Trim::new(self.trim.limits());
         (self.live_bytes, self.desync, self.journal) = (live_bytes, None, journal);
         Ok(keyspace)
@@ -256,9 +256,9 @@ impl Mirror {
         let malformed = || Desync::Malformed { key: Key::of(&kv.key), revision: revision.main };
         let version = Version::of(kv, revision, &mut self.scratch).ok_or_else(malformed)?;
         let expected = live.map_or((revision.main, 1), |live| (live.create_revision(), live.version() + 1));
-        let told = (version.create_revision(), version.version());
-        if told != expected {
-            return Err(Desync::Discontinuous { key: Key::of(&kv.key), revision: revision.main, told, expected });
+        let received = (version.create_revision(), version.version());
+        if received != expected {
+            return Err(Desync::Discontinuous { key: Key::of(&kv.key), revision: revision.main, received, expected });
         }
         Ok(version)
     }

@@ -16,10 +16,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
     /// The entry is not a request of either API.
-    #[error("it is no request: {0}")]
+    #[error("it cannot be decoded as a request: {0}")]
     NoRequest(NestingError),
     /// The entry writes to the store of etcd 2, which no longer exists.
-    #[error("it is a request of etcd 2 ({method} {path}), whose store is gone; clients must have moved to v3 before")]
+    #[error(
+        "it is an etcd v2 request ({method} {path}), and the v2 store is not supported; migrate clients to v3 first"
+    )]
     Store2 {
         /// The HTTP method.
         method: String,
@@ -27,7 +29,7 @@ pub enum EntryError {
         path: String,
     },
     /// The entry announces a member, but not in etcd's format.
-    #[error("it announces a member at {path}, but not as etcd does")]
+    #[error("it announces a member at {path}, but not in etcd's format")]
     Announcement {
         /// The path with the member's ID.
         path: String,
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_announced_in_the_old_form_is_read_as_that_of_today() {
+    fn an_announcement_in_the_old_format_is_read_like_a_current_one() {
         let attributes = Attributes { name: "m\"1".into(), client_urls: vec!["http://a:1".into()] };
         let set = ClusterMemberAttrSetRequest { member_id: 0xab, member_attributes: Some(attributes) };
         let version = ClusterVersionSetRequest { ver: "3.4.0".into() };
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_wrote_into_the_old_store_is_refused_by_its_path() {
+    fn client_writes_to_the_v2_store_are_refused_with_their_path() {
         for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("SYNC", ""), ("PUT", "/0/members/x")] {
             let error = read(request2(method, path, "")).unwrap_err();
             assert!(matches!(error, EntryError::Store2 { .. }), "{error}");

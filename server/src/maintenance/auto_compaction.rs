@@ -52,7 +52,7 @@ impl Compactable for MemberCompaction<'_> {
     async fn compact(&self, revision: i64) -> Result<(), Status> {
         let compaction = CompactionRequest { revision, physical: false };
         let request = InternalRaftRequest { compaction: Some(compaction), ..Default::default() };
-        self.0.propose(&Caller::nobody(), request, self.0.own_deadline()).await.map(drop)
+        self.0.propose(&Caller::nobody(), request, self.0.internal_deadline()).await.map(drop)
     }
 }
 
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_stands_still_is_not_compacted_again() {
+    async fn an_unchanged_revision_is_not_compacted_again() {
         let cluster = Cluster::new();
         cluster.behind.store(1_000_000, Ordering::Relaxed);
         let standing = AutoCompaction::Revision(10);

@@ -23,8 +23,10 @@ pub(crate) struct ClientRequests {
 
 impl ClientRequests {
     pub(super) fn register(registry: &Registry) -> prometheus::Result<ClientRequests> {
-        let options =
-            Opts::new("etcd_server_client_requests_total", "Requests, by the version that the client says it has.");
+        let options = Opts::new(
+            "etcd_server_client_requests_total",
+            "Client requests, by the API version that the client reports.",
+        );
         let vec = IntCounterVec::new(options, &["type", "client_api_version"])?;
         registry.register(Box::new(vec.clone()))?;
         Ok(ClientRequests { vec, known: Arc::default() })
@@ -37,8 +39,8 @@ impl ClientRequests {
             return counters[usize::from(is_stream)].inc();
         }
         let mut known = self.known.write();
-        let is_told_apart = version.len() <= VERSION_BYTES_MAX && known.len() < VERSIONS_MAX;
-        let version = if is_told_apart { version } else { UNKNOWN };
+        let has_own_label = version.len() <= VERSION_BYTES_MAX && known.len() < VERSIONS_MAX;
+        let version = if has_own_label { version } else { UNKNOWN };
         let made = || ["unary", "stream"].map(|kind| self.vec.with_label_values(&[kind, version]));
         known.entry(version.into()).or_insert_with(made)[usize::from(is_stream)].inc();
     }

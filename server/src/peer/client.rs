@@ -20,14 +20,14 @@ use tokio::{
 };
 
 use super::{
-    codec::{Bounded, StreamError},
+    codec::{BodyReader, StreamError},
     identity::{CLUSTER_ID, id_of, text_of},
     url::{PeerAddress, PeerUrl},
 };
 use crate::raft::BoxError;
 
 /// The time limit for connecting to a member, and for each part of its response.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of a response that is not a stream. The largest one lists the keys of a lease.
 const ANSWER_BYTES_MAX: usize = 100 << 20;
 
@@ -77,13 +77,13 @@ impl Answer {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     /// This member cannot use the URL.
-    #[error("{0} is not the URL of a peer")]
+    #[error("{0} is not a valid peer URL")]
     Url(String),
     /// The connection failed.
     #[error("{0}")]
     Connection(BoxError),
     /// There was no response in time.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The response cannot be read.
     #[error("{0}")]
@@ -93,7 +93,7 @@ pub(crate) enum ClientError {
     Status(StatusCode, String),
     /// The response has unexpected content.
     #[error("{0}")]
-    Nonsense(String),
+    InvalidResponse(String),
 }
 
 impl ClientError {
@@ -127,8 +127,8 @@ impl Client {
         let refused = || ClientError::Url(base.to_owned());
         let url = PeerUrl::parse(base).ok_or_else(refused)?;
         let tls = url.is_tls.then(|| self.tls.as_ref().ok_or_else(refused)).transpose()?;
-        let connecting = tokio::time::timeout(PATIENCE, self.connect(&url.address, tls)).await;
-        let mut sender = connecting.map_err(|_| ClientError::Timeout(PATIENCE))??;
+        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
+        let mut sender = connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))??;
         let mut request = Request::new(body);
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{base}{path}")))?;
@@ -139,7 +139,7 @@ impl Client {
     }
 
     /// Sends a request like [`Client::send`], and reads the whole response. All of it must take at most `limit`.
-    pub(crate) async fn ask(
+    pub(crate) async fn fetch(
         &self,
         base: &str,
         method: Method,
@@ -148,17 +148,17 @@ impl Client {
         body: Body,
         limit: Duration,
     ) -> Result<Answer, ClientError> {
-        let asking = async {
+        let pending = async {
             let (parts, body) = self.send(base, method, path, headers, body).await?.into_parts();
-            let body = Bounded::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(unread)?;
+            let body = BodyReader::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(body_error)?;
             Ok(Answer { status: parts.status, headers: parts.headers, body })
         };
-        tokio::time::timeout(limit, asking).await.unwrap_or(Err(ClientError::Timeout(limit)))
+        tokio::time::timeout(limit, pending).await.unwrap_or(Err(ClientError::Timeout(limit)))
     }
 
     /// Sends a GET request. Any status other than 200 is an error.
     pub(crate) async fn get(&self, base: &str, path: &str, limit: Duration) -> Result<Answer, ClientError> {
-        let answer = self.ask(base, Method::GET, path, HeaderMap::new(), Body::empty(), limit).await?;
+        let answer = self.fetch(base, Method::GET, path, HeaderMap::new(), Body::empty(), limit).await?;
         if answer.status != StatusCode::OK {
             return Err(ClientError::Status(answer.status, answer.text()));
         }
@@ -209,8 +209,10 @@ async fn shake_hands(
 
 /// Connects from the local address `from` to an address of `host` of the same IP version.
 async fn connect_from(from: IpAddr, host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last =
-        io::Error::new(io::ErrorKind::AddrNotAvailable, format!("{host} has no address of the kind of {from}"));
+    let mut last = io::Error::new(
+        io::ErrorKind::AddrNotAvailable,
+        format!("{host} has no address of the same IP version as {from}"),
+    );
     for address in lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == from.is_ipv4()) {
         let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.bind((from, 0).into())?;
@@ -222,7 +224,7 @@ async fn connect_from(from: IpAddr, host: &str, port: u16) -> io::Result<TcpStre
     Err(last)
 }
 
-pub(super) fn unread(error: StreamError) -> ClientError {
+pub(super) fn body_error(error: StreamError) -> ClientError {
     ClientError::Answer(error.into())
 }
 
@@ -238,9 +240,12 @@ pub(crate) async fn get_members(
 ) -> Result<(u64, Vec<MemberRecord>), ClientError> {
     let answer = client.get(base, "/members", limit).await?;
     let cluster_id = text_of(&answer.headers, &CLUSTER_ID).and_then(id_of);
-    let cluster_id = cluster_id.ok_or_else(|| ClientError::Nonsense("it does not name its cluster".into()))?;
+    let cluster_id = cluster_id.ok_or_else(|| ClientError::InvalidResponse("the response has no cluster ID".into()))?;
     let members = members_from_json(&answer.body);
-    Ok((cluster_id, members.ok_or_else(|| ClientError::Nonsense("its list of members is none".into()))?))
+    Ok((
+        cluster_id,
+        members.ok_or_else(|| ClientError::InvalidResponse("the response is not a valid member list".into()))?,
+    ))
 }
 
 /// The versions that a member reports.
@@ -257,12 +262,13 @@ pub(crate) struct Versions {
 
 /// Asks a member for its versions. Tries `urls` in order.
 pub(crate) async fn get_version(client: &Client, urls: &[String], limit: Duration) -> Result<Versions, ClientError> {
-    let mut last = ClientError::Nonsense("it has no peer URL".into());
+    let mut last = ClientError::InvalidResponse("the member has no peer URL".into());
     for url in urls {
         match client.get(url, "/version", limit).await {
             Ok(answer) => {
-                return serde_json::from_slice(&answer.body)
-                    .map_err(|error| ClientError::Nonsense(format!("its version is none: {error}")));
+                return serde_json::from_slice(&answer.body).map_err(|error| {
+                    ClientError::InvalidResponse(format!("the response is not a valid version: {error}"))
+                });
             }
             Err(error) => last = error,
         }
@@ -276,14 +282,14 @@ pub(crate) async fn get_versions(
     members: &[MemberRecord],
     limit: Duration,
 ) -> BTreeMap<u64, Option<Versions>> {
-    let asking = members.iter().map(|member| async {
+    let pending = members.iter().map(|member| async {
         let answer = get_version(client, &member.peer_urls, limit).await;
         if let Err(error) = &answer {
             tracing::debug!(member = super::id_text(member.id), %error, "failed to ask a member for its version");
         }
         (member.id, answer.ok())
     });
-    futures::future::join_all(asking).await.into_iter().collect()
+    futures::future::join_all(pending).await.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -295,7 +301,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_socket_that_is_bounded_hands_its_bound_to_those_it_accepts() {
-        let timeouts = Timeouts { read: PATIENCE, write: Duration::from_secs(7) };
+        let timeouts = Timeouts { read: IO_TIMEOUT, write: Duration::from_secs(7) };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         timeouts.bound(&listener).unwrap();
         let (accepted, connected) = tokio::join!(listener.accept(), TcpStream::connect(listener.local_addr().unwrap()));

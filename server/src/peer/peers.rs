@@ -56,7 +56,7 @@ pub(super) enum RejectedMessage {
     #[error("cannot process message to mismatch member")]
     Mismatch,
     /// Too many messages are waiting.
-    #[error("too many messages wait")]
+    #[error("too many messages are queued")]
     Busy,
 }
 
@@ -74,7 +74,7 @@ impl Network {
     }
 
     /// Records the release of another member. Logs a warning if that release has known faults.
-    pub(super) fn learn_release(&self, id: u64, release: Version) {
+    pub(super) fn record_release(&self, id: u64, release: Version) {
         let mut releases = self.releases.lock();
         if releases.insert(id, release) == Some(release) {
             return;
@@ -87,7 +87,7 @@ impl Network {
                 remote_member_id = id_text(id),
                 remote_member_version = %release,
                 upgrade_to = upgrade_of(release).map(tracing::field::display),
-                "members can come to different data, because this one {}",
+                "members can diverge, because this peer's release {}",
                 faults.join("; ")
             );
         }
@@ -112,9 +112,9 @@ impl Network {
 
 /// The links to all other members. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Peers(Arc<Inner>);
+pub(crate) struct Peers(Arc<PeersInner>);
 
-struct Inner {
+struct PeersInner {
     network: Arc<Network>,
     links: ArcSwap<HashMap<u64, Arc<Link>>>,
     /// Locked while the links are changed.
@@ -141,7 +141,7 @@ impl Peers {
             releases: Mutex::default(),
             has_older: AtomicBool::new(false),
         };
-        Peers(Arc::new(Inner {
+        Peers(Arc::new(PeersInner {
             network: Arc::new(network),
             links: ArcSwap::default(),
             changing: Mutex::new(()),

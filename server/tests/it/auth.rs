@@ -67,7 +67,7 @@ fn denied() -> Result<i64, (Code, String)> {
 }
 
 #[tokio::test]
-async fn a_user_may_do_what_its_roles_say_and_nobody_else_anything() {
+async fn only_users_have_permissions_and_only_those_of_their_roles() {
     let node = Node::start().await;
     people(&node).await;
     let alice = log_in(&node, "alice").await;
@@ -291,7 +291,7 @@ async fn passwords_are_refused_for_the_reasons_of_etcd() {
 }
 
 #[tokio::test]
-async fn nobody_has_hashes_computed_for_them_whom_apply_would_refuse() {
+async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
     // So slow that the test would not end.
     let node = Node::with(|config| config.bcrypt_cost = 4).await;
     people(&node).await;
@@ -371,7 +371,7 @@ async fn a_new_password_has_the_least_length_that_was_set_and_an_old_one_stays_g
     people(&node).await;
     let node = node.restart_with(|config| config.password_min_length = 8).await;
     let root = log_in(&node, "root").await;
-    let refused = (Code::InvalidArgument, "forebay: passwords have at least 8 characters here".to_owned());
+    let refused = (Code::InvalidArgument, "forebay: a password must have at least 8 characters".to_owned());
     for short in ["", "passwor"] {
         let add = node.call_with::<AuthUserAddResponse>(ADD_USER, root.clone(), &user("bob", short)).await;
         assert_eq!(refusal(add), refused);

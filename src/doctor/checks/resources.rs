@@ -28,7 +28,7 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     if found.is_in_use {
         findings.push(skip(
             "data-dir",
-            format!("{path} is in use: ask its member"),
+            format!("{path} is in use: examine the running member instead"),
             "forebay doctor --endpoints 127.0.0.1:2379",
         ));
     }
@@ -39,7 +39,7 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     }
     if let Some(db) = &found.db {
         let evidence = format!(
-            "every page of the db file checks: {} keys at revision {}, {} of {} in use, {} WAL files",
+            "every page of the db file is valid: {} keys at revision {}, {} of {} in use, {} WAL files",
             db.keys,
             db.revision,
             bytes(db.in_use as f64),
@@ -51,11 +51,11 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
                 fail("data-dir", format!("there is no WAL beside the db file of {path}"), format!("ls -laR {path}"))
             }
             (_, 0) => pass("data-dir", evidence),
-            _ => warn("data-dir", format!("{evidence}; an alarm is on"), "forebay ctl alarm list"),
+            _ => warn("data-dir", format!("{evidence}; an alarm is raised"), "forebay ctl alarm list"),
         });
     }
     if let Some(free) = found.free_bytes.filter(|free| *free < 1 << 30) {
-        findings.push(warn("disk", format!("{} are free below {path}", bytes(free as f64)), format!("df -h {path}")));
+        findings.push(warn("disk", format!("{} free in {path}", bytes(free as f64)), format!("df -h {path}")));
     }
     findings
 }
@@ -65,16 +65,17 @@ pub(super) fn log(log: &Log) -> Finding {
     if let Some(error) = &log.unread {
         return fail("log", format!("{path}: {error}"), format!("ls -la {path}"));
     }
-    let telling: Vec<String> = log.telling.iter().map(|(meaning, count)| format!("{count} of {meaning}")).collect();
-    let telling = if telling.is_empty() { String::new() } else { format!("; lines that tell: {}", telling.join(", ")) };
+    let problems: Vec<String> = log.problems.iter().map(|(meaning, count)| format!("{count} of {meaning}")).collect();
+    let problems =
+        if problems.is_empty() { String::new() } else { format!("; notable lines: {}", problems.join(", ")) };
     match &log.last_error {
         Some(last) => {
             let next = format!(r#"grep -E '"level":"(error|fatal|panic)"|[EC] \|' {path}"#);
-            warn("log", format!("{} errors in {} lines{telling}; the last: {last}", log.errors, log.lines), next)
+            warn("log", format!("{} errors in {} lines{problems}; the last: {last}", log.errors, log.lines), next)
         }
-        None if !log.telling.is_empty() => {
+        None if !log.problems.is_empty() => {
             let next = format!("grep -E 'took too long|slow|heartbeat|space exceeded|lost leader' {path}");
-            warn("log", format!("no errors in {} lines{telling}", log.lines), next)
+            warn("log", format!("no errors in {} lines{problems}", log.lines), next)
         }
         None => pass("log", format!("no errors in {} lines", log.lines)),
     }
@@ -85,7 +86,7 @@ pub(super) fn space(facts: &Facts) -> Finding {
     let alarms: Vec<&str> = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms).map(String::as_str).collect();
     if alarms.contains(&"CORRUPT") {
         let next = ctl(facts, "endpoint hashkv --cluster");
-        return fail("space", "alarm CORRUPT: members hold different keys", next);
+        return fail("space", "alarm CORRUPT: members have different data", next);
     }
     if alarms.contains(&"NOSPACE") {
         let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
@@ -94,8 +95,8 @@ pub(super) fn space(facts: &Facts) -> Finding {
         return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
     }
     let quota = |endpoint: &Endpoint, status: &Status| {
-        let told = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
-        status.quota.or(told.filter(|quota| *quota > 0.0).map(|quota| quota as u64)).unwrap_or(2 << 30)
+        let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
+        status.quota.or(reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64)).unwrap_or(2 << 30)
     };
     let fullest =
         statuses(facts).max_by_key(|(endpoint, status)| status.db_size * 1000 / quota(endpoint, status).max(1));
@@ -138,8 +139,8 @@ pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     };
     Some(if failures > 0.0 {
         let evidence = format!(
-            "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the \
-             member, and refill it from the others with `forebay utl heal`"
+            "{url} could not read {failures:.0} values from its db file; its log names the page. Stop the member, \
+             and repair it from the others with `forebay utl heal`"
         );
         fail("memory", evidence, ctl(facts, "endpoint hashkv --cluster"))
     } else if pressure >= 2.0 {
@@ -217,13 +218,13 @@ pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
 
 /// Checks the number of keys and revisions, because a database needs space for objects × size × revisions.
 pub(super) fn data(facts: &Facts) -> Finding {
-    let told = facts.endpoints.iter().find_map(|endpoint| {
+    let reported = facts.endpoints.iter().find_map(|endpoint| {
         let page = endpoint.page.as_ref()?;
         let compacted = page.sum("etcd_debugging_mvcc_compact_revision")?.max(0.0);
         let kept = page.sum("etcd_debugging_mvcc_current_revision")? - compacted;
         Some((page.sum("etcd_debugging_mvcc_keys_total")?, kept, compacted, endpoint.status.as_ref()?))
     });
-    let Some((keys, kept, compacted, status)) = told else {
+    let Some((keys, kept, compacted, status)) = reported else {
         let next = ctl(facts, "get '' --from-key --count-only -w fields");
         return skip("data", "no endpoint shows etcd_debugging_mvcc_ metrics", next);
     };
@@ -234,7 +235,7 @@ pub(super) fn data(facts: &Facts) -> Finding {
     let many = if compacted > 0.0 { 1_000_000.0 } else { 25_000.0 };
     if kept > 5_000_000.0 || (kept > many && kept > 20.0 * keys) {
         let evidence =
-            format!("{evidence}: nobody compacts; the members' --auto-compaction-retention does it for good");
+            format!("{evidence}: the history is not being compacted; set --auto-compaction-retention on the members");
         return warn("data", evidence, ctl(facts, &format!("compact {}", status.revision)));
     }
     pass("data", evidence)
@@ -256,7 +257,7 @@ pub(super) fn backups(facts: &Facts) -> Finding {
     if let Some(backup) = &facts.backups {
         let dir = backup.dir.display().to_string();
         return match &backup.newest {
-            None => fail("backups", format!("{dir} holds none"), save(&dir)),
+            None => fail("backups", format!("{dir} contains no backup"), save(&dir)),
             Some((name, age, size)) => {
                 judged(&dir, *age, format!("the newest is {name}, {} old, {}", shown(*age), bytes(*size as f64)))
             }
@@ -268,8 +269,8 @@ pub(super) fn backups(facts: &Facts) -> Finding {
         Some((labels.get("dir"), written))
     });
     match reported.max_by(|a, b| a.1.total_cmp(&b.1)) {
-        None => skip("backups", "no --backups folder was named", save(".")),
-        Some((dir, written)) if written <= 0.0 => fail("backups", format!("{dir} holds none"), save(&dir)),
+        None => skip("backups", "no --backups directory was given", save(".")),
+        Some((dir, written)) if written <= 0.0 => fail("backups", format!("{dir} contains no backup"), save(&dir)),
         Some((dir, written)) => {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             let age = now.saturating_sub(Duration::from_secs_f64(written));

@@ -48,12 +48,12 @@ fn variables(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-fn outcome(asked: Result<Asked<ServerConfig>, Box<Failure>>) -> (Status, Vec<String>) {
+fn outcome(asked: Result<Invocation<ServerConfig>, Box<Failure>>) -> (Status, Vec<String>) {
     match asked {
-        Ok(Asked::Help) => (Status::Exit(0), vec!["help".to_owned()]),
-        Ok(Asked::Version) => (Status::Exit(0), vec!["version".to_owned()]),
-        Ok(Asked::Print(_)) => panic!("etcd has nothing to print"),
-        Ok(Asked::Run(_)) => (Status::Accepted("accepted".to_owned()), Vec::new()),
+        Ok(Invocation::Help) => (Status::Exit(0), vec!["help".to_owned()]),
+        Ok(Invocation::Version) => (Status::Exit(0), vec!["version".to_owned()]),
+        Ok(Invocation::Print(_)) => panic!("etcd has nothing to print"),
+        Ok(Invocation::Run(_)) => (Status::Accepted("accepted".to_owned()), Vec::new()),
         Err(failure) => (
             Status::Exit(failure.kind.exit_status()),
             failure.problems.into_iter().map(|problem| problem.text).collect(),
@@ -97,13 +97,13 @@ fn etcd_was_seen_to_do_the_same() {
 
 fn config(argv: &[&str], env: &[(&str, &str)]) -> (ServerConfig, Vec<Notice>) {
     match load(&strings(argv), &variables(env), None) {
-        Ok(Asked::Run(ready)) => (ready.config, ready.notices),
+        Ok(Invocation::Run(ready)) => (ready.config, ready.notices),
         other => panic!("{argv:?} {env:?}: {other:?}"),
     }
 }
 
 #[test]
-fn nothing_said_gives_etcds_defaults() {
+fn no_settings_give_etcds_defaults() {
     let (config, _) = config(&[], &[]);
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
@@ -158,7 +158,7 @@ fn kubeadms_command_line_is_accepted_as_it_is() {
 }
 
 #[test]
-fn a_variable_says_what_the_command_line_left_out() {
+fn a_variable_sets_a_flag_that_the_command_line_omits() {
     let (config, notices) = config(
         &["--heartbeat-interval=200", "--election-timeout=2000"],
         &[("ETCD_NAME", "m1"), ("ETCD_DATA_DIR", "/d"), ("ETCD_NAEM", "x"), ("PATH", "/bin")],
@@ -200,12 +200,12 @@ fn a_file_silences_flags_and_variables() {
 #[test]
 fn listening_everywhere_advertises_the_default_host() {
     let load = |argv: &[&str]| load(&strings(argv), &[], Some("10.1.2.3".to_owned()));
-    let Ok(Asked::Run(ready)) = load(&["--name=m1", "--listen-peer-urls=http://0.0.0.0:23800"]) else {
+    let Ok(Invocation::Run(ready)) = load(&["--name=m1", "--listen-peer-urls=http://0.0.0.0:23800"]) else {
         panic!("accepted")
     };
     assert_eq!(ready.config.initial_advertise_peer_urls[0].as_str(), "http://10.1.2.3:23800");
     assert_eq!(ready.config.initial_cluster[0].1[0].as_str(), "http://10.1.2.3:23800");
-    let Ok(Asked::Run(ready)) = load(&["--name=m1"]) else { panic!("accepted") };
+    let Ok(Invocation::Run(ready)) = load(&["--name=m1"]) else { panic!("accepted") };
     assert_eq!(ready.config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
 }
 
@@ -234,7 +234,7 @@ fn every_wrong_thing_is_said_at_once() {
 }
 
 #[test]
-fn every_problem_comes_with_what_to_do() {
+fn every_problem_has_a_hint() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("observed.json")).expect("the observations parse");
     for case in cases.iter().filter(|case| case.file.is_none()) {
         let env: Vec<_> = case.env.clone().into_iter().collect();
@@ -254,7 +254,7 @@ fn flags_without_meaning_are_accepted_with_a_reason() {
     let (_, notices) = config(&["--backend-bbolt-freelist-type=map", "--v", "--enable-pprof=false"], &[]);
     let said: Vec<&str> = notices
         .iter()
-        .filter(|notice| notice.message.starts_with("flag has no meaning here"))
+        .filter(|notice| notice.message.starts_with("flag has no effect in Forebay"))
         .map(|notice| notice.fields[0].1.as_str())
         .collect();
     assert_eq!(said, ["backend-bbolt-freelist-type", "enable-pprof", "v"]);

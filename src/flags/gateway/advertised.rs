@@ -36,9 +36,9 @@ pub(super) fn registration(s: &Settings, own_urls: &[Url]) -> Result<Option<Regi
     let address = match (&s.registered_address[..], own_urls) {
         ("", []) => {
             return Err(Problem::new(
-                "--resolver-prefix registers where clients reach the gateway, and that is not known",
+                "--resolver-prefix registers the gateway's client URL, but that URL is not known",
             )
-            .hint("say it with --advertise-client-urls"));
+            .hint("set --advertise-client-urls"));
         }
         // Clients with etcd's name resolver need an address without a scheme.
         ("", [first, ..]) => first.as_str().trim_start_matches("https://").trim_start_matches("http://").to_owned(),
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_registered_is_an_address_and_needs_a_prefix_and_a_time() {
+    fn a_registration_has_an_address_and_needs_a_prefix_and_a_ttl() {
         let with = |prefix: &str, resolver_ttl| {
             let s = said("http://10.0.0.1:2379", "");
             let s = Settings { resolver_prefix: prefix.to_owned(), resolver_ttl, namespace: "ns/".to_owned(), ..s };

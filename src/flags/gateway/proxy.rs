@@ -6,7 +6,7 @@
 use super::{KEEPALIVE_MIN, Settings};
 use crate::{
     flags::{
-        Asked, Environment, Failure, FailureKind, Notice, Problem,
+        Environment, Failure, FailureKind, Invocation, Notice, Problem,
         gateway::GatewayConfig,
         go::{self, Duration},
         layered::{self, Layered, Origin, Sources},
@@ -39,7 +39,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
         flag("endpoints", Other(Kind::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty."),
-        flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Under TLS with --cert-file or --auto-tls."),
+        flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Uses TLS with --cert-file or --auto-tls."),
         flag("advertise-client-url", Other(Kind::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty."),
         flag("metrics-addr", Urls(|s| &mut s.listen_metrics_urls), "Additional URL for metrics and health."),
         flag("dial-keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often connections to the endpoints are pinged; 6s at least, 10s when 0."),
@@ -47,11 +47,11 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag("max-send-bytes", Other(Kind::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
         flag("listen-cipher-suites", List(|s| &mut s.tls.cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
         flag("debug", Other(Kind::Bool, debug), "Same as --log-level=debug."),
-        unused("max-recv-bytes", Kind::Int, "answers of any size are passed on"),
+        unused("max-recv-bytes", Kind::Int, "responses of any size are forwarded"),
         unused("permit-without-stream", Kind::Bool, "idle connections are pinged anyway"),
         unused("enable-pprof", Kind::Bool, "there is no Go runtime to profile"),
         unused("experimental-leasing-prefix", Kind::Text, "the mirror answers linearizable reads"),
-        unused("experimental-serializable-ordering", Kind::Bool, "no client goes back in time"),
+        unused("experimental-serializable-ordering", Kind::Bool, "clients never see an older revision anyway"),
         unused("experimental-enable-grpc-logging", Kind::Bool, "`forebay tap` shows every request"),
     ];
     flags.extend(super::flags().into_iter().filter(|own| own.name != "endpoints"));
@@ -85,15 +85,15 @@ fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
 }
 
 /// Reads the configuration. `args` are the arguments after `grpc-proxy start`.
-pub fn load(args: &[String], env: &Environment) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
     let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
-        return Ok(Asked::Help);
+        return Ok(Invocation::Help);
     }
     for (flag, _) in flags.iter().zip(&origins).filter(|(_, origin)| **origin != Origin::Default) {
         if let Some(because) = flag.unused() {
-            let notice = Notice::new(Level::Warn, "flag has no meaning here - ignoring");
+            let notice = Notice::new(Level::Warn, "flag has no effect in Forebay - ignoring");
             notices.push(notice.with("flag-name", flag.name).with("reason", because));
         }
     }
@@ -170,7 +170,7 @@ mod tests {
     fn load(args: &[&str]) -> Result<(GatewayConfig, Vec<Notice>), Vec<String>> {
         let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
         match super::load(&args, &[]) {
-            Ok(Asked::Run(ready)) => Ok((ready.config, ready.notices)),
+            Ok(Invocation::Run(ready)) => Ok((ready.config, ready.notices)),
             Ok(other) => panic!("{args:?} runs nothing: {other:?}"),
             Err(failure) => Err(failure.problems.into_iter().map(|problem| problem.text).collect()),
         }

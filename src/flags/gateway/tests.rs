@@ -1,7 +1,7 @@
 use super::*;
-use crate::flags::Asked;
+use crate::flags::Invocation;
 
-fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Asked<GatewayConfig>, Box<Failure>> {
+fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let args: Vec<String> = args.iter().map(|&word| word.to_owned()).collect();
     let env: Vec<_> = env.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     super::load(&args, &env)
@@ -9,7 +9,7 @@ fn load(args: &[&str], env: &[(&str, &str)]) -> Result<Asked<GatewayConfig>, Box
 
 fn config(args: &[&str], env: &[(&str, &str)]) -> GatewayConfig {
     match load(args, env) {
-        Ok(Asked::Run(ready)) => ready.config,
+        Ok(Invocation::Run(ready)) => ready.config,
         other => panic!("{args:?} {env:?}: {other:?}"),
     }
 }
@@ -51,9 +51,9 @@ fn a_flag_wins_over_our_variable_and_that_over_etcdctls_and_that_over_the_file()
 }
 
 #[test]
-fn the_printed_configuration_tells_origins_and_can_be_read_again() {
+fn the_printed_configuration_shows_origins_and_can_be_read_again() {
     let args = ["--endpoints=a:1", "--print-config", "--cors=*", "--log-outputs=stderr,/tmp/a b"];
-    let Ok(Asked::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
+    let Ok(Invocation::Print(text)) = load(&args, &[("FOREBAY_LOG_LEVEL", "debug")]) else { panic!("printed") };
     let line = |key: &str| text.lines().find(|line| line.starts_with(&format!("{key}:"))).expect("a line").to_owned();
     assert!(line("endpoints").ends_with("# command line"));
     assert!(line("log-level").ends_with("# FOREBAY_LOG_LEVEL"));
@@ -68,12 +68,12 @@ fn the_printed_configuration_tells_origins_and_can_be_read_again() {
 }
 
 #[test]
-fn what_cannot_work_is_refused_at_once_and_all_of_it() {
-    assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an etcd to stand in front of"]);
+fn all_invalid_settings_are_refused_at_once() {
+    assert_eq!(texts(&[], &[]), ["--endpoints is missing: the gateway needs an upstream etcd"]);
     assert_eq!(
         texts(&["--endpoints=unixs://a:1,a:1,a:1", "--keepalive-time=1s", "--log-format=xml", "--connections=0"], &[]),
         [
-            "endpoint \"unixs://a:1\": sockets on disk are not supported here",
+            "endpoint \"unixs://a:1\": unix sockets are not supported as endpoints",
             "endpoint a:1 is given twice",
             "--keepalive-time of 1s is too short: etcd drops clients that ping so often",
             "--connections must be 1 to 64 (set to 0)",
@@ -89,7 +89,7 @@ fn what_cannot_work_is_refused_at_once_and_all_of_it() {
 }
 
 #[test]
-fn endpoints_without_a_scheme_are_encrypted_when_flags_tell_how() {
+fn endpoints_without_a_scheme_use_tls_if_tls_flags_are_given() {
     let sure = config(&["--endpoints=a,http://b", "--cacert=ca.pem"], &[("ETCDCTL_CERT", "c"), ("ETCDCTL_KEY", "k")]);
     assert_eq!(sure.endpoints, ["https://a:2379", "http://b:2379"]);
     let upstream = sure.tls.upstream;
@@ -102,13 +102,16 @@ fn tls_flags_that_would_protect_nothing_are_refused() {
     for (args, text) in [
         (
             ["--endpoints=http://a", "--cacert=ca"].as_slice(),
-            "--cacert, --cert and --insecure-skip-tls-verify are about https endpoints, and there is none",
+            "--cacert, --cert and --insecure-skip-tls-verify apply to https endpoints, but no endpoint uses https",
         ),
         (&["--endpoints=https://a", "--cert=c"], "--cert and --key must both be given, or neither"),
-        (&["--endpoints=a", "--client-crl-file=c"], "--client-crl-file verifies nobody without --trusted-ca-file"),
+        (
+            &["--endpoints=a", "--client-crl-file=c"],
+            "--client-crl-file cannot verify certificates without --trusted-ca-file",
+        ),
         (
             &["--endpoints=a", "--cert-file=c", "--key-file=k"],
-            "--cert-file and --key-file are given, and nothing is listened on under TLS",
+            "--cert-file and --key-file are given, but no listen URL uses TLS",
         ),
         (
             &["--endpoints=a", "--listen-metrics-urls=https://127.0.0.1:1"],
@@ -131,7 +134,7 @@ fn an_unknown_key_is_an_error_and_an_unknown_variable_a_warning() {
     let failure = load(&[&format!("--config-file={}", path.display())], &[]).expect_err("refused");
     assert_eq!(failure.problems[0].text, format!("{}: unknown key \"endpoint\"", path.display()));
     assert_eq!(failure.problems[0].hint.as_deref(), Some("did you mean endpoints?"));
-    let Ok(Asked::Run(ready)) = load(&["--endpoints=a:1"], &[("FOREBAY_LOGLEVEL", "debug")]) else {
+    let Ok(Invocation::Run(ready)) = load(&["--endpoints=a:1"], &[("FOREBAY_LOGLEVEL", "debug")]) else {
         panic!("accepted")
     };
     assert!(ready.notices[0].fields.contains(&("did-you-mean", "FOREBAY_LOG_LEVEL".to_owned())));
