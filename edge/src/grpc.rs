@@ -121,7 +121,7 @@ fn percent_encoded(message: &str) -> HeaderValue {
     for byte in message.bytes() {
         match byte {
             b' '..=b'~' if byte != b'%' => encoded.push(byte.into()),
-            _ => write!(encoded, "%{byte:02X}").expect("a string takes everything"),
+            _ => write!(encoded, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     HeaderValue::try_from(encoded).expect("printable ASCII is a header value")

@@ -230,7 +230,7 @@ impl<S: AsyncRead + Unpin> OpenExchange<S> {
     }
 
     fn take(&self) -> Input<S> {
-        self.reading.lock().take().expect("only the connection takes it, once").input
+        self.reading.lock().take().expect("the stream is taken only once").input
     }
 
     fn poll_event(&self, cx: &mut Context<'_>) -> Poll<io::Result<ExchangeEvent>> {
@@ -302,7 +302,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ResponseWait<'_, S> {
                     ExchangeEvent::HalfClosed => self.half_closed_until = Some(Instant::now() + HALF_CLOSED),
                 },
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client has ended the connection"));
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection"));
                 }
             }
         }

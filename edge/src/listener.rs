@@ -293,7 +293,7 @@ impl<S: Service> ListenerContext<S> {
         match shaken {
             Ok(Ok((stream, tls))) => self.http(stream, Some(deadline), address, Some(tls), place).await,
             Ok(Err(error)) => tracing::warn!(%error, peer = %address, "rejected connection"),
-            Err(_) => tracing::debug!(peer = %address, "the client did not shake hands in time"),
+            Err(_) => tracing::debug!(peer = %address, "the TLS handshake timed out"),
         }
     }
 
@@ -376,7 +376,7 @@ where
             serving.await
         }
         _ = place.was_cut() => {
-            tracing::warn!(peer = %address, "cut a connection on which nothing moves");
+            tracing::warn!(peer = %address, "closed a stalled connection because other requests need its memory");
             return Ok(());
         }
         _ = place.dismissed() => {

@@ -73,14 +73,14 @@ impl MeteredApi {
             registry.register(Box::new(counter.clone()))?;
             Ok(counter)
         };
-        let started = counters("grpc_server_started_total", "Calls that began.", &labels)?;
+        let started = counters("grpc_server_started_total", "RPCs started on the server.", &labels)?;
         let handled = counters(
             "grpc_server_handled_total",
-            "Calls that ended, by how.",
+            "RPCs completed on the server, by gRPC code.",
             &["grpc_type", "grpc_service", "grpc_method", "grpc_code"],
         )?;
-        let received = counters("grpc_server_msg_received_total", "Messages that came from clients.", &labels)?;
-        let sent = counters("grpc_server_msg_sent_total", "Messages that went to clients.", &labels)?;
+        let received = counters("grpc_server_msg_received_total", "Messages received from clients.", &labels)?;
+        let sent = counters("grpc_server_msg_sent_total", "Messages sent to clients.", &labels)?;
         let options = HistogramOpts::new(
             "grpc_server_handling_seconds",
             "Seconds that RPCs took on the server, until the last message and the status were handed over.",
@@ -88,8 +88,8 @@ impl MeteredApi {
         let seconds = HistogramVec::new(options.buckets(HANDLING_BUCKETS.to_vec()), &labels)?;
         registry.register(Box::new(seconds.clone()))?;
         let received_bytes =
-            counter("etcd_network_client_grpc_received_bytes_total", "Bytes that came from gRPC clients.")?;
-        let sent_bytes = counter("etcd_network_client_grpc_sent_bytes_total", "Bytes that went to gRPC clients.")?;
+            counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from gRPC clients.")?;
+        let sent_bytes = counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to gRPC clients.")?;
 
         let mut methods = HashMap::default();
         for (kind, service, method) in known_methods() {

@@ -66,20 +66,20 @@ fn explained(error: io::Error) -> io::Error {
     use rustls::Error as E;
     let advice = match error.get_ref().and_then(|reason| reason.downcast_ref()) {
         Some(E::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "no certificate that is trusted here signed it; trust its authority, or let the other side send its \
-             intermediate certificates too"
+            "the peer's certificate is not signed by a trusted CA; add its CA to the trusted CA file, or make the peer \
+             send its intermediate certificates"
         }
         Some(E::InvalidCertificate(CertificateError::BadSignature)) => {
-            "its key is another one, or an RSA key of less than 2048 bits, which is not supported here"
+            "the signature was made with a different key, or with an unsupported RSA key of less than 2048 bits"
         }
-        Some(E::NoCertificatesPresented) => "the other side must show one that is trusted here",
+        Some(E::NoCertificatesPresented) => "the peer must present a certificate signed by a trusted CA",
         Some(E::AlertReceived(AlertDescription::UnknownCA)) => {
-            "the other side does not trust the certificate shown here; it needs the authority, or the certificate file \
-             the intermediate certificates"
+            "the peer does not trust our certificate; add our CA to the peer's trusted CA file, or append the \
+             intermediate certificates to our certificate file"
         }
-        Some(E::AlertReceived(AlertDescription::CertificateRequired)) => "the other side asks for a certificate",
-        Some(E::AlertReceived(AlertDescription::CertificateExpired)) => "the certificate shown here has expired",
-        Some(E::InvalidMessage(InvalidMessage::InvalidContentType)) => "the other side does not speak TLS",
+        Some(E::AlertReceived(AlertDescription::CertificateRequired)) => "the peer requires a client certificate",
+        Some(E::AlertReceived(AlertDescription::CertificateExpired)) => "our certificate has expired; renew it",
+        Some(E::InvalidMessage(InvalidMessage::InvalidContentType)) => "the peer does not speak TLS",
         _ => return error,
     };
     io::Error::new(error.kind(), format!("{error}: {advice}"))
@@ -144,7 +144,7 @@ pub enum Error {
         key: PathBuf,
     },
     /// The key belongs to another certificate.
-    #[error("the key {key} does not belong to the certificate {certificate}; give the two that were made together")]
+    #[error("the key {key} does not belong to the certificate {certificate}; use a matching certificate and key")]
     Mismatch {
         /// The file of the certificate.
         certificate: PathBuf,
@@ -152,7 +152,7 @@ pub enum Error {
         key: PathBuf,
     },
     /// The certificate of the key is not the first one in its file.
-    #[error("the certificate of the key {key} must be the first in {certificate}, before those that signed it")]
+    #[error("the certificate of the key {key} must be the first in {certificate}, before the CA certificates")]
     NotFirst {
         /// The file of the certificate.
         certificate: PathBuf,
@@ -174,21 +174,21 @@ pub enum Error {
     UnknownSuite(String),
     /// All requested cipher suites are insecure. Go still supports them.
     #[error(
-        "no TLS cipher suite is left: {0} have no forward secrecy, or authenticate what they encrypt too late, and are \
-         not supported here; add TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256 and TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
+        "no TLS cipher suite is left: {0} are not supported because they lack forward secrecy or authenticated \
+         encryption; add TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256 and TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
     )]
     WeakSuites(String),
     /// No authorities were given, and this machine trusts none.
-    #[error("this machine has no certificate authorities to verify others by; name a file with those to trust")]
+    #[error("this machine has no trusted CA certificates; specify a CA file")]
     NoAuthorities,
     /// The expected name for the other side's certificate is not a valid host name.
-    #[error("{0:?} is not a host name that a certificate can be good for")]
+    #[error("{0:?} is not a valid TLS server name")]
     ServerName(String),
     /// Any other error of the TLS library.
     #[error(transparent)]
     Library(#[from] rustls::Error),
     /// A self-signed certificate cannot be made.
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot generate a self-signed certificate: {0}")]
     Make(#[from] rcgen::Error),
 }
 

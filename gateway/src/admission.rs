@@ -346,7 +346,7 @@ impl Shared {
                 reason = &*last.reason,
                 retry_after_ms = last.retry_after.map(|after| after.as_millis() as u64),
                 error = &*last.text,
-                "refused more requests since the last line"
+                "refused more requests since the last log line"
             );
         }
     }

@@ -30,7 +30,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
                     pool.replace_endpoints(&wanted);
                 }
             }
-            Err(status) => tracing::debug!(%status, "the endpoints stay as they are"),
+            Err(status) => tracing::debug!(%status, "cannot read the member list; keeping the current endpoints"),
         }
         tokio::time::sleep(sync.interval).await;
     }

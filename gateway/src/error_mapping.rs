@@ -243,7 +243,7 @@ impl http_body::Body for MappedBody {
                         Some(Err(error)) => CallFailure::from_body(error),
                         None => CallFailure::Broken("the upstream ended its response without a status".into()),
                     };
-                    tracing::debug!(method = self.method.path, error = %failure, "response broke");
+                    tracing::debug!(method = self.method.path, error = %failure, "response body failed");
                     let remedy = of_failure(self.method, &failure);
                     self.end(remedy, HeaderMap::new());
                 }

@@ -51,7 +51,7 @@ impl Metrics {
         let buckets = || exponential_buckets(0.0005, 2.0, 15);
         let metrics = Handles {
             requests: IntCounterVec::new(
-                Opts::new("forebay_gateway_requests_total", "Calls answered, by method and gRPC code."),
+                Opts::new("forebay_gateway_requests_total", "Calls completed, by method and gRPC code."),
                 &["method", "code"],
             )?,
             request_seconds: HistogramVec::new(
@@ -65,12 +65,12 @@ impl Metrics {
             methods: std::array::from_fn(|_| MethodMetrics::default()),
             requests_in_flight: IntGauge::new(
                 "forebay_gateway_requests_in_flight",
-                "Calls that have begun and not ended, streams included.",
+                "Calls in flight, including streams.",
             )?,
             remaps: IntCounterVec::new(
                 Opts::new(
                     "forebay_gateway_remaps_total",
-                    "Endings that the gateway decided instead of the upstream, by reason.",
+                    "Calls whose status the gateway set in place of the upstream's, by reason.",
                 ),
                 &["reason"],
             )?,
@@ -84,7 +84,7 @@ impl Metrics {
             upstream_seconds: HistogramVec::new(
                 HistogramOpts::new(
                     "forebay_gateway_upstream_response_seconds",
-                    "Time from opening an upstream stream to its response head, by endpoint; streams and calls that may last are left out.",
+                    "Time from opening an upstream stream to its response head, by endpoint; streams and long-running calls are left out.",
                 )
                 .buckets(buckets()?),
                 &["endpoint"],
@@ -94,7 +94,7 @@ impl Metrics {
                 &["endpoint"],
             )?,
             upstream_retries: IntCounterVec::new(
-                Opts::new("forebay_gateway_upstream_retries_total", "Calls sent to another endpoint, by reason."),
+                Opts::new("forebay_gateway_upstream_retries_total", "Calls retried on another endpoint, by reason."),
                 &["reason"],
             )?,
             mirror: MirrorMetrics::new(registry)?,

@@ -225,8 +225,8 @@ impl ActiveMirror {
         let ended = async move {
             tokio::select! {
                 // The client resumes its watches. Then the upstream serves them, or the next mirror does.
-                () = dismissed => Status::unavailable("etcdserver: the mirror of the gateway is gone"),
-                _ = denied.changed() => Status::unavailable("etcdserver: the right to watch is asked for anew"),
+                () = dismissed => Status::unavailable("etcdserver: the gateway's mirror is unavailable"),
+                _ = denied.changed() => Status::unavailable("etcdserver: watch permissions must be checked again"),
                 lost = lost_leader => lost,
             }
         };

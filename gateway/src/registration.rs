@@ -96,7 +96,7 @@ impl Registrar {
             let ended =
                 self.gateway_client.unary::<LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", &revoke, PATIENCE);
             if let Err(status) = ended.await {
-                tracing::debug!(%status, "the entry of this gateway stays until its lease ends");
+                tracing::debug!(%status, "cannot unregister this gateway; its key stays until its lease expires");
             }
         }
     }
@@ -112,7 +112,7 @@ impl Registrar {
         }
         let folder = format!("{}/", self.registration.prefix);
         let KeyRange::Range(key, range_end) = prefix::range(folder.as_bytes()) else {
-            unreachable!("a folder that ends with a slash has an end")
+            unreachable!("a prefix that ends with a slash has a range end")
         };
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         let listed = self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, PATIENCE).await?;
@@ -143,7 +143,7 @@ impl Registrar {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let metadata = serde_json::json!({ "name": name.trim() }).to_string().into();
         let value = serde_json::to_vec(&RegistryEntry { op: 0, addr: address.clone(), metadata })
-            .expect("texts are JSON")
+            .expect("strings can be written as JSON")
             .into();
         let put = PutRequest { key: format!("{prefix}/{address}").into(), value, lease, ..PutRequest::default() };
         self.gateway_client.unary::<PutResponse>("/etcdserverpb.KV/Put", &put, PATIENCE).await?;

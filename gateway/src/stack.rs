@@ -72,7 +72,7 @@ impl<H: Handler> Service for Stack<H> {
         Box::pin(async move {
             match self.0.handle(call).await {
                 Ok(response) => *response,
-                Err(failure) => unreachable!("the rescue lets no failure pass: {failure}"),
+                Err(failure) => unreachable!("ErrorMappingLayer turns every failure into a response: {failure}"),
             }
         })
     }

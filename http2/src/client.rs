@@ -169,9 +169,9 @@ impl Future for ResponseFuture {
     type Output = Result<Response<IncomingBody>, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let inbox = self.0.as_ref().expect("an answer is there once");
+        let inbox = self.0.as_ref().expect("the future is not polled after it completed");
         let head = ready!(inbox.poll_head(cx));
-        let inbox = self.0.take().expect("it was there just now");
+        let inbox = self.0.take().expect("checked above");
         // Take the inbox also if the response has failed, so that it is dropped as a body.
         let body = IncomingBody::coming(inbox);
         Poll::Ready(head.map(|head| Response::from_parts(head, body)))
@@ -646,7 +646,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Connection<S> {
 
 impl<S> Drop for Connection<S> {
     fn drop(&mut self) {
-        let gone = || Err(Error::Broken("it was given up".into()));
+        let gone = || Err(Error::Broken("the connection was dropped".into()));
         self.callers.refuse();
         self.streams.iter_mut().for_each(|(_, stream)| stream.inbox.put_end(gone()));
     }

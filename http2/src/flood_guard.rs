@@ -94,7 +94,7 @@ impl FloodGuard {
             self.forgiven_at = now;
         }
         if self.unanswered > BUCKET {
-            return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "a flood of empty frames"));
+            return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "too many control frames or empty frames"));
         }
         Ok(())
     }

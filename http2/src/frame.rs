@@ -117,7 +117,7 @@ impl Head {
 
     pub(crate) fn write(self, out: &mut BytesMut) {
         let Head { len, kind, flags, stream } = self;
-        let [_, a, b, c] = u32::try_from(len).expect("a payload is short").to_be_bytes();
+        let [_, a, b, c] = u32::try_from(len).expect("a payload length fits in 32 bits").to_be_bytes();
         let [d, e, f, g] = stream.to_be_bytes();
         out.put_slice(&[a, b, c, kind, flags, d, e, f, g]);
     }

@@ -31,13 +31,13 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The connection accepts no more requests. This request was not sent.
-    #[error("the connection takes no more requests")]
+    #[error("the connection accepts no more requests")]
     Unsent,
     /// The peer reports that it has not started to process the request.
-    #[error("the other side did not begin with the request")]
+    #[error("the peer refused the stream before processing the request")]
     Refused,
     /// The peer has reset the stream.
-    #[error("the other side reset the stream: {0}")]
+    #[error("the peer reset the stream: {0}")]
     Reset(Reason),
     /// The connection was lost.
     #[error("the connection ended: {0}")]

@@ -254,7 +254,7 @@ where
             Event::Window { stream, by } => {
                 self.is_known(stream)?;
                 let Some(slot) = self.streams.slot(stream) else { return Ok(()) };
-                let open = self.streams.get(slot).expect("a stream is at its place");
+                let open = self.streams.get(slot).expect("the slot has a stream");
                 open.window += i64::from(by);
                 if open.window > i64::from(MOST) {
                     self.reset(stream, Reason::FLOW_CONTROL_ERROR);
@@ -267,7 +267,7 @@ where
                 for (slot, stream) in self.streams.iter_mut() {
                     stream.window += by;
                     if stream.window > i64::from(MOST) {
-                        return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "a window that is too large"));
+                        return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                     }
                     self.ready_streams.waker(slot).wake();
                 }
@@ -289,16 +289,16 @@ where
     /// A frame for a stream that was never started is an error, unless we accept no more streams.
     fn is_known(&self, id: u32) -> Result<(), ConnectionFault> {
         match id > self.latest && !matches!(self.state, ConnectionState::Left) || id.is_multiple_of(2) {
-            true => Err(ConnectionFault(Reason::PROTOCOL_ERROR, "a frame of a stream that has not begun")),
+            true => Err(ConnectionFault(Reason::PROTOCOL_ERROR, "frame on an idle stream")),
             false => Ok(()),
         }
     }
 
     fn head(&mut self, id: u32, fields: Fields, is_last: bool) -> Result<(), ConnectionFault> {
         if let Some(slot) = self.streams.slot(id) {
-            let stream = self.streams.get(slot).expect("a stream is at its place");
+            let stream = self.streams.get(slot).expect("the slot has a stream");
             if !stream.is_receiving {
-                return Err(ConnectionFault(Reason::STREAM_CLOSED, "header fields after the end"));
+                return Err(ConnectionFault(Reason::STREAM_CLOSED, "HEADERS frame after END_STREAM"));
             }
             match fields.trailers() {
                 Ok(trailers) if is_last && stream.due.is_none_or(|due| due == 0) => {
@@ -316,10 +316,10 @@ where
             return Ok(());
         }
         if id.is_multiple_of(2) {
-            return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "a stream that is not a client's to begin"));
+            return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "client opened a stream with an even ID"));
         }
         if id <= self.latest {
-            return Err(ConnectionFault(Reason::STREAM_CLOSED, "a stream that was over"));
+            return Err(ConnectionFault(Reason::STREAM_CLOSED, "HEADERS frame on a closed stream"));
         }
         if let ConnectionState::Left = self.state {
             return Ok(());
@@ -401,7 +401,7 @@ where
             }
             return Ok(());
         };
-        let stream = self.streams.get(slot).expect("a stream is at its place");
+        let stream = self.streams.get(slot).expect("the slot has a stream");
         stream.receive_window -= len as i64;
         stream.due = stream.due.map(|due| due.wrapping_sub(data.len() as u64));
         let broken = if !stream.is_receiving {
@@ -456,7 +456,7 @@ where
             IncomingBody::coming(self.inbox(slot).clone())
         };
         let answer = self.make(request.map(|()| body));
-        self.streams.get(slot).expect("it was there").answer = answer;
+        self.streams.get(slot).expect("the slot has a stream").answer = answer;
         true
     }
 
@@ -468,7 +468,7 @@ where
     /// The inbox of a request that arrives in more than one piece.
     fn inbox(&mut self, slot: usize) -> &Arc<Inbox> {
         let Connection { wire, streams, ready_streams, .. } = self;
-        let stream = streams.get(slot).expect("a stream is at its place");
+        let stream = streams.get(slot).expect("the slot has a stream");
         stream.inbox.get_or_insert_with(|| {
             let inbox = Inbox::new(wire.read().clone(), wire.stream_step(), wire.connection_step());
             inbox.belongs_to(ready_streams.waker(slot));
@@ -660,7 +660,7 @@ where
 impl<S, H, F, B> Drop for Connection<S, H, F, B> {
     fn drop(&mut self) {
         for (_, stream) in self.streams.iter_mut() {
-            stream.inbox.as_ref().inspect(|inbox| inbox.put_end(Err(Error::Broken("the client has gone".into()))));
+            stream.inbox.as_ref().inspect(|inbox| inbox.put_end(Err(Error::Broken("the client disconnected".into()))));
         }
     }
 }

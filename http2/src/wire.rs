@@ -52,8 +52,8 @@ const LONG: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionFault(pub(crate) Reason, pub(crate) &'static str);
 
-const MALFORMED: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "a frame that may not be there");
-const WRONG_SIZE: ConnectionFault = ConnectionFault(Reason::FRAME_SIZE_ERROR, "a frame of a wrong length");
+const MALFORMED: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "unexpected frame");
+const WRONG_SIZE: ConnectionFault = ConnectionFault(Reason::FRAME_SIZE_ERROR, "invalid frame size");
 
 /// An event for the streams of a connection.
 #[derive(Debug)]
@@ -279,7 +279,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             let Options { keepalive_interval: interval, keepalive_timeout: timeout, .. } = self.options;
             let now = Instant::now();
             if self.coming.as_ref().is_some_and(|coming| now >= coming.until) {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "header fields that do not end"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the end of a header block"));
             }
             let silent = now - self.now;
             let wait = match self.unanswered_ping {
@@ -308,7 +308,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         match read {
             Poll::Ready(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             Poll::Ready(_) => Ok(()),
-            Poll::Pending => Err(io::Error::new(io::ErrorKind::TimedOut, "the other side does not answer pings")),
+            Poll::Pending => Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not answer keepalive pings")),
         }
     }
 
@@ -380,11 +380,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             WINDOW_UPDATE => {
                 let by = u32::from_be_bytes(self.exactly(head)?) & MOST;
                 match stream {
-                    0 if by == 0 => return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "a window that is not opened")),
+                    0 if by == 0 => {
+                        return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0"));
+                    }
                     0 => {
                         self.window += i64::from(by);
                         if self.window > i64::from(MOST) {
-                            return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "a window that is too large"));
+                            return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                         }
                         Some(Event::Room)
                     }
@@ -409,7 +411,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     fn data(&mut self, head: Head) -> Result<Event, ConnectionFault> {
         self.receive_window -= head.len as i64;
         if self.receive_window < 0 {
-            return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "more data than there is a window for"));
+            return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "DATA frame exceeds the flow-control window"));
         }
         let len = self.unpad(head)?;
         let data = match len {
@@ -455,7 +457,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
         let padding = usize::from(*self.input.first().filter(|_| head.len > 0).ok_or(WRONG_SIZE)?);
         self.input.advance(1);
-        (head.len - 1).checked_sub(padding).ok_or(ConnectionFault(Reason::PROTOCOL_ERROR, "more padding than payload"))
+        (head.len - 1)
+            .checked_sub(padding)
+            .ok_or(ConnectionFault(Reason::PROTOCOL_ERROR, "padding exceeds the frame payload"))
     }
 
     fn skip_padding(&mut self, head: Head, len: usize) {
@@ -497,7 +501,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         let mut coming = self.coming.take().ok_or(MALFORMED)?;
         coming.block.extend_from_slice(&self.input.split_to(head.len));
         if coming.block.len() > 2 * self.options.max_header_bytes {
-            return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "header fields without end"));
+            return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "header block too large"));
         }
         if !head.has(END_HEADERS) {
             self.coming = Some(coming);
@@ -528,7 +532,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 setting::ENABLE_PUSH if value > 1 => return Err(WRONG_SETTING),
                 setting::MAX_CONCURRENT_STREAMS => self.peer.streams_max = value,
                 setting::INITIAL_WINDOW_SIZE if value > MOST => {
-                    return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "a window that is too large"));
+                    return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                 }
                 setting::INITIAL_WINDOW_SIZE => self.peer.window = value,
                 setting::MAX_FRAME_SIZE if !(16 << 10..1 << 24).contains(&value) => return Err(WRONG_SETTING),
@@ -563,7 +567,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             self.receive_window += by as i64;
         }
         if by > 0 {
-            self.write(WINDOW_UPDATE, 0, stream, &u32::try_from(by).expect("it is within a window").to_be_bytes());
+            self.write(
+                WINDOW_UPDATE,
+                0,
+                stream,
+                &u32::try_from(by).expect("a window increment fits in 32 bits").to_be_bytes(),
+            );
         }
     }
 
@@ -653,8 +662,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 }
 
-const UNREADABLE: ConnectionFault = ConnectionFault(Reason::COMPRESSION_ERROR, "header fields that cannot be read");
-const WRONG_SETTING: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "a setting that may not be");
+const UNREADABLE: ConnectionFault = ConnectionFault(Reason::COMPRESSION_ERROR, "cannot decode the header block");
+const WRONG_SETTING: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "invalid SETTINGS value");
 /// The payload of keepalive pings, and that of other pings.
 const ALIVE: [u8; 8] = *b"forebay?";
 const ASKED: [u8; 8] = *b"forebay!";

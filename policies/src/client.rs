@@ -75,7 +75,7 @@ impl Client {
             Subject::Agent(Text::Exactly(text)) => self.agent = Some(text.into()),
             Subject::Listener(Text::Exactly(text)) => self.listener = Some(text.into()),
             Subject::Ip(network) if network.is_one() => self.peer = Some(network.address),
-            _ => return Err(format!("{attribute:?} is more than one client")),
+            _ => return Err(format!("{attribute:?} matches more than one client; use an exact name or address")),
         }
         Ok(self)
     }
@@ -161,14 +161,14 @@ impl FromStr for IdentitySource {
                     let valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
                     if key.is_empty() || !key.bytes().all(valid) {
                         return Err(format!(
-                            "{key:?} is no metadata key: lower case letters, digits and - _ . make one"
+                            "invalid metadata key {key:?}: use only lower case letters, digits and - _ ."
                         ));
                     }
                     return Ok(IdentitySource::Metadata(key.to_owned()));
                 }
                 let near = suggest::nearest(other, SOURCES);
                 let near = near.map(|near| format!("; did you mean {near}?")).unwrap_or_default();
-                return Err(format!("no identity source is called {other:?}{near}"));
+                return Err(format!("unknown identity source {other:?}{near}"));
             }
         })
     }
@@ -258,7 +258,7 @@ impl FromStr for Subject {
         }
         let Some((attribute, value)) = subject.split_once('=') else {
             return Err(format!(
-                "subject {subject:?} is neither * nor one of {}= with a value",
+                "invalid subject {subject:?}: expected *, or one of {}= followed by a value",
                 ATTRIBUTES.join("=, ")
             ));
         };
@@ -279,7 +279,7 @@ impl FromStr for Subject {
             other => {
                 let near = suggest::nearest(other, ATTRIBUTES);
                 let near = near.map(|near| format!("; did you mean {near}=?")).unwrap_or_default();
-                return Err(format!("no attribute of a client is called {other:?}{near}"));
+                return Err(format!("unknown client attribute {other:?}{near}"));
             }
         })
     }
@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn what_is_no_subject_is_refused_with_the_nearest() {
         for (text, part) in [
-            ("kube-apiserver", "neither * nor one of"),
+            ("kube-apiserver", "expected *, or one of"),
             ("CN=", "has no value"),
             ("usr=a", "did you mean user=?"),
             ("ip=10.0.0.0/33", "neither an IP address"),

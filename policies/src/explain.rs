@@ -62,7 +62,7 @@ pub fn explain_with_sizes<'p>(policy: &'p Policy, request: &Request<'_>, known: 
     };
     let mut explanation = Explanation { basis, ..explain(policy, request, cost) };
     if basis == CostBasis::Unknown && request.limit == 0 {
-        let assumed = format!("this has {}", cost.objects);
+        let assumed = format!("but the request has {}", cost.objects);
         for never in explanation.never.iter_mut().filter(|never| never.contains(".objects ")) {
             *never = never.replace(&assumed, "and the number in this range is unknown");
         }
@@ -106,7 +106,7 @@ fn too_large(limits: &Limits, request: &Request<'_>, cost: &Cost, pages: bool) -
     let exceeded = bounds.into_iter().filter_map(|(name, bound, asked)| Some((name, bound?, asked)));
     exceeded
         .filter(|(_, bound, asked)| asked > bound)
-        .map(|(name, bound, asked)| format!("{name} is {bound}, this has {asked}"))
+        .map(|(name, bound, asked)| format!("{name} is {bound}, but the request has {asked}"))
 }
 
 impl Explanation<'_> {
@@ -116,7 +116,7 @@ impl Explanation<'_> {
         match (self.never.is_empty(), level.exempt) {
             (false, _) => "refused",
             (true, true) => "passes, never waits",
-            (true, false) => "passes, or waits for its turn",
+            (true, false) => "passes, or waits in a queue",
         }
     }
 
@@ -124,7 +124,7 @@ impl Explanation<'_> {
         let Cost { objects, load, units, seats, .. } = self.cost;
         let basis = match self.basis {
             CostBasis::Given => String::new(),
-            CostBasis::Measured => ", by the sizes of earlier responses".to_owned(),
+            CostBasis::Measured => ", estimated from earlier responses".to_owned(),
             CostBasis::AssumedSize => format!(", if each object has {ASSUMED_OBJECT_BYTES} bytes"),
             CostBasis::Unknown => {
                 return writeln!(
@@ -145,10 +145,10 @@ impl Explanation<'_> {
             let rate = rate?;
             let burst = burst.map_or(rate.amount_per_second(), |burst| burst.0);
             if self.basis == CostBasis::Unknown && what == "load" {
-                return Some(format!("{what} {rate}, {burst} at once"));
+                return Some(format!("{what} {rate}, burst {burst}"));
             }
             let alone = if per == 0 { Duration::ZERO } else { rate.time_for(per) };
-            Some(format!("{what} {rate}, {burst} at once (one like this every {alone:?})"))
+            Some(format!("{what} {rate}, burst {burst} (one such request every {alone:?})"))
         };
         let held = |bound: Option<u32>, what: &str| bound.map(|bound| format!("{bound} {what} at a time"));
         let parts = [
@@ -157,9 +157,9 @@ impl Explanation<'_> {
             held(limits.concurrency, "requests"),
             held(limits.watches, "watches"),
             held(limits.streams, "streams"),
-            limits.request_bytes.map(|bytes| format!("{bytes} a request")),
-            limits.ops.map(|ops| format!("{ops} operations a txn")),
-            limits.objects.map(|objects| format!("{objects} objects a range")),
+            limits.request_bytes.map(|bytes| format!("{bytes} per request")),
+            limits.ops.map(|ops| format!("{ops} operations per txn")),
+            limits.objects.map(|objects| format!("{objects} objects per range")),
         ];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
         writeln!(f, "{name:<10}{} for {of}", parts.join("; "))
@@ -177,10 +177,10 @@ impl fmt::Display for Explanation<'_> {
         }
         writeln!(f, "rule      {}", rule.name)?;
         let by: Vec<String> = rule.distinguish.iter().map(ToString::to_string).collect();
-        let of = if by.is_empty() { "all of them".to_owned() } else { format!("each {}", by.join(" × ")) };
+        let of = if by.is_empty() { "all requests together".to_owned() } else { format!("each {}", by.join(" × ")) };
         writeln!(f, "client    {}", self.client)?;
         self.limits(f, "limits", &rule.limits, &of)?;
-        self.limits(f, "total", &rule.total, "all of them")?;
+        self.limits(f, "total", &rule.total, "all requests together")?;
         match level.exempt {
             true => writeln!(f, "level     {}: never waits", level.name)?,
             false => writeln!(
@@ -231,10 +231,10 @@ mod tests {
         let cost = Cost::predict(&request, Some(ExpectedObjects { objects: 320_186, object_bytes: 1_100 }));
         let text = explain(&policy, &request, cost).to_string();
         for line in [
-            "verdict   passes, or waits for its turn",
+            "verdict   passes, or waits in a queue",
             "rule      cronjob-lists",
             "client    CN=kube-apiserver",
-            "total     requests 50/s, 50 at once (one like this every 20ms) for all of them",
+            "total     requests 50/s, burst 50 (one such request every 20ms) for all requests together",
             "level     workload: 30 of 125 shares, waits up to 1s",
             "cost      320186 objects, 352204600 bytes of load, 5694.526 units, 10 seats",
             "  forebay-admin: no, its subjects do not match",
@@ -243,7 +243,7 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
         }
-        assert!(text.contains("load 50MiB/s, 104857600 at once (one like this every 6.7"), "{text}");
+        assert!(text.contains("load 50MiB/s, burst 104857600 (one such request every 6.7"), "{text}");
     }
 
     #[test]
@@ -253,11 +253,11 @@ mod tests {
         let keys = [prefix::range(b"/registry/jobs/")];
         let request = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
         let cost = Cost::predict(&request, Some(ExpectedObjects { objects: 600_000, object_bytes: 1_100 }));
-        assert_eq!(explain(&policy, &request, cost).verdict(), "passes, or waits for its turn", "in pages");
+        assert_eq!(explain(&policy, &request, cost).verdict(), "passes, or waits in a queue", "in pages");
         let long = Request { bytes: 600 << 10, ..request };
         let explanation = explain(&policy, &long, cost);
         assert_eq!(explanation.verdict(), "refused");
-        assert_eq!(explanation.never, ["limits.requestBytes is 524288, this has 614400"]);
+        assert_eq!(explanation.never, ["limits.requestBytes is 524288, but the request has 614400"]);
         let keys = [forebay_proto::KeyRange::Key("/registry/health".into())];
         let health = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
         let cost = Cost::predict(&health, None);

@@ -91,7 +91,7 @@ pub enum Verdict {
 
 /// The charge of a request. It must be returned by [`Accounts::settle`] exactly once, whatever happened to the request.
 #[derive(Debug)]
-#[must_use = "what a request holds is held until it is settled"]
+#[must_use = "a receipt must be settled, or its limits stay in use"]
 pub struct Receipt {
     accounts: ChargedAccounts,
     /// The accounts of the rule in Shadow mode.

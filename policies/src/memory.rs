@@ -26,7 +26,7 @@ pub enum Urgency {
 
 /// Reserved memory. It must be returned by [`Budget::release`] exactly once.
 #[derive(Debug)]
-#[must_use = "what is granted is used until it is released"]
+#[must_use = "a grant must be released, or its memory stays in use"]
 pub struct Grant {
     bytes: u64,
     giant: Option<u64>,

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 /// The start time of a test. All later times are computed from it.
-#[expect(clippy::disallowed_methods, reason = "tests have to begin somewhere")]
+#[expect(clippy::disallowed_methods, reason = "tests need a first instant")]
 pub fn start() -> Instant {
     Instant::now()
 }

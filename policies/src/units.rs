@@ -56,7 +56,7 @@ const SUFFIXES: [(&str, u64); 13] = [
 
 impl Quantity {
     fn parse(text: &str) -> Result<Quantity, String> {
-        let malformed = || format!("{text:?} is no quantity; write a number like 500, 20k, 64KiB or 1.5GiB");
+        let malformed = || format!("invalid quantity {text:?}; write a number like 500, 20k, 64KiB or 1.5GiB");
         let found = SUFFIXES.iter().find_map(|(suffix, unit)| text.strip_suffix(suffix).map(|number| (number, *unit)));
         let (number, unit) = found.unwrap_or((text, 1));
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -71,7 +71,7 @@ impl Quantity {
         let scale = 10u64.pow(fraction.len() as u32);
         let part = digits(fraction)? * unit / scale;
         let whole = digits(whole)?.checked_mul(unit).and_then(|bytes| bytes.checked_add(part));
-        whole.map(Quantity).ok_or_else(|| format!("{text:?} is more than can be counted"))
+        whole.map(Quantity).ok_or_else(|| format!("quantity {text:?} is too large"))
     }
 }
 
@@ -111,16 +111,16 @@ impl Rate {
 
     fn parse(text: &str) -> Result<Rate, String> {
         let Some((amount, period)) = text.split_once('/') else {
-            return Err(format!("{text:?} is no rate; write one like 5/s, 300/m or 50MiB/s"));
+            return Err(format!("invalid rate {text:?}; write one like 5/s, 300/m or 50MiB/s"));
         };
         let period = match period {
             "s" => 1,
             "m" => 60,
             "h" => 3600,
-            other => return Err(format!("{text:?}: a rate is per s, m or h, not per {other:?}")),
+            other => return Err(format!("invalid rate {text:?}: the period must be s, m or h, not {other:?}")),
         };
         match Quantity::parse(amount)?.0 {
-            0 => Err(format!("{text:?} lets nothing through; to refuse a request say so with mode and onLimit")),
+            0 => Err(format!("rate {text:?} must be above 0; to refuse requests, use mode and onLimit")),
             amount => Ok(Rate { amount, period: Duration::from_secs(period) }),
         }
     }
@@ -128,7 +128,7 @@ impl Rate {
 
 impl GoDuration {
     fn parse(text: &str) -> Result<GoDuration, String> {
-        let malformed = || format!("{text:?} is no duration; write one like 250ms, 2s or 1m30s");
+        let malformed = || format!("invalid duration {text:?}; write one like 250ms, 2s or 1m30s");
         let mut rest = text;
         let mut nanos = 0u64;
         if text == "0" {
@@ -181,7 +181,7 @@ impl Percent {
         let percent = text.strip_suffix('%').and_then(|number| number.parse::<u8>().ok());
         match percent {
             Some(percent) if percent <= 100 => Ok(Percent(percent)),
-            _ => Err(format!("{text:?} is no share; write 0% to 100%")),
+            _ => Err(format!("invalid percentage {text:?}; write 0% to 100%")),
         }
     }
 }
@@ -259,7 +259,7 @@ macro_rules! in_files {
 in_files!(Quantity, "a quantity like 500, 20k or 64KiB", |number| Some(Quantity(number)));
 in_files!(Rate, "a rate like 5/s, 300/m or 50MiB/s", |_| None);
 in_files!(GoDuration, "a duration like 250ms or 2s", |number| (number == 0).then_some(GoDuration(Duration::ZERO)));
-in_files!(Percent, "a share like 80%", |_| None);
+in_files!(Percent, "a percentage like 80%", |_| None);
 
 #[cfg(test)]
 mod tests {

@@ -71,7 +71,7 @@ pub async fn in_turn<T: Send + 'static>(evaluate: impl FnOnce() -> T + Send + 's
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Semaphore::new((processors / 2).max(1))
     });
-    let turn = TURNS.acquire().await.expect("it is never closed");
+    let turn = TURNS.acquire().await.expect("the semaphore is never closed");
     tokio::task::spawn_blocking(move || {
         // The permit is held until the evaluation ends, even if the client has gone away.
         let _turn = turn;

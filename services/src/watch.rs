@@ -236,7 +236,7 @@ impl WatchBody {
             }
             while let Poll::Ready((ticket, fed)) = self.feeds.poll(cx) {
                 let Some(fed) = fed else {
-                    return Poll::Ready(Err(Status::unavailable("etcdserver: the past of a watch cannot be read")));
+                    return Poll::Ready(Err(Status::unavailable("etcdserver: cannot read the history for a watcher")));
                 };
                 stream.feed(ticket, fed);
             }
@@ -263,7 +263,11 @@ impl WatchBody {
                     self.asking = None;
                     stream.allow_long();
                 }
-                StreamPoll::Over => return Poll::Ready(Err(Status::unavailable("etcdserver: the store began anew"))),
+                StreamPoll::Over => {
+                    return Poll::Ready(Err(Status::unavailable(
+                        "etcdserver: the store was reset; watches must start again",
+                    )));
+                }
                 // The feed's item may have had no event for the client. Then the loop continues and requests the next
                 // item.
                 _ if stream.has_orders() => {}

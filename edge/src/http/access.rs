@@ -86,7 +86,7 @@ impl Shared {
                 let name = without_port(host(request));
                 let hosts = &self.options.hosts;
                 if !hosts.is_empty() && !hosts.iter().any(|host| host == "*" || host == name) {
-                    tracing::warn!(host = name, "refused a request under a foreign host name");
+                    tracing::warn!(host = name, "refused a request: its host is not in --host-whitelist");
                     return Some(plain_error(StatusCode::MISDIRECTED_REQUEST, &foreign_host(name)));
                 }
             }
@@ -102,7 +102,7 @@ impl Shared {
             }
         }
         if path.starts_with("/v3/") && self.options.origins.refuses(request) {
-            return Some(plain_error(StatusCode::FORBIDDEN, "this origin may not use the API; see --cors"));
+            return Some(plain_error(StatusCode::FORBIDDEN, "this origin may not use the API; add it to --cors"));
         }
         None
     }
@@ -110,10 +110,10 @@ impl Shared {
 
 fn foreign_host(name: &str) -> String {
     format!(
-        "\nThis request names the host {name:?}, which this server does not know itself by.\n\n\
-         A web page can make its own name point here and have a browser talk to us (DNS rebinding,\n\
-         CVE-2018-5702). If the name is meant, either\n\
-         - use TLS, which such a page cannot, or\n\
+        "\nThe host {name:?} of this request is not in the server's host whitelist.\n\n\
+         This check stops web pages that point their own DNS name at this server (DNS rebinding,\n\
+         CVE-2018-5702). To allow this host name, either\n\
+         - use TLS, or\n\
          - start the server with --host-whitelist {name:?}."
     )
 }

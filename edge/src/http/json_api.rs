@@ -88,7 +88,7 @@ impl Shared {
             match replies.next().await {
                 Err(status) if status.code() == Code::Ok => Ok((headers, message, status, held)),
                 Err(status) => Err(status),
-                Ok(_) => Err(Status::internal("the method answered more than once")),
+                Ok(_) => Err(Status::internal("the unary method sent more than one response")),
             }
         };
         let (headers, message, end, held) = within(timeout, answer).await?;
@@ -220,7 +220,7 @@ fn call(route: &Route, headers: HeaderMap, mut extensions: ::http::Extensions, b
     extensions.remove::<TlsPeer>();
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
-    *request.uri_mut() = route.grpc_path.parse().expect("the paths of the table are paths");
+    *request.uri_mut() = route.grpc_path.parse().expect("the route table has valid paths");
     *request.version_mut() = Version::HTTP_2;
     *request.headers_mut() = headers;
     *request.extensions_mut() = extensions;
@@ -340,7 +340,7 @@ impl http_body::Body for JsonRequestBody {
                 Ok(None) => {}
                 Err(refusal) if !self.has_begun => return Poll::Ready(Some(Err(refusal.into()))),
                 Err(refusal) => {
-                    tracing::debug!(reason = refusal.message(), "a client stream ends in what is no message");
+                    tracing::debug!(reason = refusal.message(), "ending a client stream after an invalid message");
                     break;
                 }
             }

@@ -92,7 +92,7 @@ impl Metadata {
                 headers.append(name.clone(), value.clone());
             } else if PERMANENT.contains(&name_text) && is_printable(value) {
                 let prefixed = HeaderName::try_from(format!("grpcgateway-{name_text}"));
-                headers.append(prefixed.expect("a field name with a prefix is one"), value.clone());
+                headers.append(prefixed.expect("a prefixed header name is valid"), value.clone());
             }
         }
         headers.extend(forwarded_host(request).map(|host| (FORWARDED_HOST, host)));
@@ -189,5 +189,5 @@ fn grpc_timeout(timeout: Duration) -> HeaderValue {
         .into_iter()
         .find(|(_, amount)| *amount <= DIGITS_MAX)
         .unwrap_or(("H", nanoseconds.div_ceil(3_600_000_000_000)));
-    HeaderValue::try_from(format!("{amount}{unit}")).expect("digits and a letter")
+    HeaderValue::try_from(format!("{amount}{unit}")).expect("digits and a unit are a valid header value")
 }

@@ -25,9 +25,8 @@ pub(super) const TOO_LONG: InvalidHead = InvalidHead(
     StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
     "the header fields are too long; send fewer or shorter ones",
 );
-const NO_HTTP: InvalidHead = bad("this is no HTTP request, which begins like \"GET /health HTTP/1.1\"");
-const TLS: InvalidHead =
-    bad("this port speaks plain HTTP and not TLS; use http://, or give it a certificate with --cert-file");
+const NO_HTTP: InvalidHead = bad("malformed HTTP request; expected a request line such as \"GET /health HTTP/1.1\"");
+const TLS: InvalidHead = bad("this port speaks plain HTTP, not TLS; use http://, or enable TLS with --cert-file");
 /// The longest path and query that fit in a URI.
 const TARGET_MAX: usize = u16::MAX as usize - 1;
 /// A limit that is longer than every method.
@@ -121,14 +120,17 @@ fn request_line(line: &[u8]) -> Result<(Method, Uri, Version), InvalidHead> {
         [b'H', b'T', b'T', b'P', b'/', ..] => {
             return Err(InvalidHead(
                 StatusCode::HTTP_VERSION_NOT_SUPPORTED,
-                "speak HTTP/1.1, or HTTP/2 from the start",
+                "unsupported HTTP version; use HTTP/1.1, or HTTP/2 with prior knowledge",
             ));
         }
         _ => return Err(NO_HTTP),
     };
     let method = Method::from_bytes(method).map_err(|_| NO_HTTP)?;
     if target.len() > TARGET_MAX {
-        return Err(InvalidHead(StatusCode::URI_TOO_LONG, "the path and query are too long; send a body"));
+        return Err(InvalidHead(
+            StatusCode::URI_TOO_LONG,
+            "the path and query are too long; send the parameters in the body",
+        ));
     }
     let uri = uri(&method, target).ok_or(bad("malformed request target"))?;
     Ok((method, uri, version))
@@ -211,7 +213,7 @@ fn length(version: Version, headers: &HeaderMap) -> Result<(BodyLength, bool), I
             Ok((BodyLength::Chunked, stated.is_none()))
         }
         Some(_) => {
-            Err(InvalidHead(StatusCode::NOT_IMPLEMENTED, "the only Transfer-Encoding that is understood is chunked"))
+            Err(InvalidHead(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported"))
         }
     }
 }

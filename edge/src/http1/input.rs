@@ -111,7 +111,7 @@ impl<S: AsyncRead + Unpin> Input<S> {
             let len = match deadline {
                 None => read.await?,
                 Some(deadline) => {
-                    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "the head of a request did not end");
+                    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out reading the request headers");
                     timeout_at(deadline, read).await.map_err(late)??
                 }
             };
@@ -161,7 +161,7 @@ impl<S: AsyncRead + Unpin> Input<S> {
             }
             if ready!(self.poll_read(cx))? == 0 {
                 self.rest = RemainingBody::Nothing;
-                let text = "the request ended before its body did";
+                let text = "the request body is incomplete";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, text)));
             }
         }

@@ -107,7 +107,7 @@ impl<S: AsyncWrite> Output<S> {
     }
 
     fn line(&mut self, text: std::fmt::Arguments<'_>) {
-        write!(self.buffer, "{text}\r\n").expect("a vector takes everything");
+        write!(self.buffer, "{text}\r\n").expect("writing to a Vec cannot fail");
     }
 
     fn fields(&mut self, headers: &HeaderMap) {
@@ -156,7 +156,7 @@ impl<S: AsyncWrite> Output<S> {
         match &mut self.rest {
             BodyFraming::Chunks => self.line(format_args!("{:x}", data.len())),
             BodyFraming::Bytes(left) => {
-                let too_long = || io::Error::other("a body is longer than it said");
+                let too_long = || io::Error::other("the response body is longer than its Content-Length");
                 *left = left.checked_sub(data.len() as u64).ok_or_else(too_long)?;
                 if *left == 0 {
                     self.rest = BodyFraming::Nothing;
@@ -179,7 +179,9 @@ impl<S: AsyncWrite> Output<S> {
     pub(super) fn end(&mut self) -> io::Result<()> {
         match std::mem::replace(&mut self.rest, BodyFraming::Nothing) {
             BodyFraming::Chunks => self.buffer.extend_from_slice(b"0\r\n\r\n"),
-            BodyFraming::Bytes(1..) => return Err(io::Error::other("a body is shorter than it said")),
+            BodyFraming::Bytes(1..) => {
+                return Err(io::Error::other("the response body is shorter than its Content-Length"));
+            }
             _ => {}
         }
         Ok(())

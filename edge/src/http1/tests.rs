@@ -119,9 +119,12 @@ async fn bodies_are_read_in_whatever_pieces_they_come() {
             }
         }
     }
-    for (body, reason) in
-        [("3\r\nab", "ended before"), ("x\r\n", "malformed"), ("1\r\nabc\r\n", "malformed"), ("1\nx", "malformed")]
-    {
+    for (body, reason) in [
+        ("3\r\nab", "body is incomplete"),
+        ("x\r\n", "malformed"),
+        ("1\r\nabc\r\n", "malformed"),
+        ("1\nx", "malformed"),
+    ] {
         let said = said_to(&format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{body}")).await;
         assert!(said.starts_with("HTTP/1.1 400 ") && said.contains(reason), "{body:?}: {said}");
     }

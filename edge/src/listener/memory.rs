@@ -280,7 +280,7 @@ impl RequestMemory {
         let budget = exchange.budget();
         let _waiting = WaiterCount::of(&budget.waiting);
         let take = async |half: usize| {
-            budget.free[half].acquire_many(share.units).await.expect("a budget is never closed").forget();
+            budget.free[half].acquire_many(share.units).await.expect("the semaphore is never closed").forget();
             half
         };
         let half = tokio::select! {
@@ -431,11 +431,11 @@ impl RequestMemory {
         let limits = super::Limits { max_answer_bytes: bytes, ..super::Limits::default() };
         let place =
             super::connection_limiter::ConnectionLimiter::new(limits).take(std::net::Ipv4Addr::LOCALHOST.into());
-        RequestMemory::new(place.expect("the first connection has a place"))
+        RequestMemory::new(place.expect("the first connection gets a permit"))
     }
 
     fn budget(&self) -> &MemoryBudget {
-        self.exchange.as_ref().expect("it is a listener's").budget()
+        self.exchange.as_ref().expect("the request came from a listener").budget()
     }
 
     /// The reserved bytes of the whole budget.

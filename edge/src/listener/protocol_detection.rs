@@ -44,7 +44,10 @@ pub(super) async fn begin<S: AsyncRead + Unpin>(
             return Ok(DetectedProtocol::Http2(stream, read.split_off(seen).freeze()));
         }
         let Ok(len) = timeout_at(deadline, stream.read_buf(&mut read)).await else {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not begin in time"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out waiting for the HTTP/2 preface or an HTTP/1.1 request",
+            ));
         };
         if len? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -149,7 +149,7 @@ pub fn warnings(certificate: &Path, authorities: Option<&Path>) -> Result<Vec<St
         let is_issuer = |der| Certificate::read(der).is_some_and(|trusted| trusted.subject == last.issuer);
         if !trusted.iter().any(is_issuer) {
             found.push(format!(
-                "the certificate {:?} in {} was signed by {:?}, which is neither there nor in {}: append that \
+                "the certificate {:?} in {} was signed by {:?}, which is neither in that file nor in {}: append that \
                  intermediate certificate to the first file",
                 name(last.subject),
                 certificate.display(),

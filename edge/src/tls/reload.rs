@@ -66,11 +66,11 @@ impl<T> ReloadedFromFiles<T> {
             built.stamps = stamps;
             match (self.build)() {
                 Ok(value) => {
-                    tracing::info!(files = ?self.paths, "read the changed TLS files");
+                    tracing::info!(files = ?self.paths, "reloaded the changed TLS files");
                     built.value = Arc::new(value);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot use the changed TLS files; what they held before stays in use");
+                    tracing::warn!(%error, "cannot use the changed TLS files; their previous contents stay in use");
                 }
             }
         }

@@ -56,6 +56,6 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<KeyPair, 
     };
     write(&pair.key, 0o600, key.serialize_pem())?;
     write(&pair.certificate, 0o644, certificate.pem())?;
-    tracing::warn!(certificate = %pair.certificate.display(), "made a certificate that no authority signed");
+    tracing::warn!(certificate = %pair.certificate.display(), "generated a self-signed certificate");
     Ok(pair)
 }

@@ -96,7 +96,7 @@ impl ServerOptions {
                     .only_check_end_entity_revocation()
                     .allow_unknown_revocation_status();
             }
-            let unusable = |reason| certificates::unusable(authorities, "the authorities", reason);
+            let unusable = |reason| certificates::unusable(authorities, "the CA certificates", reason);
             signed = Some(verifier.build().map_err(unusable)?);
         }
         Ok(ClientVerifier { hints: trusted.subjects(), trusted, signed, allowed: self.allowed.clone() })
@@ -131,7 +131,7 @@ impl Acceptor {
         {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                format!("the certificate does not name the address {} that it comes from", from.ip()),
+                format!("the certificate is not valid for the peer's address {}", from.ip()),
             ));
         }
         let common_name = certificate.as_ref().and_then(identity::common_name);

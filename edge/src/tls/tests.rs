@@ -323,7 +323,7 @@ async fn versions_and_suites_are_those_of_the_flags() {
     assert_eq!(refused("TLS_NULL").as_deref(), Some("unexpected TLS cipher suite \"TLS_NULL\""));
     let weak = ["TLS_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA"];
     for weak in weak {
-        assert!(refused(weak).is_some_and(|text| text.contains("not supported here")), "{weak}");
+        assert!(refused(weak).is_some_and(|text| text.contains("are not supported")), "{weak}");
     }
     let some = protocol(old, Some(old), &[weak[0], GOOD, weak[1]]);
     assert_eq!(Protocol::weak_suites(&some.cipher_suites), weak);
@@ -414,13 +414,13 @@ fn files_that_cannot_be_used_are_named() {
     ours.sign("other", &Wanted::server(&["localhost"]));
     assert_eq!(
         text(with("server.pem", "other.key")),
-        "the key DIR/other.key does not belong to the certificate DIR/server.pem; give the two that were made together"
+        "the key DIR/other.key does not belong to the certificate DIR/server.pem; use a matching certificate and key"
     );
     let file = |name: &str| fs::read(ours.path(name)).unwrap();
     fs::write(ours.path("chain.pem"), [file("ca.pem"), file("server.pem")].concat()).unwrap();
     assert_eq!(
         text(with("chain.pem", "server.key")),
-        "the certificate of the key DIR/server.key must be the first in DIR/chain.pem, before those that signed it"
+        "the certificate of the key DIR/server.key must be the first in DIR/chain.pem, before the CA certificates"
     );
     fs::write(ours.path("both.pem"), [file("server.key"), file("server.pem")].concat()).unwrap();
     assert!(Acceptor::new(with("both.pem", "both.pem")).is_ok());

@@ -244,7 +244,7 @@ impl<S> AdmitLayer<S> {
             (Limit::Objects, _) => {
                 let most = rule.limits.objects.or(rule.total.objects).map_or(0, |most| most.0);
                 RefusalKind::TooMuch(format!(
-                    "forebay: rule {}: the range may answer with {} objects, and {most} are allowed: read it with a limit",
+                    "forebay: rule {}: the range may return {} objects, but only {most} are allowed; read it with a limit",
                     rule.name, cost.objects
                 ))
             }
@@ -306,7 +306,9 @@ fn confine(
             Ok((None, each_message(body, move |message| confinement.inward(rpc, message))))
         }
         // The upstream might be able to read the request, and would then not confine the client.
-        None => Err(CallFailure::Refused(Status::internal("forebay: the request of a confined client cannot be read"))),
+        None => Err(CallFailure::Refused(Status::internal(
+            "forebay: cannot apply the client's namespace: the request cannot be decoded",
+        ))),
     }
 }
 

@@ -73,7 +73,7 @@ impl IdentityRules {
             let wanted = IdentityRules::new(policy);
             let key = wanted.metadata_key();
             if key != self.metadata_key() {
-                unrecorded.push(format!("the metadata {key} is not recorded: the active policy does not use it"));
+                unrecorded.push(format!("the metadata key {key} is not recorded: the active policy does not use it"));
             } else if wanted.trusted != self.trusted {
                 let note = "names in metadata are only recorded from peers that the active policy trusts";
                 unrecorded.push(note.to_owned());

@@ -131,7 +131,7 @@ impl<S: Handler> PagedLists<S> {
         page: u64,
     ) -> Result<Box<Response>, CallFailure> {
         let (head, _body) = call.request.into_parts();
-        let summary = admitted.summary.as_ref().expect("a list was read");
+        let summary = admitted.summary.as_ref().expect("a list has a summary");
         let keys = summary.keys.first().expect("a list has keys").clone();
         let identity = RequestIdentity::new(&head.headers, &admitted.message);
         let reading = PagedRead {
@@ -203,8 +203,8 @@ impl<S: Handler> PagedRead<S> {
                 Err(status) if assembly.is_overtaken(&status) => return Ok(None),
                 Err(status) => return Ok(Some(AssembledList::status(status))),
             };
-            let page =
-                page::split(&message).ok_or_else(|| CallFailure::Broken("the upstream's answer is no range".into()))?;
+            let page = page::split(&message)
+                .ok_or_else(|| CallFailure::Broken("the upstream sent an invalid Range response".into()))?;
             objects = (PAGE_BYTES * page.objects / page.bytes().max(1)).clamp(1, PAGE_OBJECTS_MAX);
             assembly.add(page);
             if !assembly.has_more() || assembly.objects() >= limit {

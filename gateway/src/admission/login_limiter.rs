@@ -35,6 +35,6 @@ impl LoginLimiter {
     /// Waits until this address may log in. The login ends when the returned permit is dropped.
     pub(super) async fn turn(&self, address: IpAddr) -> OwnedSemaphorePermit {
         let place = self.hasher.hash_one(network(address)) as usize % PLACES;
-        Arc::clone(&self.places[place]).acquire_owned().await.expect("invariant: no place is ever closed")
+        Arc::clone(&self.places[place]).acquire_owned().await.expect("the semaphore is never closed")
     }
 }

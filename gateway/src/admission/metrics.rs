@@ -42,13 +42,13 @@ impl Metrics {
                 &["rule", "reason"],
             )?,
             admitted: IntCounterVec::new(
-                Opts::new("forebay_admission_admitted_total", "Requests that were let in, by rule."),
+                Opts::new("forebay_admission_admitted_total", "Requests that were admitted, by rule."),
                 &["rule"],
             )?,
             rate_wait: Histogram::with_opts(
                 HistogramOpts::new(
                     "forebay_admission_rate_wait_seconds",
-                    "How long requests waited for a rate; those that did not wait are left out.",
+                    "How long requests waited for a rate limit; those that did not wait are left out.",
                 )
                 .buckets(waits()),
             )?,
@@ -61,19 +61,19 @@ impl Metrics {
             )?,
             load: IntCounter::new(
                 "forebay_admission_load_bytes_total",
-                "Bytes of requests and answers: requests, objects and object size multiplied.",
+                "Load of admitted requests, in bytes of requests and responses.",
             )?,
             twins: IntCounter::new(
                 "forebay_admission_joined_lists_total",
-                "Lists that were answered with the answer to another who asked the same.",
+                "Lists that shared the response of an identical list.",
             )?,
             memory_held: IntGauge::new(
                 "forebay_admission_memory_held_bytes",
-                "Bytes of requests and answers that the gateway holds.",
+                "Memory reserved for requests and responses, in bytes.",
             )?,
             memory_limit: IntGauge::new(
                 "forebay_admission_memory_limit_bytes",
-                "Bytes of requests and answers that the gateway holds at most.",
+                "Memory limit for requests and responses, in bytes.",
             )?,
             seats: IntGaugeVec::new(
                 Opts::new("forebay_admission_seats", "Seats of the upstream, by kind of work and state."),
@@ -81,7 +81,7 @@ impl Metrics {
             )?,
             recorded_seconds: IntGauge::new(
                 "forebay_admission_recorded_seconds",
-                "The last seconds whose requests are recorded, for `forebay policy try`.",
+                "Seconds of recent traffic that are recorded for `forebay policy try`.",
             )?,
             policy_reloads: IntCounterVec::new(
                 Opts::new("forebay_admission_policy_reloads_total", "Changes of the policy file, by outcome."),
@@ -89,7 +89,7 @@ impl Metrics {
             )?,
             policy_is_current: IntGauge::new(
                 "forebay_admission_policy_is_current",
-                "1 if the policy in force is what the policy file says, 0 if the file cannot be used.",
+                "1 if the active policy matches the policy file, 0 if the file cannot be used.",
             )?,
         };
         registry.register(Box::new(metrics.refused.clone()))?;

@@ -374,8 +374,8 @@ impl<S: Handler> QuotaLayer<S> {
 }
 
 /// The reasons why a quota could not be decided.
-const UNCOUNTED: &str = "the upstream has not counted its objects in time";
-const CROWDED: &str = "other writes near its limit took all the time";
+const UNCOUNTED: &str = "the upstream did not count its objects in time";
+const CROWDED: &str = "timed out behind other writes near its limit";
 
 /// The refusal of a write that there was no time to decide about.
 fn undecided(quota: &Quota, why: &str) -> Refusal {
@@ -396,7 +396,7 @@ fn uncounted(quota: &Quota, status: HeaderMap) -> Box<Response> {
 }
 
 fn no_txn() -> CallFailure {
-    CallFailure::Broken("the upstream's answer is no txn's".into())
+    CallFailure::Broken("the upstream sent an invalid Txn response".into())
 }
 
 /// Returns true if the upstream refused a request for its size, before it read it.
@@ -447,7 +447,7 @@ impl<S: Handler> QuotaReader<'_, S> {
             Err(status) => Ok(Err(status)),
             Ok((message, _)) => {
                 let counted = guard::counted(&message).map(|objects| budget.count(objects));
-                counted.map(Ok).ok_or_else(|| CallFailure::Broken("the upstream's answer is no range".into()))
+                counted.map(Ok).ok_or_else(|| CallFailure::Broken("the upstream sent an invalid Range response".into()))
             }
         }
     }

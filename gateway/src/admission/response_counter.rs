@@ -216,7 +216,7 @@ impl ResponseCounter {
                     _ => self.next_field(),
                 }
             }
-            _ => unreachable!("only numbers end here"),
+            _ => unreachable!("the scanner is inside a varint"),
         }
     }
 }

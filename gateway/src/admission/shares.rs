@@ -50,7 +50,7 @@ impl Admission {
             let denied = exchanged.as_ref().ok().and_then(|exchanged| exchanged.as_ref().err());
             let denied = denied.filter(|status| status.code() != Code::Unavailable);
             if let Some(status) = denied.filter(|_| !is_denied) {
-                tracing::warn!(%status, "the upstream does not let the gateway write its share of limits under {GATEWAYS}");
+                tracing::warn!(%status, "cannot share limits with other gateways: the upstream refused a write under {GATEWAYS}");
             }
             is_denied = denied.is_some();
             match exchanged {
@@ -109,7 +109,7 @@ async fn exchange(
     let value = serde_json::to_vec(demands).expect("numbers can be written as JSON").into();
     let put = PutRequest { key: format!("{folder}{id}").into(), value, lease, ..PutRequest::default() };
     let KeyRange::Range(key, range_end) = prefix::range(folder.as_bytes()) else {
-        unreachable!("a folder that ends with a slash has an end")
+        unreachable!("a prefix that ends with a slash has a range end")
     };
     let range = RangeRequest { key, range_end, ..RangeRequest::default() };
     let success = [Request::RequestPut(put), Request::RequestRange(range)];

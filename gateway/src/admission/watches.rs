@@ -176,7 +176,7 @@ impl WatchSession {
     async fn next_request(&self, messages: &mut Messages<WatchRequest>) -> Result<Option<Bytes>, CallFailure> {
         loop {
             let next = messages.next_bytes().await.map_err(|status| match status.code() {
-                Code::Cancelled => CallFailure::Broken("the client went away".into()),
+                Code::Cancelled => CallFailure::Broken("the client disconnected".into()),
                 _ => CallFailure::Refused(status),
             })?;
             let Some(message) = next else { return Ok(None) };

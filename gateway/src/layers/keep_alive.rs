@@ -239,7 +239,7 @@ impl<S: Handler> KeepAliveSession<S> {
 
     /// Handles the loss of the upstream stream. Returns an error if there has been no working one for too long.
     fn lost(&mut self, why: &dyn fmt::Display) -> Result<(), Status> {
-        tracing::debug!(%why, "lost the path of a keep-alive stream");
+        tracing::debug!(%why, "lost the upstream keep-alive stream");
         if self.path.take().is_some_and(|path| self.unanswered.is_empty() && path.has_held()) {
             self.gone_since = None;
         }
@@ -256,7 +256,7 @@ impl<S: Handler> KeepAliveSession<S> {
     fn open(&self) -> UpstreamStream {
         let (renewals, receiver) = mpsc::channel(UNANSWERED_MAX);
         for renewal in &self.unanswered {
-            renewals.try_send(renewal.clone()).expect("the channel holds as many as may be unanswered");
+            renewals.try_send(renewal.clone()).expect("the channel has room for all unanswered renewals");
         }
         let frames = futures::StreamExt::map(ReceiverStream::new(receiver), |renewal: Bytes| {
             Ok::<_, std::convert::Infallible>(Frame::data(grpc::framed(&renewal)))

@@ -42,7 +42,7 @@ impl<S> LoopGuard<S> {
             return Err(Status::failed_precondition(LOOP));
         }
         if seen.split(',').count() >= self.max {
-            let text = format!("forebay: the call passed more than {} gateways", self.max);
+            let text = format!("forebay: the call passed through more than {} gateways", self.max);
             return Err(Status::failed_precondition(text));
         }
         let both = [seen.as_bytes(), b",", self.id.as_bytes()].concat();
@@ -72,6 +72,9 @@ mod tests {
         let second = b.via(Some(&first)).unwrap();
         assert_eq!(second, "0000000000000001,0000000000000002");
         assert_eq!(a.via(Some(&second)).unwrap_err().message(), LOOP);
-        assert_eq!(c.via(Some(&second)).unwrap_err().message(), "forebay: the call passed more than 2 gateways");
+        assert_eq!(
+            c.via(Some(&second)).unwrap_err().message(),
+            "forebay: the call passed through more than 2 gateways"
+        );
     }
 }

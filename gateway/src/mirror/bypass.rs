@@ -271,7 +271,8 @@ async fn begin(response: Box<Response>) -> Result<(Option<ResponseHeader>, Box<R
 async fn raise(response: Box<Response>, revision: i64) -> Result<Box<Response>, CallFailure> {
     let (head, mut body) = response.into_parts();
     let first = body.frame().await.and_then(Result::ok).and_then(|frame| frame.into_data().ok());
-    let data = first.ok_or_else(|| CallFailure::Broken("an answer that had begun is gone".into()))?;
+    let data =
+        first.ok_or_else(|| CallFailure::Broken("the first frame of the upstream's response is missing".into()))?;
     let raised = with_revision(&data, revision).unwrap_or(data);
     Ok(Response::from_parts(head, rejoin(VecDeque::from([raised]), body)).into())
 }

@@ -71,7 +71,7 @@ impl CatchUpLimiter {
     pub(super) async fn next(&self, is_long: bool) -> CatchUpPermit {
         let (places, bytes) = if is_long { (&self.long, LONG_BYTES) } else { (&self.short, SHORT_BYTES) };
         let _waiting = WaiterCount::of(&places.waiting);
-        let permit = Arc::clone(&places.free).acquire_owned().await.expect("nobody closes the turns");
+        let permit = Arc::clone(&places.free).acquire_owned().await.expect("the semaphore is never closed");
         places.turn(permit, bytes)
     }
 

@@ -62,22 +62,22 @@ const ORPHANED_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FeedError {
     /// The upstream is unreachable or returned an error.
-    #[error("the upstream cannot be asked: {0}")]
+    #[error("a request to the upstream failed: {0}")]
     Unreachable(Status),
     /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
-    #[error("the upstream does not let the gateway read: {0}")]
+    #[error("the upstream denies the gateway read access: {0}")]
     Unauthorised(Status),
     /// The keys need more memory than the mirror may use.
     #[error("the keys do not fit into --mirror-max-bytes")]
     TooLarge,
     /// The mirror's file cannot be written or read.
-    #[error("the file of the mirror has failed: {0}")]
+    #[error("cannot use the mirror's file: {0}")]
     File(#[from] FileError),
     /// The upstream's progress notifications are not reliable enough to mirror only some of its keys.
-    #[error("the upstream is too old to mirror a part of its keys; it needs 3.4.25 or 3.5.8")]
+    #[error("the upstream is too old to mirror only some prefixes; upgrade it to at least 3.4.25 or 3.5.8")]
     TooOld,
     /// The upstream has compacted the next revision.
-    #[error("the upstream has compacted what comes next")]
+    #[error("the upstream has compacted the next revision that the mirror needs")]
     Compacted,
     /// The upstream violated the watch protocol.
     #[error("{0}")]
@@ -86,13 +86,13 @@ pub(super) enum FeedError {
     #[error("{0}")]
     Desync(#[from] Desync),
     /// The audit found a difference between the mirror and the upstream.
-    #[error("a part of the mirror is not what the upstream has")]
+    #[error("an audit found that the mirror differs from the upstream")]
     Audit,
     /// Loading the history for the window takes too long.
-    #[error("the past takes too long to tell")]
+    #[error("loading the history from the upstream takes too long")]
     Late,
     /// The watch lags for so long that a new list is faster.
-    #[error("the mirror has been behind for too long")]
+    #[error("the mirror has lagged behind the upstream for too long")]
     Behind,
     /// The upstream was restored to an older state, or is another cluster.
     #[error("{0}")]
@@ -198,7 +198,7 @@ impl MirrorFeed {
     /// Keeps the mirror filled until the future is dropped.
     pub(super) async fn run(mut self) {
         if let Err(error) = self.open_dir().await {
-            tracing::warn!(%error, dir = ?self.config.dir, "the mirror does not start from a file");
+            tracing::warn!(%error, dir = ?self.config.dir, "cannot load the mirror from its file");
         }
         let mut pause = PAUSE;
         loop {
@@ -208,7 +208,7 @@ impl MirrorFeed {
             self.state.metrics.rebuild(end.reason());
             match end {
                 FeedError::Unreachable(_) => tracing::debug!(reason = %end, "the mirror cannot be built yet"),
-                _ => tracing::warn!(reason = %end, "nothing is answered from the mirror until it is built anew"),
+                _ => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
             }
             match &end {
                 FeedError::Setback(_) => {
@@ -427,7 +427,7 @@ impl MirrorFeed {
         if !self.is_resumed {
             self.list(present).await?;
         }
-        let mirror = self.mirror.as_ref().expect("it was just filled");
+        let mirror = self.mirror.as_ref().expect("the mirror was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
         if std::mem::take(&mut self.is_set_back) {
             // The reached revisions belong to the old history.

@@ -284,7 +284,7 @@ impl PendingRenewals {
         let answered = LeaseKeepAliveResponse::decode(message.clone()).map(|response| response.id);
         let lease = self.under_way.pop_front().filter(|lease| answered == Ok(*lease));
         let lease = lease.ok_or_else(|| Status::internal("the upstream answered a renewal that was not sent"))?;
-        let waiting = self.waiting.get_mut(&lease).expect("a renewal is under way for somebody");
+        let waiting = self.waiting.get_mut(&lease).expect("a pending renewal has waiters");
         let frame = grpc::framed(message);
         for answer in std::mem::take(&mut waiting.now) {
             let _ = answer.send(Ok(frame.clone()));

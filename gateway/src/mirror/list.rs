@@ -45,7 +45,7 @@ pub(super) enum ListError {
     #[error(transparent)]
     Desync(#[from] Desync),
     /// The records need more memory than allowed.
-    #[error("the list does not fit")]
+    #[error("the listed keys exceed the mirror's memory limit")]
     TooLarge,
     #[error(transparent)]
     File(#[from] FileError),
@@ -95,7 +95,7 @@ impl Lister<'_> {
         let (key, range_end) = pair(range);
         let request = RangeRequest { key, range_end, revision: self.load.revision(), ..Default::default() };
         let body = Body::full(grpc::encode(&request));
-        let late = |_| Status::unavailable("the upstream's list stalls");
+        let late = |_| Status::unavailable("timed out listing the upstream's keys");
         let opened = time::timeout(STALL_MAX, self.caller.stream(RANGE_STREAM, body, self.identity)).await;
         let mut replies = opened.map_err(late)??;
         loop {
@@ -145,5 +145,5 @@ impl Lister<'_> {
 }
 
 fn unreadable(error: prost::DecodeError) -> Status {
-    Status::internal(format!("the upstream's list cannot be read: {error}"))
+    Status::internal(format!("cannot decode the upstream's RangeStream response: {error}"))
 }

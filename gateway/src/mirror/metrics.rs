@@ -130,7 +130,7 @@ impl Metrics {
         let freshness_seconds = Histogram::with_opts(
             HistogramOpts::new(
                 "forebay_mirror_freshness_seconds",
-                "Time of a freshness round: one small read of the upstream for all who waited.",
+                "Duration of a freshness round: one small upstream read that all waiting reads share.",
             )
             .buckets(exponential_buckets(0.0001, 2.0, 16)?),
         )?;
@@ -144,14 +144,14 @@ impl Metrics {
             )?,
             freshness_waits: counter(
                 "forebay_mirror_freshness_waits_total",
-                "Reads that joined a freshness round; divided by the rounds it is how many share one.",
+                "Reads that joined a freshness round. Divide by the number of rounds for the mean batch size.",
             )?,
             freshness_rounds: counter(
                 "forebay_mirror_freshness_rounds_total",
-                "Freshness rounds asked of the upstream.",
+                "Freshness rounds sent to the upstream.",
             )?,
             freshness_seconds,
-            serving: gauge("forebay_mirror_serving", "Whether there is a mirror to answer from.")?,
+            serving: gauge("forebay_mirror_serving", "1 if the mirror serves requests, otherwise 0.")?,
             bytes: gauge("forebay_mirror_bytes", "Bytes of records in the mirror, its history window included.")?,
             file_bytes: gauge("forebay_mirror_file_bytes", "Size of the mirror's file; 0 without one.")?,
             cold_reads: ColdReadMetrics {
@@ -167,11 +167,11 @@ impl Metrics {
                 "Revisions that the mirror was behind the upstream at the last heartbeat.",
             )?,
             lag_seconds,
-            watch_streams: gauge("forebay_mirror_watch_streams", "Client watch streams that ride the mirror.")?,
-            watchers: gauge("forebay_mirror_watchers", "Client watches that ride the mirror.")?,
+            watch_streams: gauge("forebay_mirror_watch_streams", "Client watch streams that the mirror serves.")?,
+            watchers: gauge("forebay_mirror_watchers", "Client watchers that the mirror serves.")?,
             upstream_watches: gauge(
                 "forebay_mirror_upstream_watches",
-                "Watches open at the upstream, private catch-ups included; clients' watches divided by it is the coalescing ratio.",
+                "Watches open at the upstream, including catch-ups. Divide client watchers by this for the coalescing ratio.",
             )?,
             catch_ups: counter(
                 "forebay_mirror_catch_ups_total",
@@ -179,13 +179,13 @@ impl Metrics {
             )?,
             reconnects: counters(
                 "forebay_mirror_reconnects_total",
-                "Times the upstream watch was opened anew and went on where it was, by reason.",
+                "Times the upstream watch was reopened and resumed, by reason.",
                 "reason",
                 &["unreachable", "ended", "broken", "stalled", "cancelled", "denied"],
             )?,
             rebuilds: counters(
                 "forebay_mirror_rebuilds_total",
-                "Times the mirror was dropped and built anew, by reason.",
+                "Times the mirror was dropped and rebuilt, by reason.",
                 "reason",
                 &REBUILDS,
             )?,
@@ -197,15 +197,15 @@ impl Metrics {
             )?,
             revoked: counter(
                 "forebay_mirror_revoked_streams_total",
-                "Watch streams ended because the upstream would not grant them any more.",
+                "Watch streams ended because the upstream no longer authorizes them.",
             )?,
             renewals_asked: counter(
                 "forebay_mirror_lease_renewals_asked_total",
-                "Lease renewals that clients asked for.",
+                "Lease renewals that clients requested.",
             )?,
             renewals_sent: counter(
                 "forebay_mirror_lease_renewals_sent_total",
-                "Lease renewals sent to the upstream; fewer than asked for where clients share a lease.",
+                "Lease renewals sent to the upstream; fewer than requested if clients share a lease.",
             )?,
         })
     }

@@ -165,7 +165,7 @@ impl Shared {
             QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &kind.identity, TIMEOUT).await,
         };
         self.metrics.round(began.elapsed());
-        let header = asked?.header.ok_or_else(|| Status::internal("the upstream's answer has no header"))?;
+        let header = asked?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;
         let sighted = match kind.serializable {
             true => self.rollback_detector.member(&header, &before),
             false => self.rollback_detector.quorum(&header, &before),

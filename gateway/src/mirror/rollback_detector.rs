@@ -17,7 +17,7 @@ pub(super) enum Rollback {
     #[error("another cluster answers at the upstream's address")]
     Cluster,
     /// The revision of a quorum read is below one that was known before the read began.
-    #[error("the upstream's revision went back")]
+    #[error("the upstream's revision went backwards")]
     Revision,
 }
 

@@ -135,7 +135,7 @@ pub(super) async fn follow(
             StreamEnd::Denied(_) => "denied",
             StreamEnd::Reopen(reason) => reason,
         };
-        tracing::debug!(reason, "the upstream watch is opened anew");
+        tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
         if reason == STALLED {
             // The next stream has more to send, which takes a slow upstream longer.
@@ -212,11 +212,11 @@ impl WatchTail<'_> {
                     }
                     Err(_) => Err(StreamEnd::Reopen("broken")),
                 },
-                told = async { beat.as_mut().expect("there is one").await }, if beat.is_some() => {
+                told = async { beat.as_mut().expect("checked by the guard").await }, if beat.is_some() => {
                     beat = None;
                     self.heartbeat(told).await
                 }
-                (audited, cursor) = async { comparison.as_mut().expect("there is one").await },
+                (audited, cursor) = async { comparison.as_mut().expect("checked by the guard").await },
                     if comparison.is_some() =>
                 {
                     (comparison, self.cursor) = (None, cursor);
@@ -380,7 +380,7 @@ impl WatchTail<'_> {
 /// Waits until a rollback is reported.
 async fn standing(setbacks: &mut watch::Receiver<Option<Rollback>>) -> Rollback {
     match setbacks.wait_for(Option::is_some).await {
-        Ok(rollback) => rollback.expect("it was waited for"),
+        Ok(rollback) => rollback.expect("waited until it is set"),
         Err(_) => unreachable!("the sender lives in the state, which we hold"),
     }
 }

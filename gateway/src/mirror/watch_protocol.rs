@@ -34,17 +34,17 @@ pub(super) enum WatchError {
 /// A message that a correct upstream never sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProtocolViolation {
-    #[error("another cluster answers")]
+    #[error("the watch response has a different cluster ID")]
     Cluster,
     #[error("the watch of all keys skipped a revision")]
     Gap,
-    #[error("revisions are not in order")]
+    #[error("watch events are not in revision order")]
     Order,
     #[error("the changes of one revision came in two responses")]
     Split,
-    #[error("an event is beyond the response's own revision")]
+    #[error("an event has a higher revision than its response header")]
     Future,
-    #[error("a message is malformed")]
+    #[error("a watch response is malformed")]
     Malformed,
 }
 

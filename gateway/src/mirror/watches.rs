@@ -113,7 +113,7 @@ impl PendingWatcher {
             let is_sure = self.state.serving().is_some() && (!is_following || self.state.is_following());
             let status = match authorized {
                 Ok(_) if is_sure => return self.granted(),
-                Ok(_) => Status::unavailable("the mirror is not sure of its upstream"),
+                Ok(_) => Status::unavailable("the mirror cannot confirm the upstream's state"),
                 Err(status) => status,
             };
             match FeedError::of(status.clone()) {
@@ -123,7 +123,7 @@ impl PendingWatcher {
                 FeedError::Unauthorised(status) => return self.denied(identity, &read_check, status).await,
                 // The client waits, as with an unreachable member, or connects elsewhere.
                 _ => {
-                    tracing::debug!(%status, "a watch waits for the upstream");
+                    tracing::debug!(%status, "cannot authorize a watcher yet; retrying");
                     time::sleep(RETRY_PAUSE).await;
                 }
             }

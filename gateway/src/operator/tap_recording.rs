@@ -46,7 +46,7 @@ pub enum RecordingError {
         error: String,
     },
     /// The file has no requests.
-    #[error("there are no requests in it")]
+    #[error("the recording contains no requests")]
     Empty,
 }
 
@@ -255,7 +255,7 @@ mod tests {
     fn a_file_that_is_no_recording_is_refused_with_its_line() {
         let error = |text: &str| read_recording(text.as_bytes()).expect_err(text).to_string();
         assert!(error("{}\nnothing").starts_with("line 2: "), "{}", error("{}\nnothing"));
-        assert_eq!(error(""), "there are no requests in it");
+        assert_eq!(error(""), "the recording contains no requests");
         let wrong = OLD.replace("L2EvYg==", "?");
         assert!(error(&wrong).starts_with("line 1: "), "{}", error(&wrong));
     }

@@ -46,7 +46,7 @@ impl TopClientsCollector {
             shared,
             client_load: gauges(
                 "forebay_client_load_bytes_per_second",
-                "Bytes of requests and answers of the busiest clients in the last ten seconds.",
+                "Bytes of requests and responses of the busiest clients in the last ten seconds.",
                 &["client"],
             )?,
             client_requests: gauges(
@@ -56,7 +56,7 @@ impl TopClientsCollector {
             )?,
             prefix_load: gauges(
                 "forebay_prefix_load_bytes_per_second",
-                "Bytes of requests and answers about the busiest prefixes in the last ten seconds.",
+                "Bytes of requests and responses for the busiest prefixes in the last ten seconds.",
                 &["prefix"],
             )?,
             prefix_objects: gauges(
@@ -66,17 +66,17 @@ impl TopClientsCollector {
             )?,
             quota_used: gauges(
                 "forebay_quota_used",
-                "What lies under the prefixes whose quotas are fullest, as last counted, by resource.",
+                "Usage of the fullest quota budgets, as last counted, by resource.",
                 &["quota", "prefix", "resource"],
             )?,
             quota_hard: gauges(
                 "forebay_quota_hard",
-                "What may lie under the prefixes whose quotas are fullest, by resource.",
+                "Limits of the fullest quota budgets, by resource.",
                 &["quota", "prefix", "resource"],
             )?,
             quota_enforced: gauges(
                 "forebay_quota_enforced",
-                "1 if the quota refuses what exceeds it, 0 if it only counts.",
+                "1 if the quota is enforced, 0 if it is in Shadow mode.",
                 &["quota"],
             )?,
         })

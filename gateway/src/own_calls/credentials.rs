@@ -58,7 +58,8 @@ impl GatewayUser {
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
             Err(status) => return Err(status),
         };
-        let mut token = HeaderValue::try_from(token).map_err(|_| Status::internal("the token is no metadata value"))?;
+        let mut token = HeaderValue::try_from(token)
+            .map_err(|_| Status::internal("the upstream's auth token is not a valid metadata value"))?;
         token.set_sensitive(true);
         self.identity = CallerIdentity::with_token(token);
         Ok(())

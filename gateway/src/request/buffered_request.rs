@@ -107,7 +107,7 @@ pub(crate) fn rejoin(mut pieces: VecDeque<Bytes>, rest: Body) -> Body {
     let ended = http_body::Body::is_end_stream(&rest);
     match (pieces.len(), ended) {
         (0, _) => rest,
-        (1, true) => Body::full(pieces.pop_front().expect("there is one")),
+        (1, true) => Body::full(pieces.pop_front().expect("the length was checked")),
         _ => Body::new(RejoinedBody { pieces, rest }),
     }
 }

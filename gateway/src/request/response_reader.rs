@@ -89,7 +89,7 @@ impl ResponseReader {
         let [flag, a, b, c, d] = *prefix;
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
         if flag != 0 || len > self.message_bytes_max {
-            return Err(CallFailure::Broken("the upstream sent a message that cannot be read".into()));
+            return Err(CallFailure::Broken("the upstream sent a compressed or oversized message".into()));
         }
         if self.buffer.len() < PREFIX + len {
             return Ok(None);

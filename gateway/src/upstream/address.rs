@@ -20,7 +20,7 @@ pub enum AddressError {
     #[error("no endpoints given; name at least one, such as http://127.0.0.1:2379")]
     Empty,
     /// The list has more than [`Address::MAX`] endpoints.
-    #[error("{0} endpoints given; at most {max} are possible", max = Address::MAX)]
+    #[error("{0} endpoints given; at most {max} are supported", max = Address::MAX)]
     TooMany(usize),
     /// An endpoint is not a URL with a host.
     #[error("endpoint {0:?} is not of the form http://host:port")]

@@ -54,14 +54,14 @@ impl ClusterCheck {
             tracing::warn!(
                 before = format_args!("{before:x}"),
                 now = format_args!("{ours:x}"),
-                "most endpoints belong to another cluster than before; it is used from now on"
+                "most endpoints now belong to a different cluster; switching to that cluster"
             );
         }
         if let Some(other) = rival(ours, &told) {
             tracing::error!(
                 used = format_args!("{ours:x}"),
                 unused = format_args!("{other:x}"),
-                "the endpoints belong to two clusters, and as many to one as to the other; correct --endpoints"
+                "the endpoints are split evenly between two clusters; correct --endpoints"
             );
         }
     }

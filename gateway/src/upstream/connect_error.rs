@@ -43,7 +43,7 @@ pub enum ConnectError {
     #[error("the endpoint requires a client certificate that it trusts: name one with --cert and --key")]
     WantsCertificate,
     /// The endpoint's certificate is not valid.
-    #[error("the endpoint's certificate is not valid here ({0}): see --cacert and --tls-server-name")]
+    #[error("the endpoint's certificate cannot be verified ({0}): see --cacert and --tls-server-name")]
     NotBelieved(String),
     /// Both sides have no TLS version or no cipher suite in common.
     #[error("the endpoint and the gateway have no TLS version or cipher suite in common")]

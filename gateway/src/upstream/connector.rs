@@ -65,7 +65,7 @@ impl Connector for TcpConnector {
         let is_clear = address.scheme == Scheme::HTTP;
         Box::pin(async move {
             if !is_clear {
-                return Err(io::Error::new(io::ErrorKind::Unsupported, "this connector does not encrypt"));
+                return Err(io::Error::new(io::ErrorKind::Unsupported, "this connector does not support TLS"));
             }
             Ok(Box::new(tcp(&found).await?) as Box<dyn Io>)
         })

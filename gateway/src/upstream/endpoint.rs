@@ -58,10 +58,10 @@ impl EndpointRank {
     pub(super) fn describe(self) -> &'static str {
         match self {
             EndpointRank::Good => "it is healthy",
-            EndpointRank::Leaderless => "it knows no leader",
+            EndpointRank::Leaderless => "it has no leader",
             EndpointRank::Doubtful => "it is not healthy, does not answer in time, or is a learner",
             EndpointRank::Ourselves => "it leads back to this gateway and is not used",
-            EndpointRank::Foreign => "it belongs to another cluster than the other endpoints and is not used",
+            EndpointRank::Foreign => "it belongs to a different cluster than the other endpoints and is not used",
         }
     }
 }

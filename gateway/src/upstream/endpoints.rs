@@ -93,7 +93,7 @@ impl Endpoints {
         let mut list = Vec::clone(&before);
         for address in wanted.iter().filter(|address| before.iter().all(|known| known.address != **address)) {
             if let Some(endpoint) = self.add(&mut keepers, address.clone()) {
-                tracing::info!(endpoint = %address, "the member list names another endpoint");
+                tracing::info!(endpoint = %address, "added an endpoint from the member list");
                 list.push(endpoint);
             }
         }
@@ -103,7 +103,7 @@ impl Endpoints {
             .any(|endpoint| is_wanted(endpoint) && endpoint.is_connected() && endpoint.rank() == EndpointRank::Good)
         {
             for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint)) {
-                tracing::info!(endpoint = %gone.address, "the member list has the endpoint no more");
+                tracing::info!(endpoint = %gone.address, "removed an endpoint that is no longer in the member list");
                 let keeper = keepers.all.iter_mut().find(|keeper| Arc::ptr_eq(&keeper.endpoint, &gone));
                 keeper.expect("invariant: every endpoint has a keeper").left = Some(Instant::now());
             }

@@ -70,7 +70,7 @@ pub(super) async fn exchange(
     let mut response = match connection.sender.send(head.map(|()| body)) {
         Ok(response) => response,
         Err(error) => {
-            tracing::debug!(endpoint = %connection.endpoint.address, %error, "connection takes no new streams");
+            tracing::debug!(endpoint = %connection.endpoint.address, %error, "the connection accepts no new streams");
             connection.retire();
             metrics.unsent.inc();
             return Err((ExchangeError::Unsent, upload));
@@ -126,7 +126,7 @@ pub(super) async fn exchange(
 }
 
 /// Error text of a stream that the gateway opened for itself and has to open again elsewhere.
-const MOVED: &str = "the member is about to stop, or another is of more use";
+const MOVED: &str = "the stream must move: its member is stopping, or another member is healthier";
 
 /// Returns whether a stream has to be opened elsewhere. `moves` is set only for streams that the gateway opened for
 /// itself.
@@ -215,7 +215,7 @@ impl http_body::Body for UpstreamResponseBody {
         }
         let more = this.answer.ask(|stream| Pin::new(stream).poll_frame(cx));
         more.map(|more| more.map_err(|error| CallFailure::Broken(error.into()))).unwrap_or_else(|| {
-            let text = "the client did not read what the upstream answered";
+            let text = "the response was dropped because the client did not read it";
             Poll::Ready(Some(Err(CallFailure::Broken(text.into()))))
         })
     }

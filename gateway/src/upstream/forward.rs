@@ -113,7 +113,7 @@ impl Pool {
             };
             match end {
                 ExchangeError::Unsent | ExchangeError::Refused if !upload.rewind() => {
-                    return Err(CallFailure::Broken("the upstream refused a stream that is too long to repeat".into()));
+                    return Err(CallFailure::Broken("the upstream refused a stream that is too long to retry".into()));
                 }
                 // `exchange` has retired the connection, so the next attempt uses another one.
                 ExchangeError::Unsent => pool.metrics.retried("unsent"),
@@ -198,7 +198,7 @@ fn timeout(left: Duration) -> HeaderValue {
         .into_iter()
         .find(|(amount, _)| *amount <= DIGITS_MAX)
         .unwrap_or((u128::from(left.as_secs()).min(DIGITS_MAX), 'S'));
-    HeaderValue::try_from(format!("{amount}{unit}")).expect("digits and a letter")
+    HeaderValue::try_from(format!("{amount}{unit}")).expect("digits and a unit are a valid header value")
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ pub(super) async fn keep_connected(
                     (ConnectionReport::Draining, Some(connection)) => {
                         lifecycle.draining(id, connection.has_served(), now(), &mut rand::rng());
                     }
-                    (ConnectionReport::Ready(_) | ConnectionReport::Draining, None) => unreachable!("a connection comes first"),
+                    (ConnectionReport::Ready(_) | ConnectionReport::Draining, None) => unreachable!("the handshake is reported first"),
                 }
             }
             Some(ended) = tasks.join_next() => {
@@ -234,7 +234,7 @@ impl ConnectionTask {
             tokio::select! {
                 ended = driving.ended() => {
                     if let Err(error) = ended {
-                        tracing::debug!(endpoint = %self.endpoint.address, %error, "connection broke");
+                        tracing::debug!(endpoint = %self.endpoint.address, %error, "connection failed");
                     }
                     return;
                 }

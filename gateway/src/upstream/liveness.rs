@@ -193,7 +193,7 @@ pub(super) async fn told(endpoint: &Arc<Endpoint>) -> LeaderReport {
         // The member has just answered another call, so it is only busy.
         return LeaderReport::Led;
     }
-    tracing::debug!(endpoint = %endpoint.address, "the endpoint does not answer; others are preferred");
+    tracing::debug!(endpoint = %endpoint.address, "the endpoint does not respond; preferring other endpoints");
     alive.is_silent.store(true, Ordering::Relaxed);
     LeaderReport::Nothing
 }

@@ -32,7 +32,8 @@ use super::{
 use crate::{gateway_id::GatewayId, metrics::Metrics, request::call::CallFailure, upstream::config::PoolConfig};
 
 /// Error text for a call that may last and finds no free stream.
-const NO_STREAM: &str = "forebay: the upstream allows no more watches, locks, elections and other calls that last";
+const NO_STREAM: &str =
+    "forebay: the upstream has no free streams for watches, locks, elections and other long-running calls";
 
 /// Connections to all endpoints of a cluster. Clones share them, and dropping the last clone closes them.
 #[derive(Clone, Debug)]
@@ -204,7 +205,7 @@ impl Shared {
     ) -> Option<&'e Arc<Endpoint>> {
         let endpoint = self.candidate(endpoints, scope, turn, tried)?;
         if scope == Scope::Member && endpoint.index != self.chosen.load(Ordering::Relaxed) {
-            tracing::info!(endpoint = %endpoint.address, "another member answers member-specific calls now");
+            tracing::info!(endpoint = %endpoint.address, "member-specific calls now go to a different endpoint");
             self.chosen.store(endpoint.index, Ordering::Relaxed);
         }
         Some(endpoint)

@@ -18,7 +18,8 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-const NO_STREAM: &str = "forebay: the upstream allows no more watches, locks, elections and other calls that last";
+const NO_STREAM: &str =
+    "forebay: the upstream has no free streams for watches, locks, elections and other long-running calls";
 
 /// Starts a gateway in front of a member that allows this many streams per connection.
 async fn with_streams_max(streams: u32) -> Setup {

@@ -62,7 +62,7 @@ async fn whoever_is_silent_for_long_is_asked_and_given_up() {
     let ended = tokio::spawn(connection);
     let answer = sender.send(request("/").body(Upload::whole(Bytes::new())).unwrap()).unwrap();
     let error = answer.await.unwrap_err();
-    assert_eq!(error, Error::Broken("the other side does not answer pings".into()));
+    assert_eq!(error, Error::Broken("the peer does not answer keepalive pings".into()));
     assert!(ended.await.unwrap().is_err());
     // The settings, the request, and a ping.
     let mut said = Vec::new();

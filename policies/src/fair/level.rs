@@ -153,13 +153,13 @@ impl Level {
     /// The queue that has received the least work, and the seats of its next request.
     pub fn next(&self) -> (u32, u32) {
         let queue = self.active.iter().copied().min_by_key(|at| self.queues[*at as usize].start);
-        let at = queue.expect("invariant: a level in which somebody waits has an active queue");
-        let next = self.queues[at as usize].next().expect("invariant: somebody waits in an active queue");
+        let at = queue.expect("invariant: a level with queued requests has an active queue");
+        let next = self.queues[at as usize].next().expect("invariant: an active queue is not empty");
         (at, next.seats)
     }
 
     pub fn pop(&mut self, at: u32) -> QueuedRequest {
-        let popped = self.queues[at as usize].pop().expect("invariant: somebody waits in an active queue");
+        let popped = self.queues[at as usize].pop().expect("invariant: an active queue is not empty");
         self.left(at);
         popped
     }

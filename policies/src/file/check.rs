@@ -57,12 +57,12 @@ impl CheckPosition {
 impl Findings {
     fn error(&mut self, place: &CheckPosition, text: impl Into<String>) -> &mut Finding {
         self.errors.push(Finding { path: place.0.clone(), text: text.into(), hint: None });
-        self.errors.last_mut().expect("invariant: one was pushed")
+        self.errors.last_mut().expect("invariant: a finding was just pushed")
     }
 
     fn warn(&mut self, place: &CheckPosition, text: impl Into<String>) -> &mut Finding {
         self.warnings.push(Finding { path: place.0.clone(), text: text.into(), hint: None });
-        self.warnings.last_mut().expect("invariant: one was pushed")
+        self.warnings.last_mut().expect("invariant: a finding was just pushed")
     }
 }
 
@@ -86,7 +86,7 @@ pub(super) fn check(spec: &Spec) -> Findings {
         ("priorityLevels", spec.priority_levels.len()),
     ];
     for (key, _) in lists.iter().filter(|(_, len)| *len > LIST_MAX) {
-        findings.error(&place.key(key), format!("there may be {LIST_MAX} of them"));
+        findings.error(&place.key(key), format!("too many entries; the maximum is {LIST_MAX}"));
     }
     if !findings.errors.is_empty() {
         return findings;
@@ -104,16 +104,13 @@ fn identity(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
         let place = place.key("identity");
         if sources.is_empty() {
             findings
-                .error(&place, "no source of identity: all clients would be one")
-                .hint("leave the key out for tlsCommonName, authUser, peerIP");
+                .error(&place, "the list of identity sources is empty, so all clients would count as one")
+                .hint("omit the key to use the default: tlsCommonName, authUser, peerIP");
         }
         let forged = sources.iter().position(|source| *source == IdentitySource::UserAgent);
         if let Some(at) = forged.filter(|at| at + 1 < sources.len()) {
             findings
-                .warn(
-                    &place.index(at),
-                    "anybody can write any user agent, and has the limits of a new client with each",
-                )
+                .warn(&place.index(at), "a client can evade its limits by changing its user agent")
                 .hint("put userAgent last");
         }
         let metadata = sources.iter().enumerate().filter(|(_, source)| matches!(source, IdentitySource::Metadata(_)));
@@ -121,7 +118,7 @@ fn identity(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
             if spec.trusted_peers.is_empty() {
                 findings
                     .error(&place.index(at), "no peer is trusted, so identity metadata is always stripped")
-                    .hint("name the proxies that set it in spec.trustedPeers");
+                    .hint("list the proxies that set it in spec.trustedPeers");
             }
             if nth > 0 {
                 findings.error(&place.index(at), "only one metadata key can carry an identity");
@@ -138,11 +135,12 @@ fn identity(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
         let place = place.key("admin");
         if admins.is_empty() {
             findings
-                .error(&place, "nobody is the operator: a limit could lock you out")
-                .hint("leave the key out for CN=root, user=root, listener=admin");
+                .error(&place, "the admin list is empty, so a limit could lock you out")
+                .hint("omit the key to use the default: CN=root, user=root, listener=admin");
         }
         for (at, subject) in admins.iter().enumerate().filter(|(_, subject)| subject.can_be_forged()) {
-            findings.error(&place.index(at), format!("anybody can claim to be {subject}, and would pass every limit"));
+            findings
+                .error(&place.index(at), format!("anybody can claim to be {subject}, and would bypass every limit"));
         }
     }
 }
@@ -153,15 +151,17 @@ fn namespaces(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
         let place = place.index(at);
         name(&namespace.name, &place, findings);
         if namespace.prefix.is_empty() {
-            findings.error(&place.key("prefix"), "an empty prefix confines nobody");
+            findings.error(&place.key("prefix"), "the prefix is empty, so the namespace restricts nothing");
         }
         if namespace.subjects.is_empty() {
-            findings.error(&place.key("subjects"), "nobody is confined").hint("write [\"*\"] for everybody");
+            findings
+                .error(&place.key("subjects"), "the namespace has no subjects")
+                .hint("write [\"*\"] to match all clients");
         }
         for (nth, subject) in namespace.subjects.iter().enumerate().filter(|(_, subject)| subject.is_agent()) {
             findings.warn(
                 &place.key("subjects").index(nth),
-                format!("a client that changes its user agent is not {subject} any more, and sees everything"),
+                format!("a client that changes its user agent no longer matches {subject}, and sees all keys"),
             );
         }
     }
@@ -172,8 +172,10 @@ fn unique<'a>(names: impl Iterator<Item = &'a str>, place: &CheckPosition, findi
     let mut seen: Vec<&str> = Vec::new();
     for (at, name) in names.enumerate() {
         if let Some(first) = seen.iter().position(|earlier| *earlier == name) {
-            findings
-                .error(&place.index(at).key("name"), format!("{name:?} is the name of number {} already", first + 1));
+            findings.error(
+                &place.index(at).key("name"),
+                format!("duplicate name {name:?}: entry {} already uses it", first + 1),
+            );
         }
         seen.push(name);
     }
@@ -186,9 +188,14 @@ fn name(name: &str, place: &CheckPosition, findings: &mut Findings) {
     let ends = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
     let bytes = name.as_bytes();
     if bytes.len() > 63 || !bytes.iter().all(|byte| inner(*byte)) || !ends(bytes.first()) || !ends(bytes.last()) {
-        findings
-            .error(&place, format!("{name:?} is no name: lower case letters, digits, - and . make one, at most 63"));
+        findings.error(
+            &place,
+            format!(
+                "invalid name {name:?}: use at most 63 lower case letters, digits, - and ., \
+                                    with a letter or digit first and last"
+            ),
+        );
     } else if name.starts_with(OURS) {
-        findings.error(&place, format!("names that begin with {OURS:?} are those of the rules in every policy"));
+        findings.error(&place, format!("names that begin with {OURS:?} are reserved for built-in rules"));
     }
 }

@@ -240,7 +240,7 @@ impl FromStr for Distinguisher {
             "rpc" => Ok(Distinguisher::Rpc),
             other => match other.strip_prefix("prefix/").and_then(depth) {
                 Some(depth) => Ok(Distinguisher::Prefix(depth)),
-                None => Err(format!("{text:?} distinguishes nothing; write client, rpc or prefix/3")),
+                None => Err(format!("invalid flow distinguisher {text:?}; write client, rpc or prefix/3")),
             },
         }
     }
@@ -261,7 +261,10 @@ impl FromStr for Segment {
 
     fn from_str(text: &str) -> Result<Segment, String> {
         let inner = text.strip_prefix("segment(").and_then(|rest| rest.strip_suffix(')'));
-        inner.and_then(depth).map(Segment).ok_or_else(|| format!("{text:?} is no way to divide; write segment(4)"))
+        inner
+            .and_then(depth)
+            .map(Segment)
+            .ok_or_else(|| format!("invalid per value {text:?}; write one like segment(4)"))
     }
 }
 

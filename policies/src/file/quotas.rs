@@ -28,7 +28,7 @@ pub fn quotas_to_json(quotas: &[Quota]) -> String {
 pub fn quotas_from_json(json: &[u8]) -> Result<Vec<Quota>, String> {
     let Quotas { quotas } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
     if quotas.len() > QUOTAS_MAX {
-        return Err(format!("there are {} quotas, and {QUOTAS_MAX} are kept at most", quotas.len()));
+        return Err(format!("too many quotas ({}); the maximum is {QUOTAS_MAX}", quotas.len()));
     }
     let spec = Spec { quotas, ..Spec::default() };
     let findings = check::check(&spec);

@@ -14,7 +14,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, Problem> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
         String::from_utf16(&units)
-            .map_err(|_| Problem::whole("the file is damaged UTF-16; save it as UTF-8".to_owned()))
+            .map_err(|_| Problem::whole("the file is invalid UTF-16; save it as UTF-8".to_owned()))
     };
     match bytes {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
@@ -25,7 +25,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, Problem> {
                 let before = &bytes[..error.valid_up_to()];
                 let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
                 let column = 1 + before.iter().rev().take_while(|byte| **byte != b'\n').count();
-                let text = "a character that is not UTF-8; save the file as UTF-8".to_owned();
+                let text = "this character is not valid UTF-8; save the file as UTF-8".to_owned();
                 Err(Problem { line, column, path: String::new(), text, hint: None })
             }
         },

@@ -71,7 +71,7 @@ impl<'a> Walk<'a> {
         }
         let hint = match suggest::nearest(key, known.clone()) {
             Some(near) => format!("did you mean {near}?"),
-            None => format!("there is {}", known.collect::<Vec<_>>().join(", ")),
+            None => format!("valid keys: {}", known.collect::<Vec<_>>().join(", ")),
         };
         self.found.push(UnknownKey { path: self.path.clone(), text: format!("unknown key {key:?}"), hint });
     }

@@ -185,7 +185,7 @@ fn every_unknown_key_is_found_with_its_place_and_the_nearest() {
             "line 4, column 3: spec: unknown key \"flowrules\" [did you mean flowRules?]",
             "line 6, column 17: spec.priorityLevels[0]: unknown key \"share\" [did you mean shares?]",
             "line 8, column 7: spec.priorityLevels[1]: unknown key \"queuelength\" [did you mean queueLength?]",
-            "line 9, column 3: spec: unknown key \"xyzzy\" [there is admin, flowRules, identity, mode, namespaces, priorityLevels, \
+            "line 9, column 3: spec: unknown key \"xyzzy\" [valid keys: admin, flowRules, identity, mode, namespaces, priorityLevels, \
          quotas, trustedPeers]",
         ]
     );
@@ -203,14 +203,14 @@ fn values_that_cannot_be_read_have_their_place() {
         ("apiVersion: forebay.dev/v2\nkind: TrafficPolicy\nspec: {}", "line 1, column 13"),
         ("apiVersion: forebay.dev/v1alpha1\nspec: {}", "missing field `kind`"),
         (&rule("limits: {requests: 5}"), "line 9, column 26"),
-        (&rule("limits: {requests: 0/s}"), "lets nothing through"),
-        (&rule("limits: {load: fast}"), "is no rate"),
+        (&rule("limits: {requests: 0/s}"), "must be above 0"),
+        (&rule("limits: {load: fast}"), "invalid rate"),
         (&rule("mode: Enforced"), "unknown variant `Enforced`"),
-        (&rule("distinguishBy: [prefix/0]"), "distinguishes nothing"),
+        (&rule("distinguishBy: [prefix/0]"), "invalid flow distinguisher"),
         (&rule("total: {burst: -1}"), "expected a quantity"),
         (&rule("name: b"), "duplicate"),
         (&spec("  identity: [tlscommonname]"), "did you mean tlsCommonName?"),
-        (&spec("  admin: [root]"), "neither * nor one of"),
+        (&spec("  admin: [root]"), "expected *, or one of"),
         ("", "line"),
         ("- 1", "line"),
     ] {
@@ -248,30 +248,30 @@ fn what_contradicts_or_starves_is_refused_with_the_line() {
     );
     let found = errors(&text);
     let wanted = [
-        "line 4, column 3: spec.identity: no source of identity",
+        "line 4, column 3: spec.identity: the list of identity sources is empty",
         "line 5, column 11: spec.admin[0]: anybody can claim to be *",
-        "line 11, column 8: spec.priorityLevels[4].name: \"open\" is the name of number 2 already",
-        "spec.priorityLevels[0].name: \"Work\" is no name",
-        "spec.priorityLevels[0].shares: shares of 0 gives the level nothing",
+        "line 11, column 8: spec.priorityLevels[4].name: duplicate name \"open\": entry 2 already uses it",
+        "spec.priorityLevels[0].name: invalid name \"Work\"",
+        "spec.priorityLevels[0].shares: shares of 0 gives the level no seats",
         "spec.priorityLevels[1].queues: requests of an exempt level never wait",
-        "spec.priorityLevels[2]: the level exempt has to be exempt",
-        "spec.priorityLevels[3].handSize: a hand cannot hold more queues than there are, 2",
-        "spec.priorityLevels[4].codel.interval: the interval is shorter than the target",
+        "spec.priorityLevels[2]: the level \"exempt\" must be exempt",
+        "spec.priorityLevels[3].handSize: handSize must not exceed queues (2)",
+        "spec.priorityLevels[4].codel.interval: interval must not be shorter than target",
         "spec.flowRules[0].name: names that begin with \"forebay-\"",
-        "spec.flowRules[0].priorityLevel: no level is called \"narow\" [did you mean narrow?]",
-        "spec.flowRules[1].match.rpcs[0]: LeaseKeepAlive is in the hands of",
-        "spec.flowRules[1].match.minObjects: none of the rule's methods answers with objects",
-        "line 19, column 9: spec.flowRules[1].limits.concurrency: concurrency of 0 lets nothing through",
-        "spec.flowRules[1].limits.burst: a burst of what is not limited: requests is not set",
+        "spec.flowRules[0].priorityLevel: unknown priority level \"narow\" [did you mean narrow?]",
+        "spec.flowRules[1].match.rpcs[0]: LeaseKeepAlive is handled by a built-in rule",
+        "spec.flowRules[1].match.minObjects: none of the rule's methods returns objects",
+        "line 19, column 9: spec.flowRules[1].limits.concurrency: concurrency of 0 would block every request",
+        "spec.flowRules[1].limits.burst: burst needs a rate, but requests is not set",
         "spec.flowRules[1].matchingPrecedence: rule \"forebay-x\" has the same",
         "spec.quotas[0].per: the prefix has 3 slashes",
-        "spec.quotas[0].hard: nothing is bounded",
-        "spec.quotas[0].allowWhenExceeded: Delete and LeaseRevoke have to be allowed",
-        "spec.quotas[1].hard.objectBytes: one object may not have more than all of them, 10",
-        "spec.quotas[1].hard.uncompactedBytes: all revisions may not have less",
-        "spec.quotas[2].prefix: quota \"r\" is for the same keys",
-        "spec.namespaces[0].prefix: an empty prefix confines nobody",
-        "spec.namespaces[0].subjects: nobody is confined",
+        "spec.quotas[0].hard: the quota sets no limit",
+        "spec.quotas[0].allowWhenExceeded: Delete and LeaseRevoke must be allowed",
+        "spec.quotas[1].hard.objectBytes: objectBytes must not exceed bytes (10)",
+        "spec.quotas[1].hard.uncompactedBytes: uncompactedBytes must be at least bytes",
+        "spec.quotas[2].prefix: quota \"r\" already covers the same keys",
+        "spec.namespaces[0].prefix: the prefix is empty, so the namespace restricts nothing",
+        "spec.namespaces[0].subjects: the namespace has no subjects",
     ];
     assert_eq!(found.len(), wanted.len(), "{found:#?}");
     for (found, wanted) in found.iter().zip(wanted) {
@@ -302,15 +302,15 @@ fn what_is_hardly_meant_is_warned_about() {
     );
     let found = warnings(&text);
     let wanted = [
-        "line 4, column 14: spec.identity[0]: anybody can write any user agent",
+        "line 4, column 14: spec.identity[0]: a client can evade its limits by changing its user agent",
         "spec.priorityLevels[0]: no rule sends requests to level \"unused\"",
-        "spec.priorityLevels[1].maxWait: clients of etcd give up after 5s",
+        "spec.priorityLevels[1].maxWait: etcd clients time out after 5s",
         "line 10, column 7: spec.flowRules[1]: never reached: rule \"all\"",
-        "spec.flowRules[2].limits.requests: more than total.requests",
-        "spec.flowRules[2].onLimit: Paginate is about limits of objects",
-        "spec.quotas[1].prefix: the quota is also for keys like /a/bx",
-        "spec.quotas[1].hard.objectBytes: larger than any request may be",
-        "spec.quotas[1].hard.objects: more than quota \"outer\" allows",
+        "spec.flowRules[2].limits.requests: this limit is never reached: total.requests",
+        "spec.flowRules[2].onLimit: Paginate has no effect",
+        "spec.quotas[1].prefix: the quota also covers keys like /a/bx",
+        "spec.quotas[1].hard.objectBytes: this limit is never reached: it exceeds etcd's default request size",
+        "spec.quotas[1].hard.objects: this limit is never reached: the enclosing quota \"outer\"",
     ];
     assert_eq!(found.len(), wanted.len(), "{found:#?}");
     for (found, wanted) in found.iter().zip(wanted) {

@@ -367,7 +367,7 @@ impl Ledger {
 
     /// Changes the state of a key with pending requests, and updates its budgets.
     fn change_key(&mut self, key: &[u8], change: impl FnOnce(&mut Key)) {
-        let state = self.keys.get_mut(key).expect("invariant: the keys of requests on their way are known");
+        let state = self.keys.get_mut(key).expect("invariant: the keys of pending requests are known");
         let before = state.clone();
         change(state);
         let after = state.clone();

@@ -127,7 +127,7 @@ impl fmt::Display for Exceeded {
                 let resource = resource.name();
                 write!(
                     f,
-                    "forebay: quota {quota} exceeded: {used} of {hard} {resource} under {prefix} used, {asked} more asked"
+                    "forebay: quota {quota} exceeded: {used} of {hard} {resource} under {prefix} used, {asked} more requested"
                 )
             }
         }

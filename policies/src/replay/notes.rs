@@ -7,7 +7,10 @@ pub(super) fn notes(recording: &Recording, policy: &Policy) -> Vec<String> {
     let shared = policy.rules.iter().filter(|rule| rule.scope == Scope::Cluster);
     let mut notes: Vec<String> = shared
         .map(|rule| {
-            format!("rule {}: its rates are for all gateways, and only requests of one are recorded", rule.name)
+            format!(
+                "rule {}: its rates apply to all gateways together, but only this gateway's requests are recorded",
+                rule.name
+            )
         })
         .collect();
     if policy.quotas.iter().any(|quota| quota.hard.objects.or(quota.hard.bytes).is_some()) {

@@ -85,7 +85,7 @@ impl QuotaLedger {
                 let at = self.ledger.quotas().iter().position(|quota| quota.name == exceeded.quota)?;
                 Some(PredictedRefusal::Quota { quota: self.places[at], resource: exceeded.resource })
             }
-            Err(Verdict::Wait | Verdict::Repeated) => unreachable!("invariant: no other write is on its way"),
+            Err(Verdict::Wait | Verdict::Repeated) => unreachable!("invariant: no other write is pending"),
         }
     }
 }

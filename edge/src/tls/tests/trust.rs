@@ -152,7 +152,7 @@ fn what_will_keep_others_away_is_said() {
     assert_eq!(said, "the certificate \"late\" in DIR/late.pem expired on 2002-01-01: renew it");
     let leaf = between.sign("leaf", &Wanted::client("leaf"));
     let said = warnings(&leaf.certificate, Some(&ours.ca())).unwrap().join("\n");
-    assert!(said.contains("was signed by \"between\", which is neither there nor in "), "{said}");
+    assert!(said.contains("was signed by \"between\", which is neither in that file nor in "), "{said}");
     let chain = append(&[&leaf.certificate, &between.ca()], &between.path("chain.pem"));
     assert_eq!(warnings(&chain, Some(&ours.ca())).unwrap(), Vec::<String>::new());
 }

@@ -198,7 +198,7 @@ impl Seat {
             }
         };
         self.waited = now().saturating_duration_since(began);
-        verdict.expect("whoever waits is told what became of it").map(|()| self)
+        verdict.expect("every queued request gets a verdict").map(|()| self)
     }
 
     /// Gives the seat back, with a measurement if there is one.

@@ -80,7 +80,9 @@ pub(super) async fn read(
         prefix.extend_from_slice(&data);
         if let Some(&[flag, a, b, c, d]) = prefix.first_chunk::<PREFIX>() {
             if flag != 0 {
-                return Err(CallFailure::Broken("the upstream compressed a list".into()));
+                return Err(CallFailure::Broken(
+                    "the upstream sent a compressed Range response, which is not supported".into(),
+                ));
             }
             let len = u32::from_be_bytes([a, b, c, d]) as usize;
             if let Err(OutOfMemory) = reserved.grow(len, patience).await {

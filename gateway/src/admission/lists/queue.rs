@@ -124,7 +124,7 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
         }
         .boxed()
         .shared();
-        let weak = list.downgrade().expect("it has not ended");
+        let weak = list.downgrade().expect("the list has not been polled yet");
         queue.waiting.push(QueuedList { identity, list: weak, begun: Arc::clone(&begun) });
         Ok(JoinedList { list, begun })
     }

@@ -35,7 +35,8 @@ impl RewrittenBody {
     fn next_message(&mut self) -> Option<Result<Bytes, CallFailure>> {
         let &[flag, a, b, c, d] = self.buffer.first_chunk::<PREFIX>()?;
         if flag != 0 {
-            let status = tonic::Status::unimplemented("forebay: a confined client's messages cannot be compressed");
+            let status =
+                tonic::Status::unimplemented("forebay: a client with a namespace cannot use compressed messages");
             return Some(Err(CallFailure::Refused(status)));
         }
         let len = u32::from_be_bytes([a, b, c, d]) as usize;

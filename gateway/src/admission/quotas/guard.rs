@@ -131,7 +131,7 @@ pub(super) fn wrap(method: &Method, message: &Bytes, turns: &[(&Budget, i64)]) -
     // The client's operation comes first, so its response is the first one too.
     let mut outer = BytesMut::with_capacity(inner.len() + 256);
     encoding::bytes::encode(SUCCESS, &inner, &mut outer);
-    guards.encode(&mut outer).expect("the buffer grows");
+    guards.encode(&mut outer).expect("BytesMut grows as needed");
     grpc::framed(&outer)
 }
 

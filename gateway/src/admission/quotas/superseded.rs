@@ -38,7 +38,7 @@ impl SupersededBytes {
             self.stretches.push_back(RevisionSpan { first: revision, last: revision, bytes: HashMap::new() });
             self.is_open = true;
         }
-        let stretch = self.stretches.back_mut().expect("one was just looked at or added");
+        let stretch = self.stretches.back_mut().expect("there is at least one span");
         stretch.last = revision;
         match stretch.bytes.get_mut(budget) {
             Some(sum) => *sum += bytes,

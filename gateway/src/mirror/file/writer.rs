@@ -114,7 +114,7 @@ impl FileWriter {
     async fn reserve(&self, bytes: u32) -> Result<OwnedSemaphorePermit, FileError> {
         match tokio::time::timeout(STALL_MAX, self.state.room.clone().acquire_many_owned(bytes)).await {
             Ok(reserved) => reserved.map_err(|_| self.failure()),
-            Err(_) => Err(FileError::Failed(format!("the disk has not taken a write for {STALL_MAX:?}"))),
+            Err(_) => Err(FileError::Failed(format!("writing to the disk has stalled for {STALL_MAX:?}"))),
         }
     }
 
@@ -154,7 +154,7 @@ fn commit(db: &Db, group: &[QueuedChanges], checkpoint: Option<&Checkpoint>) -> 
         keys.delete(&key(*revision, *tombstone))?;
     }
     if let Some(checkpoint) = checkpoint {
-        let json = serde_json::to_vec(checkpoint).expect("numbers and lists can be written");
+        let json = serde_json::to_vec(checkpoint).expect("a checkpoint can be written as JSON");
         txn.create_bucket_if_missing(CHECKPOINT_BUCKET)?.put(CHECKPOINT_KEY, &json)?;
     }
     txn.commit()

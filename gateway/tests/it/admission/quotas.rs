@@ -214,7 +214,7 @@ async fn a_full_budget_refuses_growth_and_nothing_else() {
     let refused = put(&gateway, "/q/d").await;
     assert_eq!(
         refused.status(),
-        (8, "forebay: quota small exceeded: 3 of 3 objects under /q/ used, 1 more asked".into())
+        (8, "forebay: quota small exceeded: 3 of 3 objects under /q/ used, 1 more requested".into())
     );
     assert_eq!(refused.headers["forebay-rule"], "small");
     assert!(!refused.headers.contains_key("grpc-retry-pushback-ms"), "waiting does not help");

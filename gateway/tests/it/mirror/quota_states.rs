@@ -68,7 +68,7 @@ async fn a_quota_of_objects_is_exact_whatever_the_mirror_is_like() {
                 assert_eq!(setup.put_object(key, LARGE).await, (0, String::new()), "{key}, {mirror:?}, {others:?}");
             }
             let refused = setup.put_object("/q/d", 10).await;
-            let text = "forebay: quota small exceeded: 3 of 3 objects under /q/ used, 1 more asked";
+            let text = "forebay: quota small exceeded: 3 of 3 objects under /q/ used, 1 more requested";
             assert_eq!(refused, (8, text.into()), "{mirror:?}, {others:?}");
             setup.world.delete("/q/b");
             assert_eq!(setup.put_object("/q/d", 10).await.0, 0, "there is room again, {mirror:?}, {others:?}");
@@ -127,7 +127,7 @@ async fn a_txn_that_an_etcd_takes_is_not_too_much_for_a_quota() {
     };
     assert_eq!(setup.call("KV/Txn", many("one"), None).await.status(), (0, String::new()), "as many as it takes");
     let (code, text) = setup.call("KV/Txn", many("two"), None).await.status();
-    assert_eq!((code, text.contains("129 of 200 objects under /q/ used, 128 more asked")), (8, true), "{text}");
+    assert_eq!((code, text.contains("129 of 200 objects under /q/ used, 128 more requested")), (8, true), "{text}");
     assert_eq!(setup.call("KV/Txn", many("one"), None).await.status().0, 0, "updates");
     let range = pb::RangeRequest { key: "/r/".into(), range_end: "/r0".into(), ..Default::default() };
     let range = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) };

@@ -39,7 +39,7 @@ async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
     let setup = limited(world, "bytes: 100").await;
     assert_eq!(setup.put_object("/q/b", 40).await.0, 0, "what was there before counts, and no more than that");
     let refused = setup.put_object("/q/c", 5).await;
-    assert_eq!(refused, (8, "forebay: quota small exceeded: 100 of 100 bytes under /q/ used, 5 more asked".into()));
+    assert_eq!(refused, (8, "forebay: quota small exceeded: 100 of 100 bytes under /q/ used, 5 more requested".into()));
     assert_eq!(setup.put_object("/q/b", 41).await.0, 8, "a larger object");
     assert_eq!(setup.put_object("/q/b", 40).await.0, 0, "one of the same size");
     assert_eq!(setup.put_object("/p/c", 500).await.0, 0, "another prefix");
@@ -86,7 +86,7 @@ async fn a_compaction_makes_room_for_revisions() {
         assert_eq!(setup.put_object("/q/a", 20).await.0, 0);
     }
     let refused = setup.put_object("/q/a", 20).await;
-    let text = "forebay: quota small exceeded: 100 of 100 uncompactedBytes under /q/ used, 20 more asked";
+    let text = "forebay: quota small exceeded: 100 of 100 uncompactedBytes under /q/ used, 20 more requested";
     assert_eq!(refused, (8, text.into()));
     assert_eq!(setup.put_object("/q/a", 19).await.0, 0, "how it would be emptied");
     setup.world.compact(setup.get("/q/a").await.header.unwrap().revision);

@@ -17,7 +17,7 @@ const LEVELS_MAX: usize = 32;
 pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
     let levels = &spec.priority_levels;
     if levels.len() > LEVELS_MAX {
-        findings.error(place, format!("there may be {LEVELS_MAX} levels"));
+        findings.error(place, format!("too many priority levels; the maximum is {LEVELS_MAX}"));
     }
     unique(levels.iter().map(|level| level.name.as_str()), place, findings);
     for (at, level) in levels.iter().enumerate() {
@@ -34,11 +34,14 @@ pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings)
 fn one(level: &LevelSpec, place: &CheckPosition, findings: &mut Findings) {
     if level.name == EXEMPT && !level.exempt {
         findings
-            .error(place, "the level exempt has to be exempt: what must never wait is sent there")
+            .error(place, "the level \"exempt\" must be exempt: it takes the requests that must never wait")
             .hint("write exempt: true");
     }
     if level.name == CATCH_ALL && level.exempt {
-        findings.error(&place.key("exempt"), "the level catch-all takes what no rule matches, and cannot be exempt");
+        findings.error(
+            &place.key("exempt"),
+            "the level \"catch-all\" cannot be exempt: it takes all requests that no rule matches",
+        );
     }
     if level.exempt {
         let set = [
@@ -52,48 +55,51 @@ fn one(level: &LevelSpec, place: &CheckPosition, findings: &mut Findings) {
             ("codel", level.codel.is_some()),
         ];
         for (key, _) in set.iter().filter(|(_, set)| *set) {
-            findings.error(&place.key(key), format!("requests of an exempt level never wait, so {key} contradicts it"));
+            findings.error(&place.key(key), format!("requests of an exempt level never wait, so {key} cannot be set"));
         }
         return;
     }
     let bounds = [
-        ("shares", level.shares, 100_000, "gives the level nothing of the upstream: its requests would starve"),
-        ("queues", level.queues, 1_024, "leaves no place to wait"),
-        ("handSize", level.hand_size, 8, "deals no queue to any flow"),
-        ("queueLength", level.queue_length, 10_000, "lets nobody wait"),
+        ("shares", level.shares, 100_000, "gives the level no seats, so its requests would starve"),
+        ("queues", level.queues, 1_024, "leaves no queue for requests to wait in"),
+        ("handSize", level.hand_size, 8, "gives a flow no queue"),
+        ("queueLength", level.queue_length, 10_000, "lets no request wait"),
     ];
     for (key, value, most, why) in bounds {
         if value == Some(0) {
             findings.error(&place.key(key), format!("{key} of 0 {why}"));
         } else if value.is_some_and(|value| value > most) {
-            findings.error(&place.key(key), format!("{key} may be {most} at most"));
+            findings.error(&place.key(key), format!("{key} must be at most {most}"));
         }
     }
     let queues = level.queues.unwrap_or(64);
     if level.hand_size.is_some_and(|hand| hand > queues) {
-        findings.error(&place.key("handSize"), format!("a hand cannot hold more queues than there are, {queues}"));
+        findings.error(&place.key("handSize"), format!("handSize must not exceed queues ({queues})"));
     }
     // A hand is chosen by 64 bits of the flow. With more queues or a larger hand, some hands would never be chosen.
     if u64::from(queues).checked_pow(level.hand_size.unwrap_or(0)).is_none() {
-        findings
-            .error(&place.key("handSize"), "so many queues and such a hand need more than 64 bits of a flow's hash");
+        findings.error(
+            &place.key("handSize"),
+            "queues and handSize need more than the 64 bits of a flow's hash; lower one of them",
+        );
     }
     if let Some(wait) = level.max_wait {
         if wait.0.is_zero() {
-            findings.warn(&place.key("maxWait"), "nobody waits: what finds no seat is refused at once");
+            findings
+                .warn(&place.key("maxWait"), "maxWait is 0, so a request that finds no free seat is refused at once");
         } else if wait.0 >= CLIENT_TIMEOUT {
             findings
-                .warn(&place.key("maxWait"), "clients of etcd give up after 5s and ask again")
-                .hint("wait 2s or less");
+                .warn(&place.key("maxWait"), "etcd clients time out after 5s and retry")
+                .hint("set maxWait to 2s or less");
         }
     }
     if let Some(codel) = level.codel {
         let place = place.key("codel");
         if codel.target.0.is_zero() {
-            findings.error(&place.key("target"), "every wait would be overload");
+            findings.error(&place.key("target"), "target must be above 0, or every wait would count as overload");
         }
         if codel.interval.0 < codel.target.0 {
-            findings.error(&place.key("interval"), "the interval is shorter than the target, which it is to watch");
+            findings.error(&place.key("interval"), "interval must not be shorter than target");
         }
     }
 }

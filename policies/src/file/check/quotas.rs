@@ -15,8 +15,8 @@ pub(super) fn check(quotas: &[QuotaSpec], place: &CheckPosition, findings: &mut 
         let twin = quotas[..at].iter().find(|other| other.prefix == quota.prefix && other.per == quota.per);
         if let Some(twin) = twin {
             findings
-                .error(&place.key("prefix"), format!("quota {:?} is for the same keys", twin.name))
-                .hint("put the limits of both into one");
+                .error(&place.key("prefix"), format!("quota {:?} already covers the same keys", twin.name))
+                .hint("merge the two quotas");
         }
         let around = quotas.iter().find(|outer| {
             outer.per.is_none() && outer.prefix != quota.prefix && quota.prefix.starts_with(&outer.prefix)
@@ -24,7 +24,7 @@ pub(super) fn check(quotas: &[QuotaSpec], place: &CheckPosition, findings: &mut 
         if let Some((outer, key)) = around.and_then(|outer| Some((outer, exceeds(&quota.hard, &outer.hard)?))) {
             findings.warn(
                 &place.key("hard").key(key),
-                format!("more than quota {:?} allows for everything around it: never reached", outer.name),
+                format!("this limit is never reached: the enclosing quota {:?} has a lower one", outer.name),
             );
         }
     }
@@ -34,20 +34,25 @@ fn one(quota: &QuotaSpec, place: &CheckPosition, findings: &mut Findings) {
     let slashes = quota.prefix.bytes().filter(|byte| *byte == b'/').count();
     if let Some(per) = quota.per.filter(|per| usize::from(per.0) <= slashes) {
         findings
-            .error(&place.key("per"), format!("the prefix has {slashes} slashes: {per} would be one budget for all"))
-            .hint(format!("write segment({}) or more, or leave per out", slashes + 1));
+            .error(
+                &place.key("per"),
+                format!("the prefix has {slashes} slashes: {per} would put all keys into one budget"),
+            )
+            .hint(format!("write segment({}) or more, or omit per", slashes + 1));
     }
     if quota.prefix.is_empty() {
-        findings.warn(&place.key("prefix"), "the quota is for every key there is");
+        findings.warn(&place.key("prefix"), "the prefix is empty, so the quota covers all keys");
     } else if !quota.prefix.ends_with('/') {
         findings
-            .warn(&place.key("prefix"), format!("the quota is also for keys like {}x", quota.prefix))
+            .warn(&place.key("prefix"), format!("the quota also covers keys like {}x", quota.prefix))
             .hint("end the prefix with /");
     }
     let hard = &quota.hard;
     let place_hard = place.key("hard");
     if *hard == Hard::default() {
-        findings.error(&place_hard, "nothing is bounded").hint("set objects, bytes, objectBytes or uncompactedBytes");
+        findings
+            .error(&place_hard, "the quota sets no limit")
+            .hint("set objects, bytes, objectBytes or uncompactedBytes");
     }
     let set = [
         ("objects", hard.objects),
@@ -56,31 +61,31 @@ fn one(quota: &QuotaSpec, place: &CheckPosition, findings: &mut Findings) {
         ("uncompactedBytes", hard.uncompacted_bytes),
     ];
     for (key, _) in set.iter().filter(|(_, value)| value.is_some_and(|value| value.0 == 0)) {
-        findings.warn(&place_hard.key(key), "nothing can be created here");
+        findings.warn(&place_hard.key(key), "a limit of 0 lets no object be created under this prefix");
     }
     if hard.object_bytes.is_some_and(|bytes| bytes.0 > REQUEST_BYTES_MAX) {
-        findings.warn(&place_hard.key("objectBytes"), "larger than any request may be: never reached");
+        findings.warn(
+            &place_hard.key("objectBytes"),
+            "this limit is never reached: it exceeds etcd's default request size limit",
+        );
     }
     if let (Some(object), Some(bytes)) = (hard.object_bytes, hard.bytes)
         && object > bytes
     {
-        findings
-            .error(&place_hard.key("objectBytes"), format!("one object may not have more than all of them, {bytes}"));
+        findings.error(&place_hard.key("objectBytes"), format!("objectBytes must not exceed bytes ({bytes})"));
     }
     if let (Some(bytes), Some(uncompacted)) = (hard.bytes, hard.uncompacted_bytes)
         && bytes > uncompacted
     {
-        findings.error(
-            &place_hard.key("uncompactedBytes"),
-            format!("all revisions may not have less than the newest of them, {bytes}"),
-        );
+        findings
+            .error(&place_hard.key("uncompactedBytes"), format!("uncompactedBytes must be at least bytes ({bytes})"));
     }
     if let Some(allowed) = &quota.allow_when_exceeded
         && !(allowed.contains(&Allowed::Delete) && allowed.contains(&Allowed::LeaseRevoke))
     {
         findings.error(
             &place.key("allowWhenExceeded"),
-            "Delete and LeaseRevoke have to be allowed, or what is full could never be emptied",
+            "Delete and LeaseRevoke must be allowed, or a full quota could never be freed",
         );
     }
 }

@@ -42,15 +42,15 @@ pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings)
         }
         let bounds_objects = |limits: &Option<Limits>| limits.as_ref().is_some_and(|limits| limits.objects.is_some());
         if rule.on_limit == OnLimit::Paginate && !bounds_objects(&rule.limits) && !bounds_objects(&rule.total) {
-            findings.warn(&place.key("onLimit"), "Paginate is about limits of objects, and the rule has none");
+            findings.warn(&place.key("onLimit"), "Paginate has no effect: the rule has no objects limit");
         }
         if !(1..=10_000).contains(&rule.matching_precedence) {
-            findings.error(&place.key("matchingPrecedence"), "matchingPrecedence is 1 to 10000");
+            findings.error(&place.key("matchingPrecedence"), "matchingPrecedence must be from 1 to 10000");
         }
         if let Some(twin) = rules[..at].iter().find(|other| other.matching_precedence == rule.matching_precedence) {
             findings.error(
                 &place.key("matchingPrecedence"),
-                format!("rule {:?} has the same, so it is not said which of them is asked first", twin.name),
+                format!("rule {:?} has the same matchingPrecedence, so their order is undefined", twin.name),
             );
         }
         // A rule in Shadow mode does not end the search, so it can hide only other rules in Shadow mode.
@@ -62,7 +62,7 @@ pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings)
             findings
                 .warn(
                     &place,
-                    format!("never reached: rule {:?}, which is asked first, matches all of it", earlier.name),
+                    format!("never reached: rule {:?} comes first and matches all of its requests", earlier.name),
                 )
                 .hint("give it a lower matchingPrecedence");
         }
@@ -77,20 +77,19 @@ fn level(spec: &Spec, rule: &RuleSpec, place: &CheckPosition, findings: &mut Fin
     }
     let hint = match suggest::nearest(asked, names()) {
         Some(near) => format!("did you mean {near}?"),
-        None => format!("there is {}", names().collect::<Vec<_>>().join(", ")),
+        None => format!("valid levels: {}", names().collect::<Vec<_>>().join(", ")),
     };
-    findings.error(&place.key("priorityLevel"), format!("no level is called {asked:?}")).hint(hint);
+    findings.error(&place.key("priorityLevel"), format!("unknown priority level {asked:?}")).hint(hint);
 }
 
 fn matches(matches: &Match, place: &CheckPosition, findings: &mut Findings) {
     let reserved = |at: &usize| matches.rpcs[*at].is_reserved();
     let found: Vec<usize> = (0..matches.rpcs.len()).filter(reserved).collect();
     for at in &found {
-        let text =
-            format!("{} is in the hands of the rules in every policy, and never reaches this one", matches.rpcs[*at]);
+        let text = format!("{} is handled by a built-in rule and never reaches this rule", matches.rpcs[*at]);
         let place = place.key("rpcs").index(*at);
         if found.len() == matches.rpcs.len() {
-            findings.error(&place, format!("{text}: the rule is about nothing"));
+            findings.error(&place, format!("{text}, so the rule matches nothing"));
         } else {
             findings.warn(&place, text);
         }
@@ -100,29 +99,28 @@ fn matches(matches: &Match, place: &CheckPosition, findings: &mut Findings) {
         && !matches.rpcs.iter().any(|rpc| rpc.answers_objects())
     {
         findings
-            .error(&place.key("minObjects"), "none of the rule's methods answers with objects: it is about nothing");
+            .error(&place.key("minObjects"), "none of the rule's methods returns objects, so the rule matches nothing");
     }
     for (key, prefixes) in [("keys", &matches.keys), ("touching", &matches.touching)] {
         for (at, _) in prefixes.iter().enumerate().filter(|(_, prefix)| prefix.is_empty()) {
-            findings.warn(&place.key(key).index(at), "an empty prefix is every key");
+            findings.warn(&place.key(key).index(at), "an empty prefix matches every key");
         }
         if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(|rpc| rpc.names_keys()) {
-            findings.error(&place.key(key), "none of the rule's methods names keys: it is about nothing");
+            findings.error(&place.key(key), "none of the rule's methods has keys, so the rule matches nothing");
         }
     }
     if !matches.keys.is_empty() && !matches.touching.is_empty() {
         let apart =
             |key: &String| !matches.touching.iter().any(|other| key.starts_with(other) || other.starts_with(key));
         if matches.keys.iter().all(apart) {
-            findings
-                .error(&place.key("touching"), "keys and touching have nothing in common: the rule is about nothing");
+            findings.error(&place.key("touching"), "keys and touching do not overlap, so the rule matches nothing");
         }
     }
 }
 
 fn limits(limits: &Limits, place: &CheckPosition, findings: &mut Findings) {
     if limits.is_empty() {
-        findings.warn(place, "nothing is limited");
+        findings.warn(place, "no limit is set");
     }
     let zero = [
         ("concurrency", limits.concurrency == Some(0)),
@@ -134,14 +132,14 @@ fn limits(limits: &Limits, place: &CheckPosition, findings: &mut Findings) {
         ("requestBytes", limits.request_bytes.is_some_and(|bytes| bytes.0 == 0)),
     ];
     for (key, _) in zero.iter().filter(|(_, zero)| *zero) {
-        findings.error(&place.key(key), format!("{key} of 0 lets nothing through: whom the rule matches would starve"));
+        findings.error(&place.key(key), format!("{key} of 0 would block every request that the rule matches"));
     }
     for (burst, set, rate, rated) in [
         ("burst", limits.burst.is_some(), "requests", limits.requests.is_some()),
         ("loadBurst", limits.load_burst.is_some(), "load", limits.load.is_some()),
     ] {
         if set && !rated {
-            findings.error(&place.key(burst), format!("a burst of what is not limited: {rate} is not set"));
+            findings.error(&place.key(burst), format!("{burst} needs a rate, but {rate} is not set"));
         }
     }
 }
@@ -161,7 +159,10 @@ fn below(own: &Limits, total: &Limits, place: &CheckPosition, findings: &mut Fin
     ];
     for (key, own, total) in pairs {
         if wider(own, total) {
-            findings.warn(&place.key(key), format!("more than total.{key} for all flows together: never reached"));
+            findings.warn(
+                &place.key(key),
+                format!("this limit is never reached: total.{key}, for all flows together, is lower"),
+            );
         }
     }
 }
