@@ -48,7 +48,7 @@ pub struct Body {
     kind: BodyKind,
     meter: Option<Box<dyn Meter>>,
     /// The memory permit of the whole body, if the body is large and its data has no permit of its own.
-    held: MemoryPermit,
+    permit: MemoryPermit,
     /// True if the data that is ready has its own memory permit.
     is_counted: bool,
     /// For a gRPC request from the network: the incomplete message, which the reader has to buffer.
@@ -95,7 +95,7 @@ impl Trailers {
 
 impl Body {
     fn of(kind: BodyKind) -> Body {
-        Body { kind, meter: None, held: MemoryPermit::default(), is_counted: false, coming: None }
+        Body { kind, meter: None, permit: MemoryPermit::default(), is_counted: false, coming: None }
     }
 
     /// Marks the body of a gRPC request from the network. The received part of an incomplete message counts towards the
@@ -117,13 +117,13 @@ impl Body {
     }
 
     /// Keeps a memory permit until the body was dropped and its data was freed.
-    pub fn holding(mut self, held: MemoryPermit) -> Body {
+    pub fn holding(mut self, permit: MemoryPermit) -> Body {
         match &mut self.kind {
             BodyKind::Ready { data: Some(data), .. } => {
-                self.is_counted = held.is_counted();
-                *data = held.with(std::mem::take(data));
+                self.is_counted = permit.is_counted();
+                *data = permit.with(std::mem::take(data));
             }
-            _ => self.held = held,
+            _ => self.permit = permit,
         }
         self
     }

@@ -99,7 +99,7 @@ pub struct HttpHandler {
 #[derive(Clone, Copy, Debug)]
 pub struct Streamed;
 
-struct Shared {
+struct HttpState {
     api: Api,
     probes: Arc<dyn Probes>,
     options: HttpOptions,
@@ -117,7 +117,7 @@ impl HttpHandler {
     ) -> prometheus::Result<HttpHandler> {
         let health = health::Metrics::register(registry)?;
         let websockets = Arc::new(Semaphore::new(options.max_websockets));
-        let shared = Arc::new(Shared { api, probes, options, health, websockets });
+        let shared = Arc::new(HttpState { api, probes, options, health, websockets });
         let pages = health::routes().fallback(async || plain_response::not_found());
         let metrics_pages = pages.clone().route("/metrics", compressed(any(operator_metrics)));
         let mut client_pages = pages
@@ -127,7 +127,7 @@ impl HttpHandler {
         if shared.options.json {
             client_pages = client_pages.route("/v3/", any(json)).route("/v3/{*method}", any(json));
         }
-        let front = |pages: Router<Arc<Shared>>| (Arc::clone(&shared), pages.with_state(Arc::clone(&shared)));
+        let front = |pages: Router<Arc<HttpState>>| (Arc::clone(&shared), pages.with_state(Arc::clone(&shared)));
         Ok(HttpHandler {
             client_router: Router::new().fallback(client_front).with_state(front(client_pages)),
             metrics_router: Router::new().fallback(metrics_front).with_state(front(metrics_pages)),
@@ -160,9 +160,9 @@ pub async fn serve(router: &Router, request: Request) -> Response {
     }
 }
 
-/// The steps before a request of a client port is routed. `CorsLayer` cannot set the CORS fields, because etcd sends all
-/// of them with every response.
-async fn client_front(State((shared, pages)): State<(Arc<Shared>, Router)>, request: PageRequest) -> PageResponse {
+/// The steps before a request of a client port is routed. `CorsLayer` cannot set the CORS fields, because etcd sends
+/// all of them with every response.
+async fn client_front(State((shared, pages)): State<(Arc<HttpState>, Router)>, request: PageRequest) -> PageResponse {
     let mut path = shared.path(&request);
     if let Some(rest) = path.strip_prefix("/v3beta/") {
         // Clients of etcd 3.3 use this path. The current API serves them too.
@@ -180,11 +180,11 @@ async fn client_front(State((shared, pages)): State<(Arc<Shared>, Router)>, requ
     (cors.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS), response).into_response()
 }
 
-async fn metrics_front(State((shared, pages)): State<(Arc<Shared>, Router)>, request: PageRequest) -> PageResponse {
+async fn metrics_front(State((shared, pages)): State<(Arc<HttpState>, Router)>, request: PageRequest) -> PageResponse {
     route(pages, &shared.path(&request), false, request).await
 }
 
-impl Shared {
+impl HttpState {
     /// The path of a request. A gateway also accepts the paths under which etcd's grpc-proxy reports its own state.
     fn path(&self, request: &PageRequest) -> String {
         let path = access::decoded_path(request.uri());
@@ -221,7 +221,7 @@ async fn route(mut pages: Router, path: &str, has_json: bool, mut request: PageR
 }
 
 /// Serves the JSON API. The websocket extractor of axum would need hyper's server.
-async fn json(State(shared): State<Arc<Shared>>, uri: Uri, request: PageRequest) -> Response {
+async fn json(State(shared): State<Arc<HttpState>>, uri: Uri, request: PageRequest) -> Response {
     let mut request = request.map(Body::new);
     let mut response = match websocket::is_upgrade(&request) {
         true => websocket::upgrade(shared, uri.path(), &mut request).unwrap_or_else(websocket::refusal),
@@ -234,7 +234,7 @@ async fn json(State(shared): State<Arc<Shared>>, uri: Uri, request: PageRequest)
 }
 
 /// Compresses a page for clients that accept gzip. As in etcd, the response has no `Vary`.
-fn compressed(page: MethodRouter<Arc<Shared>>) -> MethodRouter<Arc<Shared>> {
+fn compressed(page: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     let without_vary = async |mut response: PageResponse| {
         response.headers_mut().remove(VARY);
         response
@@ -243,15 +243,15 @@ fn compressed(page: MethodRouter<Arc<Shared>>) -> MethodRouter<Arc<Shared>> {
     page.layer(map_response(without_vary))
 }
 
-async fn operator_metrics(State(shared): State<Arc<Shared>>) -> Response {
+async fn operator_metrics(State(shared): State<Arc<HttpState>>) -> Response {
     shared.metrics(true)
 }
 
-async fn client_metrics(State(shared): State<Arc<Shared>>, request: PageRequest) -> Response {
+async fn client_metrics(State(shared): State<Arc<HttpState>>, request: PageRequest) -> Response {
     shared.metrics(is_local(&request) && !request.headers().contains_key(ORIGIN))
 }
 
-async fn version(State(shared): State<Arc<Shared>>) -> Response {
+async fn version(State(shared): State<Arc<HttpState>>) -> Response {
     let Versions { server, cluster, storage } = shared.probes.versions();
     let [server, cluster, storage] =
         [&server, cluster.as_deref().unwrap_or("not_decided"), storage.as_deref().unwrap_or("unknown")]
@@ -261,7 +261,7 @@ async fn version(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 /// The page has one variable per line, sorted by name, as in etcd.
-async fn debug_vars(State(shared): State<Arc<Shared>>) -> Response {
+async fn debug_vars(State(shared): State<Arc<HttpState>>) -> Response {
     let Some(mut vars) = shared.probes.debug_vars() else { return plain_response::not_found() };
     vars.sort_by_key(|(name, _)| *name);
     let lines: Vec<String> = vars.iter().map(|(name, value)| format!("{name:?}: {value}")).collect();
@@ -280,7 +280,7 @@ pub(crate) fn refused_request(status: StatusCode, fault: &str) -> Response {
 }
 
 /// Serves `GET` alone, without `HEAD`, as etcd does.
-fn get_only<T: 'static>(handler: impl Handler<T, Arc<Shared>>) -> MethodRouter<Arc<Shared>> {
+fn get_only<T: 'static>(handler: impl Handler<T, Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     let refuse =
         async || ([(ALLOW, "GET")], plain_response::plain_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"));
     get(handler).head(refuse).fallback(refuse)

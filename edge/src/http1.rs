@@ -66,12 +66,12 @@ impl Upgrade {
 }
 
 /// Serves a client until it or the server ends the connection. `ahead` has the bytes that were already read. The client
-/// has `patience` to send the head of a request, from its first byte on. After `leaving` is notified, the current
+/// has `header_timeout` to send the head of a request, from its first byte on. After `leaving` is notified, the current
 /// request is the last one.
 pub(crate) async fn serve<S, H, F, B>(
     stream: S,
     ahead: &[u8],
-    patience: Duration,
+    header_timeout: Duration,
     leaving: &Notify,
     mut handler: H,
 ) -> io::Result<()>
@@ -86,7 +86,7 @@ where
     let mut is_leaving = false;
     loop {
         let head = tokio::select! {
-            head = input.head(patience) => head,
+            head = input.head(header_timeout) => head,
             () = leaving.notified(), if !is_leaving => {
                 is_leaving = true;
                 if input.is_idle() {

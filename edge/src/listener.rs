@@ -157,13 +157,13 @@ const STREAM_WINDOW: u32 = 2 << 20;
 /// The receive window of a connection, which all its streams share.
 const CONNECTION_WINDOW: u32 = 4 << 20;
 /// The time between two searches for connections that keep memory which others need.
-const LOOK_AFTER: Duration = Duration::from_millis(500);
+const SLOW_CLIENT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before the next attempt to accept a connection when there is no room.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Bytes that are read from a client that does not use TLS on a TLS port.
 const PLAIN_READ: u64 = 64 << 10;
 /// How long a connection may take to close after it was asked to.
-const LEAVE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tells the connections of a listener to accept no new requests, finish the open ones, and close.
 #[derive(Clone, Debug)]
@@ -206,26 +206,26 @@ pub async fn serve(port: impl Into<Port>, service: impl Service, limits: Limits,
     let server =
         ListenerContext { service, http2: http2_of(&limits), header_timeout: limits.header_timeout, tls, drain };
     let server = Arc::new(server);
-    let places = ConnectionLimiter::new(limits);
+    let limiter = ConnectionLimiter::new(limits);
     let mut connections = JoinSet::new();
     let drained = server.drain.clone();
     let drained = drained.started().shared();
-    let mut look_after = tokio::time::interval(LOOK_AFTER);
-    look_after.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut slow_client_scan = tokio::time::interval(SLOW_CLIENT_SCAN_INTERVAL);
+    slow_client_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let accepted = tokio::select! {
             _ = drained.clone() => break,
-            _ = look_after.tick() => {
-                places.budget.look_after();
+            _ = slow_client_scan.tick() => {
+                limiter.budget.close_slow_connections();
                 continue;
             }
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-            accepted = accept(&listener, &places) => accepted,
+            accepted = accept(&listener, &limiter) => accepted,
         };
         match accepted {
             Ok((stream, address)) => {
-                if let Some(place) = places.take(address.ip()) {
-                    connections.spawn(Arc::clone(&server).connection(stream, address, place));
+                if let Some(permit) = limiter.take(address.ip()) {
+                    connections.spawn(Arc::clone(&server).connection(stream, address, permit));
                 }
             }
             Err(error) => {
@@ -233,7 +233,7 @@ pub async fn serve(port: impl Into<Port>, service: impl Service, limits: Limits,
                 // A connection that failed in the backlog needs no action. The other errors mean that the process has
                 // no file descriptors left, so another connection must close first.
                 if !is_connection_error(&error) {
-                    places.make_room();
+                    limiter.make_room();
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -245,10 +245,10 @@ pub async fn serve(port: impl Into<Port>, service: impl Service, limits: Limits,
 }
 
 /// Accepts a connection as soon as there is room for it.
-async fn accept(listener: &Listener, places: &ConnectionLimiter) -> io::Result<(Stream, SocketAddr)> {
-    while !places.has_room() {
+async fn accept(listener: &Listener, limiter: &ConnectionLimiter) -> io::Result<(Stream, SocketAddr)> {
+    while !limiter.has_room() {
         // Each attempt visits all connections. The caller begins a new one as soon as a connection ends.
-        tokio::time::sleep(ACCEPT_PAUSE * (1 + places.capacity() / 1000) as u32).await;
+        tokio::time::sleep(ACCEPT_PAUSE * (1 + limiter.capacity() / 1000) as u32).await;
     }
     listener.accept().await
 }
@@ -280,18 +280,18 @@ struct ListenerContext<S> {
 }
 
 impl<S: Service> ListenerContext<S> {
-    async fn connection(self: Arc<Self>, stream: Stream, address: SocketAddr, place: ConnectionPermit) {
+    async fn connection(self: Arc<Self>, stream: Stream, address: SocketAddr, permit: ConnectionPermit) {
         // Without TLS, a client that sends nothing is idle and has no deadline. A TLS handshake has one, because it
         // costs work.
-        let Some(tls) = &self.tls else { return self.http(stream, None, address, None, place).await };
+        let Some(tls) = &self.tls else { return self.http(stream, None, address, None, permit).await };
         let deadline = Instant::now() + self.header_timeout;
-        let shaken = tokio::select! {
-            shaken = tokio::time::timeout_at(deadline, shake_hands(tls, stream, address)) => shaken,
-            _ = place.dismissed() => return,
+        let handshake = tokio::select! {
+            handshake = tokio::time::timeout_at(deadline, accept_tls(tls, stream, address)) => handshake,
+            _ = permit.close_requested() => return,
             _ = self.drain.started() => return,
         };
-        match shaken {
-            Ok(Ok((stream, tls))) => self.http(stream, Some(deadline), address, Some(tls), place).await,
+        match handshake {
+            Ok(Ok((stream, tls))) => self.http(stream, Some(deadline), address, Some(tls), permit).await,
             Ok(Err(error)) => tracing::warn!(%error, peer = %address, "rejected connection"),
             Err(_) => tracing::debug!(peer = %address, "the TLS handshake timed out"),
         }
@@ -303,27 +303,29 @@ impl<S: Service> ListenerContext<S> {
         deadline: Option<Instant>,
         address: SocketAddr,
         tls: Option<TlsPeer>,
-        place: ConnectionPermit,
+        permit: ConnectionPermit,
     ) where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let begun = tokio::select! {
-            begun = begin(stream, deadline, self.header_timeout) => begun,
-            _ = place.dismissed() => return,
+        let detected = tokio::select! {
+            detected = begin(stream, deadline, self.header_timeout) => detected,
+            _ = permit.close_requested() => return,
             _ = self.drain.started() => return,
         };
-        place.begin();
+        permit.begin();
         let ListenerContext { service, http2, header_timeout, drain, .. } = self;
-        let client = &ConnectionContext { service, address, tls, place: place.clone() };
-        let ended = match begun {
+        let client = &ConnectionContext { service, address, tls, permit: permit.clone() };
+        let ended = match detected {
             Ok(DetectedProtocol::Http1(stream, ahead)) => {
-                let leaving = Notify::new();
-                let serving = http1::serve(stream, &ahead, *header_timeout, &leaving, |request| client.answer(request));
-                last(serving, |_| leaving.notify_one(), drain, &place, address).await
+                let closing = Notify::new();
+                let serving =
+                    http1::serve(stream, &ahead, *header_timeout, &closing, |request| client.respond(request));
+                serve_until_closed(serving, |_| closing.notify_one(), drain, &permit, address).await
             }
             Ok(DetectedProtocol::Http2(stream, ahead)) => {
-                let serving = Connection::new(stream, &ahead, http2, |request| client.answer(request));
-                last(serving, |serving| serving.get_mut().graceful_shutdown(), drain, &place, address).await
+                let serving = Connection::new(stream, &ahead, http2, |request| client.respond(request));
+                serve_until_closed(serving, |serving| serving.get_mut().graceful_shutdown(), drain, &permit, address)
+                    .await
             }
             Err(error) => Err(error.to_string()),
         };
@@ -334,7 +336,7 @@ impl<S: Service> ListenerContext<S> {
 }
 
 /// Performs the TLS handshake. A client that does not use TLS gets a response that says what to do.
-async fn shake_hands(
+async fn accept_tls(
     tls: &Acceptor,
     mut stream: Stream,
     address: SocketAddr,
@@ -357,11 +359,11 @@ async fn shake_hands(
 }
 
 /// Serves a connection until it ends or must be closed.
-async fn last<C, E>(
+async fn serve_until_closed<C, E>(
     serving: C,
     shut_down: impl Fn(Pin<&mut C>),
     drain: &Drain,
-    place: &ConnectionPermit,
+    permit: &ConnectionPermit,
     address: SocketAddr,
 ) -> Result<(), String>
 where
@@ -375,13 +377,13 @@ where
             shut_down(serving.as_mut());
             serving.await
         }
-        _ = place.was_cut() => {
+        _ = permit.aborted() => {
             tracing::warn!(peer = %address, "closed a stalled connection because other requests need its memory");
             return Ok(());
         }
-        _ = place.dismissed() => {
+        _ = permit.close_requested() => {
             shut_down(serving.as_mut());
-            tokio::time::timeout(LEAVE, serving).await.unwrap_or(Ok(()))
+            tokio::time::timeout(CLOSE_TIMEOUT, serving).await.unwrap_or(Ok(()))
         }
     };
     ended.map_err(|error| error.to_string())
@@ -392,37 +394,37 @@ struct ConnectionContext<'s, S> {
     service: &'s S,
     address: SocketAddr,
     tls: Option<TlsPeer>,
-    place: ConnectionPermit,
+    permit: ConnectionPermit,
 }
 
 impl<S: Service> ConnectionContext<'_, S> {
-    fn answer<B: Into<Body>>(
+    fn respond<B: Into<Body>>(
         &self,
         request: http::Request<B>,
     ) -> impl Future<Output = http::Response<ResponseBody>> + use<'_, S, B> {
         let mut request = request.map(Into::into);
-        let memory = RequestMemory::new(self.place.clone());
+        let memory = RequestMemory::new(self.permit.clone());
         let extensions = request.extensions_mut();
         extensions.insert(Peer { address: self.address });
         extensions.insert(memory.clone());
         if let Some(tls) = &self.tls {
             extensions.insert(tls.clone());
         }
-        let open = self.place.open();
+        let open = self.permit.open();
         let is_grpc = content_type_is_grpc(request.headers());
         let only_reads = only_reads(is_grpc, request.method(), request.uri().path());
         let request = if is_grpc { request.map(|body| body.of_messages(memory.clone())) } else { request };
         let fault = if is_grpc { None } else { host::fault(&request) };
-        let answer = match fault {
+        let response_future = match fault {
             None => Either::Left(self.service.call(request)),
             Some(fault) => {
                 let status = http::StatusCode::BAD_REQUEST;
                 Either::Right(future::ready(crate::http::refused_request(status, fault)))
             }
         };
-        answer.map(move |response| {
+        response_future.map(move |response| {
             let response = match memory.try_hold(response.body().uncounted()) {
-                Ok(held) if held.is_counted() => response.map(|body| body.holding(held)),
+                Ok(memory_permit) if memory_permit.is_counted() => response.map(|body| body.holding(memory_permit)),
                 Ok(_) => response,
                 Err(_) if only_reads => too_many_requests(is_grpc),
                 // The request may already have changed data, so it must not be refused now. Such a response is not long

@@ -85,13 +85,13 @@ impl Drop for Span {
 
 /// Begins the span of a part of the current call; `None` if the call is not traced.
 pub fn part(name: &'static str) -> Option<Span> {
-    PRESENT.try_with(|place| place.begin(SpanBuilder::from_name(name))).ok()
+    PRESENT.try_with(|parent_context| parent_context.begin(SpanBuilder::from_name(name))).ok()
 }
 
 /// Begins the span of a call to another process, and adds the trace context to the call's metadata.
 pub fn outbound(name: &'static str, metadata: &mut HeaderMap) -> Option<Span> {
     let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Client);
-    let span = PRESENT.try_with(|place| place.begin(builder)).ok()?;
+    let span = PRESENT.try_with(|parent_context| parent_context.begin(builder)).ok()?;
     span.tell(metadata);
     Some(span)
 }
@@ -137,8 +137,8 @@ impl Service for TracedApi {
     }
 }
 
-fn within<F: Future>(place: TraceContext, future: F) -> impl Future<Output = F::Output> {
-    PRESENT.scope(place, future)
+fn within<F: Future>(parent_context: TraceContext, future: F) -> impl Future<Output = F::Output> {
+    PRESENT.scope(parent_context, future)
 }
 
 /// The end of a call. It has the status, or `Cancelled` if the client went away.

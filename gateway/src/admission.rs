@@ -44,7 +44,7 @@ use arc_swap::ArcSwap;
 use forebay_edge::{Response, grpc};
 use forebay_policies::{
     Accounts, Charge, ClientName, Limit, OnLimit, Policy, Request, Rpc, Sizes, Verdict, WatchCounts,
-    guesses::FailedLoginLimiter,
+    failed_logins::FailedLoginLimiter,
     heavy::{Accounting, Sums},
     prefix,
 };
@@ -121,7 +121,7 @@ pub(crate) struct Shared {
     pub(crate) accounts: Mutex<Accounts>,
     pub(crate) identities: Identities,
     /// Failed logins, which delay the next ones.
-    pub(crate) guesses: Mutex<FailedLoginLimiter>,
+    pub(crate) failed_logins: Mutex<FailedLoginLimiter>,
     /// Limits the logins that run at once.
     logins: LoginLimiter,
     pub(crate) sizes: Mutex<Sizes>,
@@ -169,9 +169,9 @@ const QUEUED_MAX: u64 = 1_000;
 struct ConcurrencyWaiter<'a>(&'a AtomicU64);
 
 impl ConcurrencyWaiter<'_> {
-    fn take(queued: &AtomicU64) -> Option<ConcurrencyWaiter<'_>> {
-        let place = ConcurrencyWaiter(queued);
-        (queued.fetch_add(1, Ordering::Relaxed) < QUEUED_MAX).then_some(place)
+    fn try_new(queued: &AtomicU64) -> Option<ConcurrencyWaiter<'_>> {
+        let waiter = ConcurrencyWaiter(queued);
+        (queued.fetch_add(1, Ordering::Relaxed) < QUEUED_MAX).then_some(waiter)
     }
 }
 
@@ -189,7 +189,7 @@ impl Admission {
             active_policy: ArcSwap::from_pointee(ActivePolicy::new(config.policy, &metrics, None)),
             accounts: Mutex::new(Accounts::new()),
             identities: Identities::new(),
-            guesses: Mutex::new(FailedLoginLimiter::new(RandomState::new(), self::flowcontrol::seats::now(), 1)),
+            failed_logins: Mutex::new(FailedLoginLimiter::new(RandomState::new(), self::flowcontrol::seats::now(), 1)),
             logins: LoginLimiter::default(),
             policy_text: Mutex::default(),
             sizes: Mutex::new(Sizes::new(SIZES)),
@@ -251,11 +251,11 @@ impl Shared {
 
     /// Waits until a login may start. The error tells the client how long it must wait because of earlier wrong
     /// passwords.
-    async fn may_log_in(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
-        let turn = self.logins.turn(address).await;
-        let wait = self.guesses.lock().wait(self::flowcontrol::seats::now(), address, user);
+    async fn acquire_login_permit(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
+        let permit = self.logins.acquire(address).await;
+        let wait = self.failed_logins.lock().wait(self::flowcontrol::seats::now(), address, user);
         if wait.is_zero() {
-            return Ok(turn);
+            return Ok(permit);
         }
         Err(Refusal::guesses(wait))
     }
@@ -264,18 +264,18 @@ impl Shared {
     ///
     /// If only the number of concurrent requests is over a limit, and the rule lets requests wait, this waits for
     /// another request to end.
-    async fn charge(&self, began: Instant, admitted: &AdmittedRequest, patience: Duration) -> Charge {
+    async fn charge(&self, began: Instant, admitted: &AdmittedRequest, wait_max: Duration) -> Charge {
         let mut now = began;
         let AdmittedRequest { class, cost, .. } = admitted;
         let (policy, request) = (&admitted.policy.policy, admitted.request());
         let rule = policy.rule(class.rule);
-        let until = now + patience.min(policy.level(class.level).max_wait);
+        let until = now + wait_max.min(policy.level(class.level).max_wait);
         loop {
             let ended = self.ended.notified();
-            let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, patience);
+            let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
             match charge.verdict {
                 Verdict::Refuse(refusal) if refusal.limit == Limit::Concurrency && rule.on_limit != OnLimit::Reject => {
-                    let Some(_place) = ConcurrencyWaiter::take(&self.queued) else { return charge };
+                    let Some(_waiter) = ConcurrencyWaiter::try_new(&self.queued) else { return charge };
                     if time::timeout_at(until, ended).boxed().await.is_err() {
                         return charge;
                     }
@@ -303,41 +303,41 @@ impl Shared {
     fn refuse(&self, admitted: &AdmittedRequest, refusal: &Refusal, began: Instant) -> Box<Response> {
         let response = refusal.response();
         let (policy, request) = (&admitted.policy.policy, &admitted.request());
-        let did = Sums { requests: 1, bytes: request.bytes, refused: 1, ..Sums::default() };
-        self.count(policy, request, did, None);
-        let told = RefusalReport::by(response.headers());
+        let sums = Sums { requests: 1, bytes: request.bytes, refused: 1, ..Sums::default() };
+        self.count(policy, request, sums, None);
+        let report = RefusalReport::from_headers(response.headers());
         let code = grpc::code(response.headers()).unwrap_or(Code::Unknown);
-        self.show(admitted, did, began.elapsed(), code, told.as_ref(), None);
-        if let Some(told) = told {
-            let outcome = TrafficOutcome::Refused { by: &told.rule, reason: &told.reason };
+        self.publish_to_tap(admitted, sums, began.elapsed(), code, report.as_ref(), None);
+        if let Some(report) = report {
+            let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
             self.recorder.add(&admitted.traffic_entry(request), began.into_std(), Duration::ZERO, outcome);
-            self.tell_refusal(admitted.client.name(&policy.identity), admitted.rpc, admitted.key(), &told);
+            self.report_refusal(admitted.client.name(&policy.identity), admitted.rpc, admitted.key(), &report);
         }
         response
     }
 
     /// Counts and logs a refusal. This is called once for every refusal that a client receives.
-    fn tell_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], told: &RefusalReport) {
-        self.metrics.refused.with_label_values(&[&*told.rule, &*told.reason]).inc();
-        self.recent.lock().refused(client, rpc, prefix::folder(key, ACCOUNT_DEPTH), told);
+    fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
+        self.metrics.refused.with_label_values(&[&*report.rule, &*report.reason]).inc();
+        self.recent.lock().refused(client, rpc, prefix::folder(key, ACCOUNT_DEPTH), report);
         let client = client.to_string();
-        let first = self.refusals.lock().add(self::flowcontrol::seats::now(), client, told);
+        let first = self.refusals.lock().add(self::flowcontrol::seats::now(), client, report);
         if let Some(client) = first {
             tracing::warn!(
                 client,
                 rpc = %rpc,
                 prefix = %prefix::folder(key, ACCOUNT_DEPTH).escape_ascii(),
-                rule = &*told.rule,
-                reason = &*told.reason,
-                retry_after_ms = told.retry_after.map(|after| after.as_millis() as u64),
-                error = &*told.text,
+                rule = &*report.rule,
+                reason = &*report.reason,
+                retry_after_ms = report.retry_after.map(|after| after.as_millis() as u64),
+                error = &*report.text,
                 "refused a request"
             );
         }
     }
 
     /// Logs how many more refusals there were.
-    fn tell_more_refusals(&self) {
+    fn log_refusal_summaries(&self) {
         for RefusalSummary { client, refused, last } in self.refusals.lock().due(self::flowcontrol::seats::now()) {
             tracing::warn!(
                 client,
@@ -352,28 +352,28 @@ impl Shared {
     }
 
     /// Adds a request to the accounting.
-    fn count(&self, policy: &Policy, request: &Request<'_>, did: Sums, lasted: Option<Duration>) {
+    fn count(&self, policy: &Policy, request: &Request<'_>, sums: Sums, duration: Option<Duration>) {
         let name = request.client.name(&policy.identity);
         let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
-        let did = Sums { bytes: did.bytes + HTTP2_OVERHEAD_BYTES, ..did };
-        self.accounting.lock().record(name, folder, request.rpc, did, lasted);
+        let sums = Sums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
+        self.accounting.lock().record(name, folder, request.rpc, sums, duration);
     }
 
     /// Sends a request to the operator's tap.
-    fn show(
+    fn publish_to_tap(
         &self,
         admitted: &AdmittedRequest,
-        did: Sums,
-        lasted: Duration,
+        sums: Sums,
+        duration: Duration,
         code: Code,
         refused: Option<&RefusalReport>,
         count: Option<u64>,
     ) {
-        self.tap.show(|| crate::operator::tap::event(admitted, did, lasted, code, refused, count));
+        self.tap.publish_to_tap(|| crate::operator::tap::event(admitted, sums, duration, code, refused, count));
     }
 
     /// Logs a slow request. Under overload all requests are slow, so the number of log lines is limited.
-    fn say_slow(&self, admitted: &AdmittedRequest, did: Sums, lasted: Duration, code: Code) {
+    fn log_slow_request(&self, admitted: &AdmittedRequest, sums: Sums, duration: Duration, code: Code) {
         if self.slow_lines.check().is_err() {
             return;
         }
@@ -384,11 +384,11 @@ impl Shared {
             rpc = %admitted.rpc,
             prefix = %prefix::folder(admitted.key(), ACCOUNT_DEPTH).escape_ascii(),
             rule = policy.rule(admitted.class.rule).name,
-            took_ms = milliseconds(lasted),
+            took_ms = milliseconds(duration),
             rate_wait_ms = milliseconds(admitted.waits.rate_waited()),
             seat_wait_ms = milliseconds(admitted.waits.seat_waited()),
-            bytes = did.bytes,
-            objects = did.objects,
+            bytes = sums.bytes,
+            objects = sums.objects,
             code = ?code,
             "slow request"
         );

@@ -81,14 +81,14 @@ fn of_failure(method: &Method, failure: &CallFailure) -> SafeStatus {
         (CallFailure::Refused(status), _) => SafeStatus::now(status.clone(), "refused"),
         (CallFailure::DeadlineExceeded, Effect::Mutation) => SafeStatus::now(Error::Timeout, "deadline"),
         (CallFailure::DeadlineExceeded, _) => SafeStatus::now(Error::DeadlineExceeded, "deadline"),
-        (CallFailure::Unreachable, Effect::Mutation) => SafeStatus::now(never_left(), "unreachable"),
+        (CallFailure::Unreachable, Effect::Mutation) => SafeStatus::now(never_sent(), "unreachable"),
         // No pause here: the call has already waited while the gateway looked for an endpoint.
         (CallFailure::Unreachable, Effect::Read) => SafeStatus::now(Error::TimeoutDueToConnectionLost, "unreachable"),
         (CallFailure::Unreachable, Effect::Stream) => {
             SafeStatus::later(method, Error::TimeoutDueToConnectionLost, "unreachable")
         }
         (CallFailure::Broken(_), _) => SafeStatus::later(method, Error::TimeoutDueToConnectionLost, "broken"),
-        (CallFailure::Draining, Effect::Mutation) => SafeStatus::now(never_left(), "draining"),
+        (CallFailure::Draining, Effect::Mutation) => SafeStatus::now(never_sent(), "draining"),
         (CallFailure::Draining | CallFailure::Stopped, _) => SafeStatus::later(method, Error::Stopped, "draining"),
     }
 }
@@ -123,7 +123,7 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
 /// The beginning of grpc-go's error for a message that is too large.
 const OVERSIZED: &str = "grpc: received message larger than max";
 
-fn never_left() -> Status {
+fn never_sent() -> Status {
     Status::unavailable("there is no connection available")
 }
 
@@ -161,10 +161,10 @@ impl<S> ErrorMappingLayer<S> {
         ErrorMappingLayer { inner, metrics }
     }
 
-    async fn wait(&self, remedy: &SafeStatus) {
-        self.metrics.remapped(remedy.reason);
-        if !remedy.pause.is_zero() {
-            tokio::time::sleep(remedy.jittered()).await;
+    async fn wait(&self, mapped: &SafeStatus) {
+        self.metrics.remapped(mapped.reason);
+        if !mapped.pause.is_zero() {
+            tokio::time::sleep(mapped.jittered()).await;
         }
     }
 }
@@ -176,9 +176,9 @@ impl<S: Handler> Handler for ErrorMappingLayer<S> {
             Ok(response) => response,
             Err(failure) => {
                 tracing::debug!(method = method.path, error = %failure, "call failed");
-                let remedy = of_failure(method, &failure);
-                self.wait(&remedy).boxed().await;
-                return Ok(grpc::refuse(remedy.status).into());
+                let mapped = of_failure(method, &failure);
+                self.wait(&mapped).boxed().await;
+                return Ok(grpc::refuse(mapped.status).into());
             }
         };
         if response.body().whole().is_some_and(|(_, trailers)| of_status(method, trailers).is_none()) {
@@ -186,9 +186,9 @@ impl<S: Handler> Handler for ErrorMappingLayer<S> {
         }
         if grpc::code(response.headers()).is_some() {
             // A trailers-only response: no body follows.
-            if let Some(remedy) = of_status(method, response.headers()) {
-                self.wait(&remedy).boxed().await;
-                overwrite(response.headers_mut(), &remedy.status);
+            if let Some(mapped) = of_status(method, response.headers()) {
+                self.wait(&mapped).boxed().await;
+                overwrite(response.headers_mut(), &mapped.status);
             }
             return Ok(response);
         }
@@ -212,11 +212,11 @@ enum MappedBodyState {
 }
 
 impl MappedBody {
-    fn end(&mut self, remedy: SafeStatus, mut trailers: HeaderMap) {
-        self.metrics.remapped(remedy.reason);
-        overwrite(&mut trailers, &remedy.status);
+    fn end(&mut self, mapped: SafeStatus, mut trailers: HeaderMap) {
+        self.metrics.remapped(mapped.reason);
+        overwrite(&mut trailers, &mapped.status);
         // This drops the upstream's stream now, not after the pause.
-        self.state = MappedBodyState::Pausing(Box::pin(tokio::time::sleep(remedy.jittered())), trailers);
+        self.state = MappedBodyState::Pausing(Box::pin(tokio::time::sleep(mapped.jittered())), trailers);
     }
 }
 
@@ -232,8 +232,8 @@ impl http_body::Body for MappedBody {
                         Some(Ok(frame)) => match frame.into_trailers() {
                             Err(data) => return Poll::Ready(Some(Ok(data))),
                             Ok(trailers) => {
-                                if let Some(remedy) = of_status(self.method, &trailers) {
-                                    self.end(remedy, trailers);
+                                if let Some(mapped) = of_status(self.method, &trailers) {
+                                    self.end(mapped, trailers);
                                     continue;
                                 }
                                 self.state = MappedBodyState::Ended;
@@ -244,8 +244,8 @@ impl http_body::Body for MappedBody {
                         None => CallFailure::Broken("the upstream ended its response without a status".into()),
                     };
                     tracing::debug!(method = self.method.path, error = %failure, "response body failed");
-                    let remedy = of_failure(self.method, &failure);
-                    self.end(remedy, HeaderMap::new());
+                    let mapped = of_failure(self.method, &failure);
+                    self.end(mapped, HeaderMap::new());
                 }
                 MappedBodyState::Pausing(sleep, trailers) => {
                     ready!(sleep.as_mut().poll(cx));
@@ -292,16 +292,16 @@ mod tests {
         };
         for method in forebay_proto::methods::METHODS.iter().filter(|method| method.effect == Effect::Mutation) {
             for failure in failures() {
-                let remedy = of_failure(method, &failure);
-                assert_eq!(remedy.status.code(), Code::Unavailable, "{} {failure}", method.path);
-                let resent = remedy.status.message() == "there is no connection available";
-                let never_left = matches!(failure, CallFailure::Unreachable | CallFailure::Draining);
-                assert_eq!(resent, never_left, "{} {failure}", method.path);
+                let mapped = of_failure(method, &failure);
+                assert_eq!(mapped.status.code(), Code::Unavailable, "{} {failure}", method.path);
+                let resent = mapped.status.message() == "there is no connection available";
+                let never_sent = matches!(failure, CallFailure::Unreachable | CallFailure::Draining);
+                assert_eq!(resent, never_sent, "{} {failure}", method.path);
             }
             for code in [Code::DeadlineExceeded, Code::Cancelled] {
-                let remedy = of_status(method, &headers(code, "whatever")).expect("a remedy");
-                assert_eq!(remedy.status.code(), Code::Unavailable);
-                assert_eq!(remedy.status.message(), "etcdserver: request timed out");
+                let mapped = of_status(method, &headers(code, "whatever")).expect("a remedy");
+                assert_eq!(mapped.status.code(), Code::Unavailable);
+                assert_eq!(mapped.status.message(), "etcdserver: request timed out");
             }
         }
     }
@@ -315,8 +315,8 @@ mod tests {
                     (Effect::Mutation, Code::DeadlineExceeded | Code::Cancelled)
                         | (Effect::Stream, Code::Cancelled | Code::ResourceExhausted)
                 );
-                let remedy = of_status(method(path), &headers(error.code(), error.message()));
-                assert_eq!(remedy.is_some(), hurts, "{path} {error}");
+                let mapped = of_status(method(path), &headers(error.code(), error.message()));
+                assert_eq!(mapped.is_some(), hurts, "{path} {error}");
             }
         }
     }
@@ -326,13 +326,13 @@ mod tests {
         for path in [WATCH, LEASE_KEEP_ALIVE] {
             let pause = if path == WATCH { PAUSE } else { PAUSE_KEEP_ALIVE };
             for code in [Code::Internal, Code::Cancelled, Code::ResourceExhausted] {
-                let remedy = of_status(method(path), &headers(code, "some text")).expect("a remedy");
-                assert_eq!((remedy.status.code(), remedy.status.message()), (Code::Unavailable, "some text"));
-                assert_eq!(remedy.pause, pause);
+                let mapped = of_status(method(path), &headers(code, "some text")).expect("a remedy");
+                assert_eq!((mapped.status.code(), mapped.status.message()), (Code::Unavailable, "some text"));
+                assert_eq!(mapped.pause, pause);
             }
-            let remedy = of_failure(method(path), &CallFailure::Broken("reset".into()));
-            assert_eq!((remedy.status.code(), remedy.pause), (Code::Unavailable, pause));
-            assert!(remedy.jittered() >= pause && remedy.jittered() < pause.mul_f64(1.5));
+            let mapped = of_failure(method(path), &CallFailure::Broken("reset".into()));
+            assert_eq!((mapped.status.code(), mapped.pause), (Code::Unavailable, pause));
+            assert!(mapped.jittered() >= pause && mapped.jittered() < pause.mul_f64(1.5));
         }
         let leaderless = headers(Code::Unavailable, Error::NoLeader.message());
         assert!(of_status(method(WATCH), &leaderless).is_none(), "the client asked to hear of a lost leader");
@@ -348,9 +348,9 @@ mod tests {
     fn too_many_requests_gets_the_code_that_etcds_table_gives_it() {
         let sent = headers(Code::Unknown, "etcdserver: too many requests");
         for path in [PUT, RANGE] {
-            let remedy = of_status(method(path), &sent).expect("a remedy");
-            assert_eq!(remedy.status.code(), Code::ResourceExhausted);
-            assert_eq!(remedy.status.message(), "etcdserver: too many requests");
+            let mapped = of_status(method(path), &sent).expect("a remedy");
+            assert_eq!(mapped.status.code(), Code::ResourceExhausted);
+            assert_eq!(mapped.status.message(), "etcdserver: too many requests");
         }
         assert_eq!(of_status(method(WATCH), &sent).expect("a remedy").status.code(), Code::Unavailable);
         assert!(of_status(method(PUT), &headers(Code::Unknown, "another")).is_none());

@@ -47,7 +47,8 @@ impl Gateway {
         let gateway_client = Arc::new(GatewayClient::new(upstream.clone(), config.user.clone()));
         admission.set_gateway_client(Arc::clone(&gateway_client));
         let registrar = config.registration.clone();
-        let registrar = registrar.map(|own| Arc::new(Registrar::new(own, gateway_client.clone(), client_urls)));
+        let registrar =
+            registrar.map(|registration| Arc::new(Registrar::new(registration, gateway_client.clone(), client_urls)));
         Gateway {
             api,
             upstream,
@@ -81,12 +82,13 @@ impl Gateway {
     /// the upstream's status, register the gateway, and follow the member list.
     pub async fn run(&self, file: Option<PolicyFile>) {
         let (admission, gateway_client) = (&self.admission, &*self.gateway_client);
-        let (announce, divide) = (admission.announce(gateway_client), admission.divide(gateway_client, self.id));
+        let (announce_quotas, share_limits) =
+            (admission.announce_quotas(gateway_client), admission.share_limits(gateway_client, self.id));
         tokio::join!(
             admission.run(file),
-            announce,
-            divide,
-            self.follow_status(),
+            announce_quotas,
+            share_limits,
+            self.poll_status(),
             self.register(),
             self.follow_members()
         );
@@ -107,30 +109,30 @@ impl Gateway {
 
     /// Asks for a member's status as the gateway's own user. While auth is enabled, etcd refuses the status to health
     /// checks without a user.
-    async fn follow_status(&self) {
+    async fn poll_status(&self) {
         let Upstream::Remote(pool) = &self.upstream else { return };
         pool.ready().await;
         loop {
-            if pool.told().is_empty() {
+            if pool.probed_statuses().is_empty() {
                 match self.gateway_client.unary(STATUS, &StatusRequest {}, STATUS_INTERVAL).await {
-                    Ok(status) => pool.learn(Some(status)),
+                    Ok(status) => pool.set_fallback_status(Some(status)),
                     // Another member may respond next time.
-                    Err(refused) if refused.code() == Code::Unavailable => {}
-                    Err(_) => pool.learn(None),
+                    Err(status) if status.code() == Code::Unavailable => {}
+                    Err(_) => pool.set_fallback_status(None),
                 }
             }
             time::sleep(STATUS_INTERVAL).await;
         }
     }
 
-    /// Accepts no new calls, ends streams, and lets unary calls finish for at most `bound`. Returns whether all calls
+    /// Accepts no new calls, ends streams, and lets unary calls finish for at most `grace`. Returns whether all calls
     /// ended.
     ///
     /// The listener sends GOAWAY to the clients' connections.
-    pub async fn drain(&self, bound: Duration) -> bool {
+    pub async fn drain(&self, grace: Duration) -> bool {
         if let Some(registrar) = &self.registrar {
             registrar.end().await;
         }
-        self.draining.drain(bound).await
+        self.draining.drain(grace).await
     }
 }

@@ -84,7 +84,8 @@ impl Metrics {
             upstream_seconds: HistogramVec::new(
                 HistogramOpts::new(
                     "forebay_gateway_upstream_response_seconds",
-                    "Time from opening an upstream stream to its response head, by endpoint; streams and long-running calls are left out.",
+                    "Time from opening an upstream stream to its response head, by endpoint; \
+                     streams and long-running calls are left out.",
                 )
                 .buckets(buckets()?),
                 &["endpoint"],

@@ -96,11 +96,11 @@ pub(crate) struct ActiveMirror {
 }
 
 impl<S> MirrorLayer<S> {
-    /// Creates the layer. Calls that the mirror does not answer go to `inner`. `is_one` says that `inner` leads to a
-    /// single member, whose responses are always in order.
-    pub(crate) fn new(inner: S, active: Option<Arc<ActiveMirror>>, is_one: bool) -> MirrorLayer<S> {
+    /// Creates the layer. Calls that the mirror does not answer go to `inner`. `is_single_member` says that `inner`
+    /// leads to a single member, whose responses are always in order.
+    pub(crate) fn new(inner: S, active: Option<Arc<ActiveMirror>>, is_single_member: bool) -> MirrorLayer<S> {
         let state = active.as_ref().map(|active| Arc::clone(&active.state));
-        let bypass = (state.is_some() || !is_one).then(|| BypassLayer::new(state));
+        let bypass = (state.is_some() || !is_single_member).then(|| BypassLayer::new(state));
         MirrorLayer { inner, bypass, active }
     }
 }
@@ -131,7 +131,9 @@ impl<S: Handler> Handler for MirrorLayer<S> {
                 Ok(response) => return Ok(response.into()),
                 Err(call) => call,
             },
-            Rpc::LeaseKeepAlive if !is_odd(call.request.headers()) => return Ok(active.renewals.serve(call).into()),
+            Rpc::LeaseKeepAlive if !has_unusual_metadata(call.request.headers()) => {
+                return Ok(active.renewals.serve(call).into());
+            }
             _ => call,
         };
         self.pass(call).await
@@ -181,17 +183,17 @@ impl ActiveMirror {
     async fn range(&self, call: Box<Call>) -> Result<ReadOutcome, CallFailure> {
         let outcome = match self.state.serving() {
             None => ReadOutcome::Pass(call, Served::Absent),
-            Some(_) if is_odd(call.request.headers()) || self.is_unknown(&call) => {
+            Some(_) if has_unusual_metadata(call.request.headers()) || self.may_be_unsupported(&call) => {
                 ReadOutcome::Pass(call, Served::Uncovered)
             }
             Some(serving) => match reads::read(call) {
                 Err(call) => ReadOutcome::Pass(call, Served::Uncovered),
-                Ok(asked) => {
-                    let form = match asked.call.method.rpc {
+                Ok(range_call) => {
+                    let form = match range_call.call.method.rpc {
                         Rpc::Range => RangeForm::Whole,
                         _ => RangeForm::Chunks(self.max_request),
                     };
-                    let answered = reads::range(&self.state, serving, asked, form).boxed().await;
+                    let answered = reads::range(&self.state, serving, range_call, form).boxed().await;
                     answered.inspect_err(|_| self.state.metrics.served(Served::Unavailable))?
                 }
             },
@@ -204,28 +206,28 @@ impl ActiveMirror {
     }
 
     /// Returns whether the upstream may lack the call's method.
-    fn is_unknown(&self, call: &Call) -> bool {
+    fn may_be_unsupported(&self, call: &Call) -> bool {
         call.method.rpc == Rpc::RangeStream && !self.state.caller.can_stream_ranges()
     }
 
     /// Serves a watch stream. Returns the call if there is no mirror for it.
     async fn watch(&self, call: Box<Call>) -> Result<Result<Response, Box<Call>>, CallFailure> {
-        if is_odd(call.request.headers()) {
+        if has_unusual_metadata(call.request.headers()) {
             self.state.metrics.served(Served::Uncovered);
             return Ok(Err(call));
         }
-        let Some(serving) = self.state.soon_serving(FILL_MAX).await else {
+        let Some(serving) = self.state.wait_until_serving(FILL_MAX).await else {
             self.state.metrics.served(Served::Absent);
             return Ok(Err(call));
         };
         self.state.metrics.served(Served::Hit);
         let (authorization, mut denied) = self.authorizer.admit(CallerIdentity::of(call.request.headers()));
-        let dismissed = self.state.dismissed();
+        let streams_ended = self.state.streams_ended();
         let lost_leader = self.state.leader.lost_by(call.request.headers());
         let ended = async move {
             tokio::select! {
                 // The client resumes its watches. Then the upstream serves them, or the next mirror does.
-                () = dismissed => Status::unavailable("etcdserver: the gateway's mirror is unavailable"),
+                () = streams_ended => Status::unavailable("etcdserver: the gateway's mirror is unavailable"),
                 _ = denied.changed() => Status::unavailable("etcdserver: watch permissions must be checked again"),
                 lost = lost_leader => lost,
             }
@@ -236,14 +238,14 @@ impl ActiveMirror {
             progress_interval: self.progress_interval,
         };
         let memory = RequestMemory::of(call.request.extensions());
-        let rider =
+        let source =
             MirroredWatch { state: Arc::clone(&self.state), serving, authorization: Arc::new(authorization), memory };
-        Ok(Ok(watches.serve(call.request, Arc::new(rider), ended.boxed())))
+        Ok(Ok(watches.serve(call.request, Arc::new(source), ended.boxed())))
     }
 }
 
 /// Returns whether a call has metadata that etcd refuses, or may refuse. The upstream must decide about such calls.
-fn is_odd(metadata: &HeaderMap) -> bool {
+fn has_unusual_metadata(metadata: &HeaderMap) -> bool {
     let version = grpc::field(metadata, &grpc::CLIENT_API_VERSION);
     grpc::field(metadata, &grpc::ENCODING).is_some()
         || version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err())

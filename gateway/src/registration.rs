@@ -24,7 +24,7 @@ use crate::admission::GatewayClient;
 pub(crate) type ClientUrls = Arc<ArcSwap<Vec<String>>>;
 
 /// How long a call to the upstream may take, and the pause after a failed one.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where and how a gateway registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Registrar {
     pub(crate) async fn run(&self) {
         let mut failed = false;
         loop {
-            let pause = match self.round().await {
+            let pause = match self.refresh().await {
                 Ok(()) => {
                     failed = false;
                     self.registration.ttl / 3
@@ -81,10 +81,10 @@ impl Registrar {
                     if !std::mem::replace(&mut failed, true) {
                         tracing::warn!(%status, prefix = self.registration.prefix, "failed to register this gateway");
                     }
-                    PATIENCE
+                    REQUEST_TIMEOUT
                 }
             };
-            time::sleep(pause.max(PATIENCE)).await;
+            time::sleep(pause.max(REQUEST_TIMEOUT)).await;
         }
     }
 
@@ -93,21 +93,24 @@ impl Registrar {
         let lease = self.lease.lock().take();
         if let Some(id) = lease {
             let revoke = LeaseRevokeRequest { id };
-            let ended =
-                self.gateway_client.unary::<LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", &revoke, PATIENCE);
+            let ended = self.gateway_client.unary::<LeaseRevokeResponse>(
+                "/etcdserverpb.Lease/LeaseRevoke",
+                &revoke,
+                REQUEST_TIMEOUT,
+            );
             if let Err(status) = ended.await {
                 tracing::debug!(%status, "cannot unregister this gateway; its key stays until its lease expires");
             }
         }
     }
 
-    async fn round(&self) -> Result<(), Status> {
+    async fn refresh(&self) -> Result<(), Status> {
         let lease = *self.lease.lock();
-        let is_there = match lease {
+        let is_registered = match lease {
             Some(id) => self.renew(id).await?,
             None => false,
         };
-        if !is_there {
+        if !is_registered {
             self.register().await?;
         }
         let folder = format!("{}/", self.registration.prefix);
@@ -115,7 +118,8 @@ impl Registrar {
             unreachable!("a prefix that ends with a slash has a range end")
         };
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
-        let listed = self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, PATIENCE).await?;
+        let listed =
+            self.gateway_client.unary::<RangeResponse>("/etcdserverpb.KV/Range", &range, REQUEST_TIMEOUT).await?;
         let entries = listed.kvs.iter().filter_map(|kv| serde_json::from_slice::<RegistryEntry>(&kv.value).ok());
         let urls: Vec<String> = entries.map(|entry| self.registration.url(&entry.addr)).collect();
         if !urls.is_empty() && **self.client_urls.load() != urls {
@@ -128,7 +132,7 @@ impl Registrar {
     async fn renew(&self, id: i64) -> Result<bool, Status> {
         // The stream gets one request and then ends, so it can be used like a unary call.
         let (path, request) = ("/etcdserverpb.Lease/LeaseKeepAlive", LeaseKeepAliveRequest { id });
-        let renewed: LeaseKeepAliveResponse = self.gateway_client.unary(path, &request, PATIENCE).await?;
+        let renewed: LeaseKeepAliveResponse = self.gateway_client.unary(path, &request, REQUEST_TIMEOUT).await?;
         Ok(renewed.ttl > 0)
     }
 
@@ -137,7 +141,7 @@ impl Registrar {
         let grant = LeaseGrantRequest { ttl: ttl.as_secs().cast_signed(), id: 0 };
         let lease = self
             .gateway_client
-            .unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, PATIENCE)
+            .unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, REQUEST_TIMEOUT)
             .await?
             .id;
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -146,7 +150,7 @@ impl Registrar {
             .expect("strings can be written as JSON")
             .into();
         let put = PutRequest { key: format!("{prefix}/{address}").into(), value, lease, ..PutRequest::default() };
-        self.gateway_client.unary::<PutResponse>("/etcdserverpb.KV/Put", &put, PATIENCE).await?;
+        self.gateway_client.unary::<PutResponse>("/etcdserverpb.KV/Put", &put, REQUEST_TIMEOUT).await?;
         *self.lease.lock() = Some(lease);
         tracing::info!(addr = address, lease_ttl = ttl.as_secs(), "registered session with lease");
         Ok(())

@@ -29,7 +29,7 @@ pub(crate) fn build(
         .mirror
         .as_ref()
         .map(|mirror| mirror::ActiveMirror::new(mirror, &upstream, config.max_message_bytes, &metrics.mirror));
-    let leads_on = matches!(upstream, Upstream::Remote(_));
+    let is_remote_upstream = matches!(upstream, Upstream::Remote(_));
     let stack = ServiceBuilder::new()
         // Counts each call with the status that the client gets, when the call really ends.
         .layer(layer_fn(|inner| MetricsLayer::new(inner, metrics.clone())))
@@ -38,7 +38,7 @@ pub(crate) fn build(
         // During a shutdown: accepts no new calls, lets unary calls finish, and ends streams.
         .layer(layer_fn(|inner| Drain::new(inner, draining.clone())))
         // Refuses calls that go in circles between gateways.
-        .layer(layer_fn(|inner| LoopGuard::new(inner, config.id, config.max_hops, leads_on)))
+        .layer(layer_fn(|inner| LoopGuard::new(inner, config.id, config.max_hops, is_remote_upstream)))
         // Ends a call at its deadline, so that `ErrorMappingLayer` can choose the status of an interrupted write.
         .layer(layer_fn(Deadline::new))
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
@@ -50,7 +50,7 @@ pub(crate) fn build(
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
         .layer(layer_fn(KeepAlive::new))
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller.
-        .layer(layer_fn(|inner| MirrorLayer::new(inner, mirror.clone(), !leads_on)))
+        .layer(layer_fn(|inner| MirrorLayer::new(inner, mirror.clone(), !is_remote_upstream)))
         // Reads large lists in pages, and shares one response between equal lists.
         .layer(layer_fn(|inner| admission.lists(inner, config.admission.lists_in_pages)))
         // Gives requests that keep the upstream busy a seat, in fair order.

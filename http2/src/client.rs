@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
     Error, IncomingBody, PREFACE, Reason,
-    frame::{MOST, setting},
+    frame::{U31_MAX, setting},
     hpack::Fields,
     incoming_body::Inbox,
     outgoing_body::{OutgoingBody, SendProgress},
@@ -191,7 +191,7 @@ pub struct Upload(UploadSource);
 
 enum UploadSource {
     Whole(Option<Bytes>),
-    Coming(Arc<Mutex<UploadChannel>>),
+    Streaming(Arc<Mutex<UploadChannel>>),
 }
 
 /// The state that a connection shares with the sender of a body.
@@ -225,7 +225,7 @@ impl Upload {
             source: None,
         };
         let channel = Arc::new(Mutex::new(channel));
-        (UploadSender(channel.clone()), Upload(UploadSource::Coming(channel)))
+        (UploadSender(channel.clone()), Upload(UploadSource::Streaming(channel)))
     }
 }
 
@@ -272,7 +272,7 @@ impl Drop for UploadSender {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if let UploadSource::Coming(channel) = &self.0 {
+        if let UploadSource::Streaming(channel) = &self.0 {
             let mut channel = channel.lock();
             channel.is_left = true;
             let source = channel.source.take();
@@ -298,7 +298,7 @@ impl Body for Upload {
     ) -> Poll<Option<Result<Frame<Bytes>, UploadAbandoned>>> {
         let channel = match &mut self.0 {
             UploadSource::Whole(data) => return Poll::Ready(data.take().map(|data| Ok(Frame::data(data)))),
-            UploadSource::Coming(channel) => channel,
+            UploadSource::Streaming(channel) => channel,
         };
         let mut channel = channel.lock();
         if let Some(piece) = channel.piece.take() {
@@ -323,7 +323,7 @@ impl Body for Upload {
     fn is_end_stream(&self) -> bool {
         match &self.0 {
             UploadSource::Whole(data) => data.is_none(),
-            UploadSource::Coming(channel) => {
+            UploadSource::Streaming(channel) => {
                 let channel = channel.lock();
                 channel.is_over && channel.piece.is_none()
             }
@@ -399,7 +399,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 continue;
             }
             let id = self.next;
-            if id > MOST {
+            if id > U31_MAX {
                 self.close();
                 inbox.put_end(Err(Error::Unsent));
                 return;
@@ -455,7 +455,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Event::Window { stream, by } => {
                 let Some(open) = self.stream(stream) else { return };
                 open.window += i64::from(by);
-                if open.window > i64::from(MOST) {
+                if open.window > i64::from(U31_MAX) {
                     self.reset(stream, Reason::FLOW_CONTROL_ERROR);
                 } else if let Some(slot) = self.streams.slot(stream) {
                     self.ready_streams.waker(slot).wake();
@@ -470,7 +470,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 self.ready_streams.waker(CALLERS).wake();
             }
-            Event::Room => self.ready_streams.feed(),
+            Event::Room => self.ready_streams.wake_window_waiters(),
             Event::GoAway { last } => {
                 self.close();
                 self.streams
@@ -571,8 +571,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let Some(upload) = &mut stream.upload else { return };
         match upload.poll(id, &mut stream.window, wire, cx) {
             SendProgress::Waits => {}
-            SendProgress::Starves => self.ready_streams.wait_for_window(slot),
-            SendProgress::GoesOn => waker.wake(),
+            SendProgress::WindowExhausted => self.ready_streams.wait_for_window(slot),
+            SendProgress::Yield => waker.wake(),
             SendProgress::Over => stream.upload = None,
             SendProgress::Failed(UploadAbandoned) => self.reset(id, Reason::CANCEL),
         }
@@ -593,15 +593,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if !self.is_open && is_written && self.streams.len() == 0 {
                 return self.wire.poll_shutdown(cx);
             }
-            let mut has_moved = false;
+            let mut made_progress = false;
             while let Some(event) = self.wire.next().map_err(|fault| io::Error::other(fault.1))? {
                 self.event(event);
-                has_moved = true;
+                made_progress = true;
             }
-            if !has_moved && !self.wire.is_stuffed() {
+            if !made_progress && !self.wire.is_overfull() {
                 match ready_or(self.wire.poll_read(cx)?) {
                     Some(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-                    Some(_) => has_moved = true,
+                    Some(_) => made_progress = true,
                     None => {}
                 }
             }
@@ -611,15 +611,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 if let Some(slot) = self.ready_streams.next() {
                     self.work(slot);
-                    has_moved = true;
+                    made_progress = true;
                 }
             }
             self.wire.open_windows();
-            if has_moved && self.wire.gives_way() {
+            if made_progress && self.wire.should_yield() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if !has_moved && (!is_written || self.wire.has_written_all()) {
+            if !made_progress && (!is_written || self.wire.has_written_all()) {
                 self.wire.rest(cx)?;
                 return Poll::Pending;
             }

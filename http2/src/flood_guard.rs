@@ -28,12 +28,12 @@ const SENT_PER_BYTE: u64 = 2;
 const RESET: u64 = (HEADER + 4) as u64;
 /// The additional charge for a stream that is reset soon after its start. Our work for it was wasted, and the limit of
 /// open streams does not prevent this.
-const AT_ONCE: u64 = 2 * RESET;
+const RAPID_RESET_COST: u64 = 2 * RESET;
 /// The charge for a refused stream. A client that does not know the limit yet may cause a thousand at once.
 const REFUSED: u64 = 256;
 /// If a stream was open for at least this time, its reset is free. A gateway may reset the calls of all its clients at
 /// once, when we stall.
-const PATIENCE: Duration = Duration::from_millis(100);
+const RAPID_RESET_WINDOW: Duration = Duration::from_millis(100);
 /// Maximum number of pings that are too early, until we send a response.
 const STRIKES: u8 = 2;
 
@@ -55,9 +55,9 @@ impl FloodGuard {
 
     /// Checks a received frame. It fails if the frame is part of a flood.
     pub(crate) fn received(&mut self, head: Head, now: Instant) -> Result<(), ConnectionFault> {
-        let says_something = head.kind == HEADERS || (head.kind == DATA && head.len > 0);
-        if !says_something {
-            self.owe((HEADER + head.len) as u64, now)?;
+        let has_content = head.kind == HEADERS || (head.kind == DATA && head.len > 0);
+        if !has_content {
+            self.charge((HEADER + head.len) as u64, now)?;
         }
         if head.kind == PING && !head.has(ACK) {
             let is_early = self.last_ping.is_some_and(|last| now < last + self.pings_apart);
@@ -73,19 +73,19 @@ impl FloodGuard {
 
     /// Charges a stream that was refused because too many are open.
     pub(crate) fn refused(&mut self, now: Instant) -> Result<(), ConnectionFault> {
-        self.owe(REFUSED, now)
+        self.charge(REFUSED, now)
     }
 
     /// Charges a stream that the client has reset `after` this time. Its RST_STREAM frame was already charged.
-    pub(crate) fn given_up(&mut self, after: Duration, now: Instant) -> Result<(), ConnectionFault> {
-        if after < PATIENCE {
-            return self.owe(AT_ONCE, now);
+    pub(crate) fn client_reset(&mut self, after: Duration, now: Instant) -> Result<(), ConnectionFault> {
+        if after < RAPID_RESET_WINDOW {
+            return self.charge(RAPID_RESET_COST, now);
         }
         self.unanswered = self.unanswered.saturating_sub(RESET);
         Ok(())
     }
 
-    fn owe(&mut self, bytes: u64, now: Instant) -> Result<(), ConnectionFault> {
+    fn charge(&mut self, bytes: u64, now: Instant) -> Result<(), ConnectionFault> {
         self.unanswered += bytes;
         if self.unanswered > BUCKET {
             let forgiven =
@@ -146,13 +146,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_for_answers_may_give_them_up() {
-        for (after, is_borne) in [(Duration::ZERO, false), (PATIENCE, true)] {
+        for (after, is_borne) in [(Duration::ZERO, false), (RAPID_RESET_WINDOW, true)] {
             let now = Instant::now();
             let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
             let goes_on = (0..100_000).all(|_| {
                 // The response head was already sent.
                 flood_guard.sent(head(HEADERS, 0, 12));
-                flood_guard.received(head(3, 0, 4), now).is_ok() && flood_guard.given_up(after, now).is_ok()
+                flood_guard.received(head(3, 0, 4), now).is_ok() && flood_guard.client_reset(after, now).is_ok()
             });
             assert_eq!(goes_on, is_borne, "after {after:?}");
         }

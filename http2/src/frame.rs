@@ -9,7 +9,7 @@ pub(crate) const HEADER: usize = 9;
 /// Maximum length of a payload. Every peer must accept it, and we accept no more.
 pub(crate) const PAYLOAD_MAX: usize = 16 << 10;
 /// The largest window, and the highest stream ID.
-pub(crate) const MOST: u32 = (1 << 31) - 1;
+pub(crate) const U31_MAX: u32 = (1 << 31) - 1;
 /// The initial window of a connection and its streams.
 pub(crate) const FIRST_WINDOW: u32 = (64 << 10) - 1;
 
@@ -111,7 +111,7 @@ impl Head {
     /// Reads the head at the start of these bytes; `None` if it is incomplete.
     pub(crate) fn read(bytes: &[u8]) -> Option<Head> {
         let [a, b, c, kind, flags, d, e, f, g] = *bytes.first_chunk::<HEADER>()?;
-        let stream = u32::from_be_bytes([d, e, f, g]) & MOST;
+        let stream = u32::from_be_bytes([d, e, f, g]) & U31_MAX;
         Some(Head { len: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream })
     }
 

@@ -21,32 +21,32 @@ const JOINED: usize = 4 << 10;
 
 /// The body of a request or a response. Dropping it means that the rest is not needed.
 #[derive(Debug, Default)]
-pub struct IncomingBody(Kind);
+pub struct IncomingBody(BodyKind);
 
 #[derive(Debug, Default)]
-enum Kind {
+enum BodyKind {
     #[default]
     Empty,
     Whole(Bytes),
-    Coming(Arc<Inbox>),
+    Streaming(Arc<Inbox>),
 }
 
 impl IncomingBody {
     /// Creates a body whose data has completely arrived.
     pub(crate) fn whole(data: Bytes) -> IncomingBody {
-        IncomingBody(if data.is_empty() { Kind::Empty } else { Kind::Whole(data) })
+        IncomingBody(if data.is_empty() { BodyKind::Empty } else { BodyKind::Whole(data) })
     }
 
     pub(crate) fn coming(inbox: Arc<Inbox>) -> IncomingBody {
-        IncomingBody(Kind::Coming(inbox))
+        IncomingBody(BodyKind::Streaming(inbox))
     }
 
     /// The data, if it has completely arrived in one piece and there are no trailers.
     pub fn into_whole(mut self) -> Result<Bytes, IncomingBody> {
         match &mut self.0 {
-            Kind::Empty => Ok(Bytes::new()),
-            Kind::Whole(data) => Ok(std::mem::take(data)),
-            Kind::Coming(inbox) => {
+            BodyKind::Empty => Ok(Bytes::new()),
+            BodyKind::Whole(data) => Ok(std::mem::take(data)),
+            BodyKind::Streaming(inbox) => {
                 let mut state = inbox.state.lock();
                 let is_whole = state.end == Some(Ok(())) && state.trailers.is_none() && state.pieces.len() <= 1;
                 let data = is_whole.then(|| inbox.take_all(&mut state));
@@ -58,7 +58,7 @@ impl IncomingBody {
 
     /// The data and the trailers, if both have arrived and the data is at most one piece.
     pub fn into_short(self) -> Result<(Bytes, HeaderMap), IncomingBody> {
-        if let Kind::Coming(inbox) = &self.0 {
+        if let BodyKind::Streaming(inbox) = &self.0 {
             let mut state = inbox.state.lock();
             if state.pieces.len() <= 1
                 && let Some(trailers) = state.trailers.take()
@@ -72,9 +72,9 @@ impl IncomingBody {
     /// Number of bytes that have arrived and were not read.
     pub fn unread(&self) -> usize {
         match &self.0 {
-            Kind::Empty => 0,
-            Kind::Whole(data) => data.len(),
-            Kind::Coming(inbox) => inbox.state.lock().unread,
+            BodyKind::Empty => 0,
+            BodyKind::Whole(data) => data.len(),
+            BodyKind::Streaming(inbox) => inbox.state.lock().unread,
         }
     }
 
@@ -82,7 +82,7 @@ impl IncomingBody {
     /// last opened.
     pub fn window_used(&self) -> usize {
         match &self.0 {
-            Kind::Coming(inbox) => {
+            BodyKind::Streaming(inbox) => {
                 let state = inbox.state.lock();
                 state.unread + state.read
             }
@@ -93,7 +93,7 @@ impl IncomingBody {
 
 impl Drop for IncomingBody {
     fn drop(&mut self) {
-        if let Kind::Coming(inbox) = &self.0 {
+        if let BodyKind::Streaming(inbox) = &self.0 {
             inbox.drop_reader();
         }
     }
@@ -105,9 +105,9 @@ impl Body for IncomingBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match &self.0 {
-            Kind::Coming(inbox) => inbox.poll_frame(cx),
+            BodyKind::Streaming(inbox) => inbox.poll_frame(cx),
             _ => match std::mem::take(&mut self.0) {
-                Kind::Whole(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
+                BodyKind::Whole(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
                 _ => Poll::Ready(None),
             },
         }
@@ -115,17 +115,17 @@ impl Body for IncomingBody {
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            Kind::Empty => true,
-            Kind::Whole(_) => false,
-            Kind::Coming(inbox) => inbox.state.lock().is_over(),
+            BodyKind::Empty => true,
+            BodyKind::Whole(_) => false,
+            BodyKind::Streaming(inbox) => inbox.state.lock().is_over(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Kind::Empty => SizeHint::with_exact(0),
-            Kind::Whole(data) => SizeHint::with_exact(data.len() as u64),
-            Kind::Coming(_) => SizeHint::default(),
+            BodyKind::Empty => SizeHint::with_exact(0),
+            BodyKind::Whole(data) => SizeHint::with_exact(data.len() as u64),
+            BodyKind::Streaming(_) => SizeHint::default(),
         }
     }
 }
@@ -148,7 +148,7 @@ impl UnacknowledgedBytes {
 /// The data of a stream that has arrived and was not read yet.
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    state: Mutex<State>,
+    state: Mutex<InboxState>,
     /// The count of the whole connection.
     read: Arc<UnacknowledgedBytes>,
     /// When this number of bytes was read, the connection is woken to open a window.
@@ -157,7 +157,7 @@ pub(crate) struct Inbox {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct InboxState {
     head: Option<http::response::Parts>,
     pieces: std::collections::VecDeque<Bytes>,
     unread: usize,
@@ -172,7 +172,7 @@ struct State {
     stream: Option<Waker>,
 }
 
-impl State {
+impl InboxState {
     fn is_over(&self) -> bool {
         self.end == Some(Ok(())) && self.pieces.is_empty() && self.trailers.is_none()
     }
@@ -189,7 +189,7 @@ impl Inbox {
     }
 
     /// Takes the data. There must be at most one piece.
-    fn take_all(&self, state: &mut State) -> Bytes {
+    fn take_all(&self, state: &mut InboxState) -> Bytes {
         let data = state.pieces.pop_front().unwrap_or_default();
         state.unread = 0;
         self.read.add(data.len());
@@ -261,7 +261,7 @@ impl Inbox {
     }
 
     /// Changes the state and wakes the reader.
-    fn put(&self, change: impl FnOnce(&mut State)) {
+    fn put(&self, change: impl FnOnce(&mut InboxState)) {
         let mut state = self.state.lock();
         change(&mut state);
         let reader = state.reader.take();

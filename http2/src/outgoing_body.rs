@@ -22,9 +22,9 @@ pub(crate) enum SendProgress<E> {
     /// The body must produce more data, or the peer must open the stream's window.
     Waits,
     /// The peer must open the connection's window.
-    Starves,
+    WindowExhausted,
     /// There is more data to write. Call again when this stream has its next turn.
-    GoesOn,
+    Yield,
     /// The whole body is written.
     Over,
     /// The body has failed.
@@ -47,7 +47,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
     ) -> SendProgress<B::Error> {
         loop {
             if wire.is_full() {
-                return SendProgress::GoesOn;
+                return SendProgress::Yield;
             }
             if self.rest.is_empty() {
                 // Take one piece even if the window is closed, because the end of the body needs no window.
@@ -71,7 +71,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
             }
             let room = wire.room(*window);
             if room == 0 {
-                return if wire.is_starved() { SendProgress::Starves } else { SendProgress::Waits };
+                return if wire.is_starved() { SendProgress::WindowExhausted } else { SendProgress::Waits };
             }
             let piece = self.rest.split_to(room.min(self.rest.len()));
             let is_last = self.rest.is_empty() && self.body.is_end_stream();

@@ -63,7 +63,7 @@ impl Output {
         self.len() >= FULL
     }
 
-    pub(crate) fn is_stuffed(&self) -> bool {
+    pub(crate) fn is_overfull(&self) -> bool {
         self.len() >= STUFFED
     }
 

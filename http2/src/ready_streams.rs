@@ -19,18 +19,18 @@ use parking_lot::Mutex;
 /// The slots of a connection.
 #[derive(Default)]
 pub(crate) struct ReadyStreams {
-    shared: Arc<Shared>,
-    places: Vec<Arc<StreamWaker>>,
+    shared: Arc<WakeQueue>,
+    wakers: Vec<Arc<StreamWaker>>,
     /// Woken slots that wait for space in the output buffer.
-    resting: VecDeque<usize>,
+    waiting_for_output: VecDeque<usize>,
     /// Slots that wait for the connection's window.
-    starving: BTreeSet<usize>,
+    waiting_for_window: BTreeSet<usize>,
     /// The slot that was woken first when the connection's window was last opened.
-    fed: usize,
+    last_first_slot: usize,
 }
 
 #[derive(Default)]
-struct Shared {
+struct WakeQueue {
     woken: Mutex<VecDeque<usize>>,
     task: AtomicWaker,
 }
@@ -39,7 +39,7 @@ struct Shared {
 struct StreamWaker {
     index: usize,
     is_woken: AtomicBool,
-    shared: Arc<Shared>,
+    shared: Arc<WakeQueue>,
 }
 
 impl Wake for StreamWaker {
@@ -63,27 +63,30 @@ impl ReadyStreams {
 
     /// Returns the waker of a slot.
     pub(crate) fn waker(&mut self, index: usize) -> Waker {
-        while self.places.len() <= index {
+        while self.wakers.len() <= index {
             let slot =
-                StreamWaker { index: self.places.len(), is_woken: AtomicBool::new(false), shared: self.shared.clone() };
-            self.places.push(Arc::new(slot));
+                StreamWaker { index: self.wakers.len(), is_woken: AtomicBool::new(false), shared: self.shared.clone() };
+            self.wakers.push(Arc::new(slot));
         }
-        self.places[index].clone().into()
+        self.wakers[index].clone().into()
     }
 
     /// Makes a slot wait for the connection's window.
     pub(crate) fn wait_for_window(&mut self, index: usize) {
-        self.starving.insert(index);
+        self.waiting_for_window.insert(index);
     }
 
     /// Wakes all slots that wait for the connection's window. Each time, another slot comes first, because the first
     /// one may use the whole window.
-    pub(crate) fn feed(&mut self) {
-        let starving = std::mem::take(&mut self.starving);
-        let next = starving.range(self.fed + 1..).next().or(starving.first());
+    pub(crate) fn wake_window_waiters(&mut self) {
+        let waiting_for_window = std::mem::take(&mut self.waiting_for_window);
+        let next = waiting_for_window.range(self.last_first_slot + 1..).next().or(waiting_for_window.first());
         let Some(first) = next.copied() else { return };
-        self.fed = first;
-        starving.range(first..).chain(starving.range(..first)).for_each(|index| self.waker(*index).wake());
+        self.last_first_slot = first;
+        waiting_for_window
+            .range(first..)
+            .chain(waiting_for_window.range(..first))
+            .for_each(|index| self.waker(*index).wake());
     }
 
     /// Number of woken slots that do not wait for space.
@@ -93,17 +96,17 @@ impl ReadyStreams {
 
     /// Number of woken slots.
     pub(crate) fn len(&self) -> usize {
-        self.woken() + self.resting.len()
+        self.woken() + self.waiting_for_output.len()
     }
 
     /// Returns true if a slot waits for space. Until it is processed, waking it has no effect.
-    pub(crate) fn rests(&self, index: usize) -> bool {
-        self.resting.contains(&index)
+    pub(crate) fn waits_for_output(&self, index: usize) -> bool {
+        self.waiting_for_output.contains(&index)
     }
 
     /// The next slot to process. Slots that have waited for space come first.
     pub(crate) fn next(&mut self) -> Option<usize> {
-        let index = self.resting.pop_front().or_else(|| self.shared.woken.lock().pop_front())?;
+        let index = self.waiting_for_output.pop_front().or_else(|| self.shared.woken.lock().pop_front())?;
         Some(self.begin(index))
     }
 
@@ -114,12 +117,12 @@ impl ReadyStreams {
         if needs_none(index) {
             return Some(self.begin(index));
         }
-        self.resting.push_back(index);
+        self.waiting_for_output.push_back(index);
         None
     }
 
     fn begin(&mut self, index: usize) -> usize {
-        self.places[index].is_woken.swap(false, Ordering::AcqRel);
+        self.wakers[index].is_woken.swap(false, Ordering::AcqRel);
         index
     }
 }

@@ -24,7 +24,7 @@ use tokio::{
 use crate::{
     Error, IncomingBody, Reason,
     flood_guard::FloodGuard,
-    frame::{MOST, setting},
+    frame::{U31_MAX, setting},
     hpack::Fields,
     incoming_body::Inbox,
     outgoing_body::{OutgoingBody, SendProgress},
@@ -36,12 +36,12 @@ use crate::{
 /// Maximum number of frames that are processed before the output is written.
 const FRAMES_AT_ONCE: usize = 128;
 /// Number of reset streams to remember, because the client may not know yet that they were reset.
-const FORGOTTEN: usize = 256;
+const RECENTLY_RESET_MAX: usize = 256;
 /// Maximum number of streams of which only the head has arrived. Further streams are refused. Normal calls send their
 /// first message together with the head, but a client can open streams without a message at almost no cost.
 const HEADS_MAX: usize = 1000;
 /// The time that a client has to receive the reason for the end of its connection.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The limits and settings for a client.
 #[derive(Clone, Debug)]
@@ -87,7 +87,7 @@ pub struct Connection<S, H, F, B> {
     /// The highest stream that was started.
     latest: u32,
     /// Streams that we have reset before the client ended them. Frames that still arrive for them are not an error.
-    forgotten: VecDeque<u32>,
+    recently_reset: VecDeque<u32>,
     state: ConnectionState,
 }
 
@@ -98,9 +98,9 @@ impl<S, H, F, B> Unpin for Connection<S, H, F, B> {}
 enum ConnectionState {
     Open,
     /// We have announced the end of the connection. Requests that the client has already sent are still accepted.
-    Leaving,
+    GoingAway,
     /// Only the open streams continue.
-    Left,
+    Draining,
     /// The connection has failed. The client can receive the reason until the timer ends.
     Failed(Pin<Box<Sleep>>, &'static str),
 }
@@ -110,7 +110,7 @@ struct Stream<F, B> {
     began: Instant,
     /// True for a HEAD request, which gets a response without a body.
     is_head: bool,
-    answer: ResponseState<F, B>,
+    response: ResponseState<F, B>,
     /// Number of bytes that the client accepts.
     window: i64,
     /// Number of bytes that the client may still send.
@@ -175,7 +175,7 @@ where
             heads: 0,
             has_gathered: false,
             latest: 0,
-            forgotten: VecDeque::new(),
+            recently_reset: VecDeque::new(),
             state: ConnectionState::Open,
         }
     }
@@ -185,9 +185,9 @@ where
         if let ConnectionState::Open = self.state {
             // Requests that the client sends before it receives this still count. The reply to a ping shows that the
             // client has received it.
-            self.wire.go_away(MOST, ConnectionFault(Reason::NO_ERROR, ""));
+            self.wire.go_away(U31_MAX, ConnectionFault(Reason::NO_ERROR, ""));
             self.wire.ping();
-            self.state = ConnectionState::Leaving;
+            self.state = ConnectionState::GoingAway;
         }
     }
 
@@ -195,7 +195,7 @@ where
         if !matches!(self.state, ConnectionState::Failed(..)) {
             self.wire.go_away(self.latest, fault);
             self.end_streams(fault.1);
-            self.state = ConnectionState::Failed(Box::pin(tokio::time::sleep(LAST_WORDS)), fault.1);
+            self.state = ConnectionState::Failed(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)), fault.1);
         }
     }
 
@@ -208,9 +208,9 @@ where
     /// Removes a stream. If its request has not completely arrived, the body ends with the error.
     fn remove(&mut self, id: u32, error: Error) {
         let Some(stream) = self.streams.remove(id) else { return };
-        self.making -= usize::from(matches!(stream.answer, ResponseState::Making(..)));
+        self.making -= usize::from(matches!(stream.response, ResponseState::Making(..)));
         self.heads -= usize::from(stream.is_head_only);
-        match (stream.inbox, stream.answer) {
+        match (stream.inbox, stream.response) {
             // The handler was not called, so the body has no reader.
             (Some(inbox), ResponseState::Due(_)) => inbox.drop_reader(),
             (Some(inbox), _) => inbox.put_end(Err(error)),
@@ -222,15 +222,15 @@ where
     /// Resets a stream.
     fn reset(&mut self, id: u32, reason: Reason) {
         self.wire.reset(id, reason);
-        self.forget(id);
+        self.remember_reset(id);
         self.remove(id, Error::Reset(reason));
     }
 
-    fn forget(&mut self, id: u32) {
-        if self.forgotten.len() == FORGOTTEN {
-            self.forgotten.pop_front();
+    fn remember_reset(&mut self, id: u32) {
+        if self.recently_reset.len() == RECENTLY_RESET_MAX {
+            self.recently_reset.pop_front();
         }
-        self.forgotten.push_back(id);
+        self.recently_reset.push_back(id);
     }
 
     fn event(&mut self, event: Event) -> Result<(), ConnectionFault> {
@@ -243,7 +243,7 @@ where
                 if let Some(open) = slot.and_then(|slot| self.streams.get(slot))
                     && let Some(flood_guard) = self.wire.flood_guard()
                 {
-                    flood_guard.given_up(now - open.began, now)?;
+                    flood_guard.client_reset(now - open.began, now)?;
                 }
                 self.remove(stream, Error::Reset(reason));
             }
@@ -256,9 +256,9 @@ where
                 let Some(slot) = self.streams.slot(stream) else { return Ok(()) };
                 let open = self.streams.get(slot).expect("the slot has a stream");
                 open.window += i64::from(by);
-                if open.window > i64::from(MOST) {
+                if open.window > i64::from(U31_MAX) {
                     self.reset(stream, Reason::FLOW_CONTROL_ERROR);
-                } else if let ResponseState::Sending(_) = open.answer {
+                } else if let ResponseState::Sending(_) = open.response {
                     self.ready_streams.waker(slot).wake();
                 }
             }
@@ -266,20 +266,20 @@ where
             Event::Windows { by } => {
                 for (slot, stream) in self.streams.iter_mut() {
                     stream.window += by;
-                    if stream.window > i64::from(MOST) {
+                    if stream.window > i64::from(U31_MAX) {
                         return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                     }
                     self.ready_streams.waker(slot).wake();
                 }
             }
-            Event::Room => self.ready_streams.feed(),
+            Event::Room => self.ready_streams.wake_window_waiters(),
             // This concerns only streams that a server starts. The client ends the connection when it has its
             // responses.
             Event::GoAway { .. } => {}
             Event::Pong => {
-                if let ConnectionState::Leaving = self.state {
+                if let ConnectionState::GoingAway = self.state {
                     self.wire.go_away(self.latest, ConnectionFault(Reason::NO_ERROR, ""));
-                    self.state = ConnectionState::Left;
+                    self.state = ConnectionState::Draining;
                 }
             }
         }
@@ -288,7 +288,7 @@ where
 
     /// A frame for a stream that was never started is an error, unless we accept no more streams.
     fn is_known(&self, id: u32) -> Result<(), ConnectionFault> {
-        match id > self.latest && !matches!(self.state, ConnectionState::Left) || id.is_multiple_of(2) {
+        match id > self.latest && !matches!(self.state, ConnectionState::Draining) || id.is_multiple_of(2) {
             true => Err(ConnectionFault(Reason::PROTOCOL_ERROR, "frame on an idle stream")),
             false => Ok(()),
         }
@@ -305,14 +305,14 @@ where
                     stream.is_receiving = false;
                     self.heads -= usize::from(std::mem::take(&mut stream.is_head_only));
                     self.inbox(slot).put_trailers(trailers);
-                    self.ask(slot);
+                    self.call_handler(slot);
                     self.work_soon(slot);
                 }
                 _ => self.reset(id, Reason::PROTOCOL_ERROR),
             }
             return Ok(());
         }
-        if self.forgotten.contains(&id) {
+        if self.recently_reset.contains(&id) {
             return Ok(());
         }
         if id.is_multiple_of(2) {
@@ -321,7 +321,7 @@ where
         if id <= self.latest {
             return Err(ConnectionFault(Reason::STREAM_CLOSED, "HEADERS frame on a closed stream"));
         }
-        if let ConnectionState::Left = self.state {
+        if let ConnectionState::Draining = self.state {
             return Ok(());
         }
         self.latest = id;
@@ -364,7 +364,7 @@ where
             headers.get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
         };
         let is_expecting = is_receiving && expects(request.headers());
-        let answer = match whole {
+        let response = match whole {
             Some(data) => self.make(request.map(|()| IncomingBody::whole(data))),
             None => ResponseState::Due(Box::new(UnansweredRequest { request, data: Bytes::new() })),
         };
@@ -373,7 +373,7 @@ where
             id,
             began,
             is_head,
-            answer,
+            response,
             window,
             receive_window,
             due,
@@ -396,7 +396,7 @@ where
         let Some(slot) = self.streams.slot(id) else {
             // The data is not read, so count it for the connection's window.
             self.wire.read().add(data.len());
-            if !self.forgotten.contains(&id) {
+            if !self.recently_reset.contains(&id) {
                 self.wire.reset(id, Reason::STREAM_CLOSED);
             }
             return Ok(());
@@ -427,7 +427,7 @@ where
             stream.receive_window += (len - data.len()) as i64;
             self.wire.open_window(id, len - data.len());
         }
-        match &mut stream.answer {
+        match &mut stream.response {
             ResponseState::Due(due) if stream.inbox.is_none() && (due.data.is_empty() || data.is_empty()) => {
                 if !data.is_empty() {
                     due.data = data;
@@ -437,16 +437,16 @@ where
         }
         if is_last {
             // The handler may have waited only for this.
-            self.ask(slot);
+            self.call_handler(slot);
             self.work_soon(slot);
         }
         Ok(())
     }
 
     /// Calls the handler, if this was not done yet. Returns false otherwise.
-    fn ask(&mut self, slot: usize) -> bool {
+    fn call_handler(&mut self, slot: usize) -> bool {
         let Some(stream) = self.streams.get(slot) else { return false };
-        let ResponseState::Due(due) = &mut stream.answer else { return false };
+        let ResponseState::Due(due) = &mut stream.response else { return false };
         let request = std::mem::take(&mut due.request);
         let body = if stream.inbox.is_none() && !stream.is_receiving {
             let data = std::mem::take(&mut due.data);
@@ -455,8 +455,8 @@ where
         } else {
             IncomingBody::coming(self.inbox(slot).clone())
         };
-        let answer = self.make(request.map(|()| body));
-        self.streams.get(slot).expect("the slot has a stream").answer = answer;
+        let response = self.make(request.map(|()| body));
+        self.streams.get(slot).expect("the slot has a stream").response = response;
         true
     }
 
@@ -472,7 +472,7 @@ where
         stream.inbox.get_or_insert_with(|| {
             let inbox = Inbox::new(wire.read().clone(), wire.stream_step(), wire.connection_step());
             inbox.belongs_to(ready_streams.waker(slot));
-            if let ResponseState::Due(due) = &mut stream.answer {
+            if let ResponseState::Due(due) = &mut stream.response {
                 inbox.put_data(std::mem::take(&mut due.data), false);
             }
             Arc::new(inbox)
@@ -482,7 +482,7 @@ where
     /// Does the pending work of a slot at once. If the output buffer is full, or if the slot waits for space, the work
     /// is done in the slot's turn.
     fn work_soon(&mut self, slot: usize) {
-        match self.wire.is_full() || self.ready_streams.rests(slot) {
+        match self.wire.is_full() || self.ready_streams.waits_for_output(slot) {
             true => self.ready_streams.waker(slot).wake(),
             false => self.work(slot),
         }
@@ -502,7 +502,7 @@ where
         }
         loop {
             let id = stream.id;
-            match &mut stream.answer {
+            match &mut stream.response {
                 ResponseState::Due(_) => return,
                 ResponseState::Making(making, has_begun) => {
                     *has_begun = true;
@@ -525,16 +525,16 @@ where
                     }
                     let is_last = is_empty || stream.is_head;
                     wire.write_response(id, head.status, &head.headers, is_last);
-                    stream.answer =
+                    stream.response =
                         if is_last { ResponseState::Sent } else { ResponseState::Sending(OutgoingBody::new(body)) };
                 }
                 ResponseState::Sending(sending) => {
                     let sent = catch_unwind(AssertUnwindSafe(|| sending.poll(id, &mut stream.window, wire, cx)));
                     match sent {
                         Ok(SendProgress::Waits) => return,
-                        Ok(SendProgress::Starves) => return self.ready_streams.wait_for_window(slot),
-                        Ok(SendProgress::GoesOn) => return waker.wake(),
-                        Ok(SendProgress::Over) => stream.answer = ResponseState::Sent,
+                        Ok(SendProgress::WindowExhausted) => return self.ready_streams.wait_for_window(slot),
+                        Ok(SendProgress::Yield) => return waker.wake(),
+                        Ok(SendProgress::Over) => stream.response = ResponseState::Sent,
                         Ok(SendProgress::Failed(_)) | Err(_) => return self.reset(id, Reason::INTERNAL_ERROR),
                     }
                 }
@@ -555,26 +555,26 @@ where
 
     /// Does the pending work of all slots that are woken now. Returns false if there were none. While the output buffer
     /// is full, only handlers that have already started are polled.
-    fn take_turns(&mut self) -> bool {
-        let mut has_moved = false;
+    fn poll_ready_streams(&mut self) -> bool {
+        let mut made_progress = false;
         let count = if self.wire.is_full() { self.ready_streams.woken() } else { self.ready_streams.len() };
         for _ in 0..count {
             let Connection { wire, streams, ready_streams, .. } = self;
             let has_begun =
-                |slot| matches!(streams.get(slot), Some(Stream { answer: ResponseState::Making(_, true), .. }));
+                |slot| matches!(streams.get(slot), Some(Stream { response: ResponseState::Making(_, true), .. }));
             let next = if wire.is_full() { ready_streams.next_without_room(has_begun) } else { ready_streams.next() };
             if let Some(slot) = next {
                 self.work(slot);
-                has_moved = true;
+                made_progress = true;
             }
         }
-        has_moved
+        made_progress
     }
 
     /// Processes received frames. Returns false if there were none.
-    fn work_off(&mut self) -> bool {
+    fn process_frames(&mut self) -> bool {
         for count in 0..FRAMES_AT_ONCE {
-            if self.wire.is_stuffed() || matches!(self.state, ConnectionState::Failed(..)) {
+            if self.wire.is_overfull() || matches!(self.state, ConnectionState::Failed(..)) {
                 return count > 0;
             }
             let event = match self.wire.next() {
@@ -605,7 +605,7 @@ where
         this.wire.poll_alive(true, cx)?;
         let mut has_gathered = std::mem::take(&mut this.has_gathered);
         if has_gathered {
-            this.take_turns();
+            this.poll_ready_streams();
         }
         loop {
             if !has_gathered && this.making > 0 && this.wire.has_little_to_write() {
@@ -618,38 +618,40 @@ where
             has_gathered = false;
             let is_written = this.wire.poll_write(cx)?.is_ready();
             match &mut this.state {
-                ConnectionState::Failed(last_words, text) => {
+                ConnectionState::Failed(goaway_timer, text) => {
                     if !is_written {
-                        ready!(last_words.as_mut().poll(cx));
+                        ready!(goaway_timer.as_mut().poll(cx));
                     }
                     let text = *text;
                     let _ = ready!(this.wire.poll_shutdown(cx));
                     return Poll::Ready(Err(io::Error::other(text)));
                 }
-                ConnectionState::Left if is_written && this.streams.len() == 0 => return this.wire.poll_shutdown(cx),
+                ConnectionState::Draining if is_written && this.streams.len() == 0 => {
+                    return this.wire.poll_shutdown(cx);
+                }
                 _ => {}
             }
-            let mut has_moved = this.work_off();
+            let mut made_progress = this.process_frames();
             while let Some(slot) = this.due.pop_front() {
-                if this.ask(slot) {
+                if this.call_handler(slot) {
                     this.work_soon(slot);
                 }
             }
-            if !has_moved && !this.wire.is_stuffed() {
+            if !made_progress && !this.wire.is_overfull() {
                 match this.wire.poll_read(cx) {
                     Poll::Ready(Ok(0)) => return Poll::Ready(Ok(())),
-                    Poll::Ready(Ok(_)) => has_moved = true,
+                    Poll::Ready(Ok(_)) => made_progress = true,
                     Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                     Poll::Pending => {}
                 }
             }
-            has_moved |= this.take_turns();
+            made_progress |= this.poll_ready_streams();
             this.wire.open_windows();
-            if has_moved && this.wire.gives_way() {
+            if made_progress && this.wire.should_yield() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            if !has_moved && (!is_written || this.wire.has_written_all()) {
+            if !made_progress && (!is_written || this.wire.has_written_all()) {
                 this.wire.rest(cx)?;
                 return Poll::Pending;
             }

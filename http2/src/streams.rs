@@ -4,7 +4,7 @@ use foldhash::HashMap;
 
 /// Stores a value for each stream.
 pub(crate) struct Streams<T> {
-    places: Vec<Option<T>>,
+    slots: Vec<Option<T>>,
     free: Vec<usize>,
     by_id: HashMap<u32, usize>,
 }
@@ -12,7 +12,7 @@ pub(crate) struct Streams<T> {
 impl<T> Streams<T> {
     /// Creates a map whose first `reserved` slots are never used for streams.
     pub(crate) fn new(reserved: usize) -> Streams<T> {
-        Streams { places: (0..reserved).map(|_| None).collect(), free: Vec::new(), by_id: HashMap::default() }
+        Streams { slots: (0..reserved).map(|_| None).collect(), free: Vec::new(), by_id: HashMap::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -21,10 +21,10 @@ impl<T> Streams<T> {
 
     pub(crate) fn insert(&mut self, id: u32, stream: T) -> usize {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.places.push(None);
-            self.places.len() - 1
+            self.slots.push(None);
+            self.slots.len() - 1
         });
-        self.places[slot] = Some(stream);
+        self.slots[slot] = Some(stream);
         self.by_id.insert(id, slot);
         slot
     }
@@ -34,17 +34,17 @@ impl<T> Streams<T> {
     }
 
     pub(crate) fn get(&mut self, slot: usize) -> Option<&mut T> {
-        self.places.get_mut(slot)?.as_mut()
+        self.slots.get_mut(slot)?.as_mut()
     }
 
     pub(crate) fn remove(&mut self, id: u32) -> Option<T> {
         let slot = self.by_id.remove(&id)?;
         self.free.push(slot);
-        self.places[slot].take()
+        self.slots[slot].take()
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (usize, &mut T)> {
-        self.places.iter_mut().enumerate().filter_map(|(slot, stream)| Some((slot, stream.as_mut()?)))
+        self.slots.iter_mut().enumerate().filter_map(|(slot, stream)| Some((slot, stream.as_mut()?)))
     }
 
     pub(crate) fn ids(&self) -> Vec<u32> {

@@ -21,8 +21,8 @@ use tokio::{
 use crate::{
     flood_guard::FloodGuard,
     frame::{
-        self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FIRST_WINDOW, GOAWAY, HEADER, HEADERS, Head, MOST,
-        PADDED, PAYLOAD_MAX, PING, PRIORITY, PUSH_PROMISE, RST_STREAM, Reason, SETTINGS, WINDOW_UPDATE, WITH_PRIORITY,
+        self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FIRST_WINDOW, GOAWAY, HEADER, HEADERS, Head, PADDED,
+        PAYLOAD_MAX, PING, PRIORITY, PUSH_PROMISE, RST_STREAM, Reason, SETTINGS, U31_MAX, WINDOW_UPDATE, WITH_PRIORITY,
         setting,
     },
     hpack::{Decoder, Encoder, Fields},
@@ -39,7 +39,7 @@ const SENT_MAX: usize = 64 << 10;
 
 /// After this number of bytes read and written, the connection lets other tasks run on its thread. It is about as much
 /// as one write. Without this limit, a peer that takes data as fast as we write it would occupy the thread.
-const TURN: usize = 100 << 10;
+const YIELD_BYTES: usize = 100 << 10;
 
 /// Output below this size waits briefly for more, because a system call costs as much as copying this number of bytes.
 const LITTLE: usize = 8 << 10;
@@ -90,7 +90,7 @@ pub(crate) struct Options {
 
 /// The settings of the peer.
 #[derive(Debug)]
-struct Peer {
+struct PeerSettings {
     window: u32,
     payload_max: usize,
     streams_max: u32,
@@ -116,8 +116,8 @@ pub(crate) struct Wire<S> {
     encoder: Encoder,
     /// A reused buffer for encoding header blocks.
     block: Vec<u8>,
-    coming: Option<PartialHeaderBlock>,
-    peer: Peer,
+    partial_block: Option<PartialHeaderBlock>,
+    peer: PeerSettings,
     has_settings: bool,
     /// Number of bytes that the peer accepts on all streams together.
     window: i64,
@@ -153,8 +153,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             decoder: Decoder::default(),
             encoder: Encoder::default(),
             block: Vec::new(),
-            coming: None,
-            peer: Peer { window: FIRST_WINDOW, payload_max: PAYLOAD_MAX, streams_max: u32::MAX },
+            partial_block: None,
+            peer: PeerSettings { window: FIRST_WINDOW, payload_max: PAYLOAD_MAX, streams_max: u32::MAX },
             has_settings: false,
             window: i64::from(FIRST_WINDOW),
             receive_window: i64::from(FIRST_WINDOW),
@@ -210,8 +210,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Returns true if nothing more should be read either.
-    pub(crate) fn is_stuffed(&self) -> bool {
-        self.output.is_stuffed()
+    pub(crate) fn is_overfull(&self) -> bool {
+        self.output.is_overfull()
     }
 
     pub(crate) fn has_written_all(&self) -> bool {
@@ -230,10 +230,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
-        match &self.coming {
+        match &self.partial_block {
             // If a header block is incomplete, wake up at its deadline.
-            Some(coming) if self.alarm.deadline() > coming.until => {
-                self.alarm.as_mut().reset(coming.until);
+            Some(partial_block) if self.alarm.deadline() > partial_block.until => {
+                self.alarm.as_mut().reset(partial_block.until);
                 self.poll_alive(true, cx)
             }
             _ => Ok(()),
@@ -260,38 +260,38 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Returns true if other tasks should run now. Then the count for the next turn starts at 0.
-    pub(crate) fn gives_way(&mut self) -> bool {
-        let gives_way = self.moved >= TURN || !coop::has_budget_remaining();
-        if gives_way {
+    pub(crate) fn should_yield(&mut self) -> bool {
+        let should_yield = self.moved >= YIELD_BYTES || !coop::has_budget_remaining();
+        if should_yield {
             self.moved = 0;
         }
-        gives_way
+        should_yield
     }
 
     pub(crate) fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
-    /// Checks if the peer is alive. If nothing was received for the interval and `may_ask` is true, a ping is sent. It
+    /// Checks if the peer is alive. If nothing was received for the interval and `may_ping` is true, a ping is sent. It
     /// fails if nothing arrives within the timeout after a ping.
-    pub(crate) fn poll_alive(&mut self, may_ask: bool, cx: &mut Context<'_>) -> io::Result<()> {
+    pub(crate) fn poll_alive(&mut self, may_ping: bool, cx: &mut Context<'_>) -> io::Result<()> {
         while self.alarm.as_mut().poll(cx).is_ready() {
             let Options { keepalive_interval: interval, keepalive_timeout: timeout, .. } = self.options;
             let now = Instant::now();
-            if self.coming.as_ref().is_some_and(|coming| now >= coming.until) {
+            if self.partial_block.as_ref().is_some_and(|partial_block| now >= partial_block.until) {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the end of a header block"));
             }
             let silent = now - self.now;
             let wait = match self.unanswered_ping {
                 Some(sent) if now - sent < timeout => timeout - (now - sent),
                 Some(_) => {
-                    self.look_for_answer(cx)?;
+                    self.check_for_pong(cx)?;
                     interval
                 }
                 None if silent < interval => interval - silent,
-                None if may_ask => {
+                None if may_ping => {
                     self.unanswered_ping = Some(now);
-                    self.write(PING, 0, 0, &ALIVE);
+                    self.write(PING, 0, 0, &KEEPALIVE_PAYLOAD);
                     timeout
                 }
                 None => interval,
@@ -303,8 +303,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Reads once more before the peer counts as dead. If this process was stopped or busy, the reply may already be in
     /// the socket.
-    fn look_for_answer(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let read = if self.is_stuffed() { Poll::Pending } else { self.poll_read(cx)? };
+    fn check_for_pong(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let read = if self.is_overfull() { Poll::Pending } else { self.poll_read(cx)? };
         match read {
             Poll::Ready(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             Poll::Ready(_) => Ok(()),
@@ -324,8 +324,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             if let Some(flood_guard) = &mut self.flood_guard {
                 flood_guard.received(head, self.now)?;
             }
-            let is_in_order = match &self.coming {
-                Some(coming) => head.kind == CONTINUATION && head.stream == coming.stream,
+            let is_in_order = match &self.partial_block {
+                Some(partial_block) => head.kind == CONTINUATION && head.stream == partial_block.stream,
                 None => head.kind != CONTINUATION,
             };
             let has_begun = std::mem::replace(&mut self.has_settings, true);
@@ -357,7 +357,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 let payload = self.input.split_to(len);
                 match payload.first_chunk::<4>().filter(|_| len == 5) {
                     None => Some(Event::Broken { stream, reason: Reason::FRAME_SIZE_ERROR }),
-                    Some(on) => is_on_itself(stream, *on),
+                    Some(on) => self_dependency(stream, *on),
                 }
             }
             RST_STREAM => Some(Event::Reset { stream, reason: Reason(u32::from_be_bytes(self.exactly(head)?)) }),
@@ -368,24 +368,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                         self.write(PING, ACK, 0, &payload);
                         None
                     }
-                    (true, ASKED) => Some(Event::Pong),
+                    (true, PING_PAYLOAD) => Some(Event::Pong),
                     (true, _) => None,
                 }
             }
             GOAWAY => {
                 let payload = self.input.split_to(len);
-                let last = u32::from_be_bytes(*payload.first_chunk().filter(|_| len >= 8).ok_or(WRONG_SIZE)?) & MOST;
+                let last = u32::from_be_bytes(*payload.first_chunk().filter(|_| len >= 8).ok_or(WRONG_SIZE)?) & U31_MAX;
                 Some(Event::GoAway { last })
             }
             WINDOW_UPDATE => {
-                let by = u32::from_be_bytes(self.exactly(head)?) & MOST;
+                let by = u32::from_be_bytes(self.exactly(head)?) & U31_MAX;
                 match stream {
                     0 if by == 0 => {
                         return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0"));
                     }
                     0 => {
                         self.window += i64::from(by);
-                        if self.window > i64::from(MOST) {
+                        if self.window > i64::from(U31_MAX) {
                             return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                         }
                         Some(Event::Room)
@@ -476,7 +476,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         let mut broken = None;
         if head.has(WITH_PRIORITY) {
             let on = *self.input.first_chunk::<4>().filter(|_| len >= 5).ok_or(WRONG_SIZE)?;
-            broken = is_on_itself(stream, on);
+            broken = self_dependency(stream, on);
             self.input.advance(5);
             len -= 5;
         }
@@ -487,7 +487,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             read.map_err(|_| UNREADABLE)?;
             return Ok(broken.or(Some(Event::Head { stream, fields, is_last })));
         }
-        self.coming = Some(PartialHeaderBlock {
+        self.partial_block = Some(PartialHeaderBlock {
             stream,
             is_last,
             block: self.input[..len].to_vec(),
@@ -498,16 +498,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     fn continuation(&mut self, head: Head) -> Result<Option<Event>, ConnectionFault> {
-        let mut coming = self.coming.take().ok_or(MALFORMED)?;
-        coming.block.extend_from_slice(&self.input.split_to(head.len));
-        if coming.block.len() > 2 * self.options.max_header_bytes {
+        let mut partial_block = self.partial_block.take().ok_or(MALFORMED)?;
+        partial_block.block.extend_from_slice(&self.input.split_to(head.len));
+        if partial_block.block.len() > 2 * self.options.max_header_bytes {
             return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "header block too large"));
         }
         if !head.has(END_HEADERS) {
-            self.coming = Some(coming);
+            self.partial_block = Some(partial_block);
             return Ok(None);
         }
-        let PartialHeaderBlock { stream, is_last, block, .. } = coming;
+        let PartialHeaderBlock { stream, is_last, block, .. } = partial_block;
         let mut fields = Fields::new(self.options.max_header_bytes);
         self.decoder.decode(&block, &mut fields).map_err(|_| UNREADABLE)?;
         Ok(Some(Event::Head { stream, fields, is_last }))
@@ -531,7 +531,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 setting::HEADER_TABLE_SIZE => self.encoder.limit(value as usize),
                 setting::ENABLE_PUSH if value > 1 => return Err(WRONG_SETTING),
                 setting::MAX_CONCURRENT_STREAMS => self.peer.streams_max = value,
-                setting::INITIAL_WINDOW_SIZE if value > MOST => {
+                setting::INITIAL_WINDOW_SIZE if value > U31_MAX => {
                     return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                 }
                 setting::INITIAL_WINDOW_SIZE => self.peer.window = value,
@@ -596,7 +596,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     /// Sends a ping. The reply, an [`Event::Pong`], arrives after the replies to everything that the peer has read
     /// before.
     pub(crate) fn ping(&mut self) {
-        self.write(PING, 0, 0, &ASKED);
+        self.write(PING, 0, 0, &PING_PAYLOAD);
     }
 
     /// Sends GOAWAY: no stream above `last` will be processed.
@@ -665,11 +665,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 const UNREADABLE: ConnectionFault = ConnectionFault(Reason::COMPRESSION_ERROR, "cannot decode the header block");
 const WRONG_SETTING: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "invalid SETTINGS value");
 /// The payload of keepalive pings, and that of other pings.
-const ALIVE: [u8; 8] = *b"forebay?";
-const ASKED: [u8; 8] = *b"forebay!";
+const KEEPALIVE_PAYLOAD: [u8; 8] = *b"forebay?";
+const PING_PAYLOAD: [u8; 8] = *b"forebay!";
 
 /// A stream that depends on itself is an error.
-fn is_on_itself(stream: u32, on: [u8; 4]) -> Option<Event> {
+fn self_dependency(stream: u32, on: [u8; 4]) -> Option<Event> {
     let reason = Reason::PROTOCOL_ERROR;
-    (u32::from_be_bytes(on) & MOST == stream).then_some(Event::Broken { stream, reason })
+    (u32::from_be_bytes(on) & U31_MAX == stream).then_some(Event::Broken { stream, reason })
 }

@@ -63,7 +63,7 @@ pub struct AdaptiveLimit {
     limit: f64,
     /// Indexed by the binary logarithm of the cost.
     classes: [CostClass; COST_CLASSES],
-    window: Window,
+    window: SampleWindow,
 }
 
 /// The latencies of requests with about the same cost.
@@ -81,7 +81,7 @@ const COST_CLASSES: usize = 20;
 
 /// The measurements since the last evaluation.
 #[derive(Debug, Default)]
-struct Window {
+struct SampleWindow {
     since: Option<Instant>,
     samples: u32,
     in_flight_max: u32,
@@ -98,7 +98,7 @@ impl AdaptiveLimit {
             gradient,
             limit: f64::from(gradient.initial),
             classes: Default::default(),
-            window: Window::default(),
+            window: SampleWindow::default(),
         }
     }
 
@@ -107,13 +107,13 @@ impl AdaptiveLimit {
         self.limit as u32
     }
 
-    /// Records the end of a request, and returns the limit if it has changed. `lasted` is the time since the request
+    /// Records the end of a request, and returns the limit if it has changed. `duration` is the time since the request
     /// was forwarded, `units` are [`crate::Cost::units`], and `in_flight` is the number of concurrent requests. Do not
     /// record watches, leases and compactions, because their latency does not depend on load.
     pub fn record(
         &mut self,
         now: Instant,
-        lasted: Duration,
+        duration: Duration,
         units: u64,
         in_flight: u32,
         outcome: Outcome,
@@ -127,7 +127,7 @@ impl AdaptiveLimit {
                 let class = (units / 64).checked_ilog2().unwrap_or(0) as usize;
                 let class = &mut self.classes[class.min(COST_CLASSES - 1)];
                 class.samples += 1;
-                class.nanos += lasted.as_nanos() as f64;
+                class.nanos += duration.as_nanos() as f64;
             }
             Outcome::Overloaded => window.overloaded = true,
         }
@@ -137,11 +137,11 @@ impl AdaptiveLimit {
         }
         let window = std::mem::take(&mut self.window);
         let before = self.limit();
-        self.turn(&window);
+        self.update(&window);
         (self.limit() != before).then(|| self.limit())
     }
 
-    fn turn(&mut self, window: &Window) {
+    fn update(&mut self, window: &SampleWindow) {
         let Gradient { min, max, tolerance, smoothing, long_windows, .. } = self.gradient;
         let bounded = |limit: f64| limit.clamp(f64::from(min), f64::from(max));
         if window.overloaded {
@@ -154,7 +154,7 @@ impl AdaptiveLimit {
         for class in self.classes.iter_mut().filter(|class| class.samples > 0) {
             let count = f64::from(class.samples);
             let short = (class.nanos / count).max(1.0);
-            class.turn(short, used_up, long_windows);
+            class.update(short, used_up, long_windows);
             ratios += count * short / class.long;
             samples += count;
         }
@@ -173,7 +173,7 @@ impl AdaptiveLimit {
 
 impl CostClass {
     /// Ends a window in which requests of this class took `short` on average.
-    fn turn(&mut self, short: f64, used_up: bool, long_windows: f64) {
+    fn update(&mut self, short: f64, used_up: bool, long_windows: f64) {
         (self.samples, self.nanos) = (0, 0.0);
         if self.long == 0.0 {
             self.long = short;
@@ -200,9 +200,9 @@ mod tests {
         for second in 1..=seconds {
             while now < from + Duration::from_secs(1) * second {
                 let in_flight = limit.limit();
-                let lasted = Duration::from_secs_f64(0.010 * (f64::from(in_flight) / capacity).max(1.0));
-                now += lasted / in_flight;
-                limit.record(now, lasted, 125, in_flight, Outcome::Served);
+                let duration = Duration::from_secs_f64(0.010 * (f64::from(in_flight) / capacity).max(1.0));
+                now += duration / in_flight;
+                limit.record(now, duration, 125, in_flight, Outcome::Served);
             }
             each_second.push(limit.limit());
         }

@@ -119,11 +119,11 @@ impl Cost {
             (_, Work::Write) => 1,
             _ => 0,
         };
-        let (written, told) = if writes > 0 { (request.bytes, u64::from(request.watchers)) } else { (0, 0) };
+        let (written, watchers) = if writes > 0 { (request.bytes, u64::from(request.watchers)) } else { (0, 0) };
         let reading = 125 + (u128::from(actual.bytes) * 1_000 / (64 << 10)) as u64;
-        let writing = writes * 1_000 + (u128::from(written) * 1_000 / (1 << 10)) as u64 + told * WATCHER_UNITS;
+        let writing = writes * 1_000 + (u128::from(written) * 1_000 / (1 << 10)) as u64 + watchers * WATCHER_UNITS;
         let load = actual.bytes.saturating_add(written);
-        let wide = load.div_ceil(SEAT_BYTES).max(1).saturating_add(told / SEAT_WATCHERS);
+        let wide = load.div_ceil(SEAT_BYTES).max(1).saturating_add(watchers / SEAT_WATCHERS);
         let seats = wide.min(u64::from(SEATS_MAX)) as u32;
         Cost { objects: actual.objects, load, units: reading.saturating_add(writing).saturating_add(walked), seats }
     }

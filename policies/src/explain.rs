@@ -150,13 +150,13 @@ impl Explanation<'_> {
             let alone = if per == 0 { Duration::ZERO } else { rate.time_for(per) };
             Some(format!("{what} {rate}, burst {burst} (one such request every {alone:?})"))
         };
-        let held = |bound: Option<u32>, what: &str| bound.map(|bound| format!("{bound} {what} at a time"));
+        let concurrent = |bound: Option<u32>, what: &str| bound.map(|bound| format!("{bound} {what} at a time"));
         let parts = [
             rate(limits.requests, limits.burst, 1, "requests"),
             rate(limits.load, limits.load_burst, self.cost.load, "load"),
-            held(limits.concurrency, "requests"),
-            held(limits.watches, "watches"),
-            held(limits.streams, "streams"),
+            concurrent(limits.concurrency, "requests"),
+            concurrent(limits.watches, "watches"),
+            concurrent(limits.streams, "streams"),
             limits.request_bytes.map(|bytes| format!("{bytes} per request")),
             limits.ops.map(|ops| format!("{ops} operations per txn")),
             limits.objects.map(|objects| format!("{objects} objects per range")),

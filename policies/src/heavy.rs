@@ -62,11 +62,11 @@ pub struct Row {
     pub last: Sums,
     /// Latencies of the requests in the last window, and of up to one window before it.
     pub latency: Latency,
-    parts: Parts,
+    parts: WindowParts,
     recent_latency: Latency,
     previous_latency: Latency,
     /// The number of parts that have ended for this row, modulo [`PARTS`].
-    turns: usize,
+    rotations: usize,
     key: u64,
     /// The row with the lowest weight is replaced. The weight is halved once a window, and a new row starts with
     /// that of the row it replaces.
@@ -88,9 +88,9 @@ pub struct Accounting {
     /// The index at which the next search for a light row begins.
     hand: usize,
     /// The number of ended parts, modulo [`PARTS`].
-    turns: usize,
+    rotations: usize,
     /// The number of rows for which the last part has ended. A row that gets a request earlier is updated then.
-    turned: usize,
+    rows_rotated: usize,
     other: Window,
     all: Window,
 }
@@ -102,26 +102,26 @@ pub struct Window {
     pub total: Sums,
     /// Sums of the last window.
     pub last: Sums,
-    parts: Parts,
+    parts: WindowParts,
 }
 
 /// The sums of each part of a window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Parts {
+struct WindowParts {
     ended: [Sums; PARTS],
     /// The sums since the last part ended.
     recent: Sums,
 }
 
-impl Parts {
+impl WindowParts {
     /// Ends a part. `last` loses the oldest part and gains this one.
-    fn turn(&mut self, at: usize, last: &mut Sums) {
+    fn rotate(&mut self, at: usize, last: &mut Sums) {
         let ended = std::mem::take(&mut self.recent);
         last.add(ended);
         last.subtract(std::mem::replace(&mut self.ended[at], ended));
     }
 
-    fn add(&mut self, other: &Parts) {
+    fn add(&mut self, other: &WindowParts) {
         self.ended.iter_mut().zip(other.ended).for_each(|(part, other)| part.add(other));
         self.recent.add(other.recent);
     }
@@ -141,60 +141,60 @@ impl Accounting {
             capacity: capacity.max(1),
             hasher: RandomState::default(),
             hand: 0,
-            turns: 0,
-            turned: 0,
+            rotations: 0,
+            rows_rotated: 0,
             other: Window::default(),
             all: Window::default(),
         }
     }
 
-    /// Records a request. `lasted` is the time from its arrival to the end of its response; `None` if there was no
+    /// Records a request. `duration` is the time from its arrival to the end of its response; `None` if there was no
     /// response.
-    pub fn record(&mut self, client: ClientName<'_>, prefix: &[u8], rpc: Rpc, did: Sums, lasted: Option<Duration>) {
+    pub fn record(&mut self, client: ClientName<'_>, prefix: &[u8], rpc: Rpc, sums: Sums, duration: Option<Duration>) {
         let prefix = &prefix[..prefix.len().min(NAME_BYTES_MAX)];
         let key = self.hasher.hash_one((client, prefix, rpc));
-        self.all.add(did);
+        self.all.add(sums);
         let at = match self.index.get(&key) {
             Some(at) => *at,
             None => self.insert(key, client, prefix, rpc),
         };
         let row = &mut self.rows[at];
-        row.turn(self.turns);
-        row.total.add(did);
-        row.parts.recent.add(did);
-        row.weight += did.weight();
-        if let Some(lasted) = lasted {
-            row.recent_latency.record(lasted);
+        row.rotate(self.rotations);
+        row.total.add(sums);
+        row.parts.recent.add(sums);
+        row.weight += sums.weight();
+        if let Some(duration) = duration {
+            row.recent_latency.record(duration);
         }
     }
 
     /// Ends a part of a window: [`Row::last`] covers the last [`PARTS`] parts. Call it at a constant interval, because
     /// rates are computed from it.
-    pub fn turn(&mut self) {
-        self.begin_turn();
-        self.turn_rows(usize::MAX);
+    pub fn rotate(&mut self) {
+        self.begin_rotation();
+        self.rotate_rows(usize::MAX);
     }
 
-    /// Like [`Accounting::turn`], but leaves the rows to [`Accounting::turn_rows`]. Returns true if a whole window has
-    /// ended.
-    pub fn begin_turn(&mut self) -> bool {
+    /// Like [`Accounting::rotate`], but leaves the rows to [`Accounting::rotate_rows`]. Returns true if a whole window
+    /// has ended.
+    pub fn begin_rotation(&mut self) -> bool {
         // Each row must end every part.
-        self.turn_rows(usize::MAX);
-        let at = self.turns;
-        (self.turns, self.turned) = ((at + 1) % PARTS, 0);
+        self.rotate_rows(usize::MAX);
+        let at = self.rotations;
+        (self.rotations, self.rows_rotated) = ((at + 1) % PARTS, 0);
         for window in [&mut self.other, &mut self.all] {
-            window.parts.turn(at, &mut window.last);
+            window.parts.rotate(at, &mut window.last);
         }
-        self.turns == 0
+        self.rotations == 0
     }
 
-    /// Updates the next `count` rows after [`Accounting::begin_turn`], and returns them. Call it until there are none
-    /// left. Requests may be recorded in between.
-    pub fn turn_rows(&mut self, count: usize) -> &[Row] {
-        let (from, turns) = (self.turned, self.turns);
-        self.turned = from.saturating_add(count).min(self.rows.len());
-        let rows = &mut self.rows[from..self.turned];
-        rows.iter_mut().for_each(|row| row.turn(turns));
+    /// Updates the next `count` rows after [`Accounting::begin_rotation`], and returns them. Call it until there are
+    /// none left. Requests may be recorded in between.
+    pub fn rotate_rows(&mut self, count: usize) -> &[Row] {
+        let (from, rotations) = (self.rows_rotated, self.rotations);
+        self.rows_rotated = from.saturating_add(count).min(self.rows.len());
+        let rows = &mut self.rows[from..self.rows_rotated];
+        rows.iter_mut().for_each(|row| row.rotate(rotations));
         rows
     }
 
@@ -223,10 +223,10 @@ impl Accounting {
             total: Sums::default(),
             last: Sums::default(),
             latency: Latency::default(),
-            parts: Parts::default(),
+            parts: WindowParts::default(),
             recent_latency: Latency::default(),
             previous_latency: Latency::default(),
-            turns: self.turns,
+            rotations: self.rotations,
             key,
             weight: 0,
         };
@@ -238,7 +238,7 @@ impl Accounting {
         let candidates = (0..CANDIDATES.min(self.rows.len())).map(|step| (self.hand + step) % self.rows.len());
         let at = candidates.min_by_key(|at| self.rows[*at].weight).expect("invariant: the capacity is not 0");
         self.hand = (self.hand + CANDIDATES) % self.rows.len();
-        self.rows[at].turn(self.turns);
+        self.rows[at].rotate(self.rotations);
         let weight = self.rows[at].weight;
         let evicted = std::mem::replace(&mut self.rows[at], Row { weight, ..row });
         self.other.total.add(evicted.total);
@@ -251,15 +251,15 @@ impl Accounting {
 }
 
 impl Row {
-    /// Ends a part of the window, if that has not happened yet. `turns` is [`Accounting::turns`].
-    fn turn(&mut self, turns: usize) {
-        if self.turns == turns {
+    /// Ends a part of the window, if that has not happened yet. `rotations` is [`Accounting::rotations`].
+    fn rotate(&mut self, rotations: usize) {
+        if self.rotations == rotations {
             return;
         }
-        self.parts.turn(self.turns, &mut self.last);
-        self.turns = turns;
+        self.parts.rotate(self.rotations, &mut self.last);
+        self.rotations = rotations;
         self.latency = self.previous_latency.with(&self.recent_latency);
-        if turns == 0 {
+        if rotations == 0 {
             self.previous_latency = std::mem::take(&mut self.recent_latency);
             self.weight /= 2;
         }
@@ -267,15 +267,15 @@ impl Row {
 }
 
 impl Window {
-    fn add(&mut self, did: Sums) {
-        self.total.add(did);
-        self.parts.recent.add(did);
+    fn add(&mut self, sums: Sums) {
+        self.total.add(sums);
+        self.parts.recent.add(sums);
     }
 }
 
 impl Latency {
-    fn record(&mut self, lasted: Duration) {
-        let micros = u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX);
+    fn record(&mut self, duration: Duration) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = (u64::BITS - micros.leading_zeros()) as usize;
         let bucket = &mut self.0[bucket.min(self.0.len() - 1)];
         *bucket = bucket.saturating_add(1);
@@ -290,10 +290,10 @@ impl Latency {
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let count: u64 = self.0.iter().map(|count| u64::from(*count)).sum();
         let wanted = ((count as f64 * share).ceil() as u64).max(1);
-        let mut seen = 0;
+        let mut cumulative = 0;
         let bucket = self.0.iter().position(|count| {
-            seen += u64::from(*count);
-            seen >= wanted
+            cumulative += u64::from(*count);
+            cumulative >= wanted
         })?;
         Some(Duration::from_micros((1 << bucket) - u64::from(bucket > 0)))
     }
@@ -322,7 +322,7 @@ mod tests {
             sent += size;
             accounting.record(ClientName::User(&client), b"/a/", Rpc::Range, bytes(size), None);
             if step % 10_000 == 9_999 {
-                accounting.turn();
+                accounting.rotate();
             }
         }
         let rows: u64 = accounting.rows().iter().map(|row| row.total.bytes).sum();
@@ -344,7 +344,7 @@ mod tests {
         let mut accounting = Accounting::new(16);
         (0..16)
             .for_each(|old| accounting.record(ClientName::User(&old.to_string()), b"", Rpc::Put, bytes(1 << 30), None));
-        (0..40 * PARTS).for_each(|_| accounting.turn());
+        (0..40 * PARTS).for_each(|_| accounting.rotate());
         for _ in 0..100 {
             accounting.record(ClientName::User("new"), b"", Rpc::Put, bytes(1_000), None);
         }
@@ -357,13 +357,13 @@ mod tests {
         accounting.record(ClientName::User("a"), b"", Rpc::Put, bytes(7), Some(Duration::from_millis(3)));
         assert_eq!(accounting.all().last, Sums::default());
         for part in 0..2 * PARTS {
-            accounting.turn();
+            accounting.rotate();
             let (row, all) = (&accounting.rows()[0], accounting.all());
             let expected = if part < PARTS { bytes(7) } else { Sums::default() };
             assert_eq!((row.last, all.last), (expected, expected), "part {part}");
             assert!(part >= PARTS || row.latency.quantile(0.5).is_some(), "part {part}");
         }
-        accounting.turn();
+        accounting.rotate();
         assert_eq!(accounting.rows()[0].latency.quantile(0.5), None);
     }
 
@@ -371,13 +371,13 @@ mod tests {
     fn rows_are_updated_in_steps_while_requests_arrive() {
         let mut accounting = Accounting::new(20);
         for turn in 0..5 * PARTS as u64 {
-            assert_eq!(accounting.begin_turn(), (turn + 1).is_multiple_of(PARTS as u64));
+            assert_eq!(accounting.begin_rotation(), (turn + 1).is_multiple_of(PARTS as u64));
             loop {
                 // New clients replace rows that are not updated yet.
                 for client in turn..turn + 10 {
                     accounting.record(ClientName::User(&client.to_string()), b"", Rpc::Put, bytes(client), None);
                 }
-                if accounting.turn_rows(7).is_empty() {
+                if accounting.rotate_rows(7).is_empty() {
                     break;
                 }
             }

@@ -108,9 +108,9 @@ impl Receipt {
 }
 
 /// The accounts at which a request was charged: that of its flow and that of its rule.
-type ChargedAccounts = [Option<Key>; 2];
+type ChargedAccounts = [Option<AccountKey>; 2];
 /// [`Rule::key`] and a flow. Both stay the same when a policy is reloaded, so accounts and receipts remain valid.
-type Key = (u64, u64);
+type AccountKey = (u64, u64);
 
 /// Maximum number of flows with their own account. Accounts of idle flows are dropped. If all are busy, further flows
 /// share one account for each rule. So clients gain nothing by inventing names.
@@ -135,10 +135,10 @@ impl Share {
 /// All accounts that differ from a new one.
 #[derive(Debug, Default)]
 pub struct Accounts {
-    accounts: HashMap<Key, Account>,
+    accounts: HashMap<AccountKey, Account>,
     /// The shares by [`Rule::key`], for rules whose limits are divided among gateways.
     shares: HashMap<u64, Share>,
-    /// The demand by [`Rule::key`] since the last [`Accounts::take_asked`]. It is counted in requests, or in load if
+    /// The demand by [`Rule::key`] since the last [`Accounts::take_demand`]. It is counted in requests, or in load if
     /// the rule limits only load.
     asked: HashMap<u64, u64>,
     /// Number of charges since idle accounts were dropped.
@@ -161,7 +161,7 @@ struct ChargeRequest<'a> {
     request: &'a Request<'a>,
     cost: &'a Cost,
     occupies: Limit,
-    patience: Duration,
+    wait_max: Duration,
     /// True if a range above the limit of objects is served in pages.
     pages: bool,
     /// This gateway's share of the rates.
@@ -174,7 +174,7 @@ impl Accounts {
         Accounts::default()
     }
 
-    /// Charges a request. If its rule lets requests wait, the request may wait up to `patience` for a rate.
+    /// Charges a request. If its rule lets requests wait, the request may wait up to `wait_max` for a rate.
     ///
     /// A watch stream is charged when it is opened, as a request without keys. Each watch is charged when it is
     /// created.
@@ -185,7 +185,7 @@ impl Accounts {
         class: &Class,
         request: &Request<'_>,
         cost: &Cost,
-        patience: Duration,
+        wait_max: Duration,
     ) -> Charge {
         // Sweep first, also for requests that are refused because there are no free accounts.
         self.sweep(now);
@@ -196,7 +196,7 @@ impl Accounts {
         };
         let rule = policy.rule(class.rule);
         self.note_asked(rule, 1, cost.load);
-        let demand = ChargeRequest { now, request, cost, occupies, patience, pages: false, share: Share::WHOLE };
+        let demand = ChargeRequest { now, request, cost, occupies, wait_max, pages: false, share: Share::WHOLE };
         let flow = policy.flow(class.rule, request);
         let verdict = self.weigh(&demand, class.rule, rule, flow);
         let shadow = class.shadow.map(|rule| {
@@ -264,7 +264,7 @@ impl Accounts {
     }
 
     /// The demand since the last call by [`Rule::key`], for rules whose limits are divided among gateways.
-    pub fn take_asked(&mut self) -> HashMap<u64, u64> {
+    pub fn take_demand(&mut self) -> HashMap<u64, u64> {
         std::mem::take(&mut self.asked)
     }
 
@@ -298,8 +298,8 @@ impl Accounts {
         let total = demand.weigh(&rule.total, self.accounts.get(&(rule.key, TOTAL)));
         let refuse = |(limit, retry_after)| Refusal { rule: id, limit, retry_after };
         let (wait, limit) = flow_limits.map_err(refuse)?.max(total.map_err(refuse)?);
-        let patience = if rule.on_limit == OnLimit::Reject { Duration::ZERO } else { demand.patience };
-        if wait > patience { Err(refuse((limit, Some(wait)))) } else { Ok(wait) }
+        let wait_max = if rule.on_limit == OnLimit::Reject { Duration::ZERO } else { demand.wait_max };
+        if wait > wait_max { Err(refuse((limit, Some(wait)))) } else { Ok(wait) }
     }
 
     /// Charges the flow's account and the rule's total.

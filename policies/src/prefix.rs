@@ -67,15 +67,15 @@ pub fn range(prefix: &[u8]) -> KeyRange {
 }
 
 /// The part of a range that is under a prefix.
-pub fn within(prefix: &[u8], asked: &KeyRange) -> KeyRange {
+pub fn within(prefix: &[u8], requested: &KeyRange) -> KeyRange {
     let own = range(prefix);
-    let start = Bytes::copy_from_slice(asked.start().max(own.start()));
+    let start = Bytes::copy_from_slice(requested.start().max(own.start()));
     let end = |range: &KeyRange| match range {
         KeyRange::Range(_, end) => Some(end.clone()),
         _ => None,
     };
-    match (asked, end(asked), end(&own)) {
-        (KeyRange::Key(key), ..) if key.starts_with(prefix) => asked.clone(),
+    match (requested, end(requested), end(&own)) {
+        (KeyRange::Key(key), ..) if key.starts_with(prefix) => requested.clone(),
         // An empty range.
         (KeyRange::Key(key), ..) => KeyRange::Range(key.clone(), key.clone()),
         (_, Some(a), Some(b)) => KeyRange::Range(start, a.min(b)),
@@ -115,21 +115,22 @@ mod tests {
     proptest! {
         #[test]
         fn a_prefix_holds_and_touches_what_its_keys_say(prefix in bytes(), key in bytes(), end in bytes(), probe in bytes()) {
-            let asked = KeyRange::new(key, end);
+            let requested = KeyRange::new(key, end);
             let own = range(&prefix);
             prop_assert_eq!(own.contains(&probe), probe.starts_with(&prefix));
-            if asked.contains(&probe) {
-                prop_assert!(!holds(&prefix, &asked) || probe.starts_with(&prefix));
-                prop_assert!(touches(&prefix, &asked) || !probe.starts_with(&prefix));
+            if requested.contains(&probe) {
+                prop_assert!(!holds(&prefix, &requested) || probe.starts_with(&prefix));
+                prop_assert!(touches(&prefix, &requested) || !probe.starts_with(&prefix));
             }
-            prop_assert_eq!(within(&prefix, &asked).contains(&probe), asked.contains(&probe) && probe.starts_with(&prefix));
-            if touches(&prefix, &asked) {
-                prop_assert!(own.overlaps(&asked));
+            let is_within = requested.contains(&probe) && probe.starts_with(&prefix);
+            prop_assert_eq!(within(&prefix, &requested).contains(&probe), is_within);
+            if touches(&prefix, &requested) {
+                prop_assert!(own.overlaps(&requested));
             }
-            if holds(&prefix, &asked) && !asked.is_empty() {
-                prop_assert!(touches(&prefix, &asked));
+            if holds(&prefix, &requested) && !requested.is_empty() {
+                prop_assert!(touches(&prefix, &requested));
             }
-            let built = match (own, &asked) {
+            let built = match (own, &requested) {
                 (_, KeyRange::Key(_)) => true,
                 (KeyRange::From(start), KeyRange::From(other)) => *other >= start,
                 (KeyRange::From(start), KeyRange::Range(other, _)) => *other >= start,
@@ -137,8 +138,8 @@ mod tests {
                 (_, KeyRange::From(_)) => false,
                 (KeyRange::Key(_), _) => unreachable!("a prefix is no key"),
             };
-            let inside = asked.start().starts_with(&prefix) && built;
-            prop_assert_eq!(holds(&prefix, &asked), inside || asked.is_empty());
+            let inside = requested.start().starts_with(&prefix) && built;
+            prop_assert_eq!(holds(&prefix, &requested), inside || requested.is_empty());
         }
 
         #[test]

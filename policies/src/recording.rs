@@ -21,7 +21,7 @@ pub struct RequestShape {
     pub answer: Answer,
     pub elects: bool,
     /// True if the response shows how many objects there are, so that [`Sizes`](crate::Sizes) learns from it.
-    pub teaches: bool,
+    pub reveals_sizes: bool,
     /// The puts, as indices into `keys`.
     pub puts: SmallVec<[u32; 1]>,
 }
@@ -36,7 +36,7 @@ pub struct RecordedRequest {
     /// How long the request took after `at`, without waits for rates. `None` for a stream that is still open.
     pub served: Option<Duration>,
     /// How long the request could wait for its admission.
-    pub patience: Duration,
+    pub wait_max: Duration,
     /// The size of the encoded request.
     pub bytes: u64,
     /// The size of each value that the request puts, in the order of [`RequestShape::puts`].
@@ -70,7 +70,7 @@ pub struct Recording {
     /// The time at which the recording begins, since the Unix epoch.
     pub began: Duration,
     /// The covered time.
-    pub lasted: Duration,
+    pub duration: Duration,
     pub shapes: Vec<RequestShape>,
     /// Invariant: sorted by [`RecordedRequest::at`], see [`Recording::sort`].
     pub requests: Vec<RecordedRequest>,
@@ -113,7 +113,7 @@ impl RequestShape {
             limit: request.limit,
             answer: request.answer,
             elects: request.elects,
-            teaches: false,
+            reveals_sizes: false,
             puts: SmallVec::new(),
         }
     }

@@ -27,11 +27,11 @@ pub struct LoadShedder {
     cursor: usize,
     /// Number of requests in this round by rank, including refused ones.
     arrived: Vec<u64>,
-    round: Round,
+    round: ShedRound,
 }
 
 #[derive(Debug, Default)]
-struct Round {
+struct ShedRound {
     /// The end of the round, set by its first request.
     end: Option<Instant>,
     arrived: u64,
@@ -53,7 +53,7 @@ impl LoadShedder {
     /// would be enough.
     pub fn new(wait_max: Duration) -> LoadShedder {
         let arrived = vec![0; CLASSES * COHORTS];
-        LoadShedder { wait_max, cursor: CLASSES * COHORTS - 1, arrived, round: Round::default() }
+        LoadShedder { wait_max, cursor: CLASSES * COHORTS - 1, arrived, round: ShedRound::default() }
     }
 
     /// Returns true if a request of this class and [`cohort`] is admitted. Class 0 is the most important.
@@ -63,7 +63,7 @@ impl LoadShedder {
         self.round.arrived += 1;
         let admitted = rank <= self.cursor;
         self.round.admitted += u64::from(admitted);
-        self.turn(now);
+        self.end_round_if_due(now);
         admitted
     }
 
@@ -71,7 +71,7 @@ impl LoadShedder {
     pub fn record(&mut self, now: Instant, requests: u64, wait: Duration) {
         self.round.waited += requests;
         self.round.wait_nanos += wait.as_nanos() * u128::from(requests);
-        self.turn(now);
+        self.end_round_if_due(now);
     }
 
     /// Returns true if some requests are refused.
@@ -79,7 +79,7 @@ impl LoadShedder {
         self.cursor < CLASSES * COHORTS - 1
     }
 
-    fn turn(&mut self, now: Instant) {
+    fn end_round_if_due(&mut self, now: Instant) {
         if now < *self.round.end.get_or_insert_with(|| now + ROUND) && self.round.arrived < ROUND_REQUESTS {
             return;
         }

@@ -8,8 +8,8 @@ use forebay_proto::KeyRange;
 
 use crate::{ActualCost, Answer, ExpectedObjects, Request, prefix};
 
-/// The counts and mean sizes of recently read prefixes. Every read looks up its prefix, so this is not a cache of `moka`,
-/// in which a lookup takes 0.2 µs.
+/// The counts and mean sizes of recently read prefixes. Every read looks up its prefix, so this is not a cache of
+/// `moka`, in which a lookup takes 0.2 µs.
 #[derive(Debug)]
 pub struct Sizes {
     prefixes: HashMap<Vec<u8>, PrefixSize>,
@@ -37,7 +37,7 @@ impl Sizes {
         let (mut objects, mut bytes) = (0u64, 0u64);
         self.clock += 1;
         for keys in request.keys {
-            let known = self.prefixes.get_mut(place(keys)?);
+            let known = self.prefixes.get_mut(storage_prefix(keys)?);
             let known = known.map(|known| {
                 known.used = self.clock;
                 &*known
@@ -56,7 +56,7 @@ impl Sizes {
     /// reduce.
     pub fn learn(&mut self, request: &Request<'_>, actual: ActualCost, count: Option<u64>) {
         let [keys] = request.keys else { return };
-        let Some(place) = place(keys) else { return };
+        let Some(stored_under) = storage_prefix(keys) else { return };
         self.clock += 1;
         let mean = actual.bytes.checked_div(actual.objects).filter(|_| request.answer == Answer::Objects);
         let complete = (request.limit == 0 && request.answer != Answer::Count).then_some(actual.objects);
@@ -64,12 +64,12 @@ impl Sizes {
         if mean.is_none() && objects.is_none() {
             return;
         }
-        if !self.prefixes.contains_key(place) {
+        if !self.prefixes.contains_key(stored_under) {
             self.make_room();
             self.prefixes
-                .insert(place.to_vec(), PrefixSize { objects: None, object_bytes: mean.unwrap_or(0), used: 0 });
+                .insert(stored_under.to_vec(), PrefixSize { objects: None, object_bytes: mean.unwrap_or(0), used: 0 });
         }
-        let known = self.prefixes.get_mut(place).expect("invariant: it was inserted");
+        let known = self.prefixes.get_mut(stored_under).expect("invariant: it was inserted");
         known.used = self.clock;
         known.objects = objects.or(known.objects);
         if let Some(mean) = mean {
@@ -94,7 +94,7 @@ impl Sizes {
 
 /// The prefix under which a range is stored: its own, or the folder of a single key. Other ranges, such as the next
 /// page of a list, use their folder too, which contains at least as many objects.
-fn place(keys: &KeyRange) -> Option<&[u8]> {
+fn storage_prefix(keys: &KeyRange) -> Option<&[u8]> {
     match keys {
         KeyRange::Key(key) => Some(prefix::parent(key)),
         KeyRange::Range(start, _) => match prefix::of_range(keys) {

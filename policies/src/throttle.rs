@@ -30,13 +30,13 @@ impl Default for Admission {
 pub struct Throttle {
     admission: Admission,
     /// The window in slots. The oldest slot is reused for the next period.
-    slots: [Slot; SLOTS],
+    slots: [ThrottleSlot; SLOTS],
     /// The index of the newest slot, and the time when it ends.
     newest: Option<(usize, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Slot {
+struct ThrottleSlot {
     requests: u64,
     accepted: u64,
 }
@@ -46,7 +46,7 @@ const SLOTS: usize = 10;
 impl Throttle {
     /// Creates a throttle without requests.
     pub fn new(admission: Admission) -> Throttle {
-        Throttle { admission, slots: [Slot::default(); SLOTS], newest: None }
+        Throttle { admission, slots: [ThrottleSlot::default(); SLOTS], newest: None }
     }
 
     /// The fraction of requests that must be refused now. The caller selects them at random.
@@ -68,16 +68,16 @@ impl Throttle {
         slot.accepted += if accepted { requests } else { 0 };
     }
 
-    fn sums(&mut self, now: Instant) -> Slot {
+    fn sums(&mut self, now: Instant) -> ThrottleSlot {
         self.slot(now);
-        self.slots.iter().fold(Slot::default(), |sum, slot| Slot {
+        self.slots.iter().fold(ThrottleSlot::default(), |sum, slot| ThrottleSlot {
             requests: sum.requests + slot.requests,
             accepted: sum.accepted + slot.accepted,
         })
     }
 
     /// The slot for `now`. Slots that were skipped are cleared.
-    fn slot(&mut self, now: Instant) -> &mut Slot {
+    fn slot(&mut self, now: Instant) -> &mut ThrottleSlot {
         let at = match self.newest {
             Some((at, end)) if now < end => at,
             newest => self.move_on(now, newest),
@@ -89,11 +89,11 @@ impl Throttle {
         let width = self.admission.window / SLOTS as u32;
         let (mut at, mut end) = newest.unwrap_or((0, now + width));
         if now >= end + width * (SLOTS as u32 - 1) {
-            (self.slots, end) = ([Slot::default(); SLOTS], now + width);
+            (self.slots, end) = ([ThrottleSlot::default(); SLOTS], now + width);
         }
         while now >= end {
             (at, end) = ((at + 1) % SLOTS, end + width);
-            self.slots[at] = Slot::default();
+            self.slots[at] = ThrottleSlot::default();
         }
         self.newest = Some((at, end));
         at

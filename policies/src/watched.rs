@@ -20,17 +20,17 @@ pub struct WatchCounts {
 impl WatchCounts {
     /// Records a new watch.
     pub fn open(&mut self, range: &KeyRange) {
-        let (places, place) = self.place(range);
-        *places.entry(place.to_vec()).or_default() += 1;
+        let (counts, name) = self.locate(range);
+        *counts.entry(name.to_vec()).or_default() += 1;
     }
 
     /// Records the end of a watch.
     pub fn close(&mut self, range: &KeyRange) {
-        let (places, place) = self.place(range);
-        let open = places.get_mut(place).expect("invariant: only what was opened is closed");
+        let (counts, name) = self.locate(range);
+        let open = counts.get_mut(name).expect("invariant: only what was opened is closed");
         *open -= 1;
         if *open == 0 {
-            places.remove(place);
+            counts.remove(name);
         }
     }
 
@@ -39,10 +39,10 @@ impl WatchCounts {
         if self.folders.is_empty() && self.keys.is_empty() {
             return 0;
         }
-        keys.map(|range| self.hear_of(range)).fold(0, u32::saturating_add)
+        keys.map(|range| self.watchers_of(range)).fold(0, u32::saturating_add)
     }
 
-    fn hear_of(&self, range: &KeyRange) -> u32 {
+    fn watchers_of(&self, range: &KeyRange) -> u32 {
         let key = range.start();
         let slashes = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at + 1);
         let around = std::iter::once(0).chain(slashes).filter_map(|end| self.folders.get(&key[..end]));
@@ -50,7 +50,7 @@ impl WatchCounts {
         around.chain(own).copied().fold(0, u32::saturating_add)
     }
 
-    fn place<'r>(&mut self, range: &'r KeyRange) -> (&mut HashMap<Vec<u8>, u32>, &'r [u8]) {
+    fn locate<'r>(&mut self, range: &'r KeyRange) -> (&mut HashMap<Vec<u8>, u32>, &'r [u8]) {
         match range {
             KeyRange::Key(key) => (&mut self.keys, key),
             KeyRange::Range(start, end) => {

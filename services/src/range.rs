@@ -67,14 +67,14 @@ pub fn is_quick(request: &RangeRequest, count: impl FnOnce(&RangeRequest) -> Opt
 /// At most half of the processors do this work at a time. So small requests are still served while many clients read
 /// large ranges, and few results wait in memory.
 pub async fn in_turn<T: Send + 'static>(evaluate: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    static TURNS: LazyLock<Semaphore> = LazyLock::new(|| {
+    static EVALUATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Semaphore::new((processors / 2).max(1))
     });
-    let turn = TURNS.acquire().await.expect("the semaphore is never closed");
+    let permit = EVALUATIONS.acquire().await.expect("the semaphore is never closed");
     tokio::task::spawn_blocking(move || {
         // The permit is held until the evaluation ends, even if the client has gone away.
-        let _turn = turn;
+        let _permit = permit;
         evaluate()
     })
     .await
@@ -122,14 +122,14 @@ pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemor
     }
     // A client that reads slowly can keep one piece in the connection's buffers while the next one waits behind it.
     let at_once = if memory.is_collecting() { len } else { (2 * (PIECE_BYTES + longest)).min(len) };
-    let held = match memory.try_hold(result.kvs.capacity() * size_of::<Version>() + at_once) {
-        Ok(held) => held,
+    let permit = match memory.try_hold(result.kvs.capacity() * size_of::<Version>() + at_once) {
+        Ok(permit) => permit,
         Err(too_many) => return grpc::refuse(too_many.into()),
     };
     if len <= PIECE_BYTES && !result.is_cold() {
         let mut out = grpc::frame(len);
         result.encode(base, &mut out);
-        return grpc::reply(out.freeze()).map(|body| body.holding(held));
+        return grpc::reply(out.freeze()).map(|body| body.holding(permit));
     }
     let header = Some(result.header(base));
     let RangeResult { kvs, form, more, count, cold, .. } = result;
@@ -139,7 +139,7 @@ pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemor
     let trailers = Some(grpc::trailers(&Status::ok("")));
     let _unpinning = cold.as_ref().map(unpin_regularly);
     let kvs = kvs.into_iter();
-    grpc::respond(Body::new(RangeBody { head, kvs, form, cold, _unpinning, loading: None, tail, trailers, held }))
+    grpc::respond(Body::new(RangeBody { head, kvs, form, cold, _unpinning, loading: None, tail, trailers, permit }))
 }
 
 /// A message that is written while the client reads it. It holds no buffer between two pieces.
@@ -158,7 +158,7 @@ struct RangeBody {
     tail: Vec<u8>,
     trailers: Option<HeaderMap>,
     /// The memory permit of the response. Each piece holds a clone.
-    held: MemoryPermit,
+    permit: MemoryPermit,
 }
 
 impl RangeBody {
@@ -212,7 +212,7 @@ impl RangeBody {
         if is_last {
             out.put_slice(&std::mem::take(&mut self.tail));
         }
-        self.held.clone().with(out.freeze())
+        self.permit.clone().with(out.freeze())
     }
 }
 
@@ -297,14 +297,14 @@ pub fn respond_stream(
         };
         let base = header();
         let len = chunk.encoded_len(&base);
-        let held = match &room {
+        let permit = match &room {
             Some(room) => room.clone(),
             None => memory.hold(len).await,
         };
         let mut out = grpc::frame(len);
         chunk.encode(&base, &mut out);
         tokio::task::yield_now().await;
-        Some((Ok(held.with(out.freeze())), Some((chunks, header, memory, room))))
+        Some((Ok(permit.with(out.freeze())), Some((chunks, header, memory, room))))
     });
     grpc::respond(Body::grpc_stream(frames))
 }
@@ -377,16 +377,16 @@ mod tests {
             let mut body = respond(result, &BASE, &memory).into_body();
             let weight = memory.taken();
             // One piece in the connection's buffers, and the next one.
-            let mut held = Vec::new();
+            let mut permit = Vec::new();
             for _ in 0..2 {
                 let Some(Ok(Ok(piece))) = body.frame().await.map(|frame| frame.map(Frame::into_data)) else { break };
-                held.push(piece);
+                permit.push(piece);
             }
-            let len: usize = held.iter().map(Bytes::len).sum();
+            let len: usize = permit.iter().map(Bytes::len).sum();
             assert!(len <= weight && weight < len * 2 + 100_000, "{keys} of {value_bytes}: {len} of {weight}");
             // The connection's buffers still hold one byte after the body was read completely.
-            let last = held.pop().unwrap().split_off(1);
-            drop((body, held));
+            let last = permit.pop().unwrap().split_off(1);
+            drop((body, permit));
             assert_eq!(memory.taken(), weight);
             drop(last);
             assert_eq!(memory.taken(), 0);

@@ -38,7 +38,7 @@ use forebay_edge::{
 const FRAME_BYTES: usize = 32 << 10;
 
 /// After a pause of this length, a stream reads some history even if its client is still over its limit.
-const REST_MAX: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The settings that all streams of a service share.
 #[derive(Clone)]
@@ -118,7 +118,7 @@ impl WatchService {
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         grpc::respond(Body::new(WatchBody {
             requests: Some(Messages::new(&parts.headers, body, self.max_message)),
-            asked: None,
+            pending_request: None,
             stream: Some(self.hub.open(Arc::new(move || woken.wake()))),
             feeds: Feeds::default(),
             source,
@@ -127,10 +127,10 @@ impl WatchService {
             ended,
             out: BytesMut::new(),
             memory: RequestMemory::of(&parts.extensions),
-            pace: parts.extensions.get().cloned(),
-            rest: None,
-            asking: None,
-            allowed: MemoryPermit::default(),
+            history_limiter: parts.extensions.get().cloned(),
+            history_pause: None,
+            reserving: None,
+            long_message_permit: MemoryPermit::default(),
         }))
     }
 }
@@ -139,7 +139,7 @@ struct WatchBody {
     /// `None` after the client has half-closed the stream.
     requests: Option<Messages<WatchRequest>>,
     /// The request that waits for a decision of the source.
-    asked: Option<PendingCreate>,
+    pending_request: Option<PendingRequest>,
     /// `None` after the trailers were sent.
     stream: Option<WatchStream>,
     feeds: Feeds,
@@ -149,12 +149,12 @@ struct WatchBody {
     ended: BoxFuture<'static, Status>,
     out: BytesMut,
     memory: RequestMemory,
-    pace: Option<HistoryLimiter>,
-    rest: Option<HistoryPause>,
+    history_limiter: Option<HistoryLimiter>,
+    history_pause: Option<HistoryPause>,
     /// The pending reservation of memory for a long message.
-    asking: Option<BoxFuture<'static, MemoryPermit>>,
+    reserving: Option<BoxFuture<'static, MemoryPermit>>,
     /// The memory permit of the long message that is written next.
-    allowed: MemoryPermit,
+    long_message_permit: MemoryPermit,
 }
 
 /// A pause in which the stream reads no more history.
@@ -164,7 +164,7 @@ struct HistoryPause {
     pause: Pin<Box<Sleep>>,
 }
 
-enum PendingCreate {
+enum PendingRequest {
     Create(WatchCreateRequest, BoxFuture<'static, CreateDecision>),
     Progress(BoxFuture<'static, bool>),
 }
@@ -174,13 +174,13 @@ impl WatchBody {
     fn read_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         loop {
-            match &mut self.asked {
-                Some(PendingCreate::Create(request, admission)) => {
+            match &mut self.pending_request {
+                Some(PendingRequest::Create(request, admission)) => {
                     let Poll::Ready(admission) = admission.poll_unpin(cx) else { return Ok(()) };
                     stream.know(self.source.known_revision());
                     create(stream, request, admission);
                 }
-                Some(PendingCreate::Progress(fresh)) => {
+                Some(PendingRequest::Progress(fresh)) => {
                     let Poll::Ready(is_fresh) = fresh.poll_unpin(cx) else { return Ok(()) };
                     stream.know(self.source.known_revision());
                     if is_fresh {
@@ -189,7 +189,7 @@ impl WatchBody {
                 }
                 None => {}
             }
-            self.asked = None;
+            self.pending_request = None;
             let Some(requests) = &mut self.requests else { return Ok(()) };
             if !stream.accepts_requests() {
                 // The body is polled again after the waiting responses were sent.
@@ -202,12 +202,12 @@ impl WatchBody {
                 Poll::Ready(Some(request)) => match request.request_union {
                     Some(RequestUnion::CreateRequest(request)) => match self.source.admit(&request) {
                         None => create(stream, &request, CreateDecision::Serve),
-                        Some(admission) => self.asked = Some(PendingCreate::Create(request, admission)),
+                        Some(admission) => self.pending_request = Some(PendingRequest::Create(request, admission)),
                     },
                     Some(RequestUnion::CancelRequest(cancel)) => stream.cancel(cancel.watch_id),
                     Some(RequestUnion::ProgressRequest(_)) => match self.source.fresh() {
                         None => stream.request_progress(),
-                        Some(fresh) => self.asked = Some(PendingCreate::Progress(fresh)),
+                        Some(fresh) => self.pending_request = Some(PendingRequest::Progress(fresh)),
                     },
                     None => {}
                 },
@@ -229,10 +229,10 @@ impl WatchBody {
             // A second poll registers the waker for the next tick.
             let _ = self.progress.poll_tick(cx);
         }
-        keep_pace(self.pace.as_ref(), &mut self.rest, stream, cx);
+        apply_history_limit(self.history_limiter.as_ref(), &mut self.history_pause, stream, cx);
         loop {
-            while let Some(order) = stream.take_feed_command() {
-                self.feeds.carry_out(order, |catch_up| self.source.catch_up(catch_up));
+            while let Some(command) = stream.take_feed_command() {
+                self.feeds.execute(command, |catch_up| self.source.catch_up(catch_up));
             }
             while let Poll::Ready((ticket, fed)) = self.feeds.poll(cx) {
                 let Some(fed) = fed else {
@@ -242,25 +242,25 @@ impl WatchBody {
             }
             match stream.poll(&self.source.header(), &mut self.out, FRAME_BYTES) {
                 StreamPoll::Wrote { .. } => {
-                    keep_pace(self.pace.as_ref(), &mut self.rest, stream, cx);
-                    let held = std::mem::take(&mut self.allowed);
-                    return Poll::Ready(Ok(held.with(take(&mut self.out))));
+                    apply_history_limit(self.history_limiter.as_ref(), &mut self.history_pause, stream, cx);
+                    let permit = std::mem::take(&mut self.long_message_permit);
+                    return Poll::Ready(Ok(permit.with(take(&mut self.out))));
                 }
                 StreamPoll::Long(bytes) => {
                     // An item from a feed already has a memory permit.
-                    let fed = stream.long_fed().filter(|_| self.asking.is_none());
-                    let brought = fed.map(|ticket| self.feeds.memory(ticket)).unwrap_or_default();
-                    self.allowed = if brought.is_counted() {
-                        brought
+                    let fed = stream.long_fed().filter(|_| self.reserving.is_none());
+                    let feed_permit = fed.map(|ticket| self.feeds.memory(ticket)).unwrap_or_default();
+                    self.long_message_permit = if feed_permit.is_counted() {
+                        feed_permit
                     } else {
                         let memory = &self.memory;
-                        let asking = self.asking.get_or_insert_with(|| {
+                        let reserving = self.reserving.get_or_insert_with(|| {
                             let memory = memory.clone();
                             async move { memory.hold(bytes).await }.boxed()
                         });
-                        std::task::ready!(asking.poll_unpin(cx))
+                        std::task::ready!(reserving.poll_unpin(cx))
                     };
-                    self.asking = None;
+                    self.reserving = None;
                     stream.allow_long();
                 }
                 StreamPoll::Over => {
@@ -282,28 +282,28 @@ impl WatchBody {
 }
 
 /// Lets the stream's watchers read history, or pauses them, as the limiter decides.
-fn keep_pace(
-    pace: Option<&HistoryLimiter>,
-    rest: &mut Option<HistoryPause>,
+fn apply_history_limit(
+    history_limiter: Option<&HistoryLimiter>,
+    history_pause: &mut Option<HistoryPause>,
     stream: &mut WatchStream,
     cx: &mut Context<'_>,
 ) {
-    let Some(HistoryLimiter(spend)) = pace else { return };
+    let Some(HistoryLimiter(spend)) = history_limiter else { return };
     loop {
-        if rest.as_mut().is_some_and(|rest| rest.pause.poll_unpin(cx).is_pending()) {
+        if history_pause.as_mut().is_some_and(|history_pause| history_pause.pause.poll_unpin(cx).is_pending()) {
             return;
         }
-        let since = rest.as_ref().map(|rest| rest.since);
+        let since = history_pause.as_ref().map(|history_pause| history_pause.since);
         let pause = stream.take_history_bytes().and_then(|past| spend(past));
         match pause {
-            Some(pause) if !pause.is_zero() && since.is_none_or(|since| since.elapsed() < REST_MAX) => {
+            Some(pause) if !pause.is_zero() && since.is_none_or(|since| since.elapsed() < PAUSE_MAX) => {
                 stream.set_history_access(HistoryAccess::Paused);
                 let since = since.unwrap_or_else(Instant::now);
-                *rest = Some(HistoryPause { since, pause: Box::pin(tokio::time::sleep(pause)) });
+                *history_pause = Some(HistoryPause { since, pause: Box::pin(tokio::time::sleep(pause)) });
             }
             _ => {
                 stream.set_history_access(if pause.is_some() { HistoryAccess::Paced } else { HistoryAccess::Free });
-                *rest = None;
+                *history_pause = None;
                 return;
             }
         }

@@ -12,7 +12,7 @@ use ::http::{
 use axum::extract::Request;
 
 use super::{
-    Shared,
+    HttpState,
     plain_response::{empty, plain_error, with_type},
 };
 use crate::{
@@ -78,7 +78,7 @@ fn is_same_origin(one: &str, other: &str) -> bool {
     one == other || parts(one).is_some_and(|one| parts(other) == Some(one))
 }
 
-impl Shared {
+impl HttpState {
     /// The error for a client that may not use this port, whatever it requests.
     pub(super) fn refuse_caller(&self, request: &Request, path: &str) -> Option<Response> {
         match request.extensions().get::<TlsPeer>() {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
 use super::{
-    Probes, Shared, get_only,
+    HttpState, Probes, get_only,
     plain_response::{plain_error, quoted, with_nosniff, with_type},
 };
 use crate::Response;
@@ -26,7 +26,7 @@ pub(super) struct Metrics {
     check: IntGaugeVec,
     checks_total: IntCounterVec,
     /// The reason of the last failed `/health`; empty after a successful one.
-    told: Mutex<String>,
+    last_failure: Mutex<String>,
 }
 
 /// The names and values of a query string. A missing value is empty.
@@ -55,8 +55,8 @@ const LIVEZ: &[Check] = &[Check::SerializableRead];
 const READYZ: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 /// `/health`, `/livez`, `/readyz`, and a path such as `/readyz/serializable_read` for each check.
-pub(super) fn routes() -> Router<Arc<Shared>> {
-    let health = async |State(shared): State<Arc<Shared>>, Query(query): Query<QueryPairs>| {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
+    let health = async |State(shared): State<Arc<HttpState>>, Query(query): Query<QueryPairs>| {
         shared.health.health(&*shared.probes, &query).await
     };
     let mut routes = Router::new().route("/health", get_only(health));
@@ -64,7 +64,7 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
         let single = checks.chunks(1).map(|check| (format!("/{kind}/{}", check[0].name()), check));
         for (path, checks) in single.chain([(format!("/{kind}"), checks)]) {
             let checks = Checks { kind, checks, whole: !path[1..].contains('/') };
-            let run = async move |State(shared): State<Arc<Shared>>, Query(query): Query<QueryPairs>| {
+            let run = async move |State(shared): State<Arc<HttpState>>, Query(query): Query<QueryPairs>| {
                 shared.health.checks(&*shared.probes, checks, &query).await
             };
             routes = routes.route(&path, get_only(run));
@@ -109,7 +109,7 @@ impl Metrics {
                 Opts::new("etcd_server_healthchecks_total", "The total number of each kind of healthcheck."),
                 &["type", "name", "status"],
             )?,
-            told: Mutex::default(),
+            last_failure: Mutex::default(),
         };
         registry.register(Box::new(metrics.success.clone()))?;
         registry.register(Box::new(metrics.failures.clone()))?;
@@ -137,15 +137,15 @@ impl Metrics {
         match failure {
             None => {
                 self.success.inc();
-                self.told.lock().clear();
+                self.last_failure.lock().clear();
                 with_type(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#)
             }
             Some(reason) => {
                 self.failures.inc();
                 // Only a new reason is logged, because probes ask every few seconds.
-                if *self.told.lock() != reason {
+                if *self.last_failure.lock() != reason {
                     tracing::warn!(reason, "unhealthy");
-                    reason.clone_into(&mut self.told.lock());
+                    reason.clone_into(&mut self.last_failure.lock());
                 }
                 let body = format!(r#"{{"health":"false","reason":{}}}"#, quoted(&reason));
                 plain_error(StatusCode::SERVICE_UNAVAILABLE, &body)

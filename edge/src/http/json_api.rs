@@ -15,7 +15,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
-use super::{ErrorShape, Shared, metadata::Metadata, plain_response::with_type};
+use super::{ErrorShape, HttpState, metadata::Metadata, plain_response::with_type};
 use crate::{
     Body, BoxError, Request, Response,
     grpc::{PREFIX, ResponseMessages},
@@ -37,7 +37,7 @@ fn is_overridden(headers: &HeaderMap) -> bool {
     is_form && !method.is_empty() && !method.eq_ignore_ascii_case(b"POST")
 }
 
-impl Shared {
+impl HttpState {
     /// The size of the longest JSON value that is buffered.
     pub(super) fn json_bytes_max(&self) -> usize {
         self.options.max_message_bytes.saturating_mul(JSON_PER_MESSAGE)
@@ -74,27 +74,27 @@ impl Shared {
             let _making = memory.making();
             let (headers, mut replies) = ResponseMessages::new(self.api.call(request).await);
             let len = replies.next_len().await;
-            let mut held = memory.kept();
-            if !held.is_counted() {
+            let mut permit = memory.kept();
+            if !permit.is_counted() {
                 // No memory was reserved while the response was made, because another process made it. So it is
                 // reserved here.
                 memory.hold(len).await;
-                held = memory.kept();
+                permit = memory.kept();
             }
             let message = replies.next().await.map_err(|status| match status.code() {
                 Code::Ok => Status::internal("the method ended without a response"),
                 _ => status,
             })?;
             match replies.next().await {
-                Err(status) if status.code() == Code::Ok => Ok((headers, message, status, held)),
+                Err(status) if status.code() == Code::Ok => Ok((headers, message, status, permit)),
                 Err(status) => Err(status),
                 Ok(_) => Err(Status::internal("the unary method sent more than one response")),
             }
         };
-        let (headers, message, end, held) = within(timeout, answer).await?;
+        let (headers, message, end, permit) = within(timeout, answer).await?;
         let mut json = Vec::with_capacity(message.len() + message.len() / 2);
         route.response(&message, &mut json).map_err(|error| Status::internal(error.to_string()))?;
-        let mut response = with_type(::http::StatusCode::OK, "application/json", json).map(|body| body.holding(held));
+        let mut response = with_type(::http::StatusCode::OK, "application/json", json).map(|body| body.holding(permit));
         forward_headers(&headers, response.headers_mut());
         Ok((response, end))
     }

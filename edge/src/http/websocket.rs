@@ -30,7 +30,7 @@ use tokio_tungstenite::{
 };
 
 use super::{
-    Shared,
+    HttpState,
     plain_response::{empty, plain_error},
 };
 use crate::{Body, BoxError, Request, Response, http1::Upgrade, listener::RequestMemory};
@@ -60,7 +60,7 @@ pub(super) fn refusal(status: StatusCode) -> Response {
 
 /// Completes the handshake, and serves the websocket in its own task. The error is the status with which to refuse the
 /// request.
-pub(super) fn upgrade(shared: Arc<Shared>, path: &str, request: &mut Request) -> Result<Response, StatusCode> {
+pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request) -> Result<Response, StatusCode> {
     let headers = request.headers();
     if request.method() != Method::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
@@ -105,7 +105,7 @@ pub(super) fn upgrade(shared: Arc<Shared>, path: &str, request: &mut Request) ->
         // holds.
         tokio::select! {
             () = receive(stream, values, one_value) => {}
-            () = memory.was_cut() => {}
+            () = memory.aborted() => {}
             _ = answer(&shared, &path, call, &mut sink) => {
                 let _ = sink.close().await;
             }
@@ -169,7 +169,7 @@ async fn receive(
 
 /// Makes the call, and sends each line of its response.
 async fn answer(
-    shared: &Shared,
+    shared: &HttpState,
     path: &str,
     call: Request,
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),

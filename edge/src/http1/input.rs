@@ -86,11 +86,11 @@ impl<S: AsyncRead + Unpin> Input<S> {
         self.buffer.is_empty()
     }
 
-    /// The bytes of the next head; `None` after the client has closed its side. The client has `patience` to send a
-    /// head, from its first byte on.
+    /// The bytes of the next head; `None` after the client has closed its side. The client has `header_timeout` to send
+    /// a head, from its first byte on.
     ///
     /// This future may be dropped without losing data. Call the function again to continue.
-    pub(super) async fn head(&mut self, patience: Duration) -> Result<Option<Bytes>, NoHead> {
+    pub(super) async fn head(&mut self, header_timeout: Duration) -> Result<Option<Bytes>, NoHead> {
         loop {
             // Old clients send an empty line after a body.
             while matches!(self.buffer.first(), Some(b'\r' | b'\n')) {
@@ -106,7 +106,7 @@ impl<S: AsyncRead + Unpin> Input<S> {
                 return Err(NoHead::Refused(TOO_LONG));
             }
             let is_idle = self.is_idle();
-            let deadline = (!is_idle).then(|| *self.deadline.get_or_insert_with(|| Instant::now() + patience));
+            let deadline = (!is_idle).then(|| *self.deadline.get_or_insert_with(|| Instant::now() + header_timeout));
             let read = std::future::poll_fn(|cx| self.poll_read(cx));
             let len = match deadline {
                 None => read.await?,

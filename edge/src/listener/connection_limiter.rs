@@ -28,7 +28,7 @@ pub(super) struct ConnectionLimiter {
     pub(super) budget: MemoryBudget,
     /// The time from which milliseconds are counted.
     start: Instant,
-    held: Mutex<OpenConnections>,
+    connections: Mutex<OpenConnections>,
 }
 
 #[derive(Default)]
@@ -36,19 +36,22 @@ struct OpenConnections {
     next: u64,
     /// Connections that are opening, in the order of their arrival.
     opening: BTreeMap<u64, Arc<ConnectionActivity>>,
-    begun: HashMap<u64, Arc<ConnectionActivity>>,
+    established: HashMap<u64, Arc<ConnectionActivity>>,
 }
 
 impl OpenConnections {
     fn all(&self) -> impl Iterator<Item = &Arc<ConnectionActivity>> {
-        self.opening.values().chain(self.begun.values())
+        self.opening.values().chain(self.established.values())
     }
 
-    /// The connection to close next, among those that `which` accepts.
-    fn dispensable(&self, which: impl Fn(&ConnectionActivity) -> bool) -> Option<Arc<ConnectionActivity>> {
-        let opening = self.opening.values().find(|activity| activity.is_staying() && which(activity));
-        let idle =
-            || self.begun.values().filter(|activity| activity.is_staying() && activity.is_idle() && which(activity));
+    /// The connection to close next, among those that `is_candidate` accepts.
+    fn next_to_close(&self, is_candidate: impl Fn(&ConnectionActivity) -> bool) -> Option<Arc<ConnectionActivity>> {
+        let opening = self.opening.values().find(|activity| activity.is_not_closing() && is_candidate(activity));
+        let idle = || {
+            self.established
+                .values()
+                .filter(|activity| activity.is_not_closing() && activity.is_idle() && is_candidate(activity))
+        };
         opening.or_else(|| idle().min_by_key(|activity| activity.idle_since_ms.load(Ordering::Relaxed))).cloned()
     }
 }
@@ -61,9 +64,9 @@ struct ConnectionActivity {
     /// The time at which the last request ended.
     idle_since_ms: AtomicU64,
     /// How often the connection was asked to close.
-    asked: AtomicUsize,
-    leave: Notify,
-    cut: Notify,
+    close_requests: AtomicUsize,
+    close: Notify,
+    abort: Notify,
 }
 
 impl ConnectionActivity {
@@ -71,20 +74,20 @@ impl ConnectionActivity {
         self.requests.load(Ordering::Relaxed) == 0
     }
 
-    fn is_staying(&self) -> bool {
-        self.asked.load(Ordering::Relaxed) == 0
+    fn is_not_closing(&self) -> bool {
+        self.close_requests.load(Ordering::Relaxed) == 0
     }
 
-    fn ask_to_leave(&self) {
-        self.asked.fetch_add(1, Ordering::Relaxed);
-        self.leave.notify_one();
+    fn request_close(&self) {
+        self.close_requests.fetch_add(1, Ordering::Relaxed);
+        self.close.notify_one();
     }
 }
 
 impl ConnectionLimiter {
     pub(super) fn new(limits: Limits) -> Arc<ConnectionLimiter> {
         let budget = MemoryBudget::new(limits.max_answer_bytes, limits.answer_timeout);
-        Arc::new(ConnectionLimiter { limits, budget, start: Instant::now(), held: Mutex::default() })
+        Arc::new(ConnectionLimiter { limits, budget, start: Instant::now(), connections: Mutex::default() })
     }
 
     fn now_ms(&self) -> u64 {
@@ -98,43 +101,45 @@ impl ConnectionLimiter {
 
     /// Returns true if one more connection can be accepted, possibly after closing another one.
     pub(super) fn has_room(&self) -> bool {
-        let held = self.held.lock();
-        held.opening.len() + held.begun.len() < self.limits.max_connections || held.dispensable(|_| true).is_some()
+        let connections = self.connections.lock();
+        connections.opening.len() + connections.established.len() < self.limits.max_connections
+            || connections.next_to_close(|_| true).is_some()
     }
 
     /// Registers a new connection. Returns `None` if its source has too many connections that cannot be closed.
     pub(super) fn take(self: &Arc<ConnectionLimiter>, source: IpAddr) -> Option<ConnectionPermit> {
-        let mut held = self.held.lock();
-        let from_source = || held.all().filter(|activity| activity.source == source && activity.is_staying()).count();
+        let mut connections = self.connections.lock();
+        let from_source =
+            || connections.all().filter(|activity| activity.source == source && activity.is_not_closing()).count();
         if let Some(max) = self.limits.max_connections_per_source
             && from_source() >= max
         {
-            held.dispensable(|activity| activity.source == source)?.ask_to_leave();
+            connections.next_to_close(|activity| activity.source == source)?.request_close();
         }
-        let full = held.opening.len() + held.begun.len() >= self.limits.max_connections;
-        if (full || held.opening.len() >= self.limits.max_opening)
-            && let Some(activity) = held.dispensable(|_| true)
+        let full = connections.opening.len() + connections.established.len() >= self.limits.max_connections;
+        if (full || connections.opening.len() >= self.limits.max_opening)
+            && let Some(activity) = connections.next_to_close(|_| true)
         {
-            activity.ask_to_leave();
+            activity.request_close();
         }
-        let id = held.next;
-        held.next += 1;
+        let id = connections.next;
+        connections.next += 1;
         let activity = Arc::new(ConnectionActivity {
             source,
             requests: AtomicUsize::new(0),
             idle_since_ms: AtomicU64::new(self.now_ms()),
-            asked: AtomicUsize::new(0),
-            leave: Notify::new(),
-            cut: Notify::new(),
+            close_requests: AtomicUsize::new(0),
+            close: Notify::new(),
+            abort: Notify::new(),
         });
-        held.opening.insert(id, Arc::clone(&activity));
+        connections.opening.insert(id, Arc::clone(&activity));
         Some(ConnectionPermit(Arc::new(PermitInner { limiter: Arc::clone(self), id, activity })))
     }
 
     /// Asks one connection to close, because the process has no room for more.
     pub(super) fn make_room(&self) {
-        if let Some(activity) = self.held.lock().dispensable(|_| true) {
-            activity.ask_to_leave();
+        if let Some(activity) = self.connections.lock().next_to_close(|_| true) {
+            activity.request_close();
         }
     }
 }
@@ -151,9 +156,9 @@ struct PermitInner {
 
 impl Drop for PermitInner {
     fn drop(&mut self) {
-        let mut held = self.limiter.held.lock();
-        if held.opening.remove(&self.id).is_none() {
-            held.begun.remove(&self.id);
+        let mut connections = self.limiter.connections.lock();
+        if connections.opening.remove(&self.id).is_none() {
+            connections.established.remove(&self.id);
         }
     }
 }
@@ -166,10 +171,10 @@ impl ConnectionPermit {
 
     /// Marks the connection as open: the client speaks HTTP.
     pub(super) fn begin(&self) {
-        let mut held = self.0.limiter.held.lock();
-        if let Some(activity) = held.opening.remove(&self.0.id) {
+        let mut connections = self.0.limiter.connections.lock();
+        if let Some(activity) = connections.opening.remove(&self.0.id) {
             activity.idle_since_ms.store(self.0.limiter.now_ms(), Ordering::Relaxed);
-            held.begun.insert(self.0.id, activity);
+            connections.established.insert(self.0.id, activity);
         }
     }
 
@@ -180,17 +185,17 @@ impl ConnectionPermit {
     }
 
     /// Closes the connection at once, even with open requests.
-    pub(super) fn cut(&self) {
-        self.0.activity.cut.notify_one();
+    pub(super) fn abort(&self) {
+        self.0.activity.abort.notify_one();
     }
 
-    /// Waits until [`ConnectionPermit::cut`] is called.
-    pub(super) async fn was_cut(&self) {
-        self.0.activity.cut.notified().await;
+    /// Waits until [`ConnectionPermit::abort`] is called.
+    pub(super) async fn aborted(&self) {
+        self.0.activity.abort.notified().await;
     }
 
     /// Waits until the connection should close, because it was asked to or was idle for too long.
-    pub(super) async fn dismissed(&self) {
+    pub(super) async fn close_requested(&self) {
         let activity = &self.0.activity;
         let idle = async {
             let timeout = self.0.limiter.limits.idle_timeout;
@@ -207,7 +212,7 @@ impl ConnectionPermit {
             }
         };
         tokio::select! {
-            _ = activity.leave.notified() => {}
+            _ = activity.close.notified() => {}
             _ = idle => {}
         }
     }
@@ -239,7 +244,7 @@ mod tests {
     }
 
     fn was_asked(place: &ConnectionPermit) -> bool {
-        !place.0.activity.is_staying()
+        !place.0.activity.is_not_closing()
     }
 
     #[tokio::test(start_paused = true)]
@@ -293,16 +298,16 @@ mod tests {
         place.begin();
         let begin = Instant::now();
         let request = place.open();
-        let dismissed = tokio::spawn({
+        let close_requested = tokio::spawn({
             let place = place.clone();
             async move {
-                place.dismissed().await;
+                place.close_requested().await;
                 Instant::now()
             }
         });
         tokio::time::sleep(Duration::from_secs(90)).await;
         drop(request);
-        let after = dismissed.await.unwrap() - begin;
+        let after = close_requested.await.unwrap() - begin;
         assert!((Duration::from_secs(150)..Duration::from_secs(181)).contains(&after), "{after:?}");
     }
 }

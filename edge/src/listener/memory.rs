@@ -38,9 +38,9 @@ const STEP: usize = 64 << 10;
 const UNIT: usize = 1 << 10;
 /// A reservation is large if it needs more than this fraction of the budget: an eighth.
 const LARGE_PART: usize = 8;
-/// A client must be fast enough to finish within this many times the budget's patience: five minutes for a patience of
+/// A client must be fast enough to finish within this many times the stall timeout: five minutes for a timeout of
 /// ten seconds. A client that reads 128 MiB needs 450 KB/s.
-const PATIENCE_FOR_ALL: u64 = 30;
+const TRANSFER_TIMEOUT_FACTOR: u64 = 30;
 
 /// The memory for all long messages of a listener.
 pub(super) struct MemoryBudget {
@@ -49,7 +49,7 @@ pub(super) struct MemoryBudget {
     /// The number of units in each half.
     units: [usize; 2],
     /// How long a connection may move no data while other requests need its memory.
-    patience: Duration,
+    stall_timeout: Duration,
     start: Instant,
     /// The number of requests that wait for memory.
     waiting: AtomicUsize,
@@ -66,13 +66,13 @@ struct OpenExchanges {
 
 /// The memory of one request and its response.
 struct ExchangeMemory {
-    place: ConnectionPermit,
+    connection: ConnectionPermit,
     /// Bytes that the client has read or sent.
     moved: AtomicU64,
     /// The units that are reserved.
     held: AtomicUsize,
-    /// Two earlier samples of the progress, the older one first. They are at least the budget's patience apart.
-    looks: Mutex<Option<[ProgressSample; 2]>>,
+    /// Two earlier samples of the progress, the older one first. They are at least the stall timeout apart.
+    samples: Mutex<Option<[ProgressSample; 2]>>,
     /// The number of responses that are being made. While there is one, the client is not responsible for the delay.
     making: AtomicUsize,
 }
@@ -87,7 +87,7 @@ struct ProgressSample {
 
 impl ExchangeMemory {
     fn budget(&self) -> &MemoryBudget {
-        self.place.budget()
+        self.connection.budget()
     }
 
     /// Returns true if the client is too slow for the memory that it holds. Call this often, because it also takes the
@@ -95,32 +95,32 @@ impl ExchangeMemory {
     fn is_slow(&self) -> bool {
         let held = self.held.load(Ordering::Relaxed);
         let now = ProgressSample { at_ms: self.budget().now_ms(), moved: self.moved.load(Ordering::Relaxed), held };
-        let mut looks = self.looks.lock();
+        let mut samples = self.samples.lock();
         if self.making.load(Ordering::Relaxed) > 0 {
-            *looks = None;
+            *samples = None;
             return false;
         }
-        let patience_ms = u64::try_from(self.budget().patience.as_millis()).unwrap_or(u64::MAX);
-        let [older, newer] = looks.get_or_insert([now; 2]);
-        if now.at_ms - newer.at_ms >= patience_ms {
+        let stall_timeout_ms = u64::try_from(self.budget().stall_timeout.as_millis()).unwrap_or(u64::MAX);
+        let [older, newer] = samples.get_or_insert([now; 2]);
+        if now.at_ms - newer.at_ms >= stall_timeout_ms {
             (*older, *newer) = (*newer, now);
         }
         let took_ms = now.at_ms - older.at_ms;
         // Only memory that was held during the whole time counts.
         let bytes = (now.held.min(older.held) * UNIT) as u64;
-        let due = bytes.saturating_mul(took_ms) / patience_ms.saturating_mul(PATIENCE_FOR_ALL).max(1);
-        took_ms >= patience_ms && now.moved - older.moved < due.max(1)
+        let due = bytes.saturating_mul(took_ms) / stall_timeout_ms.saturating_mul(TRANSFER_TIMEOUT_FACTOR).max(1);
+        took_ms >= stall_timeout_ms && now.moved - older.moved < due.max(1)
     }
 }
 
 impl MemoryBudget {
-    pub(super) fn new(bytes: usize, patience: Duration) -> MemoryBudget {
+    pub(super) fn new(bytes: usize, stall_timeout: Duration) -> MemoryBudget {
         let half = (bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
         let units = [half; 2];
         MemoryBudget {
             free: units.map(Semaphore::new),
             units,
-            patience,
+            stall_timeout,
             start: Instant::now(),
             waiting: AtomicUsize::new(0),
             refused: AtomicBool::new(false),
@@ -142,12 +142,12 @@ impl MemoryBudget {
 
     /// Closes connections that are too slow for the memory that they hold, if other requests need memory. Call this
     /// often.
-    pub(super) fn look_after(&self) {
+    pub(super) fn close_slow_connections(&self) {
         let refused = self.refused.swap(false, Ordering::Relaxed);
         let is_wanted = refused || self.waiting.load(Ordering::Relaxed) > 0;
         let held = self.held.lock();
         let slow = held.exchanges.values().filter(|exchange| exchange.is_slow() && is_wanted);
-        slow.for_each(|exchange| exchange.place.cut());
+        slow.for_each(|exchange| exchange.connection.abort());
     }
 }
 
@@ -168,19 +168,19 @@ struct MemoryShare {
 pub struct RequestMemory {
     exchange: Option<Arc<ExchangeMemory>>,
     /// The bytes of memory to reserve for each requested byte.
-    times: usize,
+    factor: usize,
     /// Keeps all permits until the whole response was sent, if its pieces are collected first.
     kept: Option<Arc<Mutex<MemoryPermit>>>,
 }
 
 impl Default for RequestMemory {
     fn default() -> RequestMemory {
-        RequestMemory { exchange: None, times: 1, kept: None }
+        RequestMemory { exchange: None, factor: 1, kept: None }
     }
 }
 
 /// The memory for a message and its JSON, in relation to the size of the message.
-const TIMES_AS_JSON: usize = 3;
+const JSON_FACTOR: usize = 3;
 
 /// There is no memory left in the budget.
 #[derive(Debug)]
@@ -193,12 +193,12 @@ impl From<MemoryExhausted> for tonic::Status {
 }
 
 impl RequestMemory {
-    pub(super) fn new(place: ConnectionPermit) -> RequestMemory {
+    pub(super) fn new(connection: ConnectionPermit) -> RequestMemory {
         let exchange = ExchangeMemory {
-            place,
+            connection,
             moved: AtomicU64::new(0),
             held: AtomicUsize::new(0),
-            looks: Mutex::new(None),
+            samples: Mutex::new(None),
             making: AtomicUsize::new(0),
         };
         RequestMemory { exchange: Some(Arc::new(exchange)), ..RequestMemory::default() }
@@ -211,7 +211,7 @@ impl RequestMemory {
 
     /// The same memory, for a response whose messages are converted to JSON one at a time.
     pub(crate) fn for_json(&self) -> RequestMemory {
-        RequestMemory { times: TIMES_AS_JSON, ..self.clone() }
+        RequestMemory { factor: JSON_FACTOR, ..self.clone() }
     }
 
     /// The same memory, for a response that is collected before it is sent. All permits are kept until the result of
@@ -252,9 +252,9 @@ impl RequestMemory {
     }
 
     /// Waits until the connection is closed for being too slow.
-    pub(crate) async fn was_cut(&self) {
+    pub(crate) async fn aborted(&self) {
         match &self.exchange {
-            Some(exchange) => exchange.place.was_cut().await,
+            Some(exchange) => exchange.connection.aborted().await,
             None => std::future::pending().await,
         }
     }
@@ -292,7 +292,7 @@ impl RequestMemory {
     }
 
     fn counted(&self, bytes: usize) -> Option<(&Arc<ExchangeMemory>, MemoryShare)> {
-        let bytes = bytes.saturating_mul(self.times);
+        let bytes = bytes.saturating_mul(self.factor);
         let exchange = self.exchange.as_ref().filter(|_| bytes > SHORT)?;
         Some((exchange, exchange.budget().share_of(bytes)))
     }
@@ -351,7 +351,7 @@ impl MemoryPermit {
     fn of(exchange: &Arc<ExchangeMemory>, units: u32, half: usize) -> MemoryPermit {
         let mut held = exchange.budget().held.lock();
         if exchange.held.fetch_add(units as usize, Ordering::Relaxed) == 0 {
-            *exchange.looks.lock() = None;
+            *exchange.samples.lock() = None;
         }
         let id = held.next;
         held.next += 1;
@@ -429,9 +429,9 @@ impl RequestMemory {
     /// Memory from a listener with this budget.
     pub fn with_budget(bytes: usize) -> RequestMemory {
         let limits = super::Limits { max_answer_bytes: bytes, ..super::Limits::default() };
-        let place =
+        let connection =
             super::connection_limiter::ConnectionLimiter::new(limits).take(std::net::Ipv4Addr::LOCALHOST.into());
-        RequestMemory::new(place.expect("the first connection gets a permit"))
+        RequestMemory::new(connection.expect("the first connection gets a permit"))
     }
 
     fn budget(&self) -> &MemoryBudget {
@@ -510,9 +510,9 @@ mod tests {
                 memory.moved(step);
                 tokio::time::advance(Duration::from_millis(500)).await;
                 assert!(memory.try_hold(HELD).is_err());
-                memory.budget().look_after();
+                memory.budget().close_slow_connections();
             }
-            assert_eq!(memory.was_cut().now_or_never().is_some(), is_cut, "{step} bytes in half a second");
+            assert_eq!(memory.aborted().now_or_never().is_some(), is_cut, "{step} bytes in half a second");
             drop(held);
         }
     }
@@ -524,9 +524,9 @@ mod tests {
             for _ in 0..2 * seconds {
                 tokio::time::advance(Duration::from_millis(500)).await;
                 assert!(memory.try_hold(1 << 20).is_err());
-                memory.budget().look_after();
+                memory.budget().close_slow_connections();
             }
-            memory.was_cut().now_or_never().is_some()
+            memory.aborted().now_or_never().is_some()
         };
         let held = memory.try_hold(1 << 20).unwrap();
         let making = memory.making();
@@ -543,7 +543,7 @@ mod tests {
         let json = memory.for_json().collecting();
         assert!(!json.try_hold(100 << 10).unwrap().is_counted(), "it is kept");
         let kept = json.kept();
-        assert_eq!(memory.taken(), TIMES_AS_JSON * (100 << 10));
+        assert_eq!(memory.taken(), JSON_FACTOR * (100 << 10));
         drop(json);
         drop(kept);
         assert_eq!(memory.taken(), 0);

@@ -24,24 +24,24 @@ pub(super) enum DetectedProtocol<S> {
 }
 
 /// Reads until the client has shown its protocol. The client has until `deadline`. Without a deadline, it has
-/// `patience` from its first byte on.
+/// `timeout` from its first byte on.
 pub(super) async fn begin<S: AsyncRead + Unpin>(
     mut stream: S,
     deadline: Option<Instant>,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<DetectedProtocol<S>> {
     let mut read = BytesMut::with_capacity(READ);
     if deadline.is_none() && stream.read_buf(&mut read).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let deadline = deadline.unwrap_or_else(|| Instant::now() + patience);
+    let deadline = deadline.unwrap_or_else(|| Instant::now() + timeout);
     loop {
-        let seen = read.len().min(PREFACE.len());
-        if read[..seen] != PREFACE[..seen] {
+        let compared = read.len().min(PREFACE.len());
+        if read[..compared] != PREFACE[..compared] {
             return Ok(DetectedProtocol::Http1(stream, read.freeze()));
         }
-        if seen == PREFACE.len() {
-            return Ok(DetectedProtocol::Http2(stream, read.split_off(seen).freeze()));
+        if compared == PREFACE.len() {
+            return Ok(DetectedProtocol::Http2(stream, read.split_off(compared).freeze()));
         }
         let Ok(len) = timeout_at(deadline, stream.read_buf(&mut read)).await else {
             return Err(io::Error::new(

@@ -22,7 +22,7 @@ use tonic::Status;
 use super::{
     Admission, Shared,
     memory::{self, MemoryLimiter, MemoryReservation, OutOfMemory},
-    namespace::{ClientNamespace, each_message, outward},
+    namespace::{ClientNamespace, each_message, rewrite_response_body},
     refusal::{Refusal, RefusalKind, RefusalReport},
     settle::AdmittedCall,
     watches::{UpstreamResponses, WatchSession},
@@ -71,48 +71,55 @@ impl<S> AdmitLayer<S> {
 impl<S: Handler> Handler for AdmitLayer<S> {
     async fn handle(&self, mut call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let rpc = call.method.rpc;
-        let held = match self.admit(&mut call).await {
-            Ok(held) => held,
+        let admitted_call = match self.admit(&mut call).await {
+            Ok(admitted_call) => admitted_call,
             Err(AdmissionError::Failed(failure)) => return Err(failure),
             Err(AdmissionError::Answered(response)) => return Ok(response),
             Err(AdmissionError::Refused(refusal)) => return Ok(self.refuse_unread(&mut call, &refusal)),
         };
         if rpc == Rpc::Watch {
-            return self.watch(call, held.goes_on(&self.admission)).boxed().await;
+            return self.watch(call, admitted_call.into_owned(&self.admission)).boxed().await;
         }
         let response = self.inner.handle(call).boxed().await?;
         if rpc == Rpc::Authenticate {
-            return held.settling_login(response, &self.admission).boxed().await;
+            return admitted_call.settling_login(response, &self.admission).boxed().await;
         }
-        Ok(held.settling(response, &self.admission))
+        Ok(admitted_call.settling(response, &self.admission))
     }
 }
 
 impl<S: Handler> AdmitLayer<S> {
-    async fn watch(&self, mut call: Box<Call>, mut held: Box<AdmittedCall>) -> Result<Box<Response>, CallFailure> {
-        let session = WatchSession::new(self.admission.clone(), held.client().clone());
+    async fn watch(
+        &self,
+        mut call: Box<Call>,
+        mut admitted_call: Box<AdmittedCall>,
+    ) -> Result<Box<Response>, CallFailure> {
+        let session = WatchSession::new(self.admission.clone(), admitted_call.client().clone());
         call.request = session.requests(mem::take(&mut call.request), self.message_bytes_max);
-        call.request.extensions_mut().insert(held.pace());
+        call.request.extensions_mut().insert(admitted_call.history_limiter());
         let inner = Arc::clone(&self.inner);
         let mut opening = async move { inner.handle(call).await }.boxed();
         tokio::select! {
             response = &mut opening => {
                 let response = response?;
                 if let Some(code) = grpc::code(response.headers()) {
-                    held.failed(&response, code);
+                    admitted_call.failed(&response, code);
                     return Ok(response);
                 }
                 session.began();
-                let confinement = held.confinement();
-                let open = |body| outward(confinement, Rpc::Watch, session.responses(UpstreamResponses::Open(body), held));
+                let namespace = admitted_call.take_namespace();
+                let open = |body| {
+                    let body = session.responses(UpstreamResponses::Open(body), admitted_call);
+                    rewrite_response_body(namespace, Rpc::Watch, body)
+                };
                 Ok(response.map(open).into())
             }
             // etcd sends the head of its response together with the first response to a create request. If the gateway
             // refuses that request, it must also send the head.
             () = session.refused() => {
-                let confinement = held.confinement();
-                let body = session.responses(UpstreamResponses::Opening(opening), held);
-                Ok(grpc::respond(outward(confinement, Rpc::Watch, body)).into())
+                let namespace = admitted_call.take_namespace();
+                let body = session.responses(UpstreamResponses::Opening(opening), admitted_call);
+                Ok(grpc::respond(rewrite_response_body(namespace, Rpc::Watch, body)).into())
             }
         }
     }
@@ -131,23 +138,23 @@ impl<S> AdmitLayer<S> {
             Some(message) => (Some(message), None),
             None => receive(call, &shared.memory, self.message_bytes_max).boxed().await?,
         };
-        let (admitted, confinement) = self.judge(call, message)?;
+        let (admitted, namespace) = self.classify_call(call, message)?;
         let mut began = call.arrived_at;
-        let turn = match login(&admitted.client, admitted.summary.as_ref()) {
+        let login_permit = match login(&admitted.client, admitted.summary.as_ref()) {
             Some((address, user)) => {
-                let turn = shared.may_log_in(address, user).boxed().await;
-                let turn =
-                    turn.map_err(|refusal| AdmissionError::Answered(shared.refuse(&admitted, &refusal, began)))?;
+                let login_permit = shared.acquire_login_permit(address, user).boxed().await;
+                let login_permit = login_permit
+                    .map_err(|refusal| AdmissionError::Answered(shared.refuse(&admitted, &refusal, began)))?;
                 began = Instant::now();
-                Some(turn)
+                Some(login_permit)
             }
             None => None,
         };
         let AdmittedRequest { class, cost, policy: active_policy, .. } = &*admitted;
-        let patience = super::patience(began, call.deadline);
+        let wait_max = super::patience(began, call.deadline);
         let charge = match Charge::free(&active_policy.policy, class) {
             Some(free) => free,
-            None => shared.charge(began, &admitted, patience).boxed().await,
+            None => shared.charge(began, &admitted, wait_max).boxed().await,
         };
         shared.count_shadow(&active_policy.policy, charge.shadow);
         let (wait, receipt) = match charge.verdict {
@@ -157,16 +164,17 @@ impl<S> AdmitLayer<S> {
                 let response = shared.refuse(&admitted, &refusal, began);
                 if refused.retry_after.is_none() {
                     // The refusal is delayed. The more oversized data a client sends, the longer it waits.
-                    let rest = shared.spend(&admitted).min(patience);
-                    if !rest.is_zero() {
+                    let delay = shared.spend(&admitted).min(wait_max);
+                    if !delay.is_zero() {
                         drop((mem::take(&mut call.request), admitted, reserved));
-                        time::sleep(rest).boxed().await;
+                        time::sleep(delay).boxed().await;
                     }
                 }
                 return Err(AdmissionError::Answered(response));
             }
         };
-        let held = AdmittedCall::new(shared, Arc::clone(&admitted), began, receipt, (reserved, turn), confinement);
+        let admitted_call =
+            AdmittedCall::new(shared, Arc::clone(&admitted), began, receipt, (reserved, login_permit), namespace);
         if !wait.is_zero() {
             admitted.waits.rate(wait);
             shared.metrics.rate_wait.observe(wait.as_secs_f64());
@@ -175,12 +183,12 @@ impl<S> AdmitLayer<S> {
         active_policy.admit(class.rule);
         call.message = admitted.message.clone();
         call.admitted = Some(admitted);
-        Ok(held)
+        Ok(admitted_call)
     }
 
     /// Finds the client of the call and predicts the cost. If the client is confined to a namespace, the request is
     /// rewritten for the upstream.
-    fn judge(
+    fn classify_call(
         &self,
         call: &mut Call,
         mut message: Option<Bytes>,
@@ -188,18 +196,18 @@ impl<S> AdmitLayer<S> {
         let shared = &self.admission.0;
         let policy = shared.active_policy.load_full();
         let (client, token) =
-            shared.identities.identify(&mut call.request, &policy.naming, shared.admin_token.as_ref());
+            shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let rpc = call.method.rpc;
-        let confinement = policy
+        let namespace = policy
             .policy
             .namespace(&client)
             .map(|namespace| ClientNamespace::new(&namespace.prefix, namespace.keys_only));
-        if let Some(confinement) = &confinement {
+        if let Some(namespace) = &namespace {
             let body = mem::take(call.request.body_mut());
-            (message, *call.request.body_mut()) = confine(confinement, rpc, call.method.shape, message, body)?;
+            (message, *call.request.body_mut()) = confine(namespace, rpc, call.method.shape, message, body)?;
         }
         let summary = message.as_ref().and_then(|message| scan(rpc, message));
-        let watchers = summary.as_ref().map_or(0, |summary| summary.heard_by(&shared.watched));
+        let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watched));
         let request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
         let expected = rpc.answers_objects().then(|| shared.sizes.lock().expected(&request)).flatten();
         let cost = Cost::predict(&request, expected);
@@ -213,12 +221,12 @@ impl<S> AdmitLayer<S> {
             watchers,
             class,
             waits: WaitTimes::default(),
-            patience: super::patience(call.arrived_at, call.deadline),
+            wait_max: super::patience(call.arrived_at, call.deadline),
             expected,
             cost,
             policy,
         };
-        Ok((Arc::new(admitted), confinement))
+        Ok((Arc::new(admitted), namespace))
     }
 }
 
@@ -227,10 +235,11 @@ impl<S> AdmitLayer<S> {
     fn refuse_unread(&self, call: &mut Call, refusal: &Refusal) -> Box<Response> {
         let shared = &self.admission.0;
         let policy = shared.active_policy.load();
-        let (client, _) = shared.identities.identify(&mut call.request, &policy.naming, shared.admin_token.as_ref());
+        let (client, _) =
+            shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let response = refusal.response();
-        if let Some(told) = RefusalReport::by(response.headers()) {
-            shared.tell_refusal(client.name(&policy.policy.identity), call.method.rpc, &[], &told);
+        if let Some(report) = RefusalReport::from_headers(response.headers()) {
+            shared.report_refusal(client.name(&policy.policy.identity), call.method.rpc, &[], &report);
         }
         response
     }
@@ -238,19 +247,20 @@ impl<S> AdmitLayer<S> {
     /// Translates the refusal of a limit to a response for the client.
     fn refusal(&self, policy: &Policy, refused: &forebay_policies::Refusal, cost: &Cost) -> Refusal {
         let rule = policy.rule(refused.rule);
-        let what = match (refused.limit, refused.retry_after) {
+        let kind = match (refused.limit, refused.retry_after) {
             (Limit::RequestBytes, _) => RefusalKind::Invalid(Error::RequestTooLarge),
             (Limit::Ops, _) => RefusalKind::Invalid(Error::TooManyOps),
             (Limit::Objects, _) => {
-                let most = rule.limits.objects.or(rule.total.objects).map_or(0, |most| most.0);
-                RefusalKind::TooMuch(format!(
-                    "forebay: rule {}: the range may return {} objects, but only {most} are allowed; read it with a limit",
+                let objects_max = rule.limits.objects.or(rule.total.objects).map_or(0, |objects_max| objects_max.0);
+                RefusalKind::TooLarge(format!(
+                    "forebay: rule {}: the range may return {} objects, but only {objects_max} are allowed; \
+                     read it with a limit",
                     rule.name, cost.objects
                 ))
             }
-            (_, after) => RefusalKind::Later(after.unwrap_or(Duration::from_secs(1))),
+            (_, after) => RefusalKind::RetryAfter(after.unwrap_or(Duration::from_secs(1))),
         };
-        Refusal { rule: rule.name.as_str().into(), reason: refused.limit.name(), what }
+        Refusal { rule: rule.name.as_str().into(), reason: refused.limit.name(), kind }
     }
 }
 
@@ -261,33 +271,35 @@ async fn receive(
     memory: &MemoryLimiter,
     message_bytes_max: usize,
 ) -> Result<FirstMessage, AdmissionError> {
-    let of_listener = listener::RequestMemory::of(call.request.extensions()).of_request();
-    let (mut bytes, mut held) = (0, listener::MemoryPermit::default());
-    let hold = |whole| {
+    let listener_memory = listener::RequestMemory::of(call.request.extensions()).of_request();
+    let (mut bytes, mut listener_permit) = (0, listener::MemoryPermit::default());
+    let reserve = |whole| {
         bytes = whole;
         if bytes > memory::SMALL {
-            held = of_listener.try_hold(bytes).map_err(|_| AdmissionError::from(Refusal::no_memory()))?;
+            listener_permit =
+                listener_memory.try_hold(bytes).map_err(|_| AdmissionError::from(Refusal::no_memory()))?;
         }
         Ok::<(), AdmissionError>(())
     };
-    let to_its_end = call.method.shape == Shape::Responses;
+    let read_to_end = call.method.shape == Shape::Responses;
     let body = mem::take(call.request.body_mut());
-    let BufferedRequest { message, body } = buffered_request::read(body, message_bytes_max, to_its_end, hold).await?;
+    let BufferedRequest { message, body } =
+        buffered_request::read(body, message_bytes_max, read_to_end, reserve).await?;
     *call.request.body_mut() = body;
     let mut reserved = None;
     if bytes > memory::SMALL {
-        let patience = super::patience(Instant::now(), call.deadline);
-        let grown = reserved.insert(memory.none()).grow(bytes, patience).await;
+        let wait_max = super::patience(Instant::now(), call.deadline);
+        let grown = reserved.insert(memory.none()).grow(bytes, wait_max).await;
         grown.map_err(|OutOfMemory| AdmissionError::from(Refusal::no_memory()))?;
     }
-    drop(held);
+    drop(listener_permit);
     call.arrived_at = Instant::now();
     Ok((message, reserved))
 }
 
 /// Rewrites the request of a confined client for the upstream.
 fn confine(
-    confinement: &ClientNamespace,
+    namespace: &ClientNamespace,
     rpc: Rpc,
     shape: Shape,
     message: Option<Bytes>,
@@ -295,15 +307,15 @@ fn confine(
 ) -> Result<(Option<Bytes>, Body), CallFailure> {
     match message {
         Some(message) => {
-            let message = confinement.inward(rpc, message)?;
+            let message = namespace.rewrite_request(rpc, message)?;
             let body = Body::full(grpc::framed(&message));
             Ok((Some(message), body))
         }
         None if shape == Shape::Duplex => {
             // An empty message shows if the client may call this method at all.
-            confinement.inward(rpc, Bytes::new())?;
-            let confinement = confinement.clone();
-            Ok((None, each_message(body, move |message| confinement.inward(rpc, message))))
+            namespace.rewrite_request(rpc, Bytes::new())?;
+            let namespace = namespace.clone();
+            Ok((None, each_message(body, move |message| namespace.rewrite_request(rpc, message))))
         }
         // The upstream might be able to read the request, and would then not confine the client.
         None => Err(CallFailure::Refused(Status::internal(

@@ -100,31 +100,31 @@ impl Identities {
     pub(crate) fn identify<B>(
         &self,
         request: &mut Request<B>,
-        naming: &IdentityRules,
+        identity_rules: &IdentityRules,
         admin: Option<&AdminToken>,
     ) -> (Client, Option<TokenId>) {
         let peer = request.extensions().get::<Peer>().map(|peer| peer.address.ip());
         // Reads the header fields once, because most calls have none of these.
         let (mut is_named, mut has_token) = (false, false);
         for name in request.headers().keys() {
-            is_named |= name == CLIENT || name == ADMIN_TOKEN || naming.metadata.as_ref() == Some(name);
+            is_named |= name == CLIENT || name == ADMIN_TOKEN || identity_rules.metadata.as_ref() == Some(name);
             has_token |= name == TOKEN;
         }
         let metadata = if !is_named {
             None
-        } else if naming.trusts(peer) {
-            let said = request.headers().get(naming.metadata.as_ref().unwrap_or(&CLIENT));
-            said.and_then(|value| value.to_str().ok()).map(Arc::from)
+        } else if identity_rules.trusts(peer) {
+            let presented = request.headers().get(identity_rules.metadata.as_ref().unwrap_or(&CLIENT));
+            presented.and_then(|value| value.to_str().ok()).map(Arc::from)
         } else {
             request.headers_mut().remove(CLIENT);
-            if let Some(key) = &naming.metadata {
+            if let Some(key) = &identity_rules.metadata {
                 request.headers_mut().remove(key);
             }
             None
         };
-        let said = is_named.then(|| request.headers_mut().remove(ADMIN_TOKEN)).flatten();
-        let brings_token = admin.zip(said).is_some_and(|(token, said)| token.is(said.as_bytes()));
-        let is_admin = brings_token || request.extensions().get::<OwnCall>().is_some();
+        let presented = is_named.then(|| request.headers_mut().remove(ADMIN_TOKEN)).flatten();
+        let has_admin_token = admin.zip(presented).is_some_and(|(token, presented)| token.is(presented.as_bytes()));
+        let is_admin = has_admin_token || request.extensions().get::<OwnCall>().is_some();
         let token = has_token.then(|| request.headers().get(TOKEN)).flatten();
         let token = token.map(|token| self.users.id(token.as_bytes()));
         let client = Client {
@@ -135,7 +135,7 @@ impl Identities {
                 .map(Arc::from),
             user: token.and_then(|token| self.users.known.get(&token)),
             metadata,
-            agent: naming.agents.then(|| agent(request.headers())).flatten(),
+            agent: identity_rules.agents.then(|| agent(request.headers())).flatten(),
             listener: is_admin.then(|| Arc::from(ADMIN_LISTENER)),
             peer,
         };
@@ -210,13 +210,13 @@ mod tests {
             trusted_peers: vec!["10.0.0.0/8".parse().unwrap()],
             ..Policy::builtin()
         };
-        let naming = IdentityRules::new(&policy);
+        let identity_rules = IdentityRules::new(&policy);
         let identities = Identities::new();
-        let said = [("x-client", "alice"), ("x-client", "bob"), ("forebay-client", "carol"), ("token", "t")];
-        let mut trusted = head("10.1.2.3:1", &said);
-        assert_eq!(identities.identify(&mut trusted, &naming, None).0.metadata.as_deref(), Some("alice"));
-        let mut stranger = head("192.0.2.1:1", &said);
-        assert_eq!(identities.identify(&mut stranger, &naming, None).0.metadata, None);
+        let presented = [("x-client", "alice"), ("x-client", "bob"), ("forebay-client", "carol"), ("token", "t")];
+        let mut trusted = head("10.1.2.3:1", &presented);
+        assert_eq!(identities.identify(&mut trusted, &identity_rules, None).0.metadata.as_deref(), Some("alice"));
+        let mut stranger = head("192.0.2.1:1", &presented);
+        assert_eq!(identities.identify(&mut stranger, &identity_rules, None).0.metadata, None);
         let left: Vec<_> = stranger.headers().keys().map(HeaderName::as_str).collect();
         assert_eq!(left, ["token"], "what a stranger says about himself goes no further");
     }
@@ -238,11 +238,11 @@ mod tests {
 
     #[test]
     fn who_brings_the_admin_token_is_the_operator_and_it_goes_no_further() {
-        let (identities, naming, token) =
+        let (identities, identity_rules, token) =
             (Identities::new(), IdentityRules::default(), AdminToken::new("s3cret").unwrap());
-        let listener = |said: &str, token: Option<&AdminToken>| {
-            let mut head = head("192.0.2.1:1", &[("forebay-admin-token", said)]);
-            let listener = identities.identify(&mut head, &naming, token).0.listener;
+        let listener = |presented: &str, token: Option<&AdminToken>| {
+            let mut head = head("192.0.2.1:1", &[("forebay-admin-token", presented)]);
+            let listener = identities.identify(&mut head, &identity_rules, token).0.listener;
             assert!(head.headers().is_empty());
             listener
         };
@@ -252,8 +252,8 @@ mod tests {
 
     #[test]
     fn a_token_has_the_user_that_the_upstream_gave_it_to() {
-        let (identities, naming) = (Identities::new(), IdentityRules::default());
-        let identify = || identities.identify(&mut head("1.2.3.4:1", &[("token", "abc.7")]), &naming, None);
+        let (identities, identity_rules) = (Identities::new(), IdentityRules::default());
+        let identify = || identities.identify(&mut head("1.2.3.4:1", &[("token", "abc.7")]), &identity_rules, None);
         assert_eq!(identify().0.user, None);
         identities.logged_in("alice", "abc.7");
         assert_eq!(identify().0.user.as_deref(), Some("alice"));

@@ -64,10 +64,10 @@ const PAGE_OBJECTS_MAX: u64 = 10_000;
 /// The usual size of a record without its value, at most.
 const KEY_BYTES: u64 = 128;
 /// How long a list waits for memory before it is given up.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a list waits for its turn if the client has set no deadline. With a deadline, it waits for a quarter of the
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a list waits in the queue if the client has set no deadline. With a deadline, it waits for a quarter of the
 /// remaining time.
-const TURN_MAX: Duration = Duration::from_secs(60);
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often a list is read again, with larger pages, because its revision was compacted in the meantime.
 const ATTEMPTS: u32 = 4;
 
@@ -113,10 +113,10 @@ impl<S: Handler> PagedLists<S> {
 
 impl<S: Handler> Handler for PagedLists<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let may_be = self.in_pages && call.method.rpc == Rpc::Range;
-        let admitted = call.admitted.as_ref().filter(|_| may_be);
+        let may_page = self.in_pages && call.method.rpc == Rpc::Range;
+        let admitted = call.admitted.as_ref().filter(|_| may_page);
         match admitted.and_then(|admitted| Self::first_page(admitted).map(|page| (Arc::clone(admitted), page))) {
-            Some((admitted, page)) => self.in_turn(call, admitted, page).boxed().await,
+            Some((admitted, page)) => self.read_queued(call, admitted, page).boxed().await,
             None => self.inner.handle(call).await,
         }
     }
@@ -124,7 +124,7 @@ impl<S: Handler> Handler for PagedLists<S> {
 
 impl<S: Handler> PagedLists<S> {
     /// Reads a list in pages, after earlier lists of the same keys. `page` is the number of objects in the first page.
-    async fn in_turn(
+    async fn read_queued(
         &self,
         call: Box<Call>,
         admitted: Arc<AdmittedRequest>,
@@ -143,14 +143,16 @@ impl<S: Handler> PagedLists<S> {
             page,
             memory: self.memory.clone(),
         };
-        let patience = call.deadline.map_or(TURN_MAX, |at| at.saturating_duration_since(Instant::now()) / 4);
-        let list = self.list_queue.take(keys, identity, reading.read().boxed(), patience, || self.metrics.twins.inc());
+        let wait_max = call.deadline.map_or(QUEUE_WAIT_MAX, |at| at.saturating_duration_since(Instant::now()) / 4);
+        let list =
+            self.list_queue.take(keys, identity, reading.read().boxed(), wait_max, || self.metrics.joined_lists.inc());
         match list.await {
             Ok(Ok(list)) => Ok(list.response().into()),
             Ok(Err(failure)) => Err(failure.again()),
             Err(QueueFull) => {
                 let rule = admitted.policy.policy.rule(admitted.class.rule).name.as_str();
-                let refusal = Refusal { rule: rule.into(), reason: "crowded", what: RefusalKind::Later(PATIENCE) };
+                let refusal =
+                    Refusal { rule: rule.into(), reason: "crowded", kind: RefusalKind::RetryAfter(MEMORY_WAIT_MAX) };
                 Ok(refusal.response())
             }
         }
@@ -197,10 +199,10 @@ impl<S: Handler> PagedRead<S> {
         loop {
             let left = limit - assembly.objects();
             let request = page::request(&self.admitted.message, assembly.next(), objects.min(left));
-            let answered = self.inner.handle(self.call(request)).boxed().await?;
-            let message = match page::read(answered, assembly.reserved(), PATIENCE).await? {
+            let response = self.inner.handle(self.call(request)).boxed().await?;
+            let message = match page::read(response, assembly.reserved(), MEMORY_WAIT_MAX).await? {
                 Ok(message) => message,
-                Err(status) if assembly.is_overtaken(&status) => return Ok(None),
+                Err(status) if assembly.was_compacted_meanwhile(&status) => return Ok(None),
                 Err(status) => return Ok(Some(AssembledList::status(status))),
             };
             let page = page::split(&message)

@@ -14,27 +14,27 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Logins that one address may have under way. A large value lets more wrong passwords through before they count. With
 /// a small value, clients that start together wait longer.
-const AT_ONCE: usize = 16;
+const CONCURRENT_LOGINS_MAX: usize = 16;
 /// Number of semaphores. Addresses are distributed over them by a keyed hash, so a client cannot find out with which
 /// addresses it shares one.
-const PLACES: usize = 1024;
+const SHARDS: usize = 1024;
 
 pub(super) struct LoginLimiter {
     hasher: RandomState,
-    places: Box<[Arc<Semaphore>]>,
+    shards: Box<[Arc<Semaphore>]>,
 }
 
 impl Default for LoginLimiter {
     fn default() -> LoginLimiter {
-        let places = (0..PLACES).map(|_| Arc::new(Semaphore::new(AT_ONCE))).collect();
-        LoginLimiter { hasher: RandomState::new(), places }
+        let shards = (0..SHARDS).map(|_| Arc::new(Semaphore::new(CONCURRENT_LOGINS_MAX))).collect();
+        LoginLimiter { hasher: RandomState::new(), shards }
     }
 }
 
 impl LoginLimiter {
     /// Waits until this address may log in. The login ends when the returned permit is dropped.
-    pub(super) async fn turn(&self, address: IpAddr) -> OwnedSemaphorePermit {
-        let place = self.hasher.hash_one(network(address)) as usize % PLACES;
-        Arc::clone(&self.places[place]).acquire_owned().await.expect("the semaphore is never closed")
+    pub(super) async fn acquire(&self, address: IpAddr) -> OwnedSemaphorePermit {
+        let shard = self.hasher.hash_one(network(address)) as usize % SHARDS;
+        Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed")
     }
 }

@@ -58,9 +58,9 @@ impl MemoryLimiter {
 }
 
 impl MemoryReservation {
-    /// Reserves `bytes` more. If there is not enough memory, this waits for at most `patience`. Reservations are served
+    /// Reserves `bytes` more. If there is not enough memory, this waits for at most `wait_max`. Reservations are served
     /// in the order of their arrival.
-    pub(crate) async fn grow(&mut self, bytes: usize, patience: Duration) -> Result<(), OutOfMemory> {
+    pub(crate) async fn grow(&mut self, bytes: usize, wait_max: Duration) -> Result<(), OutOfMemory> {
         // A reservation that exceeds the limit would wait for ever. It gets all the memory instead, once no other
         // reservation has any.
         let units = bytes.div_ceil(UNIT).min(self.memory.total.saturating_sub(self.units));
@@ -69,7 +69,7 @@ impl MemoryReservation {
             Ok(permit) => permit,
             Err(TryAcquireError::Closed) => unreachable!("the semaphore is never closed"),
             Err(TryAcquireError::NoPermits) => {
-                match time::timeout(patience, self.memory.left.acquire_many(count)).await {
+                match time::timeout(wait_max, self.memory.left.acquire_many(count)).await {
                     Ok(permit) => permit.expect("the semaphore is never closed"),
                     Err(_elapsed) => return Err(OutOfMemory),
                 }

@@ -16,7 +16,7 @@ pub(crate) struct Metrics {
     pub(crate) rate_wait: Histogram,
     pub(crate) queue_wait: Histogram,
     pub(crate) load: IntCounter,
-    pub(crate) twins: IntCounter,
+    pub(crate) joined_lists: IntCounter,
     pub(crate) memory_held: IntGauge,
     pub(crate) memory_limit: IntGauge,
     pub(crate) seats: IntGaugeVec,
@@ -63,7 +63,7 @@ impl Metrics {
                 "forebay_admission_load_bytes_total",
                 "Load of admitted requests, in bytes of requests and responses.",
             )?,
-            twins: IntCounter::new(
+            joined_lists: IntCounter::new(
                 "forebay_admission_joined_lists_total",
                 "Lists that shared the response of an identical list.",
             )?,
@@ -98,7 +98,7 @@ impl Metrics {
         registry.register(Box::new(metrics.rate_wait.clone()))?;
         registry.register(Box::new(metrics.queue_wait.clone()))?;
         registry.register(Box::new(metrics.load.clone()))?;
-        registry.register(Box::new(metrics.twins.clone()))?;
+        registry.register(Box::new(metrics.joined_lists.clone()))?;
         registry.register(Box::new(metrics.memory_held.clone()))?;
         registry.register(Box::new(metrics.memory_limit.clone()))?;
         registry.register(Box::new(metrics.seats.clone()))?;

@@ -36,9 +36,9 @@ pub(super) struct ClientNamespace {
 }
 
 /// Rewrites the body of a response if the client is confined.
-pub(super) fn outward(confinement: Option<ClientNamespace>, rpc: Rpc, body: Body) -> Body {
-    match confinement {
-        Some(confinement) => each_message(body, move |message| confinement.outward(rpc, message)),
+pub(super) fn rewrite_response_body(namespace: Option<ClientNamespace>, rpc: Rpc, body: Body) -> Body {
+    match namespace {
+        Some(namespace) => each_message(body, move |message| namespace.rewrite_response(rpc, message)),
         None => body,
     }
 }
@@ -50,30 +50,30 @@ impl ClientNamespace {
     }
 
     /// Rewrites a request for the upstream.
-    pub(super) fn inward(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
+    pub(super) fn rewrite_request(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
         match rpc {
             Rpc::Range | Rpc::RangeStream => self.request(message, Self::range_in),
-            Rpc::Put => self.request(message, |own, put: &mut PutRequest| own.key_in(&mut put.key)),
+            Rpc::Put => self.request(message, |this, put: &mut PutRequest| this.key_in(&mut put.key)),
             Rpc::DeleteRange => self.request(message, Self::delete_in),
             Rpc::Txn => self.request(message, Self::txn_in),
-            Rpc::Watch => self.request(message, |own, request: &mut WatchRequest| {
+            Rpc::Watch => self.request(message, |this, request: &mut WatchRequest| {
                 if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
-                    own.pair_in(&mut create.key, &mut create.range_end);
+                    this.pair_in(&mut create.key, &mut create.range_end);
                 }
             }),
-            Rpc::Lock => self.request(message, |own, lock: &mut LockRequest| own.key_in(&mut lock.name)),
-            Rpc::Unlock => self.request(message, |own, unlock: &mut UnlockRequest| own.key_in(&mut unlock.key)),
+            Rpc::Lock => self.request(message, |this, lock: &mut LockRequest| this.key_in(&mut lock.name)),
+            Rpc::Unlock => self.request(message, |this, unlock: &mut UnlockRequest| this.key_in(&mut unlock.key)),
             Rpc::Campaign => {
-                self.request(message, |own, campaign: &mut CampaignRequest| own.key_in(&mut campaign.name))
+                self.request(message, |this, campaign: &mut CampaignRequest| this.key_in(&mut campaign.name))
             }
             Rpc::Leader | Rpc::Observe => {
-                self.request(message, |own, leader: &mut LeaderRequest| own.key_in(&mut leader.name))
+                self.request(message, |this, leader: &mut LeaderRequest| this.key_in(&mut leader.name))
             }
-            Rpc::Proclaim => self.request(message, |own, proclaim: &mut ProclaimRequest| {
-                proclaim.leader.iter_mut().for_each(|leader| own.leader_in(leader));
+            Rpc::Proclaim => self.request(message, |this, proclaim: &mut ProclaimRequest| {
+                proclaim.leader.iter_mut().for_each(|leader| this.leader_in(leader));
             }),
-            Rpc::Resign => self.request(message, |own, resign: &mut ResignRequest| {
-                resign.leader.iter_mut().for_each(|leader| own.leader_in(leader));
+            Rpc::Resign => self.request(message, |this, resign: &mut ResignRequest| {
+                resign.leader.iter_mut().for_each(|leader| this.leader_in(leader));
             }),
             Rpc::LeaseGrant
             | Rpc::LeaseRevoke
@@ -93,35 +93,35 @@ impl ClientNamespace {
     }
 
     /// Rewrites a response for the client.
-    pub(super) fn outward(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
+    pub(super) fn rewrite_response(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
         match rpc {
             Rpc::Range => self.response(message, Self::range_out),
-            Rpc::RangeStream => self.response(message, |own, stream: &mut RangeStreamResponse| {
-                stream.range_response.iter_mut().for_each(|range| own.range_out(range));
+            Rpc::RangeStream => self.response(message, |this, stream: &mut RangeStreamResponse| {
+                stream.range_response.iter_mut().for_each(|range| this.range_out(range));
             }),
-            Rpc::Put => self.response(message, |own, put: &mut PutResponse| own.records_out(&mut put.prev_kv)),
+            Rpc::Put => self.response(message, |this, put: &mut PutResponse| this.records_out(&mut put.prev_kv)),
             Rpc::DeleteRange => {
-                self.response(message, |own, delete: &mut DeleteRangeResponse| own.records_out(&mut delete.prev_kvs))
+                self.response(message, |this, delete: &mut DeleteRangeResponse| this.records_out(&mut delete.prev_kvs))
             }
             Rpc::Txn => self.response(message, Self::txn_out),
-            Rpc::Watch => self.response(message, |own, response: &mut WatchResponse| {
+            Rpc::Watch => self.response(message, |this, response: &mut WatchResponse| {
                 for event in &mut response.events {
-                    own.records_out(event.kv.iter_mut().chain(&mut event.prev_kv));
+                    this.records_out(event.kv.iter_mut().chain(&mut event.prev_kv));
                 }
             }),
-            Rpc::LeaseTimeToLive => self.response(message, |own, lease: &mut LeaseTimeToLiveResponse| {
-                lease.keys.retain(|key| key.starts_with(&own.prefix));
-                lease.keys.iter_mut().for_each(|key| own.key_out(key));
+            Rpc::LeaseTimeToLive => self.response(message, |this, lease: &mut LeaseTimeToLiveResponse| {
+                lease.keys.retain(|key| key.starts_with(&this.prefix));
+                lease.keys.iter_mut().for_each(|key| this.key_out(key));
             }),
-            Rpc::Lock => self.response(message, |own, lock: &mut LockResponse| own.key_out(&mut lock.key)),
-            Rpc::Campaign => self.response(message, |own, campaign: &mut CampaignResponse| {
+            Rpc::Lock => self.response(message, |this, lock: &mut LockResponse| this.key_out(&mut lock.key)),
+            Rpc::Campaign => self.response(message, |this, campaign: &mut CampaignResponse| {
                 if let Some(leader) = &mut campaign.leader {
-                    own.key_out(&mut leader.name);
-                    own.key_out(&mut leader.key);
+                    this.key_out(&mut leader.name);
+                    this.key_out(&mut leader.key);
                 }
             }),
             Rpc::Leader | Rpc::Observe => {
-                self.response(message, |own, leader: &mut LeaderResponse| own.records_out(&mut leader.kv))
+                self.response(message, |this, leader: &mut LeaderResponse| this.records_out(&mut leader.kv))
             }
             _ => Ok(message),
         }
@@ -240,8 +240,8 @@ mod tests {
     fn range_in(key: &'static [u8], end: &'static [u8]) -> (Bytes, Bytes) {
         let summary =
             RangeRequest { key: Bytes::from_static(key), range_end: Bytes::from_static(end), ..Default::default() };
-        let inward = confined().inward(Rpc::Range, summary.encode_to_vec().into()).unwrap();
-        let summary = RangeRequest::decode(inward).unwrap();
+        let rewritten = confined().rewrite_request(Rpc::Range, summary.encode_to_vec().into()).unwrap();
+        let summary = RangeRequest::decode(rewritten).unwrap();
         (summary.key, summary.range_end)
     }
 
@@ -267,11 +267,15 @@ mod tests {
             success: vec![op(Request::RequestPut(put))],
             failure: vec![op(Request::RequestTxn(inner))],
         };
-        let inward = TxnRequest::decode(confined().inward(Rpc::Txn, txn.encode_to_vec().into()).unwrap()).unwrap();
-        assert_eq!((&inward.compare[0].key[..], &inward.compare[0].range_end[..]), (&b"/t1/c"[..], &b"/t1/d"[..]));
-        let Some(Request::RequestPut(put)) = &inward.success[0].request else { panic!("{inward:?}") };
+        let rewritten =
+            TxnRequest::decode(confined().rewrite_request(Rpc::Txn, txn.encode_to_vec().into()).unwrap()).unwrap();
+        assert_eq!(
+            (&rewritten.compare[0].key[..], &rewritten.compare[0].range_end[..]),
+            (&b"/t1/c"[..], &b"/t1/d"[..])
+        );
+        let Some(Request::RequestPut(put)) = &rewritten.success[0].request else { panic!("{rewritten:?}") };
         assert_eq!(put.key, "/t1/k");
-        let Some(Request::RequestTxn(inner)) = &inward.failure[0].request else { panic!("{inward:?}") };
+        let Some(Request::RequestTxn(inner)) = &rewritten.failure[0].request else { panic!("{rewritten:?}") };
         let Some(Request::RequestDeleteRange(delete)) = &inner.success[0].request else { panic!("{inner:?}") };
         assert_eq!((&delete.key[..], &delete.range_end[..]), (&b"/t1/a"[..], &b"/t10"[..]));
     }
@@ -280,11 +284,11 @@ mod tests {
     fn answers_show_keys_without_the_prefix_and_leases_none_of_others() {
         let record = KeyValue { key: "/t1/k".into(), value: "/t1/v".into(), ..Default::default() };
         let range = RangeResponse { kvs: vec![record], count: 1, ..Default::default() };
-        let outward = confined().outward(Rpc::Range, range.encode_to_vec().into()).unwrap();
+        let outward = confined().rewrite_response(Rpc::Range, range.encode_to_vec().into()).unwrap();
         let outward = RangeResponse::decode(outward).unwrap();
         assert_eq!((&outward.kvs[0].key[..], &outward.kvs[0].value[..], outward.count), (&b"k"[..], &b"/t1/v"[..], 1));
         let lease = LeaseTimeToLiveResponse { keys: vec!["/t1/a".into(), "/t2/b".into()], ..Default::default() };
-        let outward = confined().outward(Rpc::LeaseTimeToLive, lease.encode_to_vec().into()).unwrap();
+        let outward = confined().rewrite_response(Rpc::LeaseTimeToLive, lease.encode_to_vec().into()).unwrap();
         assert_eq!(LeaseTimeToLiveResponse::decode(outward).unwrap().keys, ["a"]);
     }
 
@@ -293,11 +297,11 @@ mod tests {
         for rpc in
             [Rpc::Snapshot, Rpc::Compact, Rpc::Defragment, Rpc::UserAdd, Rpc::MemberRemove, Rpc::HashKV, Rpc::Other]
         {
-            let Err(CallFailure::Refused(status)) = confined().inward(rpc, Bytes::new()) else {
+            let Err(CallFailure::Refused(status)) = confined().rewrite_request(rpc, Bytes::new()) else {
                 panic!("{rpc} passed")
             };
             assert_eq!(status.message(), Error::PermissionDenied.message());
         }
-        assert!(confined().inward(Rpc::Put, Bytes::from_static(b"\x0a\x7f")).is_err());
+        assert!(confined().rewrite_request(Rpc::Put, Bytes::from_static(b"\x0a\x7f")).is_err());
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! A budget is near its limit when less than half of the limit is free, or fewer than [`MARGIN`] objects. So a small
 //! budget is always near. Far from the limit, the gateways cannot create enough objects to reach it while a count is
-//! still used ([`FRESH`]). Writes that bypass the gateways are counted, but not limited.
+//! still used ([`COUNT_AGE_MAX`]). Writes that bypass the gateways are counted, but not limited.
 //!
 //! Deletes, lease revokes and updates do not count, so they also pass when a quota is used up.
 //!
@@ -62,7 +62,7 @@ use crate::{
 };
 
 /// How old a count may be if the budget is far from its limit.
-const FRESH: Duration = Duration::from_millis(100);
+const COUNT_AGE_MAX: Duration = Duration::from_millis(100);
 /// Objects that all gateways together cannot create while a count is fresh and writes are under way.
 const MARGIN: u64 = 5000;
 /// How often a write is tried again because another gateway wrote the guard first. Each time, one of the gateways has
@@ -153,7 +153,7 @@ struct BudgetDemand<'a> {
 
 impl BudgetDemand<'_> {
     /// Returns true if the write fits even if other clients write at the same time.
-    fn is_far(&self, objects: u64) -> bool {
+    fn is_far_from_limit(&self, objects: u64) -> bool {
         let limit = self.budget.limit;
         objects + self.keys.len() as u64 + MARGIN.max(limit / 2) <= limit
     }
@@ -181,8 +181,8 @@ impl<S> QuotaLayer<S> {
                     continue;
                 }
                 let bytes = (key.len() + put.value_bytes) as u64;
-                if let Some(most) = quota.hard.object_bytes.filter(|most| bytes > *most) {
-                    self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, most, bytes))?;
+                if let Some(bytes_max) = quota.hard.object_bytes.filter(|bytes_max| bytes > *bytes_max) {
+                    self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))?;
                 }
                 let Some(limit) = quota.hard.objects else { continue };
                 let budget = self.admission.0.budgets.of(quota, key, limit);
@@ -205,7 +205,7 @@ impl<S> QuotaLayer<S> {
         Err(Refusal {
             rule: quota.name.as_str().into(),
             reason: "quota",
-            what: RefusalKind::Quota(exceeded.to_string()),
+            kind: RefusalKind::Quota(exceeded.to_string()),
         })
     }
 }
@@ -228,16 +228,16 @@ impl<S: Handler> Handler for QuotaLayer<S> {
             Ok(demands) => demands,
             Err(refusal) => return Ok(refusal.response()),
         };
-        let coming = match self.let_in(&admitted, call.request.headers(), call.deadline).boxed().await {
-            Ok(coming) => coming,
+        let pending_write = match self.let_in(&admitted, call.request.headers(), call.deadline).boxed().await {
+            Ok(pending_write) => pending_write,
             Err(refusal) => return Ok(refusal.response()),
         };
         let answer = match demands.is_empty() {
             true => self.inner.handle(call).await,
-            false => self.within(&demands, &admitted, call).boxed().await,
+            false => self.send_within_budgets(&demands, &admitted, call).boxed().await,
         };
-        match coming {
-            Some(coming) => coming.answered(answer),
+        match pending_write {
+            Some(pending_write) => pending_write.answered(answer),
             None => answer,
         }
     }
@@ -245,7 +245,7 @@ impl<S: Handler> Handler for QuotaLayer<S> {
 
 impl<S: Handler> QuotaLayer<S> {
     /// Sends a write to the upstream if its budgets have room for it.
-    async fn within(
+    async fn send_within_budgets(
         &self,
         demands: &[BudgetDemand<'_>],
         admitted: &Arc<AdmittedRequest>,
@@ -269,10 +269,12 @@ impl<S: Handler> QuotaLayer<S> {
             }
             let counted = match time::timeout_at(until, upstream.counted(&demand.budget)).await {
                 Ok(counted) => counted?,
-                Err(_elapsed) => return Ok(undecided(demand.quota, UNCOUNTED).response()),
+                Err(_elapsed) => return Ok(undecided(demand.quota, COUNT_TIMED_OUT).response()),
             };
             match counted {
-                Ok(objects) if demand.is_far(objects) => pending.push(demand.budget.fly(demand.keys.len())),
+                Ok(objects) if demand.is_far_from_limit(objects) => {
+                    pending.push(demand.budget.add_pending(demand.keys.len()))
+                }
                 Ok(_) => near.push(demand),
                 Err(status) => return Ok(uncounted(demand.quota, status)),
             }
@@ -284,28 +286,32 @@ impl<S: Handler> QuotaLayer<S> {
         }
         // All writes lock budgets in the same order, so that two writes cannot wait for each other.
         near.sort_by_key(|demand| Arc::as_ptr(&demand.budget).addr());
-        let mut lines = Vec::new();
+        let mut guard_states = Vec::new();
         for demand in &near {
-            match time::timeout_at(until, demand.budget.line.lock()).await {
-                Ok(line) => lines.push(line),
-                Err(_elapsed) => return Ok(undecided(demand.quota, CROWDED).response()),
+            match time::timeout_at(until, demand.budget.guard_state.lock()).await {
+                Ok(guard_state) => guard_states.push(guard_state),
+                Err(_elapsed) => return Ok(undecided(demand.quota, CONTENDED).response()),
             }
         }
         for _ in 0..ATTEMPTS {
-            if !near.iter().zip(&lines).all(|(demand, line)| line.has_room(demand.keys.len(), demand.budget.limit)) {
-                let found = match time::timeout_at(until, upstream.look(&near)).await {
+            if !near
+                .iter()
+                .zip(&guard_states)
+                .all(|(demand, guard_state)| guard_state.has_room(demand.keys.len(), demand.budget.limit))
+            {
+                let found = match time::timeout_at(until, upstream.read_states(&near)).await {
                     Ok(found) => found?,
-                    Err(_elapsed) => return Ok(undecided(near[0].quota, UNCOUNTED).response()),
+                    Err(_elapsed) => return Ok(undecided(near[0].quota, COUNT_TIMED_OUT).response()),
                 };
                 let found = match found {
                     Ok(found) => found,
                     Err(status) => return Ok(uncounted(near[0].quota, status)),
                 };
                 let mut creates = false;
-                for ((demand, line), found) in near.iter().zip(&mut lines).zip(found) {
+                for ((demand, guard_state), found) in near.iter().zip(&mut guard_states).zip(found) {
                     let created = demand.keys.len() as u64 - found.existing;
-                    let (used, limit) = (found.turn.objects, demand.budget.limit);
-                    **line = GuardState(Some(found.turn));
+                    let (used, limit) = (found.guarded_count.objects, demand.budget.limit);
+                    **guard_state = GuardState(Some(found.guarded_count));
                     demand.budget.count(used);
                     creates |= created > 0;
                     if created > 0 && used + created > limit {
@@ -318,70 +324,75 @@ impl<S: Handler> QuotaLayer<S> {
                 }
                 if !creates {
                     // The write creates no object, so it needs no guard.
-                    drop(lines);
+                    drop(guard_states);
                     return self.inner.handle(call).boxed().await;
                 }
             }
-            let turns: Vec<_> = (near.iter().zip(&lines))
-                .map(|(demand, line)| (&*demand.budget, line.0.map_or(0, |turn| turn.mod_revision)))
+            let guard_revisions: Vec<_> = (near.iter().zip(&guard_states))
+                .map(|(demand, guard_state)| {
+                    (&*demand.budget, guard_state.0.map_or(0, |guarded_count| guarded_count.mod_revision))
+                })
                 .collect();
-            let guarded = guard::wrap(call.method, &admitted.message, &turns);
-            let answered = upstream.call(Method::find(guard::TXN), guarded).await?;
-            let message = match response_reader::unary_of_any_length(answered).await? {
+            let guarded = guard::wrap(call.method, &admitted.message, &guard_revisions);
+            let response = upstream.call(Method::find(guard::TXN), guarded).await?;
+            let message = match response_reader::unary_of_any_length(response).await? {
                 Ok((message, _)) => message,
-                Err(status) if is_too_much(&status) => {
+                Err(status) if is_too_large(&status) => {
                     // The txn may be too large only because of the guard. The write is sent without it, so another
                     // gateway's write may exceed the limit.
-                    lines.iter_mut().for_each(|line| **line = GuardState(None));
+                    guard_states.iter_mut().for_each(|guard_state| **guard_state = GuardState(None));
                     return self.inner.handle(call).boxed().await;
                 }
                 Err(status) => return Ok(status_response(status)),
             };
             let answer = guard::unwrap(call.method, &message, near.len());
-            match answer.ok_or_else(no_txn)? {
+            match answer.ok_or_else(invalid_txn_response)? {
                 guard::GuardedOutcome::Written(answer, revision) => {
-                    for (demand, line) in near.iter().zip(&mut lines) {
-                        demand.budget.count(line.written(revision, demand.keys.len()));
+                    for (demand, guard_state) in near.iter().zip(&mut guard_states) {
+                        demand.budget.count(guard_state.written(revision, demand.keys.len()));
                     }
                     return Ok(grpc::reply(grpc::framed(&answer)).into());
                 }
-                guard::GuardedOutcome::Overtaken(turns) => {
-                    lines.iter_mut().zip(turns).for_each(|(line, turn)| **line = GuardState(Some(turn)));
+                guard::GuardedOutcome::Conflict(counts) => {
+                    guard_states
+                        .iter_mut()
+                        .zip(counts)
+                        .for_each(|(guard_state, guarded_count)| **guard_state = GuardState(Some(guarded_count)));
                 }
             }
             if Instant::now() >= until {
                 break;
             }
         }
-        Ok(undecided(near[0].quota, CROWDED).response())
+        Ok(undecided(near[0].quota, CONTENDED).response())
     }
 
     /// Counts a write that a quota in Shadow mode would refuse. If the upstream cannot count the objects, the write is
     /// not counted.
     async fn count_shadowed(&self, upstream: &QuotaReader<'_, S>, demand: &BudgetDemand<'_>) {
         let Ok(Ok(objects)) = upstream.counted(&demand.budget).await else { return };
-        if demand.is_far(objects) {
+        if demand.is_far_from_limit(objects) {
             return;
         }
-        let Ok(Ok(found)) = upstream.look(&[demand]).await else { return };
-        let [CountedBudget { turn, existing }] = found[..] else { return };
+        let Ok(Ok(found)) = upstream.read_states(&[demand]).await else { return };
+        let [CountedBudget { guarded_count, existing }] = found[..] else { return };
         let (created, limit) = (demand.keys.len() as u64 - existing, demand.budget.limit);
-        demand.budget.count(turn.objects);
-        if created > 0 && turn.objects + created > limit {
+        demand.budget.count(guarded_count.objects);
+        if created > 0 && guarded_count.objects + created > limit {
             self.count_shadow(demand.quota);
         }
     }
 }
 
 /// The reasons why a quota could not be decided.
-const UNCOUNTED: &str = "the upstream did not count its objects in time";
-const CROWDED: &str = "timed out behind other writes near its limit";
+const COUNT_TIMED_OUT: &str = "the upstream did not count its objects in time";
+const CONTENDED: &str = "timed out behind other writes near its limit";
 
 /// The refusal of a write that there was no time to decide about.
 fn undecided(quota: &Quota, why: &str) -> Refusal {
     let text = format!("forebay: quota {} could not be decided: {why}; try again", quota.name);
-    let what = RefusalKind::Undecided { text, after: Duration::from_millis(500) };
-    Refusal { rule: quota.name.as_str().into(), reason: "quota-busy", what }
+    let kind = RefusalKind::Undecided { text, after: Duration::from_millis(500) };
+    Refusal { rule: quota.name.as_str().into(), reason: "quota-busy", kind }
 }
 
 /// The response if the upstream returned a status instead of a count. A client with an invalid token gets that status,
@@ -389,18 +400,18 @@ fn undecided(quota: &Quota, why: &str) -> Refusal {
 fn uncounted(quota: &Quota, status: HeaderMap) -> Box<Response> {
     match grpc::code(&status) {
         Some(Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Cancelled) => {
-            undecided(quota, UNCOUNTED).response()
+            undecided(quota, COUNT_TIMED_OUT).response()
         }
         _ => status_response(status),
     }
 }
 
-fn no_txn() -> CallFailure {
+fn invalid_txn_response() -> CallFailure {
     CallFailure::Broken("the upstream sent an invalid Txn response".into())
 }
 
 /// Returns true if the upstream refused a request for its size, before it read it.
-fn is_too_much(status: &HeaderMap) -> bool {
+fn is_too_large(status: &HeaderMap) -> bool {
     let text = error_mapping::text(status);
     [Error::RequestTooLarge, Error::TooManyOps].iter().any(|error| text == error.message())
 }
@@ -421,7 +432,7 @@ struct QuotaReader<'a, S> {
 
 /// The state of one budget, as read from the upstream.
 struct CountedBudget {
-    turn: GuardedCount,
+    guarded_count: GuardedCount,
     /// How many of the write's keys exist.
     existing: u64,
 }
@@ -439,11 +450,11 @@ impl<S: Handler> QuotaReader<'_, S> {
     /// The number of objects in a budget, from a fresh count. The error is the status that the upstream returned
     /// instead. The write cannot be allowed then.
     async fn counted(&self, budget: &Budget) -> Result<Result<u64, HeaderMap>, CallFailure> {
-        if let Some(objects) = budget.counted(FRESH) {
+        if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(Ok(objects));
         }
-        let answered = self.call(Method::find(guard::RANGE), guard::count(budget)).await?;
-        match response_reader::unary(answered).await? {
+        let response = self.call(Method::find(guard::RANGE), guard::count(budget)).await?;
+        match response_reader::unary(response).await? {
             Err(status) => Ok(Err(status)),
             Ok((message, _)) => {
                 let counted = guard::counted(&message).map(|objects| budget.count(objects));
@@ -454,17 +465,20 @@ impl<S: Handler> QuotaReader<'_, S> {
 
     /// Reads the counts, the guards, and which of the keys exist. If this needs more than one txn, a write in between
     /// changes the guard, so the guarded write fails and is tried again.
-    async fn look(&self, demands: &[&BudgetDemand<'_>]) -> Result<Result<Vec<CountedBudget>, HeaderMap>, CallFailure> {
+    async fn read_states(
+        &self,
+        demands: &[&BudgetDemand<'_>],
+    ) -> Result<Result<Vec<CountedBudget>, HeaderMap>, CallFailure> {
         let summary: Vec<_> = demands.iter().map(|demand| (&*demand.budget, &demand.keys[..])).collect();
         let mut ranges = Vec::new();
-        for txn in guard::look(&summary) {
-            let answered = self.call(Method::find(guard::TXN), txn).await?;
-            match response_reader::unary(answered).await? {
-                Ok((message, _)) => ranges.extend(guard::ranges(&message).ok_or_else(no_txn)?),
+        for txn in guard::read_states(&summary) {
+            let response = self.call(Method::find(guard::TXN), txn).await?;
+            match response_reader::unary(response).await? {
+                Ok((message, _)) => ranges.extend(guard::ranges(&message).ok_or_else(invalid_txn_response)?),
                 Err(status) => return Ok(Err(status)),
             }
         }
         let keys: Vec<_> = demands.iter().map(|demand| demand.keys.len()).collect();
-        Ok(Ok(guard::looked(ranges, &keys).ok_or_else(no_txn)?))
+        Ok(Ok(guard::parse_states(ranges, &keys).ok_or_else(invalid_txn_response)?))
     }
 }

@@ -29,14 +29,14 @@ pub(crate) struct Refusal {
     pub(crate) rule: Box<str>,
     /// The reason in one word, for metrics and trailers. There are only a few.
     pub(crate) reason: &'static str,
-    pub(crate) what: RefusalKind,
+    pub(crate) kind: RefusalKind,
 }
 
 /// The kinds of refusal. They differ in whether and when a retry can succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RefusalKind {
     /// A retry can succeed after this time.
-    Later(Duration),
+    RetryAfter(Duration),
     /// A quota could not be decided in time. `text` names the quota and the reason. A retry can succeed after `after`.
     Undecided { text: String, after: Duration },
     /// A quota is used up. The text names the quota, its usage and its prefix.
@@ -44,25 +44,25 @@ pub(crate) enum RefusalKind {
     /// The request can never succeed as it is.
     Invalid(Error),
     /// The request can never succeed at this size. The text says what to do instead.
-    TooMuch(String),
+    TooLarge(String),
 }
 
 impl Refusal {
     /// The gateway has no memory left for the request.
     pub(crate) fn no_memory() -> Refusal {
-        Refusal { rule: "memory-limit".into(), reason: "memory", what: RefusalKind::Later(Duration::from_secs(1)) }
+        Refusal { rule: "memory-limit".into(), reason: "memory", kind: RefusalKind::RetryAfter(Duration::from_secs(1)) }
     }
 
     /// Too many logins failed, so the client must wait before the next one.
     pub(crate) fn guesses(after: Duration) -> Refusal {
-        Refusal { rule: "login-guesses".into(), reason: "guesses", what: RefusalKind::Later(after) }
+        Refusal { rule: "login-guesses".into(), reason: "guesses", kind: RefusalKind::RetryAfter(after) }
     }
 
     /// The gRPC code and message.
     fn code(&self) -> (Code, &str) {
-        match &self.what {
-            RefusalKind::Later(_) => (Code::ResourceExhausted, Error::TooManyRequests.message()),
-            RefusalKind::Undecided { text, .. } | RefusalKind::Quota(text) | RefusalKind::TooMuch(text) => {
+        match &self.kind {
+            RefusalKind::RetryAfter(_) => (Code::ResourceExhausted, Error::TooManyRequests.message()),
+            RefusalKind::Undecided { text, .. } | RefusalKind::Quota(text) | RefusalKind::TooLarge(text) => {
                 (Code::ResourceExhausted, text)
             }
             RefusalKind::Invalid(error) => (error.code(), error.message()),
@@ -71,8 +71,8 @@ impl Refusal {
 
     /// The refusal as a trailers-only response.
     pub(crate) fn response(&self) -> Box<Response> {
-        let pushback = match self.what {
-            RefusalKind::Later(after) | RefusalKind::Undecided { after, .. } => Some(jittered(after)),
+        let pushback = match self.kind {
+            RefusalKind::RetryAfter(after) | RefusalKind::Undecided { after, .. } => Some(jittered(after)),
             _ => None,
         };
         let (code, message) = self.code();
@@ -124,7 +124,7 @@ pub(crate) struct RefusalReport {
 
 impl RefusalReport {
     /// Reads the report from the headers of a response; `None` if the response is not a refusal of the gateway.
-    pub(crate) fn by(headers: &HeaderMap) -> Option<RefusalReport> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<RefusalReport> {
         let text = |name: &HeaderName| Some(grpc::field(headers, name)?.to_str().ok()?.into());
         let pushback = grpc::field(headers, &PUSHBACK).and_then(|value| value.to_str().ok()?.parse().ok());
         Some(RefusalReport {
@@ -146,13 +146,13 @@ fn jittered(after: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    fn refused(what: RefusalKind) -> Box<Response> {
-        Refusal { rule: "cronjob-lists".into(), reason: "rate", what }.response()
+    fn refused(kind: RefusalKind) -> Box<Response> {
+        Refusal { rule: "cronjob-lists".into(), reason: "rate", kind }.response()
     }
 
     #[test]
     fn a_refusal_that_passes_says_when() {
-        let response = refused(RefusalKind::Later(Duration::from_secs(2)));
+        let response = refused(RefusalKind::RetryAfter(Duration::from_secs(2)));
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, "etcdserver: too many requests"));
         let pushback: u64 = response.headers()[PUSHBACK].to_str().unwrap().parse().unwrap();
@@ -161,7 +161,7 @@ mod tests {
         let retry_after = Some(Duration::from_millis(pushback));
         let text = "etcdserver: too many requests".into();
         let told = RefusalReport { rule: "cronjob-lists".into(), reason: "rate".into(), retry_after, text };
-        assert_eq!(RefusalReport::by(response.headers()), Some(told));
+        assert_eq!(RefusalReport::from_headers(response.headers()), Some(told));
         let details = rpc::Status::decode(status.details()).unwrap();
         let names: Vec<_> = details.details.iter().map(|any| any.type_url.rsplit('.').next().unwrap()).collect();
         assert_eq!((details.code, names), (8, vec!["RetryInfo", "QuotaFailure"]));

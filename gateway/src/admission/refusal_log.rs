@@ -39,18 +39,18 @@ pub(super) struct RefusalSummary {
 impl RefusalLog {
     /// Records a refusal. Returns the client's name if the refusal is to be logged now, and `None` if it is only
     /// counted.
-    pub(super) fn add(&mut self, now: Instant, client: String, told: &RefusalReport) -> Option<String> {
-        let mut pair = (client, told.rule.clone());
+    pub(super) fn add(&mut self, now: Instant, client: String, report: &RefusalReport) -> Option<String> {
+        let mut pair = (client, report.rule.clone());
         if self.pairs.len() >= PAIRS_MAX && !self.pairs.contains_key(&pair) {
             pair.0 = OTHERS.to_owned();
         }
         if let Some(refused) = self.pairs.get_mut(&pair) {
             refused.more += 1;
-            refused.last = told.clone();
+            refused.last = report.clone();
             return None;
         }
         let client = pair.0.clone();
-        self.pairs.insert(pair, RefusalCount { since: now, more: 0, last: told.clone() });
+        self.pairs.insert(pair, RefusalCount { since: now, more: 0, last: report.clone() });
         Some(client)
     }
 
@@ -77,7 +77,7 @@ impl RefusalLog {
 mod tests {
     use super::*;
 
-    fn told(rule: &str) -> RefusalReport {
+    fn report(rule: &str) -> RefusalReport {
         let retry_after = Some(Duration::from_secs(1));
         RefusalReport { rule: rule.into(), reason: "requests".into(), retry_after, text: "too many".into() }
     }
@@ -94,20 +94,20 @@ mod tests {
             ("b", "lists", true),
             ("a", "lists", false),
         ] {
-            assert_eq!(log.add(at(0), client.to_owned(), &told(rule)).is_some(), is_told, "{client} {rule}");
+            assert_eq!(log.add(at(0), client.to_owned(), &report(rule)).is_some(), is_told, "{client} {rule}");
         }
         assert_eq!(log.due(at(59)), []);
-        assert_eq!(log.due(at(60)), [RefusalSummary { client: "a".into(), refused: 2, last: told("lists") }]);
-        assert!(log.add(at(61), "b".to_owned(), &told("lists")).is_some(), "it was quiet for a minute");
-        assert_eq!(log.add(at(61), "a".to_owned(), &told("lists")), None);
-        assert_eq!(log.due(at(120)), [RefusalSummary { client: "a".into(), refused: 1, last: told("lists") }]);
+        assert_eq!(log.due(at(60)), [RefusalSummary { client: "a".into(), refused: 2, last: report("lists") }]);
+        assert!(log.add(at(61), "b".to_owned(), &report("lists")).is_some(), "it was quiet for a minute");
+        assert_eq!(log.add(at(61), "a".to_owned(), &report("lists")), None);
+        assert_eq!(log.due(at(120)), [RefusalSummary { client: "a".into(), refused: 1, last: report("lists") }]);
     }
 
     #[test]
     fn clients_that_make_up_names_take_no_more_memory_for_it() {
         let now = Instant::now();
         let mut log = RefusalLog::default();
-        let lines = (0..10 * PAIRS_MAX).filter_map(|name| log.add(now, name.to_string(), &told("lists"))).count();
+        let lines = (0..10 * PAIRS_MAX).filter_map(|name| log.add(now, name.to_string(), &report("lists"))).count();
         assert_eq!((lines, log.pairs.len()), (PAIRS_MAX + 1, PAIRS_MAX + 1));
     }
 }

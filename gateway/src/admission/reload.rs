@@ -18,7 +18,7 @@ use crate::operator::recent::ClientLoads;
 
 /// The time between two reads of the file. The gateway compares content, not file metadata: a Kubernetes mount swaps
 /// symbolic links and an editor renames files, and metadata does not show both in the same way.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows of the accounting that are updated at once. Every request needs the same lock, so this must take far less than
 /// 100 microseconds.
 const ROWS_AT_ONCE: usize = 128;
@@ -89,15 +89,15 @@ impl Admission {
     /// If the file cannot be used, the last good policy stays in force, and the log and a metric report the error.
     pub async fn run(&self, file: Option<PolicyFile>) {
         *self.0.policy_text.lock() = file.as_ref().and_then(|file| file.text().ok());
-        let mut looks = time::interval(LOOK);
+        let mut polls = time::interval(POLL_INTERVAL);
         let mut window_parts = time::interval(WINDOW / PARTS as u32);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = looks.tick() => self.0.observe(),
+                _ = polls.tick() => self.0.observe(),
                 _ = window_parts.tick() => {
                     self.0.end_window_part().await;
-                    self.0.tell_more_refusals();
+                    self.0.log_refusal_summaries();
                     continue;
                 }
             }
@@ -134,7 +134,7 @@ impl Admission {
 impl Shared {
     /// Ends a part of the accounting's window. Requests are counted in between.
     async fn end_window_part(&self) {
-        let is_window_over = self.accounting.lock().begin_turn();
+        let is_window_over = self.accounting.lock().begin_rotation();
         let mut loads = ClientLoads::default();
         while self.update_rows(is_window_over.then_some(&mut loads)) {
             task::yield_now().await;
@@ -148,7 +148,7 @@ impl Shared {
     /// Updates some rows of the accounting, and adds them to `loads`. Returns false if there were no more.
     fn update_rows(&self, loads: Option<&mut ClientLoads>) -> bool {
         let mut accounting = self.accounting.lock();
-        let rows = accounting.turn_rows(ROWS_AT_ONCE);
+        let rows = accounting.rotate_rows(ROWS_AT_ONCE);
         let has_rows = !rows.is_empty();
         if let Some(loads) = loads {
             loads.add(rows);

@@ -24,7 +24,7 @@ use super::{
     admit::login,
     flowcontrol::seats::now,
     memory::MemoryReservation,
-    namespace::{ClientNamespace, outward},
+    namespace::{ClientNamespace, rewrite_response_body},
     refusal::RefusalReport,
     response_counter::{self, ResponseCounter},
 };
@@ -37,7 +37,7 @@ use crate::{
 /// An admitted call and the permits that it holds. Dropping it settles the call, whatever its outcome.
 ///
 /// Most calls are settled before they leave the stack, so they borrow the shared state. For the others, see
-/// [`AdmittedCall::goes_on`].
+/// [`AdmittedCall::into_owned`].
 pub(super) struct AdmittedCall<S: Deref<Target = Shared> = Arc<Shared>> {
     shared: S,
     admitted: Arc<AdmittedRequest>,
@@ -45,15 +45,15 @@ pub(super) struct AdmittedCall<S: Deref<Target = Shared> = Arc<Shared>> {
     /// The memory of the request and, for a login, its permit.
     _reserved: (Option<MemoryReservation>, Option<OwnedSemaphorePermit>),
     /// The namespace of a client that is confined to one.
-    confinement: Option<ClientNamespace>,
+    namespace: Option<ClientNamespace>,
     began: Instant,
     /// The record of a stream that is open.
     stream: Option<StreamId>,
-    tally: ResponseCounter,
+    counter: ResponseCounter,
     /// True if the call was forwarded to the upstream.
     forwarded: bool,
     /// The refusal, if a lower layer of the gateway refused the call.
-    told: Option<RefusalReport>,
+    report: Option<RefusalReport>,
     is_unary: bool,
     /// The status of the call. It is `Cancelled` until there is a status, because the client may go away before that.
     code: Code,
@@ -66,7 +66,7 @@ impl<'s> AdmittedCall<&'s Shared> {
         began: Instant,
         receipt: Receipt,
         _reserved: (Option<MemoryReservation>, Option<OwnedSemaphorePermit>),
-        confinement: Option<ClientNamespace>,
+        namespace: Option<ClientNamespace>,
     ) -> AdmittedCall<&'s Shared> {
         let fields = match admitted.rpc {
             Rpc::Range => response_counter::RANGE,
@@ -74,7 +74,7 @@ impl<'s> AdmittedCall<&'s Shared> {
             Rpc::Watch => response_counter::WATCH,
             _ => response_counter::NOTHING,
         };
-        let tally = ResponseCounter::new(fields);
+        let counter = ResponseCounter::new(fields);
         let receipt = Some(receipt);
         let is_unary = admitted.rpc.work() != Work::Stream;
         let open = || shared.recorder.open(&admitted.traffic_entry(&admitted.request()), began.into_std());
@@ -84,73 +84,75 @@ impl<'s> AdmittedCall<&'s Shared> {
             admitted,
             receipt,
             _reserved,
-            confinement,
+            namespace,
             began,
             stream,
-            tally,
+            counter,
             is_unary,
             forwarded: false,
-            told: None,
+            report: None,
             code: Code::Cancelled,
         }
     }
 
     /// Converts the call to one that can outlive the stack, for a response that is still being sent.
-    pub(super) fn goes_on(mut self, admission: &Admission) -> Box<AdmittedCall> {
+    pub(super) fn into_owned(mut self, admission: &Admission) -> Box<AdmittedCall> {
         Box::new(AdmittedCall {
             shared: Arc::clone(&admission.0),
             admitted: Arc::clone(&self.admitted),
             // Dropping an `AdmittedCall` without a receipt settles nothing.
             receipt: self.receipt.take(),
             _reserved: mem::take(&mut self._reserved),
-            confinement: self.confinement.take(),
+            namespace: self.namespace.take(),
             began: self.began,
             stream: self.stream.take(),
-            tally: mem::replace(&mut self.tally, ResponseCounter::new(response_counter::NOTHING)),
+            counter: mem::replace(&mut self.counter, ResponseCounter::new(response_counter::NOTHING)),
             is_unary: self.is_unary,
             forwarded: self.forwarded,
-            told: self.told.take(),
+            report: self.report.take(),
             code: self.code,
         })
     }
 
     /// Passes the response on, and settles the call at its end.
-    pub(super) fn settling(mut self, response: Box<Response>, admission: &Admission) -> Box<Response> {
-        self.answered(&response);
+    pub(super) fn settle_at_end(mut self, response: Box<Response>, admission: &Admission) -> Box<Response> {
+        self.record_responder(&response);
         self.pass(response, admission)
     }
 
-    /// Like [`AdmittedCall::settling`], for the response to a login.
-    pub(super) async fn settling_login(
+    /// Like [`AdmittedCall::settle_at_end`], for the response to a login.
+    pub(super) async fn settle_login_at_end(
         mut self,
         response: Box<Response>,
         admission: &Admission,
     ) -> Result<Box<Response>, CallFailure> {
-        self.answered(&response);
+        self.record_responder(&response);
         let response = self.logged_in(response).await?;
         Ok(self.pass(response, admission))
     }
 
     fn pass(mut self, response: Box<Response>, admission: &Admission) -> Box<Response> {
-        if let (None, Some((data, trailers))) = (&self.confinement, response.body().whole()) {
-            self.passed(data);
+        if let (None, Some((data, trailers))) = (&self.namespace, response.body().whole()) {
+            self.count_data(data);
             self.trailers(trailers);
             return response;
         }
         if let Some(code) = grpc::code(response.headers()) {
-            self.ended(code);
+            self.record_status(code);
             return response;
         }
-        let (rpc, confinement) = (self.admitted.rpc, self.confinement.take());
-        let held = Some(self.goes_on(admission));
-        response.map(|inner| outward(confinement, rpc, Body::new(SettlingBody { inner, held }))).into()
+        let (rpc, namespace) = (self.admitted.rpc, self.namespace.take());
+        let admitted_call = Some(self.into_owned(admission));
+        response
+            .map(|inner| rewrite_response_body(namespace, rpc, Body::new(SettlingBody { inner, admitted_call })))
+            .into()
     }
 }
 
 impl AdmittedCall {
     /// Takes the namespace that confines the client.
-    pub(super) fn confinement(&mut self) -> Option<ClientNamespace> {
-        self.confinement.take()
+    pub(super) fn take_namespace(&mut self) -> Option<ClientNamespace> {
+        self.namespace.take()
     }
 
     /// The client that sent the call.
@@ -159,7 +161,7 @@ impl AdmittedCall {
     }
 
     /// The limiter that charges the client for the history that its watches read.
-    pub(super) fn pace(&self) -> HistoryLimiter {
+    pub(super) fn history_limiter(&self) -> HistoryLimiter {
         let (shared, admitted) = (Arc::clone(&self.shared), Arc::clone(&self.admitted));
         HistoryLimiter(Arc::new(move |bytes| {
             let load = bytes as u64;
@@ -176,9 +178,9 @@ impl AdmittedCall {
 
 impl<S: Deref<Target = Shared>> AdmittedCall<S> {
     /// Records if the upstream or the gateway responded.
-    fn answered(&mut self, response: &Response) {
-        self.told = RefusalReport::by(response.headers());
-        self.forwarded = self.told.is_none();
+    fn record_responder(&mut self, response: &Response) {
+        self.report = RefusalReport::from_headers(response.headers());
+        self.forwarded = self.report.is_none();
     }
 
     /// Remembers the user of a new token, or counts a wrong password.
@@ -197,7 +199,7 @@ impl<S: Deref<Target = Shared>> AdmittedCall<S> {
                 if error_mapping::text(&trailers) == Error::AuthFailed.message()
                     && let Some((address, user)) = login(&self.admitted.client, self.admitted.summary.as_ref())
                 {
-                    self.shared.guesses.lock().failed(now(), address, user);
+                    self.shared.failed_logins.lock().failed(now(), address, user);
                 }
                 head.headers.extend(trailers);
                 Ok(Response::from_parts(head, Body::empty()).into())
@@ -207,12 +209,12 @@ impl<S: Deref<Target = Shared>> AdmittedCall<S> {
 
     /// Records a response that is only a status.
     pub(super) fn failed(&mut self, response: &Response, code: Code) {
-        self.told = RefusalReport::by(response.headers());
-        self.ended(code);
+        self.report = RefusalReport::from_headers(response.headers());
+        self.record_status(code);
     }
 
     /// Records the status of the response.
-    pub(super) fn ended(&mut self, code: Code) {
+    pub(super) fn record_status(&mut self, code: Code) {
         self.code = code;
         if code == Code::Unauthenticated
             && let Some(token) = self.admitted.token
@@ -222,13 +224,13 @@ impl<S: Deref<Target = Shared>> AdmittedCall<S> {
     }
 
     /// Counts a piece of the response.
-    pub(super) fn passed(&mut self, data: &[u8]) {
-        self.tally.read(data);
+    pub(super) fn count_data(&mut self, data: &[u8]) {
+        self.counter.read(data);
     }
 
     /// Reads the status from the trailers of the response.
     pub(super) fn trailers(&mut self, trailers: &HeaderMap) {
-        self.ended(grpc::code(trailers).unwrap_or(Code::Unknown));
+        self.record_status(grpc::code(trailers).unwrap_or(Code::Unknown));
     }
 }
 
@@ -237,7 +239,7 @@ impl<S: Deref<Target = Shared>> Drop for AdmittedCall<S> {
         let Some(receipt) = self.receipt.take() else { return };
         let shared = &*self.shared;
         let admitted = &self.admitted;
-        let counted = self.tally.counted();
+        let counted = self.counter.counted();
         let request = admitted.request();
         let actual = ActualCost { objects: counted.objects, bytes: counted.bytes };
         let load = if self.forwarded { Cost::settle(&request, actual).load } else { 0 };
@@ -247,39 +249,39 @@ impl<S: Deref<Target = Shared>> Drop for AdmittedCall<S> {
             shared.ended.notify_waiters();
         }
         shared.metrics.load.inc_by(load);
-        let lasted = now.saturating_duration_since(self.began.into_std());
-        let did = Sums {
+        let duration = now.saturating_duration_since(self.began.into_std());
+        let sums = Sums {
             requests: 1,
             objects: counted.objects + u64::from(request.writes),
             bytes: request.bytes + counted.bytes,
             queued: u64::from(!admitted.waits.total().is_zero()),
-            refused: u64::from(self.told.is_some()),
+            refused: u64::from(self.report.is_some()),
         };
-        shared.count(&admitted.policy.policy, &request, did, Some(lasted));
+        shared.count(&admitted.policy.policy, &request, sums, Some(duration));
         match self.stream {
             Some(stream) => shared.recorder.close(stream, now, actual),
             None => {
-                let outcome = match &self.told {
-                    Some(told) => TrafficOutcome::Refused { by: &told.rule, reason: &told.reason },
+                let outcome = match &self.report {
+                    Some(report) => TrafficOutcome::Refused { by: &report.rule, reason: &report.reason },
                     None => {
                         let succeeded = self.code == Code::Ok;
                         TrafficOutcome::Answered { succeeded, actual, count: counted.total }
                     }
                 };
-                let served = lasted.saturating_sub(admitted.waits.rate_waited());
+                let served = duration.saturating_sub(admitted.waits.rate_waited());
                 shared.recorder.add(&admitted.traffic_entry(&request), self.began.into_std(), served, outcome);
             }
         }
-        shared.show(admitted, did, lasted, self.code, self.told.as_ref(), counted.total);
-        if let Some(told) = &self.told {
+        shared.publish_to_tap(admitted, sums, duration, self.code, self.report.as_ref(), counted.total);
+        if let Some(report) = &self.report {
             let client = admitted.client.name(&admitted.policy.policy.identity);
-            shared.tell_refusal(client, admitted.rpc, admitted.key(), told);
+            shared.report_refusal(client, admitted.rpc, admitted.key(), report);
         }
-        if self.is_unary && lasted >= shared.slow && !request.rpc.waits_for_clients() {
-            shared.say_slow(admitted, did, lasted, self.code);
+        if self.is_unary && duration >= shared.slow && !request.rpc.waits_for_clients() {
+            shared.log_slow_request(admitted, sums, duration, self.code);
         }
         if self.code == Code::Ok
-            && admitted.teaches()
+            && admitted.reveals_sizes()
             && !admitted.expected.is_some_and(|expected| expected.is_met(actual, counted.total))
         {
             shared.sizes.lock().learn(&request, actual, counted.total);
@@ -291,7 +293,7 @@ impl<S: Deref<Target = Shared>> Drop for AdmittedCall<S> {
 struct SettlingBody {
     inner: Body,
     /// Dropped with the trailers, because the body itself may be kept for much longer.
-    held: Option<Box<AdmittedCall>>,
+    admitted_call: Option<Box<AdmittedCall>>,
 }
 
 impl http_body::Body for SettlingBody {
@@ -300,12 +302,12 @@ impl http_body::Body for SettlingBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx));
-        if let (Some(Ok(frame)), Some(held)) = (&frame, &mut self.held) {
+        if let (Some(Ok(frame)), Some(admitted_call)) = (&frame, &mut self.admitted_call) {
             if let Some(data) = frame.data_ref() {
-                held.passed(data);
+                admitted_call.count_data(data);
             } else if let Some(trailers) = frame.trailers_ref() {
-                held.trailers(trailers);
-                self.held = None;
+                admitted_call.trailers(trailers);
+                self.admitted_call = None;
             }
         }
         Poll::Ready(frame)

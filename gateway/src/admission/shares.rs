@@ -22,7 +22,7 @@ use super::Admission;
 use crate::{gateway_id::GatewayId, own_calls::gateway_client::GatewayClient};
 
 /// The time between two exchanges.
-const ROUND: Duration = Duration::from_secs(3);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a gateway counts after it last wrote its key.
 const TTL: Duration = Duration::from_secs(15);
 /// The prefix of the keys. The name of the policy follows it.
@@ -34,8 +34,8 @@ type RuleDemands = BTreeMap<String, u64>;
 
 impl Admission {
     /// Divides the limits of cluster-wide rules with other gateways, for as long as the future is polled.
-    pub(crate) async fn divide(&self, gateway_client: &GatewayClient, id: GatewayId) {
-        let (mut rounds, mut gateways, mut reached) = (time::interval(ROUND), 1, Instant::now());
+    pub(crate) async fn share_limits(&self, gateway_client: &GatewayClient, id: GatewayId) {
+        let (mut rounds, mut gateways, mut reached) = (time::interval(EXCHANGE_INTERVAL), 1, Instant::now());
         let mut is_denied = false;
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -45,12 +45,15 @@ impl Admission {
             if !policy.rules.iter().any(|rule| rule.scope == Scope::Cluster) {
                 continue;
             }
-            let demands = demands(policy, &self.0.accounts.lock().take_asked());
-            let exchanged = time::timeout(ROUND, exchange(gateway_client, policy, id, &demands)).await;
+            let demands = demands(policy, &self.0.accounts.lock().take_demand());
+            let exchanged = time::timeout(EXCHANGE_INTERVAL, exchange(gateway_client, policy, id, &demands)).await;
             let denied = exchanged.as_ref().ok().and_then(|exchanged| exchanged.as_ref().err());
             let denied = denied.filter(|status| status.code() != Code::Unavailable);
             if let Some(status) = denied.filter(|_| !is_denied) {
-                tracing::warn!(%status, "cannot share limits with other gateways: the upstream refused a write under {GATEWAYS}");
+                tracing::warn!(
+                    %status,
+                    "cannot share limits with other gateways: the upstream refused a write under {GATEWAYS}"
+                );
             }
             is_denied = denied.is_some();
             match exchanged {
@@ -81,7 +84,8 @@ fn demands(policy: &Policy, summary: &HashMap<u64, u64>) -> RuleDemands {
         let summary = summary.get(&rule.key).copied().unwrap_or(0);
         let requests = rule.total.requests.or(rule.limits.requests);
         let rate = requests.or(rule.total.load).or(rule.limits.load);
-        let per_round = rate.map_or(u64::MAX, |rate| rate.amount_per_second().saturating_mul(ROUND.as_secs()));
+        let per_round =
+            rate.map_or(u64::MAX, |rate| rate.amount_per_second().saturating_mul(EXCHANGE_INTERVAL.as_secs()));
         (rule.name.clone(), summary.saturating_mul(WHOLE) / per_round)
     });
     demands.collect()
@@ -104,7 +108,10 @@ async fn exchange(
 ) -> Result<BTreeMap<String, RuleDemands>, Status> {
     // Each exchange uses a new lease. So the key of a gateway that no longer writes expires with its last lease.
     let grant = LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 };
-    let lease = gateway_client.unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, ROUND).await?.id;
+    let lease = gateway_client
+        .unary::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &grant, EXCHANGE_INTERVAL)
+        .await?
+        .id;
     let folder = format!("{GATEWAYS}{}/", policy.name);
     let value = serde_json::to_vec(demands).expect("numbers can be written as JSON").into();
     let put = PutRequest { key: format!("{folder}{id}").into(), value, lease, ..PutRequest::default() };
@@ -115,7 +122,7 @@ async fn exchange(
     let success = [Request::RequestPut(put), Request::RequestRange(range)];
     let success = success.map(|request| RequestOp { request: Some(request) }).into();
     let txn = TxnRequest { success, ..TxnRequest::default() };
-    let answer = gateway_client.unary::<TxnResponse>("/etcdserverpb.KV/Txn", &txn, ROUND).await?;
+    let answer = gateway_client.unary::<TxnResponse>("/etcdserverpb.KV/Txn", &txn, EXCHANGE_INTERVAL).await?;
     let listed = answer.responses.into_iter().find_map(|response| match response.response? {
         Response::ResponseRange(range) => Some(range.kvs),
         _ => None,

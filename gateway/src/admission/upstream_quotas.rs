@@ -20,16 +20,16 @@ use super::{Admission, quotas::Usage};
 use crate::own_calls::gateway_client::GatewayClient;
 
 /// The time between two requests to the upstream.
-const ASK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the upstream may take to respond.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The name that is sent for a policy without a name.
-const NAMELESS: &str = "policy";
+const DEFAULT_POLICY_NAME: &str = "policy";
 
 /// The quotas that the upstream has confirmed.
 #[derive(Default)]
 pub(super) struct UpstreamQuotas {
-    said: ArcSwap<QuotaReport>,
+    report: ArcSwap<QuotaReport>,
 }
 
 #[derive(Default)]
@@ -41,25 +41,25 @@ struct QuotaReport {
 impl UpstreamQuotas {
     /// Returns true if the upstream enforces this quota.
     pub(super) fn holds(&self, quota: &Quota) -> bool {
-        self.said.load().quotas.contains(quota)
+        self.report.load().quotas.contains(quota)
     }
 
     /// The usage that the upstream reported last, for the operator.
     pub(super) fn usage(&self) -> Vec<Usage> {
-        self.said.load().usage.clone()
+        self.report.load().usage.clone()
     }
 
-    fn none(&self) {
-        self.said.store(Arc::default());
+    fn clear(&self) {
+        self.report.store(Arc::default());
     }
 
-    fn answer(&self, policy: &Policy, answer: &HoldResponse) {
-        if !answer.held || answer.quotas.is_empty() {
-            return self.none();
+    fn record_response(&self, policy: &Policy, response: &HoldResponse) {
+        if !response.confirmed || response.quotas.is_empty() {
+            return self.clear();
         }
-        let held = quotas_from_json(&answer.quotas).unwrap_or_default();
-        let hard = |name: &str| held.iter().find(|quota| quota.name == name).map(|quota| quota.hard);
-        let usage = answer.usage.iter().filter_map(|usage| {
+        let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();
+        let hard = |name: &str| confirmed.iter().find(|quota| quota.name == name).map(|quota| quota.hard);
+        let usage = response.usage.iter().filter_map(|usage| {
             let hard = hard(&usage.quota)?;
             let (quota, prefix): (Arc<str>, _) = (usage.quota.as_str().into(), usage.prefix.escape_ascii().to_string());
             let row = |resource: &'static str, used: u64, hard: Option<u64>| {
@@ -72,8 +72,8 @@ impl UpstreamQuotas {
             ])
         });
         let usage = usage.flatten().flatten().collect();
-        let quotas = enforced(policy).into_iter().filter(|quota| held.contains(quota)).collect();
-        self.said.store(Arc::new(QuotaReport { quotas, usage }));
+        let quotas = enforced(policy).into_iter().filter(|quota| confirmed.contains(quota)).collect();
+        self.report.store(Arc::new(QuotaReport { quotas, usage }));
     }
 }
 
@@ -83,42 +83,42 @@ fn enforced(policy: &Policy) -> Vec<Quota> {
 
 impl Admission {
     /// Sends the quotas to the upstream for as long as the future is polled.
-    pub(crate) async fn announce(&self, gateway_client: &GatewayClient) {
-        let mut told: Option<String> = None;
+    pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient) {
+        let mut last_sent: Option<String> = None;
         loop {
             let active_policy = self.0.active_policy.load_full();
             let json = quotas_to_json(&enforced(&active_policy.policy));
             let has_any = active_policy.policy.quotas.iter().any(|quota| quota.mode == Mode::Enforce);
-            if has_any || told.is_some() {
-                let is_new = told.as_ref() != Some(&json);
-                match ask(
+            if has_any || last_sent.is_some() {
+                let is_new = last_sent.as_ref() != Some(&json);
+                match send_quotas(
                     gateway_client,
                     &active_policy.policy,
                     if is_new { json.clone().into() } else { Bytes::new() },
                 )
                 .await
                 {
-                    Ok(answer) => {
-                        self.0.held.answer(&active_policy.policy, &answer);
-                        if answer.held {
-                            told = Some(json);
+                    Ok(response) => {
+                        self.0.held.record_response(&active_policy.policy, &response);
+                        if response.held {
+                            last_sent = Some(json);
                         }
                     }
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
-                    Err(status) if status.code() != Code::Unavailable => self.0.held.none(),
+                    Err(status) if status.code() != Code::Unavailable => self.0.held.clear(),
                     Err(_) => {}
                 }
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
-                () = time::sleep(ASK) => {}
+                () = time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
 }
 
-async fn ask(gateway_client: &GatewayClient, policy: &Policy, quotas: Bytes) -> Result<HoldResponse, Status> {
-    let name = if policy.name.is_empty() { NAMELESS } else { &policy.name };
-    gateway_client.unary(HOLD, &HoldRequest { policy: name.to_owned(), quotas }, PATIENCE).await
+async fn send_quotas(gateway_client: &GatewayClient, policy: &Policy, quotas: Bytes) -> Result<HoldResponse, Status> {
+    let name = if policy.name.is_empty() { DEFAULT_POLICY_NAME } else { &policy.name };
+    gateway_client.unary(HOLD, &HoldRequest { policy: name.to_owned(), quotas }, REQUEST_TIMEOUT).await
 }

@@ -59,34 +59,34 @@ impl WatchResponseScanner {
         }
         self.prefix.clear();
         let head = self.head.split().freeze();
-        (read + here, Some(passed(&head)))
+        (read + here, Some(scan_head(&head)))
     }
 
     /// Returns true if no message is incomplete.
-    pub(super) fn is_between(&self) -> bool {
+    pub(super) fn is_at_message_boundary(&self) -> bool {
         self.prefix.is_empty()
     }
 }
 
 /// Reads the fields that lie in the first [`HEAD_BYTES`] of a message.
-fn passed(head: &Bytes) -> ScannedMessage {
-    let mut passed = ScannedMessage::default();
+fn scan_head(head: &Bytes) -> ScannedMessage {
+    let mut scanned = ScannedMessage::default();
     let mut rest = &head[..];
     // The bytes may end inside an event. The fields before it are complete.
     while !rest.is_empty()
         && let Some((tag, value)) = next_field(&mut rest)
     {
         match (tag, value) {
-            (1, FieldValue::Bytes(header)) => passed.header = head.slice_ref(header),
-            (2, FieldValue::Varint(id)) => passed.watch_id = id.cast_signed(),
-            (3, FieldValue::Varint(flag)) => passed.created = flag != 0,
-            (4, FieldValue::Varint(flag)) => passed.canceled = flag != 0,
-            (7, FieldValue::Varint(flag)) => passed.fragment = flag != 0,
+            (1, FieldValue::Bytes(header)) => scanned.header = head.slice_ref(header),
+            (2, FieldValue::Varint(id)) => scanned.watch_id = id.cast_signed(),
+            (3, FieldValue::Varint(flag)) => scanned.created = flag != 0,
+            (4, FieldValue::Varint(flag)) => scanned.canceled = flag != 0,
+            (7, FieldValue::Varint(flag)) => scanned.fragment = flag != 0,
             (EVENTS.., _) => break,
             _ => {}
         }
     }
-    passed
+    scanned
 }
 
 /// The response to a create request that is refused for good. It has the form that etcd's server uses.
@@ -112,12 +112,12 @@ mod tests {
         let mut all = Vec::new();
         for mut piece in body.chunks(size) {
             while !piece.is_empty() {
-                let (read, passed) = follower.read(piece);
+                let (read, scanned) = follower.read(piece);
                 piece = &piece[read..];
-                all.extend(passed);
+                all.extend(scanned);
             }
         }
-        assert!(follower.is_between());
+        assert!(follower.is_at_message_boundary());
         all
     }
 

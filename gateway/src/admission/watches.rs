@@ -50,38 +50,38 @@ use crate::{
 };
 
 /// How long a create request may wait for its rate. The client waits too, or goes away.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const RATE_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The pause after a refusal by the seat queues, before the create request tries again.
 const SEAT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long a create request holds its seat at most. The gateway sees the response only when the client reads it, but
 /// the upstream has sent it long before that.
-const SEATED_MAX: Duration = Duration::from_millis(500);
+const SEAT_HOLD_MAX: Duration = Duration::from_millis(500);
 
-/// Waits for a seat. The seat is held until the returned sender is dropped, for [`SEATED_MAX`] at most.
+/// Waits for a seat. The seat is held until the returned sender is dropped, for [`SEAT_HOLD_MAX`] at most.
 ///
 /// This runs in its own task, because the stream's task stops while the client does not read.
 async fn take_seat(seats: Arc<Seats>, entry: Entry) -> Result<(Duration, oneshot::Sender<()>), Rejected> {
     let (answered, mut is_answered) = oneshot::channel();
-    let (tell, told) = oneshot::channel();
+    let (outcome_sender, outcome_receiver) = oneshot::channel();
     tokio::spawn(async move {
         let taken = tokio::select! {
             taken = seats.take(now(), entry) => taken,
             // The client has gone away.
             _ = &mut is_answered => return,
         };
-        let (said, _seat) = match taken {
+        let (outcome, _seat) = match taken {
             Ok(seat) => (Ok(seat.waited), seat),
             Err(rejected) => {
-                let _ = tell.send(Err(rejected));
+                let _ = outcome_sender.send(Err(rejected));
                 return;
             }
         };
-        if tell.send(said).is_ok() {
-            let _ = time::timeout(SEATED_MAX, is_answered).await;
+        if outcome_sender.send(outcome).is_ok() {
+            let _ = time::timeout(SEAT_HOLD_MAX, is_answered).await;
         }
     });
-    let waited = told.await.unwrap_or(Err(Rejected::TimedOut))?;
+    let waited = outcome_receiver.await.unwrap_or(Err(Rejected::TimedOut))?;
     Ok((waited, answered))
 }
 
@@ -210,10 +210,16 @@ impl WatchSession {
             };
             let cost = Cost::predict(&request, None);
             let class = policy.policy.classify(&request, &cost);
-            let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, PATIENCE);
+            let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, RATE_WAIT_MAX);
             shared.count_shadow(&policy.policy, charge.shadow);
             let rule = policy.policy.rule(class.rule).name.clone();
-            let entry = TrafficEntry { request: &request, puts: &[], teaches: false, rule: &rule, patience: PATIENCE };
+            let entry = TrafficEntry {
+                request: &request,
+                puts: &[],
+                reveals_sizes: false,
+                rule: &rule,
+                wait_max: RATE_WAIT_MAX,
+            };
             let receipt = match charge.verdict {
                 Verdict::Pass(wait, receipt) => {
                     if !wait.is_zero() {
@@ -230,11 +236,11 @@ impl WatchSession {
                     _ => {
                         let text = Error::TooManyRequests.message().into();
                         let reason = refusal.limit.name().into();
-                        let told = RefusalReport { rule: rule.as_str().into(), reason, retry_after: None, text };
-                        let outcome = TrafficOutcome::Refused { by: &told.rule, reason: &told.reason };
+                        let report = RefusalReport { rule: rule.as_str().into(), reason, retry_after: None, text };
+                        let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
                         shared.recorder.add(&entry, began, Duration::ZERO, outcome);
                         let client = self.client.name(&policy.policy.identity);
-                        shared.tell_refusal(client, Rpc::Watch, keys.start(), &told);
+                        shared.report_refusal(client, Rpc::Watch, keys.start(), &report);
                         return CreateOutcome::Refused;
                     }
                 },
@@ -242,7 +248,7 @@ impl WatchSession {
             let recorded = shared.recorder.open(&entry, began);
             let open = OpenWatch::new(self.admission.clone(), keys.clone(), Arc::clone(&policy), receipt, recorded);
             let flow = policy.policy.flow(class.rule, &request);
-            let entry = Entry { level: class.level, flow, seats: 1, patience: super::WAIT_MAX };
+            let entry = Entry { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };
             match take_seat(Arc::clone(&policy.reads), entry).await {
                 Ok((waited, answered)) => {
                     shared.metrics.waited_for_seat(waited);
@@ -260,10 +266,14 @@ impl WatchSession {
     }
 
     /// Passes the upstream's responses on, and inserts those of the gateway.
-    pub(super) fn responses(self: &Arc<WatchSession>, upstream: UpstreamResponses, held: Box<AdmittedCall>) -> Body {
+    pub(super) fn responses(
+        self: &Arc<WatchSession>,
+        upstream: UpstreamResponses,
+        admitted_call: Box<AdmittedCall>,
+    ) -> Body {
         let session = Arc::clone(self);
-        let (follower, piece) = (WatchResponseScanner::default(), Bytes::new());
-        Body::new(WatchResponseBody { session, upstream, follower, piece, fragmented: false, held })
+        let (scanner, piece) = (WatchResponseScanner::default(), Bytes::new());
+        Body::new(WatchResponseBody { session, upstream, scanner, piece, fragmented: false, admitted_call })
     }
 
     /// Releases the seat when the upstream has begun to respond. etcd begins with the response to the first create
@@ -273,12 +283,12 @@ impl WatchSession {
     }
 
     /// Returns true if the gateway must respond to the current create request.
-    fn is_to_answer(&self) -> bool {
+    fn has_own_response(&self) -> bool {
         matches!(self.state.lock().create, Some(CreateOutcome::Refused))
     }
 
     /// Takes the gateway's own response, if there is one to send.
-    fn answer(&self) -> Option<Bytes> {
+    fn take_own_response(&self) -> Option<Bytes> {
         let mut state = self.state.lock();
         state.create.take_if(|create| matches!(create, CreateOutcome::Refused))?;
         self.answered.notify_one();
@@ -286,22 +296,22 @@ impl WatchSession {
     }
 
     /// Records a response of the upstream.
-    fn passed(&self, passed: ScannedMessage) {
-        if !passed.created && !passed.canceled {
+    fn on_upstream_message(&self, message: ScannedMessage) {
+        if !message.created && !message.canceled {
             return;
         }
         let mut state = self.state.lock();
-        if passed.created {
+        if message.created {
             if let Some(CreateOutcome::Forwarded(open)) = state.create.take()
-                && !passed.canceled
+                && !message.canceled
             {
-                state.open.insert(passed.watch_id, open);
+                state.open.insert(message.watch_id, open);
             }
             state.seat = None;
-            state.header = passed.header;
+            state.header = message.header;
             self.answered.notify_one();
         } else {
-            state.open.remove(&passed.watch_id);
+            state.open.remove(&message.watch_id);
         }
     }
 }
@@ -317,12 +327,12 @@ pub(super) enum UpstreamResponses {
 struct WatchResponseBody {
     session: Arc<WatchSession>,
     upstream: UpstreamResponses,
-    follower: WatchResponseScanner,
+    scanner: WatchResponseScanner,
     /// Data that was received and not passed on yet.
     piece: Bytes,
     /// True if the next message continues the same revision.
     fragmented: bool,
-    held: Box<AdmittedCall>,
+    admitted_call: Box<AdmittedCall>,
 }
 
 impl WatchResponseBody {
@@ -354,12 +364,12 @@ impl WatchResponseBody {
     fn take(&mut self) -> Bytes {
         let mut taken = 0;
         while taken < self.piece.len() {
-            let (read, passed) = self.follower.read(&self.piece[taken..]);
+            let (read, message) = self.scanner.read(&self.piece[taken..]);
             taken += read;
-            if let Some(passed) = passed {
-                self.fragmented = passed.fragment;
-                self.session.passed(passed);
-                if !self.fragmented && self.session.is_to_answer() {
+            if let Some(message) = message {
+                self.fragmented = message.fragment;
+                self.session.on_upstream_message(message);
+                if !self.fragmented && self.session.has_own_response() {
                     break;
                 }
             }
@@ -375,9 +385,9 @@ impl http_body::Body for WatchResponseBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
         this.session.reader.register(cx.waker());
-        if this.follower.is_between()
+        if this.scanner.is_at_message_boundary()
             && !this.fragmented
-            && let Some(answer) = this.session.answer()
+            && let Some(answer) = this.session.take_own_response()
         {
             return Poll::Ready(Some(Ok(Frame::data(answer))));
         }
@@ -387,7 +397,7 @@ impl http_body::Body for WatchResponseBody {
                     Ok(data) => this.piece = data,
                     Err(frame) => {
                         if let Some(trailers) = frame.trailers_ref() {
-                            this.held.trailers(trailers);
+                            this.admitted_call.trailers(trailers);
                         }
                         return Poll::Ready(Some(Ok(frame)));
                     }
@@ -396,7 +406,7 @@ impl http_body::Body for WatchResponseBody {
             }
         }
         let data = this.take();
-        this.held.passed(&data);
+        this.admitted_call.count_data(&data);
         Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
@@ -414,16 +424,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_create_has_its_seat_until_it_is_answered_and_not_for_as_long_as_its_client_likes() {
         let seats = Seats::new(&Policy::builtin().levels, Gradient::default());
-        let entry = Entry { level: LevelId(1), flow: 1, seats: 1, patience: PATIENCE };
+        let entry = Entry { level: LevelId(1), flow: 1, seats: 1, wait_max: RATE_WAIT_MAX };
         let take = || take_seat(Arc::clone(&seats), entry);
         let ((_, first), (_, _second)) = (take().await.unwrap(), take().await.unwrap());
         let taken_after = async |time| {
             time::sleep(time).await;
             seats.seats().1
         };
-        assert_eq!(taken_after(SEATED_MAX / 4).await, 2);
+        assert_eq!(taken_after(SEAT_HOLD_MAX / 4).await, 2);
         drop(first);
-        assert_eq!(taken_after(SEATED_MAX / 4).await, 1);
-        assert_eq!(taken_after(SEATED_MAX).await, 0);
+        assert_eq!(taken_after(SEAT_HOLD_MAX / 4).await, 1);
+        assert_eq!(taken_after(SEAT_HOLD_MAX).await, 0);
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 use forebay_proto::methods::Shape;
 
 /// How often the shutdown checks whether calls are still open.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Starts the shutdown. The layer and the gateway share it.
 #[derive(Clone, Debug)]
@@ -46,22 +46,22 @@ impl DrainSwitch {
         DrainSwitch { is_closed: Arc::default(), started: watch::Sender::default(), metrics }
     }
 
-    /// Accepts no new calls, and waits for the open ones for at most `bound`.
+    /// Accepts no new calls, and waits for the open ones for at most `grace`.
     ///
     /// Returns whether all calls ended.
-    pub(crate) async fn drain(&self, bound: Duration) -> bool {
+    pub(crate) async fn drain(&self, grace: Duration) -> bool {
         self.is_closed.store(true, Ordering::SeqCst);
         self.started.send_replace(true);
         let ended = async {
             // Wait before the first check. Calls that did not see the flag in time are counted by then.
             loop {
-                time::sleep(LOOK).await;
+                time::sleep(POLL_INTERVAL).await;
                 if self.metrics.in_flight() == 0 {
                     return;
                 }
             }
         };
-        time::timeout(bound, ended).await.is_ok()
+        time::timeout(grace, ended).await.is_ok()
     }
 
     fn started(&self) -> BoxFuture<'static, ()> {

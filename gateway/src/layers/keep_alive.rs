@@ -43,9 +43,9 @@ const UNANSWERED_MAX: usize = 128;
 /// Largest request. A renewal contains only a lease ID, so real ones are much smaller.
 const REQUEST_BYTES_MAX: usize = 4096;
 /// How long there may be no working upstream stream before a TTL is known.
-const GONE_DEFAULT: Duration = Duration::from_secs(2);
+const OUTAGE_MAX_DEFAULT: Duration = Duration::from_secs(2);
 /// How long an upstream stream without renewals must stay open to count as working. Opening a stream takes less time.
-const HELD: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// How long a replacement stream may find no leader. etcd itself ends a stream after three election timeouts without
 /// one.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
@@ -94,7 +94,7 @@ struct KeepAliveSession<S> {
     /// Shortest TTL seen.
     ttl: Option<Duration>,
     /// Since when there is no working upstream stream. `None` while there is one.
-    gone_since: Option<Instant>,
+    outage_since: Option<Instant>,
 }
 
 /// An upstream stream.
@@ -102,20 +102,20 @@ struct UpstreamStream {
     began: Instant,
     /// `None` after the client has closed its side.
     renewals: Option<mpsc::Sender<Bytes>>,
-    answers: RenewalResponses,
+    responses: RenewalResponses,
 }
 
 impl UpstreamStream {
-    fn has_held(&self) -> bool {
-        self.began.elapsed() >= HELD
+    fn is_stable(&self) -> bool {
+        self.began.elapsed() >= STABLE_AFTER
     }
 }
 
 /// The responses on an upstream stream.
 enum RenewalResponses {
     /// etcd sends the response head only with the first response message.
-    Awaited(BoxFuture<'static, Result<Box<Response>, CallFailure>>),
-    Coming(ResponseReader),
+    AwaitingHead(BoxFuture<'static, Result<Box<Response>, CallFailure>>),
+    Streaming(ResponseReader),
 }
 
 impl RenewalResponses {
@@ -123,10 +123,10 @@ impl RenewalResponses {
     async fn next(&mut self) -> Result<ResponsePart, CallFailure> {
         loop {
             match self {
-                RenewalResponses::Awaited(response) => {
-                    *self = RenewalResponses::Coming(ResponseReader::new(response.await?));
+                RenewalResponses::AwaitingHead(response) => {
+                    *self = RenewalResponses::Streaming(ResponseReader::new(response.await?));
                 }
-                RenewalResponses::Coming(replies) => return replies.next().await,
+                RenewalResponses::Streaming(replies) => return replies.next().await,
             }
         }
     }
@@ -145,7 +145,7 @@ impl<S: Handler> KeepAliveSession<S> {
             unanswered: VecDeque::new(),
             path: None,
             ttl: None,
-            gone_since: None,
+            outage_since: None,
         }
     }
 
@@ -163,21 +163,21 @@ impl<S: Handler> KeepAliveSession<S> {
                         }
                     }
                 }
-                if self.gone_since.is_some() {
+                if self.outage_since.is_some() {
                     time::sleep(REOPEN_PAUSE).await;
                 }
                 self.path = Some(self.open());
                 continue;
             };
-            let listening = self.unanswered.len() < UNANSWERED_MAX;
+            let has_capacity = self.unanswered.len() < UNANSWERED_MAX;
             let reply = tokio::select! {
                 biased;
-                reply = path.answers.next() => reply,
-                renewal = next_renewal(&mut self.client), if self.client.is_some() && listening => {
+                reply = path.responses.next() => reply,
+                renewal = next_renewal(&mut self.client), if self.client.is_some() && has_capacity => {
                     match renewal? {
                         Some(renewal) => {
-                            if self.unanswered.is_empty() && path.has_held() {
-                                self.gone_since = None;
+                            if self.unanswered.is_empty() && path.is_stable() {
+                                self.outage_since = None;
                             }
                             self.unanswered.push_back(renewal.clone());
                             if let Some(renewals) = &path.renewals {
@@ -195,24 +195,24 @@ impl<S: Handler> KeepAliveSession<S> {
                 }
             };
             match reply {
-                Ok(ResponsePart::Message(message)) => return Ok(Some(self.answered(&message))),
+                Ok(ResponsePart::Message(message)) => return Ok(Some(self.on_response(&message))),
                 Ok(ResponsePart::End(trailers)) => {
                     let status = response_reader::status(&trailers);
                     if status.code() == Code::Ok {
                         return Ok(None);
                     }
-                    self.ended(status)?;
+                    self.on_status(status)?;
                 }
-                Err(CallFailure::Refused(status)) => self.ended(status)?,
-                Err(failure) => self.lost(&failure)?,
+                Err(CallFailure::Refused(status)) => self.on_status(status)?,
+                Err(failure) => self.on_stream_lost(&failure)?,
             }
         }
     }
 
     /// Removes the answered renewal, notes the TTL, and frames the response for the client.
-    fn answered(&mut self, message: &Bytes) -> Bytes {
+    fn on_response(&mut self, message: &Bytes) -> Bytes {
         self.unanswered.pop_front();
-        self.gone_since = None;
+        self.outage_since = None;
         if let Ok(response) = LeaseKeepAliveResponse::decode(message.clone())
             && let Ok(seconds @ 1..) = u64::try_from(response.ttl)
         {
@@ -223,33 +223,33 @@ impl<S: Handler> KeepAliveSession<S> {
     }
 
     /// Handles the status with which an upstream stream ended. Returns an error if the client must get this status.
-    fn ended(&mut self, status: Status) -> Result<(), Status> {
+    fn on_status(&mut self, status: Status) -> Result<(), Status> {
         if status.message() == Error::NoLeader.message() {
             // A replacement stream may meet an election that the old stream would have survived.
-            return match self.gone_since {
-                Some(since) if since.elapsed() < self.patience().min(ELECTION_MAX) => self.lost(&status),
+            return match self.outage_since {
+                Some(since) if since.elapsed() < self.outage_max().min(ELECTION_MAX) => self.on_stream_lost(&status),
                 _ => Err(status),
             };
         }
         // `Timeout` comes from a member that is reachable and waited for a leader in vain.
-        let is_gone = matches!(status.code(), Code::Unavailable | Code::Internal | Code::Cancelled)
+        let is_stream_lost = matches!(status.code(), Code::Unavailable | Code::Internal | Code::Cancelled)
             && status.message() != Error::Timeout.message();
-        if is_gone { self.lost(&status) } else { Err(status) }
+        if is_stream_lost { self.on_stream_lost(&status) } else { Err(status) }
     }
 
     /// Handles the loss of the upstream stream. Returns an error if there has been no working one for too long.
-    fn lost(&mut self, why: &dyn fmt::Display) -> Result<(), Status> {
+    fn on_stream_lost(&mut self, why: &dyn fmt::Display) -> Result<(), Status> {
         tracing::debug!(%why, "lost the upstream keep-alive stream");
-        if self.path.take().is_some_and(|path| self.unanswered.is_empty() && path.has_held()) {
-            self.gone_since = None;
+        if self.path.take().is_some_and(|path| self.unanswered.is_empty() && path.is_stable()) {
+            self.outage_since = None;
         }
-        let since = *self.gone_since.get_or_insert_with(Instant::now);
-        if since.elapsed() < self.patience() { Ok(()) } else { Err(Error::TimeoutDueToConnectionLost.into()) }
+        let since = *self.outage_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < self.outage_max() { Ok(()) } else { Err(Error::TimeoutDueToConnectionLost.into()) }
     }
 
     /// Returns how long there may be no working upstream stream.
-    fn patience(&self) -> Duration {
-        self.ttl.map_or(GONE_DEFAULT, |ttl| ttl / 3)
+    fn outage_max(&self) -> Duration {
+        self.ttl.map_or(OUTAGE_MAX_DEFAULT, |ttl| ttl / 3)
     }
 
     /// Opens an upstream stream, and sends all unanswered renewals on it.
@@ -266,7 +266,7 @@ impl<S: Handler> KeepAliveSession<S> {
         let inner = Arc::clone(&self.inner);
         let response = async move { inner.handle(call).await }.boxed();
         let renewals = self.client.is_some().then_some(renewals);
-        UpstreamStream { began: Instant::now(), renewals, answers: RenewalResponses::Awaited(response) }
+        UpstreamStream { began: Instant::now(), renewals, responses: RenewalResponses::AwaitingHead(response) }
     }
 }
 

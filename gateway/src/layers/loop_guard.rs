@@ -23,36 +23,37 @@ pub(crate) const LOOP: &str = "forebay: the upstream leads back to this gateway"
 pub(crate) struct LoopGuard<S> {
     inner: S,
     id: HeaderValue,
-    max: usize,
+    hops_max: usize,
     /// True if the upstream may forward calls to other gateways. A member in this process never does.
-    leads_on: bool,
+    is_remote_upstream: bool,
 }
 
 impl<S> LoopGuard<S> {
-    /// Lets a call pass through at most `max` gateways, this one included. Without `leads_on`, calls are not checked.
-    pub(crate) fn new(inner: S, id: GatewayId, max: usize, leads_on: bool) -> LoopGuard<S> {
+    /// Lets a call pass through at most `hops_max` gateways, this one included. Without `is_remote_upstream`, calls are
+    /// not checked.
+    pub(crate) fn new(inner: S, id: GatewayId, hops_max: usize, is_remote_upstream: bool) -> LoopGuard<S> {
         let id = HeaderValue::try_from(id.to_string()).expect("an id is hexadecimal");
-        LoopGuard { inner, id, max, leads_on }
+        LoopGuard { inner, id, hops_max, is_remote_upstream }
     }
 
-    fn via(&self, seen: Option<&HeaderValue>) -> Result<HeaderValue, Status> {
-        let Some(seen) = seen else { return Ok(self.id.clone()) };
-        let seen = seen.to_str().map_err(|_| Status::invalid_argument("forebay: malformed metadata forebay-via"))?;
-        if seen.split(',').any(|hop| self.id == hop) {
+    fn via(&self, hops: Option<&HeaderValue>) -> Result<HeaderValue, Status> {
+        let Some(hops) = hops else { return Ok(self.id.clone()) };
+        let hops = hops.to_str().map_err(|_| Status::invalid_argument("forebay: malformed metadata forebay-via"))?;
+        if hops.split(',').any(|hop| self.id == hop) {
             return Err(Status::failed_precondition(LOOP));
         }
-        if seen.split(',').count() >= self.max {
-            let text = format!("forebay: the call passed through more than {} gateways", self.max);
+        if hops.split(',').count() >= self.hops_max {
+            let text = format!("forebay: the call passed through more than {} gateways", self.hops_max);
             return Err(Status::failed_precondition(text));
         }
-        let both = [seen.as_bytes(), b",", self.id.as_bytes()].concat();
-        Ok(HeaderValue::try_from(both).expect("both halves are visible ASCII"))
+        let extended = [hops.as_bytes(), b",", self.id.as_bytes()].concat();
+        Ok(HeaderValue::try_from(extended).expect("both halves are visible ASCII"))
     }
 }
 
 impl<S: Handler> Handler for LoopGuard<S> {
     async fn handle(&self, mut call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        if self.leads_on {
+        if self.is_remote_upstream {
             let headers = call.request.headers_mut();
             let via = self.via(grpc::field(headers, &VIA))?;
             headers.insert(VIA, via);

@@ -34,18 +34,18 @@ impl<S> MetricsLayer<S> {
 
 impl<S: Handler> Handler for MetricsLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let mut ending = CallRecord::begin(&call, &*self.metrics);
+        let mut record = CallRecord::begin(&call, &*self.metrics);
         let response = self.inner.handle(call).await?;
         if let Some((_, trailers)) = response.body().whole() {
-            ending.code = grpc::code(trailers).unwrap_or(Code::Unknown);
+            record.code = grpc::code(trailers).unwrap_or(Code::Unknown);
             return Ok(response);
         }
         if let Some(code) = grpc::code(response.headers()) {
-            ending.code = code;
+            record.code = code;
             return Ok(response);
         }
-        let ending = Some(ending.goes_on(self.metrics.clone()));
-        Ok(response.map(|inner| Body::new(ObservedBody { inner, ending })).into())
+        let record = Some(record.into_owned(self.metrics.clone()));
+        Ok(response.map(|inner| Body::new(ObservedBody { inner, record })).into())
     }
 }
 
@@ -68,7 +68,7 @@ impl<M: Deref<Target = Handles>> CallRecord<M> {
 
 impl CallRecord<&Handles> {
     /// Moves the record to a response body, which outlives the layer's future.
-    fn goes_on(mut self, metrics: Metrics) -> CallRecord<Metrics> {
+    fn into_owned(mut self, metrics: Metrics) -> CallRecord<Metrics> {
         self.metrics = None;
         CallRecord { method: self.method, metrics: Some(metrics), began: self.began, code: self.code }
     }
@@ -85,7 +85,7 @@ impl<M: Deref<Target = Handles>> Drop for CallRecord<M> {
 struct ObservedBody {
     inner: Body,
     /// Taken when the trailers pass, because the body may be dropped much later.
-    ending: Option<CallRecord<Metrics>>,
+    record: Option<CallRecord<Metrics>>,
 }
 
 impl http_body::Body for ObservedBody {
@@ -96,9 +96,9 @@ impl http_body::Body for ObservedBody {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         if let Some(Ok(frame)) = &frame
             && let Some(code) = frame.trailers_ref().and_then(grpc::code)
-            && let Some(mut ending) = self.ending.take()
+            && let Some(mut record) = self.record.take()
         {
-            ending.code = code;
+            record.code = code;
         }
         Poll::Ready(frame)
     }

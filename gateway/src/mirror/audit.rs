@@ -63,15 +63,15 @@ pub(super) async fn audit(
     let Some(range) = rest(reader, cursor.as_ref()) else { return (AuditResult::Skipped, None) };
     let (key, range_end) = pair(&range);
     let request = RangeRequest { key, range_end, limit: PAGE_KEYS, revision: reader.revision(), ..Default::default() };
-    let (outcome, theirs) = match compare(caller, identity, reader, &request).await {
+    let (outcome, upstream_page) = match compare(caller, identity, reader, &request).await {
         Ok((AuditResult::Skipped, _)) | Err(_) => return (AuditResult::Skipped, cursor),
         Ok(compared) => compared,
     };
-    let last = theirs.kvs.last().map(|kv| [&kv.key[..], b"\0"].concat().into());
-    let next = match (theirs.more, last) {
+    let last = upstream_page.kvs.last().map(|kv| [&kv.key[..], b"\0"].concat().into());
+    let next = match (upstream_page.more, last) {
         (true, Some(next)) => Some(next),
         // Continue with the next mirrored range, or start again with the first.
-        _ => behind(reader, &range),
+        _ => next_range_start(reader, &range),
     };
     (outcome, next)
 }
@@ -104,7 +104,7 @@ fn rest(reader: &MirrorReader, cursor: Option<&Bytes>) -> Option<KeyRange> {
 }
 
 /// Returns the start of the mirrored range after this one.
-fn behind(reader: &MirrorReader, range: &KeyRange) -> Cursor {
+fn next_range_start(reader: &MirrorReader, range: &KeyRange) -> Cursor {
     reader.ranges().iter().map(|next| pair(&next).0).find(|start| range.is_past(start))
 }
 

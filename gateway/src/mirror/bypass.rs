@@ -77,11 +77,11 @@ impl ResponseRevision {
         match (call.method.rpc, call.method.shape) {
             (rpc @ (Rpc::Range | Rpc::RangeStream), _) => match RangeRequest::decode(call.message.clone()) {
                 Ok(range) if range.serializable => {
-                    let again = RangeRequest { serializable: false, ..range }.encode_to_vec().into();
+                    let linearizable_request = RangeRequest { serializable: false, ..range }.encode_to_vec().into();
                     if rpc == Rpc::Range {
-                        ResponseRevision::Local(again)
+                        ResponseRevision::Local(linearizable_request)
                     } else {
-                        ResponseRevision::LocalStream(again)
+                        ResponseRevision::LocalStream(linearizable_request)
                     }
                 }
                 _ => ResponseRevision::Present,
@@ -102,8 +102,8 @@ impl ResponseRevision {
 
 /// Returns whether a call is known to write. Most txns do.
 fn writes(call: &Call) -> bool {
-    let asked = call.admitted.as_ref().and_then(|admitted| admitted.summary.as_ref());
-    asked.is_some_and(|asked| asked.writes_max() > 0)
+    let summary = call.admitted.as_ref().and_then(|admitted| admitted.summary.as_ref());
+    summary.is_some_and(|summary| summary.writes_max() > 0)
 }
 
 /// Makes every range of a txn linearizable.
@@ -132,22 +132,26 @@ impl BypassLayer {
             ResponseRevision::Any => inner.handle(call).await,
             ResponseRevision::Present => {
                 let response = inner.handle(call).await?;
-                Ok(self.noted(response, before))
+                Ok(self.record_when_sent(response, before))
             }
             ResponseRevision::Header => {
-                let (told, response) = begin(inner.handle(call).await?).boxed().await?;
-                match told {
-                    Some(told) if is_older(&told, &before) => raise(response, before.revision).boxed().await,
-                    told => {
-                        told.iter().for_each(|told| self.note(told, &before));
+                let (response_header, response) = read_header(inner.handle(call).await?).boxed().await?;
+                match response_header {
+                    Some(response_header) if is_older(&response_header, &before) => {
+                        raise_revision(response, before.revision).boxed().await
+                    }
+                    response_header => {
+                        response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
                         Ok(response)
                     }
                 }
             }
-            ResponseRevision::Local(again) => self.read(inner, call, again, before).boxed().await,
-            ResponseRevision::LocalStream(again) => {
+            ResponseRevision::Local(linearizable_request) => {
+                self.read(inner, call, linearizable_request, before).boxed().await
+            }
+            ResponseRevision::LocalStream(linearizable_request) => {
                 let (head, _) = call.request.into_parts();
-                inner.handle(framed(call.method, call.deadline, call.admitted, head, &again)).await
+                inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
             }
         }
     }
@@ -157,28 +161,29 @@ impl BypassLayer {
         &self,
         inner: &impl Handler,
         call: Box<Call>,
-        again: Bytes,
+        linearizable_request: Bytes,
         before: UpstreamPosition,
     ) -> Result<Box<Response>, CallFailure> {
         let (head, body) = call.request.into_parts();
-        let again = framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &again);
+        let linearizable_request =
+            framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &linearizable_request);
         let request = http::Request::from_parts(head, body);
-        let (told, response) = begin(inner.handle(Box::new(Call { request, ..*call })).await?).await?;
-        match told {
-            Some(told) if is_older(&told, &before) => {}
-            told => {
-                told.iter().for_each(|told| self.note(told, &before));
+        let (response_header, response) = read_header(inner.handle(Box::new(Call { request, ..*call })).await?).await?;
+        match response_header {
+            Some(response_header) if is_older(&response_header, &before) => {}
+            response_header => {
+                response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
                 return Ok(response);
             }
         }
         drop(response);
-        let answered = time::timeout(QUORUM_MAX, inner.handle(again)).await;
+        let answered = time::timeout(QUORUM_MAX, inner.handle(linearizable_request)).await;
         let response = answered.map_err(|_| CallFailure::Refused(Error::Timeout.into()))??;
-        Ok(self.noted(response, before))
+        Ok(self.record_when_sent(response, before))
     }
 
     /// Notes the revision of a current response before the client sees it.
-    fn noted(&self, response: Box<Response>, before: UpstreamPosition) -> Box<Response> {
+    fn record_when_sent(&self, response: Box<Response>, before: UpstreamPosition) -> Box<Response> {
         if grpc::code(response.headers()).is_some() {
             return response;
         }
@@ -186,26 +191,26 @@ impl BypassLayer {
         response.map(|body| body.metered(HeaderRecorder { bypass, before, done: false })).into()
     }
 
-    fn note(&self, told: &ResponseHeader, before: &UpstreamPosition) {
-        if told.revision == 0 || told.cluster_id == 0 {
+    fn record_header(&self, response_header: &ResponseHeader, before: &UpstreamPosition) {
+        if response_header.revision == 0 || response_header.cluster_id == 0 {
             return;
         }
-        if let Err(rollback) = self.rollback_detector.quorum(told, before) {
-            self.alarm(rollback);
+        if let Err(rollback) = self.rollback_detector.quorum(response_header, before) {
+            self.report_rollback(rollback);
         }
     }
 
-    fn alarm(&self, rollback: Rollback) {
+    fn report_rollback(&self, rollback: Rollback) {
         match &self.state {
-            Some(state) => state.alarm(rollback),
+            Some(state) => state.report_rollback(rollback),
             None => self.rollback_detector.forget(),
         }
     }
 }
 
 /// Returns whether a header has an older revision than `before`. Some headers have no revision.
-fn is_older(told: &ResponseHeader, before: &UpstreamPosition) -> bool {
-    told.revision > 0 && told.revision < before.revision
+fn is_older(response_header: &ResponseHeader, before: &UpstreamPosition) -> bool {
+    response_header.revision > 0 && response_header.revision < before.revision
 }
 
 /// Creates a call with the head of another call and a new message.
@@ -229,9 +234,9 @@ struct HeaderRecorder {
 impl Meter for HeaderRecorder {
     fn data(&mut self, data: &Bytes) {
         if !std::mem::replace(&mut self.done, true)
-            && let Some(told) = header(data)
+            && let Some(response_header) = header(data)
         {
-            self.bypass.note(&told, &self.before);
+            self.bypass.record_header(&response_header, &self.before);
         }
     }
 
@@ -239,7 +244,7 @@ impl Meter for HeaderRecorder {
 }
 
 /// Waits for the header of a response. Returns the header, if there is one, and the unchanged response.
-async fn begin(response: Box<Response>) -> Result<(Option<ResponseHeader>, Box<Response>), CallFailure> {
+async fn read_header(response: Box<Response>) -> Result<(Option<ResponseHeader>, Box<Response>), CallFailure> {
     if let Some((data, _)) = response.body().whole() {
         return Ok((header(data), response));
     }
@@ -247,28 +252,28 @@ async fn begin(response: Box<Response>) -> Result<(Option<ResponseHeader>, Box<R
         return Ok((None, response));
     }
     let (head, mut body) = response.into_parts();
-    let mut begun = Bytes::new();
+    let mut buffered = Bytes::new();
     loop {
-        let told = header(&begun);
-        if told.is_some() || begun.len() > HEADER_MAX {
-            return Ok((told, Response::from_parts(head, rejoin(VecDeque::from([begun]), body)).into()));
+        let response_header = header(&buffered);
+        if response_header.is_some() || buffered.len() > HEADER_MAX {
+            return Ok((response_header, Response::from_parts(head, rejoin(VecDeque::from([buffered]), body)).into()));
         }
         let Some(frame) = body.frame().await else {
             return Err(CallFailure::Broken("the upstream ended its response without a status".into()));
         };
         match frame.map_err(CallFailure::from_body)?.into_data() {
-            Ok(data) if begun.is_empty() => begun = data,
-            Ok(data) => begun = [begun, data].concat().into(),
+            Ok(data) if buffered.is_empty() => buffered = data,
+            Ok(data) => buffered = [buffered, data].concat().into(),
             Err(frame) => {
                 let trailers = frame.into_trailers().unwrap_or_default();
-                return Ok((None, Response::from_parts(head, Body::with_trailers(begun, trailers)).into()));
+                return Ok((None, Response::from_parts(head, Body::with_trailers(buffered, trailers)).into()));
             }
         }
     }
 }
 
 /// Replaces the revision in the header of a response. The first frame must contain the whole header.
-async fn raise(response: Box<Response>, revision: i64) -> Result<Box<Response>, CallFailure> {
+async fn raise_revision(response: Box<Response>, revision: i64) -> Result<Box<Response>, CallFailure> {
     let (head, mut body) = response.into_parts();
     let first = body.frame().await.and_then(Result::ok).and_then(|frame| frame.into_data().ok());
     let data =
@@ -278,16 +283,16 @@ async fn raise(response: Box<Response>, revision: i64) -> Result<Box<Response>, 
 }
 
 fn with_revision(data: &Bytes, revision: i64) -> Option<Bytes> {
-    let told = header(data)?;
+    let response_header = header(data)?;
     let [flag, length @ ..] = *data.first_chunk::<PREFIX>()?;
     // Tag and length take one byte each, because the header is shorter than 128 bytes.
-    let behind = PREFIX + 2 + told.encoded_len();
-    let raised = ResponseHeader { revision, ..told };
-    let grown = raised.encoded_len() - told.encoded_len();
+    let header_end = PREFIX + 2 + response_header.encoded_len();
+    let raised = ResponseHeader { revision, ..response_header };
+    let grown = raised.encoded_len() - response_header.encoded_len();
     let mut out = BytesMut::with_capacity(data.len() + grown);
     out.put_u8(flag);
     out.put_u32(u32::from_be_bytes(length) + u32::try_from(grown).ok()?);
     prost::encoding::message::encode(1, &raised, &mut out);
-    out.put_slice(data.get(behind..)?);
+    out.put_slice(data.get(header_end..)?);
     Some(out.freeze())
 }

@@ -39,7 +39,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{feed::tells_progress, metrics::OpenWatches, state::MirrorState, watch_protocol::split_unfinished};
+use super::{feed::has_reliable_progress, metrics::OpenWatches, state::MirrorState, watch_protocol::split_unfinished};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::response_reader::{ResponsePart, ResponseReader},
@@ -56,9 +56,9 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(200);
 /// How long a catch-up keeps its permit while nothing comes.
 const QUIET_MAX: Duration = Duration::from_secs(1);
 /// How long a client may leave past events unread before its watch is closed.
-const UNTAKEN_MAX: Duration = Duration::from_millis(250);
+const UNREAD_MAX: Duration = Duration::from_millis(250);
 /// Memory for each byte of a message: one for its events, and one for the response to the client.
-const TIMES: usize = 2;
+const MEMORY_FACTOR: usize = 2;
 /// How long opening a stream may take.
 const OPEN_MAX: Duration = Duration::from_secs(5);
 
@@ -86,7 +86,7 @@ fn framed(request: RequestUnion) -> Frame<Bytes> {
 }
 
 /// Requests a progress notification. Returns false if the channel has no room for the request.
-pub(super) fn ask_progress(requests: &WatchRequestSender) -> bool {
+pub(super) fn request_progress(requests: &WatchRequestSender) -> bool {
     requests.try_send(Ok(framed(RequestUnion::ProgressRequest(WatchProgressRequest {})))).is_ok()
 }
 
@@ -99,7 +99,7 @@ pub(super) fn catch_up(
 ) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
     state.metrics.caught_up();
     let private = PrivateWatch {
-        asks_progress: state.caller.version().is_some_and(tells_progress),
+        requests_progress: state.caller.version().is_some_and(has_reliable_progress),
         state: Arc::clone(&state),
         identity,
         memory,
@@ -108,9 +108,9 @@ pub(super) fn catch_up(
         open: None,
         attempts: 0,
     };
-    let (feeding, fed) = mpsc::channel(1);
+    let (sender, fed) = mpsc::channel(1);
     let mut task = JoinSet::new();
-    task.spawn(async move { private.run(&state, feeding).await });
+    task.spawn(async move { private.run(&state, sender).await });
     let of_task = move |fed| {
         // The closure owns the task, so dropping the stream aborts the task.
         let _ = &task;
@@ -129,30 +129,30 @@ struct PrivateWatch {
     open: Option<OpenStream>,
     /// Attempts since something was delivered.
     attempts: u32,
-    asks_progress: bool,
+    requests_progress: bool,
 }
 
 /// Memory for which the catch-up waited. It is kept until the messages for it have come.
 struct ReservedMemory {
     /// How many bytes of messages may still use this memory.
     left: usize,
-    held: MemoryPermit,
+    memory_permit: MemoryPermit,
     /// Tells the listener that the client is not the one who delays.
-    _making: ResponseInProgress,
+    _in_progress: ResponseInProgress,
 }
 
 struct OpenStream {
     requests: WatchRequestSender,
     replies: ResponseReader,
     /// Events of a revision that the next fragment may continue. `bytes` is the size of the messages that contained
-    /// them, and `held` the memory of those messages.
+    /// them, and `memory_permit` the memory of those messages.
     unfinished: Vec<Event>,
     bytes: usize,
-    held: MemoryPermit,
+    memory_permit: MemoryPermit,
     /// Memory for the message that is being received.
-    coming: Option<MemoryPermit>,
+    incoming_permit: Option<MemoryPermit>,
     /// When to request progress.
-    ask_at: Instant,
+    progress_request_at: Instant,
     _counted: OpenWatches,
 }
 
@@ -166,9 +166,9 @@ impl OpenStream {
             replies,
             unfinished: Vec::new(),
             bytes: 0,
-            held: MemoryPermit::default(),
-            coming: None,
-            ask_at: Instant::now(),
+            memory_permit: MemoryPermit::default(),
+            incoming_permit: None,
+            progress_request_at: Instant::now(),
             _counted,
         })
     }
@@ -188,48 +188,49 @@ enum ReceiveOutcome {
 
 impl PrivateWatch {
     /// Delivers until the upstream fails or the receiver is dropped.
-    async fn run(mut self, state: &MirrorState, feeding: mpsc::Sender<(FeedItem, MemoryPermit)>) {
+    async fn run(mut self, state: &MirrorState, sender: mpsc::Sender<(FeedItem, MemoryPermit)>) {
         let mut is_long = false;
         while self.attempts < ATTEMPTS_MAX {
             if self.attempts > 0 {
                 time::sleep(REOPEN_PAUSE).await;
             }
             self.attempts += 1;
-            let mut turn = Some(state.catch_ups.next(is_long).await);
+            let mut catch_up_permit = Some(state.catch_ups.next(is_long).await);
             self.open = OpenStream::new(state, &self.identity, &self.request).await;
             while self.open.is_some() {
-                let place = match time::timeout(UNTAKEN_MAX, feeding.reserve()).await {
-                    Ok(place) => place,
+                let slot = match time::timeout(UNREAD_MAX, sender.reserve()).await {
+                    Ok(slot) => slot,
                     Err(_) => {
-                        if turn.take().is_some() {
+                        if catch_up_permit.take().is_some() {
                             // Close the watch, so that other catch-ups can receive meanwhile.
                             self.open = None;
                         }
-                        feeding.reserve().await
+                        sender.reserve().await
                     }
                 };
-                let Ok(place) = place else { return };
-                let received = match &turn {
+                let Ok(slot) = slot else { return };
+                let received = match &catch_up_permit {
                     None => self.receive().await,
                     Some(_) => match time::timeout(QUIET_MAX, self.receive()).await {
                         Ok(received) => received,
                         Err(_) => {
-                            turn = None;
+                            catch_up_permit = None;
                             continue;
                         }
                     },
                 };
-                let (fed, held, bytes) = match received {
-                    ReceiveOutcome::Fed(fed, held, bytes) => (fed, held, bytes),
+                let (fed, memory_permit, bytes) = match received {
+                    ReceiveOutcome::Fed(fed, memory_permit, bytes) => (fed, memory_permit, bytes),
                     ReceiveOutcome::Full(len) => {
                         // Other catch-ups can use the connection and the permit during the wait for memory.
                         self.open = None;
-                        drop(turn.take());
-                        let held = tokio::select! {
-                            held = self.memory.hold(TIMES * len) => held,
-                            () = feeding.closed() => return,
+                        drop(catch_up_permit.take());
+                        let memory_permit = tokio::select! {
+                            memory_permit = self.memory.hold(MEMORY_FACTOR * len) => memory_permit,
+                            () = sender.closed() => return,
                         };
-                        self.prepaid = Some(ReservedMemory { left: len, held, _making: self.memory.making() });
+                        self.prepaid =
+                            Some(ReservedMemory { left: len, memory_permit, _in_progress: self.memory.making() });
                         self.attempts = 0;
                         break;
                     }
@@ -238,15 +239,15 @@ impl PrivateWatch {
                 };
                 if matches!(fed, FeedItem::Progress(_)) {
                     // The watch has reached the present. New events need no permit.
-                    turn = None;
+                    catch_up_permit = None;
                 }
-                place.send((fed, held));
-                if turn.as_mut().is_some_and(|turn| turn.is_spent_by(bytes)) {
+                slot.send((fed, memory_permit));
+                if catch_up_permit.as_mut().is_some_and(|catch_up_permit| catch_up_permit.is_spent_by(bytes)) {
                     is_long = true;
                     // Return the permit first, so that waiting catch-ups get it.
-                    drop(turn.take());
-                    turn = state.catch_ups.at_once();
-                    if turn.is_none() {
+                    drop(catch_up_permit.take());
+                    catch_up_permit = state.catch_ups.try_acquire_long();
+                    if catch_up_permit.is_none() {
                         self.open = None;
                     }
                 }
@@ -260,26 +261,26 @@ impl PrivateWatch {
         while let Some(open) = &mut self.open {
             let len = tokio::select! {
                 len = open.replies.next_len() => len,
-                () = time::sleep_until(open.ask_at), if self.asks_progress => {
-                    ask_progress(&open.requests);
-                    open.ask_at = Instant::now() + PROGRESS_PAUSE;
+                () = time::sleep_until(open.progress_request_at), if self.requests_progress => {
+                    request_progress(&open.requests);
+                    open.progress_request_at = Instant::now() + PROGRESS_PAUSE;
                     continue;
                 }
             };
             let Ok(len) = len else { break };
-            if open.coming.is_none() {
-                match pay(&mut self.prepaid, &self.memory, len) {
-                    Ok(held) => open.coming = Some(held),
+            if open.incoming_permit.is_none() {
+                match reserve_memory(&mut self.prepaid, &self.memory, len) {
+                    Ok(memory_permit) => open.incoming_permit = Some(memory_permit),
                     // The next watch receives this revision from its beginning. Add as much again, because many more
                     // fragments may follow.
                     Err(MemoryExhausted) => return ReceiveOutcome::Full(2 * open.bytes + len),
                 }
             }
             let Ok(ResponsePart::Message(message)) = open.replies.next().await else { break };
-            let held = open.coming.take().unwrap_or_default();
+            let memory_permit = open.incoming_permit.take().unwrap_or_default();
             let bytes = message.len();
             let Ok(response) = WatchResponse::decode(message) else { return ReceiveOutcome::Refused };
-            if let Some(received) = self.take(response, bytes, held) {
+            if let Some(received) = self.take(response, bytes, memory_permit) {
                 self.prepaid = None;
                 return received;
             }
@@ -288,7 +289,7 @@ impl PrivateWatch {
     }
 
     /// Processes a message. Returns `None` if there is nothing to deliver yet.
-    fn take(&mut self, response: WatchResponse, bytes: usize, held: MemoryPermit) -> Option<ReceiveOutcome> {
+    fn take(&mut self, response: WatchResponse, bytes: usize, memory_permit: MemoryPermit) -> Option<ReceiveOutcome> {
         let header = response.header.unwrap_or_default();
         if response.canceled {
             // Only a compaction is delivered. The client gets any other reason from the upstream when it reconnects.
@@ -309,7 +310,7 @@ impl PrivateWatch {
         }
         let is_progress = response.events.is_empty() && !response.fragment && open.unfinished.is_empty();
         if is_progress {
-            open.ask_at = Instant::now() + PROGRESS_LATER;
+            open.progress_request_at = Instant::now() + PROGRESS_LATER;
             if header.revision < self.request.start_revision {
                 return None;
             }
@@ -319,35 +320,37 @@ impl PrivateWatch {
         }
         open.unfinished.extend(response.events);
         open.bytes += bytes;
-        open.held.add(held.clone());
+        open.memory_permit.add(memory_permit.clone());
         let rest = if response.fragment { split_unfinished(&mut open.unfinished) } else { Vec::new() };
         let whole = std::mem::replace(&mut open.unfinished, rest);
         if whole.is_empty() {
             return None;
         }
         // The events that are left came in this message, so its memory stays reserved.
-        let (bytes, left) = if open.unfinished.is_empty() { (0, MemoryPermit::default()) } else { (bytes, held) };
-        let (bytes, held) = (std::mem::replace(&mut open.bytes, bytes), std::mem::replace(&mut open.held, left));
+        let (bytes, left) =
+            if open.unfinished.is_empty() { (0, MemoryPermit::default()) } else { (bytes, memory_permit) };
+        let (bytes, memory_permit) =
+            (std::mem::replace(&mut open.bytes, bytes), std::mem::replace(&mut open.memory_permit, left));
         let Ok(events) = Events::new(&whole) else { return Some(ReceiveOutcome::Refused) };
         self.request.start_revision = self.request.start_revision.max(events.last() + 1);
         self.attempts = 0;
-        Some(ReceiveOutcome::Fed(FeedItem::Events(events), held, bytes))
+        Some(ReceiveOutcome::Fed(FeedItem::Events(events), memory_permit, bytes))
     }
 }
 
 /// Reserves memory for a message. Memory for which the catch-up waited is used first.
-fn pay(
+fn reserve_memory(
     prepaid: &mut Option<ReservedMemory>,
     memory: &RequestMemory,
     len: usize,
 ) -> Result<MemoryPermit, MemoryExhausted> {
-    if TIMES * len <= SHORT {
+    if MEMORY_FACTOR * len <= SHORT {
         return Ok(MemoryPermit::default());
     }
     if let Some(prepaid) = prepaid.as_mut().filter(|prepaid| prepaid.left >= len) {
         prepaid.left -= len;
-        return Ok(prepaid.held.clone());
+        return Ok(prepaid.memory_permit.clone());
     }
     *prepaid = None;
-    memory.try_hold(TIMES * len)
+    memory.try_hold(MEMORY_FACTOR * len)
 }

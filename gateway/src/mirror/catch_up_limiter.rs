@@ -31,8 +31,8 @@ const SHORT_BYTES: usize = 256 << 10;
 const LONG_BYTES: usize = 4 << 20;
 /// While catch-ups wait, a returned permit stays unused for this many times as long as it was used. The upstream needs
 /// the pause: for every watch that starts in the past, etcd reads all events since then, and blocks writers meanwhile.
-const REST: u32 = 7;
-const REST_MAX: Duration = Duration::from_secs(5);
+const COOLDOWN_FACTOR: u32 = 7;
+const COOLDOWN_MAX: Duration = Duration::from_secs(5);
 
 /// Hands out the permits for the catch-ups of a gateway.
 pub(super) struct CatchUpLimiter {
@@ -47,8 +47,8 @@ struct PermitPool {
 
 impl Default for CatchUpLimiter {
     fn default() -> CatchUpLimiter {
-        let places = |count| PermitPool { free: Arc::new(Semaphore::new(count)), waiting: Arc::default() };
-        CatchUpLimiter { short: places(SHORT_MAX), long: places(LONG_MAX) }
+        let pool = |count| PermitPool { free: Arc::new(Semaphore::new(count)), waiting: Arc::default() };
+        CatchUpLimiter { short: pool(SHORT_MAX), long: pool(LONG_MAX) }
     }
 }
 
@@ -69,22 +69,22 @@ pub(super) struct CatchUpPermit {
 impl CatchUpLimiter {
     /// Waits for a permit. `is_long` says whether the catch-up has already used up a short permit.
     pub(super) async fn next(&self, is_long: bool) -> CatchUpPermit {
-        let (places, bytes) = if is_long { (&self.long, LONG_BYTES) } else { (&self.short, SHORT_BYTES) };
-        let _waiting = WaiterCount::of(&places.waiting);
-        let permit = Arc::clone(&places.free).acquire_owned().await.expect("the semaphore is never closed");
-        places.turn(permit, bytes)
+        let (pool, bytes) = if is_long { (&self.long, LONG_BYTES) } else { (&self.short, SHORT_BYTES) };
+        let _waiting = WaiterCount::of(&pool.waiting);
+        let permit = Arc::clone(&pool.free).acquire_owned().await.expect("the semaphore is never closed");
+        pool.wrap_permit(permit, bytes)
     }
 
     /// Returns a permit to continue without a pause, if no long catch-up waits for one.
-    pub(super) fn at_once(&self) -> Option<CatchUpPermit> {
+    pub(super) fn try_acquire_long(&self) -> Option<CatchUpPermit> {
         // The semaphore gives returned permits to waiting catch-ups first.
         let permit = Arc::clone(&self.long.free).try_acquire_owned().ok()?;
-        Some(self.long.turn(permit, LONG_BYTES))
+        Some(self.long.wrap_permit(permit, LONG_BYTES))
     }
 }
 
 impl PermitPool {
-    fn turn(&self, permit: OwnedSemaphorePermit, bytes: usize) -> CatchUpPermit {
+    fn wrap_permit(&self, permit: OwnedSemaphorePermit, bytes: usize) -> CatchUpPermit {
         CatchUpPermit {
             permit: Some(permit),
             waiting: Arc::clone(&self.waiting),
@@ -113,9 +113,9 @@ impl Drop for CatchUpPermit {
             // Only the time until the last message was work for the upstream. After that, the permit waited for the
             // client.
             let worked = self.received.unwrap_or_else(Instant::now) - self.began;
-            let rest = (worked * REST).min(REST_MAX);
+            let cooldown = (worked * COOLDOWN_FACTOR).min(COOLDOWN_MAX);
             runtime.spawn(async move {
-                time::sleep(rest).await;
+                time::sleep(cooldown).await;
                 drop(permit);
             });
         }
@@ -143,6 +143,6 @@ mod tests {
     async fn only_while_others_wait_a_place_is_left_empty() {
         assert_eq!(catch_ups(SHORT_MAX).await, Duration::from_millis(10));
         // No catch-up waits for the end of the second group, so it has no pause.
-        assert_eq!(catch_ups(2 * SHORT_MAX).await.as_millis(), u128::from(10 * (1 + REST) + 10));
+        assert_eq!(catch_ups(2 * SHORT_MAX).await.as_millis(), u128::from(10 * (1 + COOLDOWN_FACTOR) + 10));
     }
 }

@@ -44,7 +44,7 @@ use crate::own_calls::credentials::GatewayUser;
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Pause after an error that only an operator can fix.
-const PAUSE_HOPELESS: Duration = Duration::from_secs(5);
+const PAUSE_MISCONFIGURED: Duration = Duration::from_secs(5);
 /// Pause before keys that did not fit are listed again, because a list is expensive for the upstream.
 const PAUSE_TOO_LARGE: Duration = Duration::from_secs(300);
 /// How long the mirror may lag before it is listed again. It doubles each time in a row, up to `BEHIND_LONGEST`.
@@ -96,7 +96,7 @@ pub(super) enum FeedError {
     Behind,
     /// The upstream was restored to an older state, or is another cluster.
     #[error("{0}")]
-    Setback(Rollback),
+    Rollback(Rollback),
 }
 
 /// Errors with which an upstream denies access.
@@ -123,8 +123,8 @@ impl FeedError {
             FeedError::Audit => "audit",
             FeedError::Late => "late",
             FeedError::Behind => "behind",
-            FeedError::Setback(Rollback::Cluster) => "cluster",
-            FeedError::Setback(Rollback::Revision) => "revision",
+            FeedError::Rollback(Rollback::Cluster) => "cluster",
+            FeedError::Rollback(Rollback::Revision) => "revision",
         }
     }
 
@@ -154,7 +154,7 @@ impl From<ListError> for FeedError {
 pub(super) struct MirrorFeed {
     state: Arc<MirrorState>,
     config: MirrorConfig,
-    own: GatewayUser,
+    gateway_user: GatewayUser,
     /// Kept while the mirror is built again, because watchers depend on it.
     mirror: Option<Mirror>,
     dir: Option<Arc<MirrorDir>>,
@@ -170,18 +170,18 @@ pub(super) struct MirrorFeed {
     /// True if all keys did not fit, so that only the configured prefixes are mirrored.
     is_reduced: bool,
     /// True if the upstream's history does not continue that of the mirror.
-    is_set_back: bool,
+    is_rolled_back: bool,
     /// How long the mirror may lag before it is listed again.
     behind_max: Duration,
 }
 
 impl MirrorFeed {
     pub(super) fn new(state: Arc<MirrorState>, config: MirrorConfig) -> MirrorFeed {
-        let own = GatewayUser::new(config.user.clone());
+        let gateway_user = GatewayUser::new(config.user.clone());
         MirrorFeed {
             state,
             config,
-            own,
+            gateway_user,
             mirror: None,
             dir: None,
             file: None,
@@ -190,7 +190,7 @@ impl MirrorFeed {
             file_failures: 0,
             reached: Arc::default(),
             is_reduced: false,
-            is_set_back: false,
+            is_rolled_back: false,
             behind_max: BEHIND,
         }
     }
@@ -211,8 +211,8 @@ impl MirrorFeed {
                 _ => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
             }
             match &end {
-                FeedError::Setback(_) => {
-                    self.is_set_back = true;
+                FeedError::Rollback(_) => {
+                    self.is_rolled_back = true;
                     self.state.forget();
                 }
                 FeedError::TooLarge if !self.is_reduced && !self.config.prefixes.is_empty() => {
@@ -237,7 +237,7 @@ impl MirrorFeed {
                 FeedError::Unauthorised(_) | FeedError::TooOld => {
                     self.drop_mirror();
                     self.state.set_unavailable();
-                    time::sleep(PAUSE_HOPELESS).await;
+                    time::sleep(PAUSE_MISCONFIGURED).await;
                     continue;
                 }
                 FeedError::TooLarge => {
@@ -264,34 +264,34 @@ impl MirrorFeed {
         (self.file, self.saved_cluster) = (None, None);
         if self.mirror.take().is_some() {
             self.reached = Arc::default();
-            self.state.dismiss_streams();
+            self.state.end_streams();
         }
     }
 
     /// Lists the upstream and follows it once. Returns whether the list succeeded, and why the session ended.
     async fn session(&mut self) -> (bool, FeedError) {
         let listed = {
-            let (state, has_riders) = (Arc::clone(&self.state), self.mirror.is_some());
+            let (state, has_streams) = (Arc::clone(&self.state), self.mirror.is_some());
             let mut listing = std::pin::pin!(self.fill());
             tokio::select! {
                 listed = &mut listing => listed,
-                () = time::sleep(ORPHANED_MAX), if has_riders => {
+                () = time::sleep(ORPHANED_MAX), if has_streams => {
                     // The streams have received nothing for too long. Their clients may still reach the upstream
                     // directly.
-                    state.dismiss_streams();
+                    state.end_streams();
                     listing.await
                 }
             }
         };
         let (serving, present) = match listed {
             Ok(listed) => listed,
-            Err(end) => return (false, self.state.standing_setback().map_or(end, FeedError::Setback)),
+            Err(end) => return (false, self.state.pending_rollback().map_or(end, FeedError::Rollback)),
         };
         let filled = Instant::now();
         let (mirror, file) = (self.mirror.as_mut().expect("a mirror was listed"), self.file.as_ref());
         let end = match tail::follow(
             &self.state,
-            &mut self.own,
+            &mut self.gateway_user,
             &self.config,
             (mirror, file),
             &serving,
@@ -304,11 +304,11 @@ impl MirrorFeed {
                 mirror.set_compacted(revision);
                 FeedError::Compacted
             }
-            TailEnd::Break(WatchError::Fault(ProtocolViolation::Cluster)) => FeedError::Setback(Rollback::Cluster),
+            TailEnd::Break(WatchError::Fault(ProtocolViolation::Cluster)) => FeedError::Rollback(Rollback::Cluster),
             TailEnd::Break(WatchError::Fault(fault)) => FeedError::Fault(fault),
             TailEnd::Break(WatchError::Canceled(reason)) => FeedError::Unreachable(Status::unavailable(reason)),
             TailEnd::Desync(desync) => FeedError::Desync(desync),
-            TailEnd::Setback(rollback) => FeedError::Setback(rollback),
+            TailEnd::Rollback(rollback) => FeedError::Rollback(rollback),
             TailEnd::Status(status) => FeedError::of(status),
             TailEnd::TooLarge => FeedError::TooLarge,
             TailEnd::File(error) => FeedError::File(error),
@@ -352,7 +352,9 @@ impl MirrorFeed {
         let (state, reader) = (&self.state, mirror.reader());
         let continues = cluster_id == state.rollback_detector.now().cluster_id
             && reader.revision() <= present
-            && match resume::has_same_history(&state.caller, self.own.identity(), &reader).await.map_err(FeedError::of)
+            && match resume::has_same_history(&state.caller, self.gateway_user.identity(), &reader)
+                .await
+                .map_err(FeedError::of)
             {
                 Err(FeedError::Compacted) => false,
                 compared => compared?,
@@ -384,7 +386,7 @@ impl MirrorFeed {
                 self.file = Some(blocking(renew).await?);
             }
         }
-        let (caller, identity) = (&self.state.caller, self.own.identity());
+        let (caller, identity) = (&self.state.caller, self.gateway_user.identity());
         let live_bytes = self.config.max_bytes - self.config.window_bytes();
         Ok(list::list(caller, identity, self.ranges(), revision, live_bytes, self.file.as_ref()).await?)
     }
@@ -399,13 +401,14 @@ impl MirrorFeed {
         let load = match self.list_at(begin).await {
             Err(FeedError::Compacted) if begin < present => {
                 let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
-                let oldest = tail::compacted_revision(&self.state.caller, self.own.identity(), key, begin).await;
+                let oldest =
+                    tail::compacted_revision(&self.state.caller, self.gateway_user.identity(), key, begin).await;
                 self.list_at(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?
             }
             listed => listed?,
         };
         match &mut self.mirror {
-            Some(mirror) if self.is_set_back => mirror.restart(load)?,
+            Some(mirror) if self.is_rolled_back => mirror.restart(load)?,
             Some(mirror) => mirror.replace(load)?,
             None => self.mirror = Some(Mirror::new(load, self.config.window(), self.config.max_request_bytes)?),
         }
@@ -416,20 +419,20 @@ impl MirrorFeed {
     /// may serve.
     async fn fill(&mut self) -> Result<(Arc<ServingMirror>, i64), FeedError> {
         let ranges = self.ranges();
-        let MirrorFeed { state, own, .. } = self;
-        own.authenticate(&state.caller).await.map_err(FeedError::of)?;
-        if !ranges.is_all() && !state.caller.version().is_some_and(tells_progress) {
+        let MirrorFeed { state, gateway_user, .. } = self;
+        gateway_user.authenticate(&state.caller).await.map_err(FeedError::of)?;
+        if !ranges.is_all() && !state.caller.version().is_some_and(has_reliable_progress) {
             return Err(FeedError::TooOld);
         }
-        let read_check = ReadCheck { range: tail::own_range(state, own.identity(), &ranges), revision: 0 };
-        let present = state.authorize(own.identity(), false, &read_check).await.map_err(FeedError::of)?;
+        let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
+        let present = state.authorize(gateway_user.identity(), false, &read_check).await.map_err(FeedError::of)?;
         self.is_resumed = self.resume(present).await?;
         if !self.is_resumed {
             self.list(present).await?;
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
-        if std::mem::take(&mut self.is_set_back) {
+        if std::mem::take(&mut self.is_rolled_back) {
             // The reached revisions belong to the old history.
             self.reached = Arc::default();
         }
@@ -454,7 +457,7 @@ fn past(present: i64, config: &MirrorConfig) -> i64 {
 
 /// Returns whether members of this version send progress notifications only after all events that they cover. Older
 /// releases may send them too early.
-pub(super) fn tells_progress(version: (u32, u32, u32)) -> bool {
+pub(super) fn has_reliable_progress(version: (u32, u32, u32)) -> bool {
     match version {
         (3, 4, patch) => patch >= 25,
         (3, 5, patch) => patch >= 8,

@@ -63,9 +63,9 @@ impl LeaderWatch {
 
     /// Fails with etcd's error if the upstream has no leader. For calls that require one.
     pub(super) async fn check(&self) -> Result<(), Status> {
-        match self.told().await {
+        match self.leader_report().await {
             LeaderReport::Leaderless => Err(Error::NoLeader.into()),
-            LeaderReport::Led | LeaderReport::Nothing => Ok(()),
+            LeaderReport::HasLeader | LeaderReport::Unknown => Ok(()),
         }
     }
 
@@ -96,10 +96,10 @@ impl LeaderWatch {
                 () = self.absence() => {}
             }
             loop {
-                match self.told().await {
-                    LeaderReport::Led => break,
+                match self.leader_report().await {
+                    LeaderReport::HasLeader => break,
                     LeaderReport::Leaderless => self.set_lost(Some(Error::NoLeader)),
-                    LeaderReport::Nothing => self.set_lost(Some(Error::TimeoutDueToConnectionLost)),
+                    LeaderReport::Unknown => self.set_lost(Some(Error::TimeoutDueToConnectionLost)),
                 }
                 time::sleep(LOST_INTERVAL).await;
             }
@@ -124,28 +124,28 @@ impl LeaderWatch {
         let mut since = Instant::now();
         loop {
             time::sleep(ABSENCE_INTERVAL).await;
-            let patience = match self.told().await {
-                LeaderReport::Led => {
+            let absence_max = match self.leader_report().await {
+                LeaderReport::HasLeader => {
                     since = Instant::now();
                     continue;
                 }
                 LeaderReport::Leaderless => ELECTION_MAX,
-                LeaderReport::Nothing => UNREACHED_MAX,
+                LeaderReport::Unknown => UNREACHED_MAX,
             };
-            if since.elapsed() >= patience {
+            if since.elapsed() >= absence_max {
                 return;
             }
         }
     }
 
-    /// Asks all members. Returns `Led` if one has a leader, `Leaderless` if those that respond have none, or `Nothing`
-    /// if none responds.
-    async fn told(&self) -> LeaderReport {
-        let mut asked: FuturesUnordered<_> = self.members.iter().map(UpstreamMember::told).collect();
-        let mut best = LeaderReport::Nothing;
-        while let Some(told) = asked.next().await {
-            best = best.max(told);
-            if best == LeaderReport::Led {
+    /// Asks all members. Returns `HasLeader` if one has a leader, `Leaderless` if those that respond have none, or
+    /// `Unknown` if none responds.
+    async fn leader_report(&self) -> LeaderReport {
+        let mut reports: FuturesUnordered<_> = self.members.iter().map(UpstreamMember::leader_report).collect();
+        let mut best = LeaderReport::Unknown;
+        while let Some(report) = reports.next().await {
+            best = best.max(report);
+            if best == LeaderReport::HasLeader {
                 break;
             }
         }
@@ -158,7 +158,7 @@ async fn lose_leader(member: &UpstreamMember) {
     loop {
         // Wait until the member has a leader. Without one, it would refuse the stream at once, and the gateway would
         // not learn how long the leader has been missing.
-        if member.told().await == LeaderReport::Led && ends_for_want_of_a_leader(member).await {
+        if member.leader_report().await == LeaderReport::HasLeader && ends_with_no_leader(member).await {
             return;
         }
         time::sleep(REOPEN_PAUSE).await;
@@ -167,7 +167,7 @@ async fn lose_leader(member: &UpstreamMember) {
 
 /// Opens a stream that requires a leader, and sends nothing on it. Returns whether the stream ended because the leader
 /// was lost.
-async fn ends_for_want_of_a_leader(member: &UpstreamMember) -> bool {
+async fn ends_with_no_leader(member: &UpstreamMember) -> bool {
     let silence = stream::pending::<Result<Frame<bytes::Bytes>, BoxError>>();
     let mut call = call_requiring_a_leader(LEASE_KEEP_ALIVE, Body::new(StreamBody::new(silence)));
     call.request.extensions_mut().insert(OwnStream(Scope::Member));

@@ -59,9 +59,9 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The upstream streams that clients share. Clones share them too.
 #[derive(Clone)]
-pub(super) struct LeaseRenewals(Arc<Shared>);
+pub(super) struct LeaseRenewals(Arc<RenewalStreams>);
 
-struct Shared {
+struct RenewalStreams {
     caller: UpstreamCaller,
     leader: Arc<LeaderWatch>,
     metrics: Metrics,
@@ -86,7 +86,7 @@ struct RenewalRequest {
 
 impl LeaseRenewals {
     pub(super) fn new(caller: UpstreamCaller, leader: Arc<LeaderWatch>, metrics: Metrics) -> LeaseRenewals {
-        LeaseRenewals(Arc::new(Shared { caller, leader, metrics, streams: Mutex::default() }))
+        LeaseRenewals(Arc::new(RenewalStreams { caller, leader, metrics, streams: Mutex::default() }))
     }
 
     /// Serves one client's keep-alive stream.
@@ -95,7 +95,7 @@ impl LeaseRenewals {
         let requires_leader = grpc::requires_leader(&head.headers);
         let client = RenewalSession {
             renewals: self.clone(),
-            kind: StreamKey { identity: CallerIdentity::of(&head.headers), requires_leader },
+            key: StreamKey { identity: CallerIdentity::of(&head.headers), requires_leader },
             requests: Some(Messages::new(&head.headers, body, REQUEST_BYTES_MAX)),
             unanswered: FuturesOrdered::new(),
             lost_leader: self.0.leader.lost_by(&head.headers).boxed(),
@@ -108,23 +108,23 @@ impl LeaseRenewals {
         grpc::respond(Body::grpc_stream(answers))
     }
 
-    fn ask(&self, kind: &StreamKey, lease: i64) -> oneshot::Receiver<RenewalResult> {
-        self.0.metrics.renewal_asked();
+    fn enqueue(&self, key: &StreamKey, lease: i64) -> oneshot::Receiver<RenewalResult> {
+        self.0.metrics.renewal_requested();
         let (answer, answered) = oneshot::channel();
-        let mut asked = RenewalRequest { lease, answer };
+        let mut request = RenewalRequest { lease, answer };
         let mut streams = self.0.streams.lock();
-        if let Some(open) = streams.get(kind) {
-            match open.send(asked) {
+        if let Some(open) = streams.get(key) {
+            match open.send(request) {
                 Ok(()) => return answered,
                 // The stream ended on its own. Open another one.
-                Err(returned) => asked = returned.0,
+                Err(returned) => request = returned.0,
             }
         }
         let (sender, receiver) = mpsc::unbounded_channel();
         // This cannot fail, because the receiver still exists.
-        let _ = sender.send(asked);
-        streams.insert(kind.clone(), sender);
-        tokio::spawn(run(Arc::clone(&self.0), kind.clone(), receiver));
+        let _ = sender.send(request);
+        streams.insert(key.clone(), sender);
+        tokio::spawn(run(Arc::clone(&self.0), key.clone(), receiver));
         answered
     }
 }
@@ -132,7 +132,7 @@ impl LeaseRenewals {
 /// The keep-alive stream of one client.
 struct RenewalSession {
     renewals: LeaseRenewals,
-    kind: StreamKey,
+    key: StreamKey,
     /// `None` after the client has closed its side.
     requests: Option<Messages<LeaseKeepAliveRequest>>,
     /// In the order of the requests, which is also the order of the responses.
@@ -162,8 +162,8 @@ impl RenewalSession {
                 }
                 request = request, if listening => match request? {
                     Some(request) => {
-                        let asked = self.renewals.ask(&self.kind, request.id);
-                        self.unanswered.push_back(asked);
+                        let response = self.renewals.enqueue(&self.key, request.id);
+                        self.unanswered.push_back(response);
                     }
                     None => self.requests = None,
                 },
@@ -174,10 +174,10 @@ impl RenewalSession {
 }
 
 /// Runs one shared stream until it is idle or breaks.
-async fn run(shared: Arc<Shared>, kind: StreamKey, mut asked: mpsc::UnboundedReceiver<RenewalRequest>) {
+async fn run(shared: Arc<RenewalStreams>, key: StreamKey, mut requests: mpsc::UnboundedReceiver<RenewalRequest>) {
     let began = Instant::now();
     let mut leases = PendingRenewals::default();
-    let end = match follow(&shared, &kind, &mut asked, &mut leases).await {
+    let end = match follow(&shared, &key, &mut requests, &mut leases).await {
         Ok(()) => return,
         // Report a lost connection instead of a lost leader in two cases. A stream that was just opened met an
         // election, which the clients' own streams would have survived. If other members have a leader, only the
@@ -191,20 +191,20 @@ async fn run(shared: Arc<Shared>, kind: StreamKey, mut asked: mpsc::UnboundedRec
         Err(end) => end,
     };
     // New requests open another stream. Requests that are already here get the status of this one.
-    asked.close();
-    while let Some(RenewalRequest { answer, .. }) = asked.recv().await {
+    requests.close();
+    while let Some(RenewalRequest { answer, .. }) = requests.recv().await {
         let _ = answer.send(Err(end.clone()));
     }
     leases.end(&end);
 }
 
 async fn follow(
-    shared: &Shared,
-    kind: &StreamKey,
-    asked: &mut mpsc::UnboundedReceiver<RenewalRequest>,
+    shared: &RenewalStreams,
+    key: &StreamKey,
+    requests: &mut mpsc::UnboundedReceiver<RenewalRequest>,
     leases: &mut PendingRenewals,
 ) -> Result<(), Status> {
-    let Some(first) = asked.recv().await else { return Ok(()) };
+    let Some(first) = requests.recv().await else { return Ok(()) };
     // Unbounded, but it never holds more than one renewal of each lease.
     let (renewals, sent) = mpsc::unbounded_channel::<Result<Frame<Bytes>, BoxError>>();
     let renew = |id: i64| {
@@ -212,9 +212,9 @@ async fn follow(
         // If the stream is broken, reading the next response fails too.
         let _ = renewals.send(Ok(Frame::data(grpc::encode(&LeaseKeepAliveRequest { id }))));
     };
-    leases.ask(first).map(renew);
+    leases.enqueue(first).map(renew);
     let body = Body::new(StreamBody::new(UnboundedReceiverStream::new(sent)));
-    let opening = shared.caller.stream_as(LEASE_KEEP_ALIVE, body, &kind.identity, kind.requires_leader);
+    let opening = shared.caller.stream_as(LEASE_KEEP_ALIVE, body, &key.identity, key.requires_leader);
     // This may take long. Without a leader, etcd waits for one before it answers the first renewal, and then reports
     // that there is none.
     let mut replies: ResponseReader = opening.await?;
@@ -223,24 +223,24 @@ async fn follow(
             biased;
             reply = replies.next() => match reply {
                 Ok(ResponsePart::Message(message)) => {
-                    if let Some(lease) = leases.answer(&message)? {
+                    if let Some(lease) = leases.on_response(&message)? {
                         renew(lease);
                     }
                 }
                 Ok(ResponsePart::End(trailers)) => return Err(response_reader::status(&trailers)),
                 Err(_) => return Err(Error::TimeoutDueToConnectionLost.into()),
             },
-            next = asked.recv() => match next {
+            next = requests.recv() => match next {
                 Some(next) => {
-                    leases.ask(next).map(renew);
+                    leases.enqueue(next).map(renew);
                 }
                 None => return Ok(()),
             },
             () = time::sleep(IDLE_MAX), if leases.is_idle() => {
                 let mut streams = shared.streams.lock();
                 // No request can arrive while this is locked.
-                if asked.is_empty() {
-                    streams.remove(kind);
+                if requests.is_empty() {
+                    streams.remove(key);
                     return Ok(());
                 }
             }
@@ -252,7 +252,7 @@ async fn follow(
 #[derive(Default)]
 struct PendingRenewals {
     /// Leases whose renewal was sent, in the order in which etcd answers.
-    under_way: VecDeque<i64>,
+    in_flight: VecDeque<i64>,
     waiting: HashMap<i64, LeaseWaiters>,
 }
 
@@ -266,23 +266,23 @@ struct LeaseWaiters {
 
 impl PendingRenewals {
     /// Adds a client's request. Returns the lease if a renewal must be sent now.
-    fn ask(&mut self, asked: RenewalRequest) -> Option<i64> {
-        let RenewalRequest { lease, answer } = asked;
+    fn enqueue(&mut self, request: RenewalRequest) -> Option<i64> {
+        let RenewalRequest { lease, answer } = request;
         let waiting = self.waiting.entry(lease).or_default();
         if !waiting.now.is_empty() {
             waiting.next.push(answer);
             return None;
         }
         waiting.now.push(answer);
-        self.under_way.push_back(lease);
+        self.in_flight.push_back(lease);
         Some(lease)
     }
 
     /// Passes the upstream's response to the clients that waited for it. Returns the lease if another renewal must be
     /// sent, for clients that asked meanwhile.
-    fn answer(&mut self, message: &Bytes) -> Result<Option<i64>, Status> {
+    fn on_response(&mut self, message: &Bytes) -> Result<Option<i64>, Status> {
         let answered = LeaseKeepAliveResponse::decode(message.clone()).map(|response| response.id);
-        let lease = self.under_way.pop_front().filter(|lease| answered == Ok(*lease));
+        let lease = self.in_flight.pop_front().filter(|lease| answered == Ok(*lease));
         let lease = lease.ok_or_else(|| Status::internal("the upstream answered a renewal that was not sent"))?;
         let waiting = self.waiting.get_mut(&lease).expect("a pending renewal has waiters");
         let frame = grpc::framed(message);
@@ -296,7 +296,7 @@ impl PendingRenewals {
             self.waiting.remove(&lease);
             return Ok(None);
         }
-        self.under_way.push_back(lease);
+        self.in_flight.push_back(lease);
         Ok(Some(lease))
     }
 
@@ -315,7 +315,7 @@ impl PendingRenewals {
 mod tests {
     use super::*;
 
-    fn asked(lease: i64) -> (RenewalRequest, oneshot::Receiver<RenewalResult>) {
+    fn requests(lease: i64) -> (RenewalRequest, oneshot::Receiver<RenewalResult>) {
         let (answer, answered) = oneshot::channel();
         (RenewalRequest { lease, answer }, answered)
     }
@@ -327,15 +327,15 @@ mod tests {
     #[test]
     fn b42_a_renewal_answers_those_who_asked_before_it_was_sent() {
         let mut leases = PendingRenewals::default();
-        let (first, mut first_answered) = asked(5);
-        assert_eq!(leases.ask(first), Some(5), "sent at once");
-        let (second, mut second_answered) = asked(5);
-        let (third, mut third_answered) = asked(5);
-        assert_eq!((leases.ask(second), leases.ask(third)), (None, None), "they wait for the next");
-        assert_eq!(leases.answer(&renewed(5)).unwrap(), Some(5), "which is sent for both");
+        let (first, mut first_answered) = requests(5);
+        assert_eq!(leases.enqueue(first), Some(5), "sent at once");
+        let (second, mut second_answered) = requests(5);
+        let (third, mut third_answered) = requests(5);
+        assert_eq!((leases.enqueue(second), leases.enqueue(third)), (None, None), "they wait for the next");
+        assert_eq!(leases.on_response(&renewed(5)).unwrap(), Some(5), "which is sent for both");
         assert!(first_answered.try_recv().unwrap().is_ok());
         assert!(second_answered.try_recv().is_err());
-        assert_eq!(leases.answer(&renewed(5)).unwrap(), None);
+        assert_eq!(leases.on_response(&renewed(5)).unwrap(), None);
         assert!(second_answered.try_recv().unwrap().is_ok() && third_answered.try_recv().unwrap().is_ok());
         assert!(leases.is_idle());
     }
@@ -343,22 +343,22 @@ mod tests {
     #[test]
     fn b42_nothing_is_renewed_for_a_client_that_has_gone() {
         let mut leases = PendingRenewals::default();
-        let (first, _first) = asked(5);
-        leases.ask(first);
-        let (gone, answered) = asked(5);
-        leases.ask(gone);
+        let (first, _first) = requests(5);
+        leases.enqueue(first);
+        let (gone, answered) = requests(5);
+        leases.enqueue(gone);
         drop(answered);
-        assert_eq!(leases.answer(&renewed(5)).unwrap(), None);
+        assert_eq!(leases.on_response(&renewed(5)).unwrap(), None);
         assert!(leases.is_idle());
     }
 
     #[test]
     fn an_answer_out_of_order_is_not_believed() {
         let mut leases = PendingRenewals::default();
-        let (five, _five) = asked(5);
-        let (six, _six) = asked(6);
-        leases.ask(five);
-        leases.ask(six);
-        assert!(leases.answer(&renewed(6)).is_err());
+        let (five, _five) = requests(5);
+        let (six, _six) = requests(6);
+        leases.enqueue(five);
+        leases.enqueue(six);
+        assert!(leases.on_response(&renewed(6)).is_err());
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct Metrics {
     rebuilds: IntCounterVec,
     audits: IntCounterVec,
     revoked: IntCounter,
-    renewals_asked: IntCounter,
+    renewals_requested: IntCounter,
     renewals_sent: IntCounter,
 }
 
@@ -73,7 +73,7 @@ pub(super) enum Served {
     /// By the upstream, because the revision is outside the mirror's window.
     Window,
     /// By the upstream, because it did not confirm the caller's permission.
-    Unvouched,
+    Unconfirmed,
     /// With an error, because the upstream could not be asked for the caller's permission.
     Unavailable,
 }
@@ -85,7 +85,7 @@ impl Served {
         Served::Uncovered,
         Served::Lagging,
         Served::Window,
-        Served::Unvouched,
+        Served::Unconfirmed,
         Served::Unavailable,
     ];
 
@@ -96,7 +96,7 @@ impl Served {
             Served::Uncovered => "uncovered",
             Served::Lagging => "lagging",
             Served::Window => "window",
-            Served::Unvouched => "unvouched",
+            Served::Unconfirmed => "unvouched",
             Served::Unavailable => "unavailable",
         }
     }
@@ -171,7 +171,8 @@ impl Metrics {
             watchers: gauge("forebay_mirror_watchers", "Client watchers that the mirror serves.")?,
             upstream_watches: gauge(
                 "forebay_mirror_upstream_watches",
-                "Watches open at the upstream, including catch-ups. Divide client watchers by this for the coalescing ratio.",
+                "Watches open at the upstream, including catch-ups. \
+                 Divide client watchers by this for the coalescing ratio.",
             )?,
             catch_ups: counter(
                 "forebay_mirror_catch_ups_total",
@@ -199,7 +200,7 @@ impl Metrics {
                 "forebay_mirror_revoked_streams_total",
                 "Watch streams ended because the upstream no longer authorizes them.",
             )?,
-            renewals_asked: counter(
+            renewals_requested: counter(
                 "forebay_mirror_lease_renewals_asked_total",
                 "Lease renewals that clients requested.",
             )?,
@@ -214,7 +215,7 @@ impl Metrics {
         self.requests.with_label_values(&[served.label()]).inc();
     }
 
-    pub(super) fn asked(&self) {
+    pub(super) fn joined_round(&self) {
         self.freshness_waits.inc();
     }
 
@@ -247,7 +248,7 @@ impl Metrics {
     }
 
     /// Sets the numbers of watch streams and watchers that the mirror serves.
-    pub(super) fn riders(&self, hub: &HubStats) {
+    pub(super) fn set_watch_counts(&self, hub: &HubStats) {
         self.watch_streams.set(i64::try_from(hub.streams).unwrap_or(i64::MAX));
         self.watchers.set(i64::try_from(hub.watchers).unwrap_or(i64::MAX));
     }
@@ -256,8 +257,8 @@ impl Metrics {
         self.audits.with_label_values(&[outcome]).inc();
     }
 
-    pub(super) fn renewal_asked(&self) {
-        self.renewals_asked.inc();
+    pub(super) fn renewal_requested(&self) {
+        self.renewals_requested.inc();
     }
 
     pub(super) fn renewal_sent(&self) {

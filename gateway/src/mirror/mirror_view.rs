@@ -12,7 +12,7 @@ use tokio::time;
 use super::{
     metrics::Served,
     quorum_read_request::ReadCheck,
-    reads::{NotServable, become_fresh},
+    reads::{NotServable, wait_until_fresh},
     state::{MirrorState, ServingMirror},
     tail::HEARTBEAT,
 };
@@ -38,8 +38,8 @@ impl MirrorView {
     /// Waits for the mirror for at most `at_most`. Returns `None` if it is not filled by then, or will not be filled.
     pub(crate) async fn seen(&self, at_most: Duration) -> Option<FilledMirror> {
         match self.now() {
-            Some(seen) => Some(seen),
-            None => self.0.soon_serving(at_most).await.map(FilledMirror),
+            Some(mirror) => Some(mirror),
+            None => self.0.wait_until_serving(at_most).await.map(FilledMirror),
         }
     }
 
@@ -49,14 +49,14 @@ impl MirrorView {
     }
 
     /// Waits until the mirror contains everything that was committed before this call. Returns false if that fails.
-    pub(crate) async fn catch_up(&self, seen: &FilledMirror, caller: &HeaderMap) -> bool {
-        match become_fresh(&self.0, &seen.0, &CallerIdentity::of(caller), false, &ReadCheck::default()).await {
-            Err(NotServable::Pass(Served::Unvouched)) => {
+    pub(crate) async fn catch_up(&self, mirror: &FilledMirror, caller: &HeaderMap) -> bool {
+        match wait_until_fresh(&self.0, &mirror.0, &CallerIdentity::of(caller), false, &ReadCheck::default()).await {
+            Err(NotServable::Pass(Served::Unconfirmed)) => {
                 // The caller may not read the key of this round, although it may write elsewhere. Wait for the
                 // gateway's next heartbeat, which learns the upstream's revision with the gateway's own identity.
                 time::sleep(2 * HEARTBEAT).await;
-                seen.0.reached.wait(self.0.rollback_detector.revision()).await;
-                self.0.is_serving(&seen.0)
+                mirror.0.reached.wait(self.0.rollback_detector.revision()).await;
+                self.0.is_serving(&mirror.0)
             }
             fresh => fresh.is_ok(),
         }

@@ -38,15 +38,15 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// Runs the quorum-read rounds of a mirror. Clones share them.
 #[derive(Clone)]
-pub(super) struct QuorumReadBatcher(Arc<Shared>);
+pub(super) struct QuorumReadBatcher(Arc<BatcherState>);
 
-struct Shared {
+struct BatcherState {
     caller: UpstreamCaller,
     /// The key that a round reads if it checks no range.
     key: Bytes,
     rollback_detector: Arc<RollbackDetector>,
     /// Called if the upstream contradicts its own past, before any waiting read gets the result.
-    alarm: Box<dyn Fn(Rollback) + Send + Sync>,
+    report_rollback: Box<dyn Fn(Rollback) + Send + Sync>,
     metrics: Metrics,
     /// Batches that wait for their round. A key has an entry only while its rounds are running.
     groups: Mutex<HashMap<BatchKey, VecDeque<PendingBatch>>>,
@@ -80,11 +80,18 @@ impl QuorumReadBatcher {
         caller: UpstreamCaller,
         key: Bytes,
         rollback_detector: Arc<RollbackDetector>,
-        alarm: impl Fn(Rollback) + Send + Sync + 'static,
+        report_rollback: impl Fn(Rollback) + Send + Sync + 'static,
         metrics: Metrics,
     ) -> QuorumReadBatcher {
-        let alarm = Box::new(alarm);
-        QuorumReadBatcher(Arc::new(Shared { caller, key, rollback_detector, alarm, metrics, groups: Mutex::default() }))
+        let report_rollback = Box::new(report_rollback);
+        QuorumReadBatcher(Arc::new(BatcherState {
+            caller,
+            key,
+            rollback_detector,
+            report_rollback,
+            metrics,
+            groups: Mutex::default(),
+        }))
     }
 
     /// Joins the next round. Returns a revision that the upstream had at some time after this call, if the upstream
@@ -100,11 +107,11 @@ impl QuorumReadBatcher {
         serializable: bool,
         read_check: &ReadCheck,
     ) -> Result<i64, Status> {
-        let kind = BatchKey::of(identity, serializable, read_check);
+        let batch_key = BatchKey::of(identity, serializable, read_check);
         let answer = {
             let mut groups = self.0.groups.lock();
-            let is_idle = !groups.contains_key(&kind);
-            let batches = groups.entry(kind.clone()).or_default();
+            let is_idle = !groups.contains_key(&batch_key);
+            let batches = groups.entry(batch_key.clone()).or_default();
             if !batches.back_mut().is_some_and(|last| last.checks.add(read_check)) {
                 let mut batch = PendingBatch::default();
                 assert!(batch.checks.add(read_check), "an empty round has room for one");
@@ -113,11 +120,11 @@ impl QuorumReadBatcher {
             let (sender, answer) = oneshot::channel();
             batches.back_mut().expect("a batch was pushed if there was none").waiting.push(sender);
             if is_idle {
-                tokio::spawn(run(Arc::clone(&self.0), kind));
+                tokio::spawn(run(Arc::clone(&self.0), batch_key));
             }
             answer
         };
-        self.0.metrics.asked();
+        self.0.metrics.joined_round();
         let answered = time::timeout(WAIT_MAX, answer).await.unwrap_or_else(|_| Ok(Err(Error::Timeout.into())));
         answered.unwrap_or_else(|_| Err(Status::unavailable("the gateway is shutting down")))
     }
@@ -131,25 +138,25 @@ impl QuorumReadBatcher {
     ) -> Result<i64, Status> {
         let mut checks = ReadChecks::default();
         assert!(checks.add(read_check), "an empty round has room for one");
-        self.0.metrics.asked();
-        self.0.ask(&BatchKey::of(identity, serializable, read_check), &checks).await
+        self.0.metrics.joined_round();
+        self.0.run_round(&BatchKey::of(identity, serializable, read_check), &checks).await
     }
 }
 
 /// Runs the rounds of one key, one after another, until no read waits.
-async fn run(shared: Arc<Shared>, kind: BatchKey) {
+async fn run(shared: Arc<BatcherState>, batch_key: BatchKey) {
     loop {
         let batch = {
             let mut groups = shared.groups.lock();
-            match groups.get_mut(&kind).and_then(VecDeque::pop_front) {
+            match groups.get_mut(&batch_key).and_then(VecDeque::pop_front) {
                 Some(batch) => batch,
                 None => {
-                    groups.remove(&kind);
+                    groups.remove(&batch_key);
                     return;
                 }
             }
         };
-        let answer = shared.ask(&kind, &batch.checks).await;
+        let answer = shared.run_round(&batch_key, &batch.checks).await;
         for waiting in batch.waiting {
             // This fails if the caller is gone, which is fine.
             let _ = waiting.send(answer.clone());
@@ -157,21 +164,21 @@ async fn run(shared: Arc<Shared>, kind: BatchKey) {
     }
 }
 
-impl Shared {
-    async fn ask(&self, kind: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
+impl BatcherState {
+    async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
         let (before, began) = (self.rollback_detector.now(), Instant::now());
-        let asked: Result<AnyResponse, Status> = match checks.probe(&self.key, kind.serializable) {
-            QuorumReadRequest::Range(range) => self.caller.unary(RANGE, &range, &kind.identity, TIMEOUT).await,
-            QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &kind.identity, TIMEOUT).await,
+        let response: Result<AnyResponse, Status> = match checks.probe(&self.key, batch_key.serializable) {
+            QuorumReadRequest::Range(range) => self.caller.unary(RANGE, &range, &batch_key.identity, TIMEOUT).await,
+            QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &batch_key.identity, TIMEOUT).await,
         };
         self.metrics.round(began.elapsed());
-        let header = asked?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;
-        let sighted = match kind.serializable {
+        let header = response?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;
+        let checked = match batch_key.serializable {
             true => self.rollback_detector.member(&header, &before),
             false => self.rollback_detector.quorum(&header, &before),
         };
-        if let Err(rollback) = sighted {
-            (self.alarm)(rollback);
+        if let Err(rollback) = checked {
+            (self.report_rollback)(rollback);
             return Err(Status::unavailable(rollback.to_string()));
         }
         Ok(header.revision)

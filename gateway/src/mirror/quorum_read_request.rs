@@ -79,12 +79,12 @@ impl ReadChecks {
         let readable = self.ranges.iter().map(|range| pair(range).0).min();
         let taken = RangeRequest { key: readable.unwrap_or_default(), ..own };
         let success = if self.revision > 0 { vec![op(taken)] } else { Vec::new() };
-        let failure = self.ranges.iter().map(|range| op(asking_for(range, serializable))).collect();
+        let failure = self.ranges.iter().map(|range| op(permission_check(range, serializable))).collect();
         QuorumReadRequest::Txn(TxnRequest { compare: Vec::new(), success, failure })
     }
 }
 
-fn asking_for(range: &KeyRange, serializable: bool) -> RangeRequest {
+fn permission_check(range: &KeyRange, serializable: bool) -> RangeRequest {
     let (key, range_end) = pair(range);
     RangeRequest { key, range_end, serializable, limit: 1, ..Default::default() }
 }

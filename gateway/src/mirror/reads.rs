@@ -113,7 +113,7 @@ pub(super) async fn range(
     }
     let identity = CallerIdentity::of(call.request.headers());
     let read_check = ReadCheck { range: state.may_be_user(&identity).then_some(keys), revision: request.revision };
-    if let Err(refused) = become_fresh(state, &serving, &identity, request.serializable, &read_check).await {
+    if let Err(refused) = wait_until_fresh(state, &serving, &identity, request.serializable, &read_check).await {
         return pass(call, refused);
     }
     let count = |counting: &RangeRequest| serving.reader.range(counting).ok().map(|counted| counted.count);
@@ -169,7 +169,7 @@ fn pass(call: Box<Call>, refused: NotServable) -> Result<ReadOutcome, CallFailur
 
 /// Waits until the mirror contains everything that a read must see which arrived now. Fails if the upstream does not
 /// allow the read.
-pub(super) async fn become_fresh(
+pub(super) async fn wait_until_fresh(
     state: &Arc<MirrorState>,
     serving: &Arc<ServingMirror>,
     identity: &CallerIdentity,
@@ -188,7 +188,7 @@ pub(super) async fn become_fresh(
         Err(status) if status.code() == Code::Unavailable && !serializable => {
             return Err(NotServable::Unavailable(status));
         }
-        Err(_) => return Err(NotServable::Pass(Served::Unvouched)),
+        Err(_) => return Err(NotServable::Pass(Served::Unconfirmed)),
     };
     if serving.reached.revision() < revision {
         state.progress_wanted.notify_one();

@@ -68,11 +68,11 @@ impl RollbackDetector {
 
     /// Checks the header of any other response. It may come from a member that lags.
     pub(super) fn member(&self, header: &ResponseHeader, before: &UpstreamPosition) -> Result<(), Rollback> {
-        let seen = self.now();
-        if seen.epoch != before.epoch {
+        let position = self.now();
+        if position.epoch != before.epoch {
             return Ok(());
         }
-        if seen.cluster_id != 0 && header.cluster_id != seen.cluster_id {
+        if position.cluster_id != 0 && header.cluster_id != position.cluster_id {
             return Err(Rollback::Cluster);
         }
         self.note(header);
@@ -81,23 +81,23 @@ impl RollbackDetector {
 
     /// Notes a revision of the upstream's watch. Call this before clients can see the revision.
     pub(super) fn watched(&self, revision: i64) {
-        let mut seen = self.0.lock();
-        seen.revision = seen.revision.max(revision);
+        let mut position = self.0.lock();
+        position.revision = position.revision.max(revision);
     }
 
     fn note(&self, header: &ResponseHeader) {
-        let mut seen = self.0.lock();
-        if seen.cluster_id == 0 {
-            (seen.cluster_id, seen.member_id) = (header.cluster_id, header.member_id);
+        let mut position = self.0.lock();
+        if position.cluster_id == 0 {
+            (position.cluster_id, position.member_id) = (header.cluster_id, header.member_id);
         }
-        seen.term = seen.term.max(header.raft_term);
-        seen.revision = seen.revision.max(header.revision);
+        position.term = position.term.max(header.raft_term);
+        position.revision = position.revision.max(header.revision);
     }
 
     /// Forgets everything that was learnt from the upstream.
     pub(super) fn forget(&self) {
-        let mut seen = self.0.lock();
-        *seen = UpstreamPosition { epoch: seen.epoch + 1, ..UpstreamPosition::default() };
+        let mut position = self.0.lock();
+        *position = UpstreamPosition { epoch: position.epoch + 1, ..UpstreamPosition::default() };
     }
 
     /// Returns the header fields for responses from the mirror. They name the member that was seen first, so that

@@ -50,7 +50,7 @@ pub(super) struct MirrorState {
     /// Tells new streams whether waiting for a mirror makes sense.
     availability: watch::Sender<Availability>,
     /// Each increment ends all streams that the mirror serves.
-    dismissals: watch::Sender<u64>,
+    stream_generation: watch::Sender<u64>,
     /// Tells the feed to request a progress notification.
     pub(super) progress_wanted: Notify,
     /// See [`MirrorState::is_following`].
@@ -87,9 +87,9 @@ impl MirrorState {
         Arc::new_cyclic(|state: &std::sync::Weak<MirrorState>| {
             let rollback_detector = Arc::new(RollbackDetector::default());
             let state = state.clone();
-            let alarm = move |rollback| {
+            let report_rollback = move |rollback| {
                 if let Some(state) = state.upgrade() {
-                    state.alarm(rollback);
+                    state.report_rollback(rollback);
                 }
             };
             MirrorState {
@@ -97,7 +97,7 @@ impl MirrorState {
                     caller.clone(),
                     key,
                     Arc::clone(&rollback_detector),
-                    alarm,
+                    report_rollback,
                     metrics.clone(),
                 ),
                 caller,
@@ -109,7 +109,7 @@ impl MirrorState {
                 serving: ArcSwapOption::empty(),
                 rollback: watch::Sender::new(None),
                 availability: watch::Sender::new(Availability::Filling),
-                dismissals: watch::Sender::new(0),
+                stream_generation: watch::Sender::new(0),
                 progress_wanted: Notify::new(),
                 following: AtomicBool::new(false),
                 last_round: Mutex::new(None),
@@ -129,7 +129,7 @@ impl MirrorState {
 
     /// Lets this mirror serve requests, unless a rollback was reported since it was listed.
     pub(super) fn serve(&self, serving: &Arc<ServingMirror>) {
-        // `alarm` takes the same lock.
+        // `report_rollback` takes the same lock.
         self.rollback.send_if_modified(|rollback| {
             if rollback.is_none() {
                 self.serving.store(Some(Arc::clone(serving)));
@@ -160,7 +160,7 @@ impl MirrorState {
     /// Waits until the mirror is filled, for at most `at_most`. Returns early if there will be no mirror.
     ///
     /// The wait is worth it for a stream: once passed on, it stays with the upstream until it ends.
-    pub(super) async fn soon_serving(&self, at_most: Duration) -> Option<Arc<ServingMirror>> {
+    pub(super) async fn wait_until_serving(&self, at_most: Duration) -> Option<Arc<ServingMirror>> {
         let mut availability = self.availability.subscribe();
         let decided = availability.wait_for(|availability| *availability != Availability::Filling);
         let _ = tokio::time::timeout(at_most, decided).await;
@@ -168,20 +168,20 @@ impl MirrorState {
     }
 
     /// Reports a rollback of the upstream. The mirror stops serving at once.
-    pub(super) fn alarm(&self, rollback: Rollback) {
-        self.rollback.send_modify(|standing| {
+    pub(super) fn report_rollback(&self, rollback: Rollback) {
+        self.rollback.send_modify(|pending| {
             self.suspend();
-            *standing = Some(rollback);
+            *pending = Some(rollback);
         });
     }
 
     /// Returns the rollback that the feed has not handled yet.
-    pub(super) fn standing_setback(&self) -> Option<Rollback> {
+    pub(super) fn pending_rollback(&self) -> Option<Rollback> {
         *self.rollback.borrow()
     }
 
     /// Subscribes to rollbacks. The first value is the current one.
-    pub(super) fn setbacks(&self) -> watch::Receiver<Option<Rollback>> {
+    pub(super) fn rollbacks(&self) -> watch::Receiver<Option<Rollback>> {
         self.rollback.subscribe()
     }
 
@@ -193,16 +193,16 @@ impl MirrorState {
     }
 
     /// Ends the streams that the mirror serves. Their clients resume them.
-    pub(super) fn dismiss_streams(&self) {
-        self.dismissals.send_modify(|count| *count += 1);
+    pub(super) fn end_streams(&self) {
+        self.stream_generation.send_modify(|count| *count += 1);
     }
 
     /// Resolves when the streams that the mirror serves now must end.
-    pub(super) fn dismissed(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut dismissals = self.dismissals.subscribe();
+    pub(super) fn streams_ended(&self) -> impl Future<Output = ()> + Send + 'static {
+        let mut stream_generation = self.stream_generation.subscribe();
         async move {
             // An error means that the mirror was dropped, which ends its streams too.
-            let _ = dismissals.changed().await;
+            let _ = stream_generation.changed().await;
         }
     }
 

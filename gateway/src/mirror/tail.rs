@@ -24,7 +24,7 @@ use tonic::Status;
 
 use super::{
     audit::{self, AuditResult, Cursor, audit},
-    catch_up::{ask_progress, open},
+    catch_up::{open, request_progress},
     config::{MirrorConfig, pair},
     feed::{FeedError, denial},
     file::{FileError, MirrorFile},
@@ -64,7 +64,7 @@ const STALLED: &str = "stalled";
 pub(super) enum TailEnd {
     Break(WatchError),
     Desync(Desync),
-    Setback(Rollback),
+    Rollback(Rollback),
     /// The gateway may no longer read.
     Status(Status),
     TooLarge,
@@ -98,7 +98,7 @@ impl From<TailEnd> for StreamEnd {
 /// The mirror begins to serve when it has reached `present`. After that, it may lag for at most `behind_max`.
 pub(super) async fn follow(
     state: &Arc<MirrorState>,
-    own: &mut GatewayUser,
+    gateway_user: &mut GatewayUser,
     config: &MirrorConfig,
     (mirror, file): (&mut Mirror, Option<&MirrorFile>),
     serving: &Arc<ServingMirror>,
@@ -109,7 +109,7 @@ pub(super) async fn follow(
     let list_time = Duration::from_secs(file.map_or(0, MirrorFile::size) / LIST_BYTES_PER_SECOND);
     let mut tail = WatchTail {
         state,
-        own,
+        gateway_user,
         config,
         mirror,
         file,
@@ -118,8 +118,8 @@ pub(super) async fn follow(
         ranges,
         behind: None,
         behind_max: behind_max + list_time,
-        heard: Instant::now(),
-        patience: STALL_MAX,
+        last_event_at: Instant::now(),
+        stall_timeout: STALL_MAX,
         denied: false,
         cursor: None,
     };
@@ -131,7 +131,7 @@ pub(super) async fn follow(
         state.set_following(false);
         let reason = match ended {
             StreamEnd::Tail(end) => return end,
-            StreamEnd::Denied(status) if !tail.logs_in_anew().await => return TailEnd::Status(status),
+            StreamEnd::Denied(status) if !tail.log_in_again().await => return TailEnd::Status(status),
             StreamEnd::Denied(_) => "denied",
             StreamEnd::Reopen(reason) => reason,
         };
@@ -139,7 +139,7 @@ pub(super) async fn follow(
         state.metrics.reconnected(reason);
         if reason == STALLED {
             // The next stream has more to send, which takes a slow upstream longer.
-            tail.patience = (tail.patience * 2).min(STALL_LONGEST);
+            tail.stall_timeout = (tail.stall_timeout * 2).min(STALL_LONGEST);
         }
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
@@ -148,7 +148,7 @@ pub(super) async fn follow(
 
 struct WatchTail<'a> {
     state: &'a Arc<MirrorState>,
-    own: &'a mut GatewayUser,
+    gateway_user: &'a mut GatewayUser,
     config: &'a MirrorConfig,
     mirror: &'a mut Mirror,
     file: Option<&'a MirrorFile>,
@@ -160,9 +160,9 @@ struct WatchTail<'a> {
     behind: Option<(i64, Instant)>,
     behind_max: Duration,
     /// When the stream was opened, or last delivered events.
-    heard: Instant,
+    last_event_at: Instant,
     /// How long the stream may deliver no events while the mirror lags.
-    patience: Duration,
+    stall_timeout: Duration,
     /// True if the last heartbeat or watch was refused because of the gateway's permissions.
     denied: bool,
     /// Where the next page of the audit begins.
@@ -175,15 +175,15 @@ impl WatchTail<'_> {
         let watched: Vec<KeyRange> = self.ranges.iter().collect();
         let next = self.mirror.revision() + 1;
         let creates = watched.iter().map(|range| watcher(range, next)).collect();
-        let opening = open(&self.state.caller, self.own.identity(), creates);
+        let opening = open(&self.state.caller, self.gateway_user.identity(), creates);
         let (requests, mut replies) = match time::timeout(OPEN_MAX, opening).await {
             Ok(Ok(opened)) => opened,
             Ok(Err(_)) | Err(_) => return StreamEnd::Reopen("unreachable"),
         };
         let _open = self.state.metrics.upstream_watches(watched.len());
         let cluster_id = self.state.rollback_detector.now().cluster_id;
-        let mut follower = WatchProtocol::new(cluster_id, watched.len(), self.ranges.is_all(), next);
-        let mut setbacks = self.state.setbacks();
+        let mut protocol = WatchProtocol::new(cluster_id, watched.len(), self.ranges.is_all(), next);
+        let mut rollbacks = self.state.rollbacks();
         let mut heartbeat = time::interval(HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut beat: Option<BoxFuture<'static, Result<i64, Status>>> = None;
@@ -192,29 +192,30 @@ impl WatchTail<'_> {
         let mut comparison: Option<BoxFuture<'static, (AuditResult, Cursor)>> = None;
         // Measure from now on how long this stream delivers nothing.
         let opened = Instant::now();
-        self.heard = opened;
-        let mut asked_progress = false;
+        self.last_event_at = opened;
+        let mut progress_requested = false;
         loop {
-            let wants_progress = follower.is_parking() || self.behind.is_some();
-            if wants_progress && !asked_progress && !self.ranges.is_all() {
-                asked_progress = ask_progress(&requests);
+            let wants_progress = protocol.is_parking() || self.behind.is_some();
+            if wants_progress && !progress_requested && !self.ranges.is_all() {
+                progress_requested = request_progress(&requests);
             }
-            let stalled_at = self.behind.map_or(self.heard, |(_, since)| since.max(self.heard)) + self.patience;
-            let late_at = self.due.map_or(self.heard, |(_, until)| until);
-            let hopeless_at = self.behind.map_or(opened, |(_, since)| since.max(opened)) + self.behind_max;
+            let stalled_at =
+                self.behind.map_or(self.last_event_at, |(_, since)| since.max(self.last_event_at)) + self.stall_timeout;
+            let late_at = self.due.map_or(self.last_event_at, |(_, until)| until);
+            let relist_at = self.behind.map_or(opened, |(_, since)| since.max(opened)) + self.behind_max;
             let ended = tokio::select! {
-                rollback = standing(&mut setbacks) => Err(TailEnd::Setback(rollback).into()),
+                rollback = next_rollback(&mut rollbacks) => Err(TailEnd::Rollback(rollback).into()),
                 reply = replies.next() => match reply {
-                    Ok(ResponsePart::Message(message)) => self.receive(&mut follower, message, &mut asked_progress),
+                    Ok(ResponsePart::Message(message)) => self.receive(&mut protocol, message, &mut progress_requested),
                     Ok(ResponsePart::End(trailers)) => {
                         tracing::debug!(status = %response_reader::status(&trailers), "the upstream ended the watch");
                         Err(StreamEnd::Reopen("ended"))
                     }
                     Err(_) => Err(StreamEnd::Reopen("broken")),
                 },
-                told = async { beat.as_mut().expect("checked by the guard").await }, if beat.is_some() => {
+                result = async { beat.as_mut().expect("checked by the guard").await }, if beat.is_some() => {
                     beat = None;
-                    self.heartbeat(told).await
+                    self.heartbeat(result).await
                 }
                 (audited, cursor) = async { comparison.as_mut().expect("checked by the guard").await },
                     if comparison.is_some() =>
@@ -230,17 +231,17 @@ impl WatchTail<'_> {
                 _ = heartbeat.tick(), if beat.is_none() => {
                     // A member does not answer a progress request while a watcher is not synced, so request progress
                     // again.
-                    asked_progress = false;
+                    progress_requested = false;
                     beat = Some(self.beat());
                     Ok(())
                 }
                 () = self.state.progress_wanted.notified(), if !self.ranges.is_all() => {
-                    asked_progress = ask_progress(&requests);
+                    progress_requested = request_progress(&requests);
                     Ok(())
                 }
                 () = time::sleep_until(stalled_at), if self.behind.is_some() => Err(StreamEnd::Reopen(STALLED)),
                 () = time::sleep_until(late_at), if self.due.is_some() => Err(TailEnd::Late.into()),
-                () = time::sleep_until(hopeless_at), if self.due.is_none() && self.behind.is_some() => {
+                () = time::sleep_until(relist_at), if self.due.is_none() && self.behind.is_some() => {
                     Err(TailEnd::Behind.into())
                 }
             };
@@ -259,16 +260,16 @@ impl WatchTail<'_> {
     /// Applies one message of the stream.
     fn receive(
         &mut self,
-        follower: &mut WatchProtocol,
+        protocol: &mut WatchProtocol,
         message: Bytes,
-        asked_progress: &mut bool,
+        progress_requested: &mut bool,
     ) -> Result<(), StreamEnd> {
         let malformed = |_| TailEnd::Break(WatchError::Fault(ProtocolViolation::Malformed));
         let response = WatchResponse::decode(message).map_err(malformed)?;
         if !response.events.is_empty() {
-            self.heard = Instant::now();
+            self.last_event_at = Instant::now();
         }
-        let steps = match follower.receive(response) {
+        let steps = match protocol.receive(response) {
             Ok(steps) => steps,
             Err(WatchError::Canceled(reason)) => {
                 tracing::debug!(reason, "the upstream cancelled the watch");
@@ -287,7 +288,7 @@ impl WatchTail<'_> {
                 }
                 MirrorChange::Advance(revision) => {
                     last = revision;
-                    (quiet_until, *asked_progress) = (Some(revision), false);
+                    (quiet_until, *progress_requested) = (Some(revision), false);
                 }
             }
         }
@@ -303,7 +304,7 @@ impl WatchTail<'_> {
         self.serving.reached.advance(revision);
         self.serve_if_due();
         if self.behind.is_some_and(|(wanted, _)| wanted <= revision) {
-            (self.behind, self.patience) = (None, STALL_MAX);
+            (self.behind, self.stall_timeout) = (None, STALL_MAX);
         }
         if self.mirror.bytes() > self.config.max_bytes {
             return Err(TailEnd::TooLarge.into());
@@ -325,20 +326,20 @@ impl WatchTail<'_> {
     /// Asks for the upstream's revision. Also checks that the oldest revision is not compacted, and that the gateway
     /// may read.
     fn beat(&self) -> BoxFuture<'static, Result<i64, Status>> {
-        let (state, identity) = (Arc::clone(self.state), self.own.identity().clone());
+        let (state, identity) = (Arc::clone(self.state), self.gateway_user.identity().clone());
         let read_check = ReadCheck { range: own_range(&state, &identity, &self.ranges), revision: self.oldest() };
         Box::pin(async move { state.authorize(&identity, false, &read_check).await })
     }
 
     fn compare(&self) -> BoxFuture<'static, (AuditResult, Cursor)> {
-        let (state, identity) = (Arc::clone(self.state), self.own.identity().clone());
+        let (state, identity) = (Arc::clone(self.state), self.gateway_user.identity().clone());
         let (reader, cursor) = (self.mirror.reader(), self.cursor.clone());
         Box::pin(async move { audit(&state.caller, &identity, &reader, cursor).await })
     }
 
-    async fn heartbeat(&mut self, told: Result<i64, Status>) -> Result<(), StreamEnd> {
-        self.state.metrics.riders(&self.serving.hub.stats());
-        let status = match told {
+    async fn heartbeat(&mut self, result: Result<i64, Status>) -> Result<(), StreamEnd> {
+        self.state.metrics.set_watch_counts(&self.serving.hub.stats());
+        let status = match result {
             Ok(revision) => {
                 self.denied = false;
                 self.state.set_following(true);
@@ -354,14 +355,14 @@ impl WatchTail<'_> {
         };
         match FeedError::of(status) {
             FeedError::Compacted => {
-                let identity = self.own.identity().clone();
+                let identity = self.gateway_user.identity().clone();
                 let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
                 if let Some(revision) = compacted_revision(&self.state.caller, &identity, key, self.oldest()).await {
                     self.mirror.set_compacted(revision);
                 }
                 Ok(())
             }
-            FeedError::Unauthorised(_) if self.logs_in_anew().await => Ok(()),
+            FeedError::Unauthorised(_) if self.log_in_again().await => Ok(()),
             FeedError::Unauthorised(status) => Err(TailEnd::Status(status).into()),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
             _ => Ok(()),
@@ -370,16 +371,16 @@ impl WatchTail<'_> {
 
     /// Logs in again, because the token may have expired. Returns false if that failed, or if the gateway was refused
     /// again right after a login.
-    async fn logs_in_anew(&mut self) -> bool {
-        let again = !self.denied && self.own.authenticate(&self.state.caller).await.is_ok();
+    async fn log_in_again(&mut self) -> bool {
+        let again = !self.denied && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.denied = true;
-        again && !self.own.identity().is_anonymous()
+        again && !self.gateway_user.identity().is_anonymous()
     }
 }
 
 /// Waits until a rollback is reported.
-async fn standing(setbacks: &mut watch::Receiver<Option<Rollback>>) -> Rollback {
-    match setbacks.wait_for(Option::is_some).await {
+async fn next_rollback(rollbacks: &mut watch::Receiver<Option<Rollback>>) -> Rollback {
+    match rollbacks.wait_for(Option::is_some).await {
         Ok(rollback) => rollback.expect("waited until it is set"),
         Err(_) => unreachable!("the sender lives in the state, which we hold"),
     }
@@ -400,7 +401,7 @@ pub(super) async fn compacted_revision(
     key: Bytes,
     below: i64,
 ) -> Option<i64> {
-    let told = async {
+    let result = async {
         let (_requests, mut replies) = open(caller, identity, vec![watcher(&KeyRange::Key(key), below)]).await.ok()?;
         while let Ok(ResponsePart::Message(message)) = replies.next().await {
             let response = WatchResponse::decode(message).ok()?;
@@ -410,7 +411,7 @@ pub(super) async fn compacted_revision(
         }
         None
     };
-    time::timeout(OPEN_MAX, told).await.ok()?
+    time::timeout(OPEN_MAX, result).await.ok()?
 }
 
 fn watcher(range: &KeyRange, start_revision: i64) -> WatchCreateRequest {

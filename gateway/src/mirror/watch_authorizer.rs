@@ -108,7 +108,7 @@ impl StreamAuthorization {
     }
 
     /// Records that this stream's watcher was allowed because auth is disabled.
-    pub(super) fn rest_on_nothing(&self) {
+    pub(super) fn record_auth_disabled(&self) {
         if let Some(rights) = self.authorizer.0.lock().get_mut(&self.identity) {
             rights.relies_on_disabled_auth = true;
         }

@@ -54,7 +54,7 @@ impl WatchSource for MirroredWatch {
         let admitted = async move {
             let admission = create.admit().await;
             if !matches!(admission, CreateDecision::Refuse(_)) && !state.may_be_user(authorization.identity()) {
-                authorization.rest_on_nothing();
+                authorization.record_auth_disabled();
             }
             admission
         };
@@ -100,11 +100,14 @@ impl PendingWatcher {
     /// quorum. If the upstream may have been restored meanwhile, a quorum is asked.
     async fn admit(self) -> CreateDecision {
         let identity = self.authorization.identity();
-        let right = self.range.clone();
+        let checked_range = self.range.clone();
         // For an empty range, check the permission for its first key. The hub then refuses the range.
-        let right = if right.is_empty() { KeyRange::Key(right.start().to_vec().into()) } else { right };
-        let read_check =
-            ReadCheck { range: self.state.may_be_user(identity).then_some(right), revision: self.oldest_read() };
+        let checked_range =
+            if checked_range.is_empty() { KeyRange::Key(checked_range.start().to_vec().into()) } else { checked_range };
+        let read_check = ReadCheck {
+            range: self.state.may_be_user(identity).then_some(checked_range),
+            revision: self.oldest_read(),
+        };
         loop {
             let is_following = self.state.is_following();
             let authorized = self.state.authorize(identity, is_following, &read_check).await;

@@ -25,11 +25,11 @@ impl AdminToken {
         (!secret.is_empty()).then(|| AdminToken { hasher, hashed, len: secret.len(), secret: secret.into() })
     }
 
-    /// Returns true if `said` is the secret.
-    pub(crate) fn is(&self, said: &[u8]) -> bool {
+    /// Returns true if `presented` is the secret.
+    pub(crate) fn is(&self, presented: &[u8]) -> bool {
         // The bytes are compared only if the hashes are equal. A client cannot search for equal hashes, because it does
         // not know the hasher's key.
-        said.len() == self.len && self.hasher.hash_one(said) == self.hashed && *said == *self.secret
+        presented.len() == self.len && self.hasher.hash_one(presented) == self.hashed && *presented == *self.secret
     }
 }
 

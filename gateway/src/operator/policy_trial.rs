@@ -54,13 +54,13 @@ impl Admission {
     async fn replay(&self, policy: Policy) -> Result<PolicyComparison, PolicyTrialError> {
         // A replay needs some ten times the memory of the record, so there is one at a time. Its thread goes on when
         // this future is dropped, so the thread has the lock.
-        let turn = Arc::clone(&self.0.recorder.replaying).lock_owned().await;
+        let replay_lock = Arc::clone(&self.0.recorder.replaying).lock_owned().await;
         let caller = StopOnDrop::default();
         let stop = Arc::clone(&caller.0);
         let began = now();
         let admission = self.clone();
         let active_policy = self.0.active_policy.load_full();
-        let mut notes = active_policy.naming.unrecorded_names(&policy);
+        let mut notes = active_policy.identity_rules.unrecorded_names(&policy);
         if policy.namespaces != active_policy.policy.namespaces {
             notes.push("namespaces: the recorded keys have the prefixes of the active policy".to_owned());
         }
@@ -87,9 +87,9 @@ impl Admission {
                     Some(Err(error)) => notes.push(uncounted(&range, error.message())),
                 }
             }
-            (recording, quotas, unmirrored, notes, turn)
+            (recording, quotas, unmirrored, notes, replay_lock)
         });
-        let (recording, mut quotas, unmirrored, mut notes, turn) = prepared.await?;
+        let (recording, mut quotas, unmirrored, mut notes, replay_lock) = prepared.await?;
         for range in unmirrored {
             let add = |object: StoredObject<'_>| quotas.add(object.key, object.bytes, object.version);
             if let Err(status) = self.listed_objects(&range, add).await {
@@ -97,7 +97,7 @@ impl Admission {
             }
         }
         let replayed = task::spawn_blocking(move || {
-            let _turn = turn;
+            let _replay_lock = replay_lock;
             let treatments = replay::replay(began, &recording, &policy, quotas, &stop)?;
             let mut comparison = PolicyComparison::new(&recording, &policy, &treatments);
             comparison.notes.splice(..0, notes);

@@ -202,10 +202,10 @@ mod tests {
         let (mut recent, mut accounting) = (Recent::default(), Accounting::new(1_000));
         for _ in 0..POINTS + 5 {
             for client in 0..20u64 {
-                let did = Sums { requests: 1, bytes: 1_000 * client, ..Sums::default() };
-                accounting.record(ClientName::User(&client.to_string()), b"/a/", Rpc::Put, did, None);
+                let sums = Sums { requests: 1, bytes: 1_000 * client, ..Sums::default() };
+                accounting.record(ClientName::User(&client.to_string()), b"/a/", Rpc::Put, sums, None);
             }
-            (0..PARTS).for_each(|_| accounting.turn());
+            (0..PARTS).for_each(|_| accounting.rotate());
             let mut loads = ClientLoads::default();
             loads.add(accounting.rows());
             recent.observe(loads.heaviest(), accounting.all().last);

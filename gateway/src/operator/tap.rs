@@ -52,7 +52,7 @@ impl TapSubscribers {
     }
 
     /// Sends an event. `line` is called only if there is a subscriber.
-    pub(crate) fn show(&self, line: impl FnOnce() -> Value) {
+    pub(crate) fn publish_to_tap(&self, line: impl FnOnce() -> Value) {
         if self.is_open.load(Ordering::Acquire) && self.lines.send(Arc::new(line())).is_err() {
             // The flag is cleared before the subscribers are counted again. So a new subscriber is either counted here,
             // or sets the flag afterwards.
@@ -67,15 +67,15 @@ impl TapSubscribers {
 /// The event for one request.
 pub(crate) fn event(
     admitted: &AdmittedRequest,
-    did: Sums,
-    lasted: Duration,
+    sums: Sums,
+    duration: Duration,
     code: Code,
     refused: Option<&RefusalReport>,
     count: Option<u64>,
 ) -> Value {
     let policy = &admitted.policy.policy;
     let micros = |duration: Duration| duration.as_micros() as u64;
-    let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(lasted);
+    let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(duration);
     json!({
         "atMicros": micros(began),
         "client": admitted.client.name(&policy.identity).to_string(),
@@ -84,19 +84,19 @@ pub(crate) fn event(
         "key": admitted.key().escape_ascii().to_string(),
         "rule": policy.rule(admitted.class.rule).name,
         "level": policy.level(admitted.class.level).name,
-        "bytes": did.bytes,
-        "objects": did.objects,
+        "bytes": sums.bytes,
+        "objects": sums.objects,
         "count": count,
-        "tookMicros": micros(lasted),
+        "tookMicros": micros(duration),
         "rateWaitMicros": micros(admitted.waits.rate_waited()),
-        "patienceMicros": micros(admitted.patience),
+        "patienceMicros": micros(admitted.wait_max),
         "seatWaitMicros": micros(admitted.waits.seat_waited()),
         "code": format!("{code:?}"),
-        "refused": refused.map(|told| json!({
-            "by": told.rule,
-            "reason": told.reason,
-            "retryAfterMillis": told.retry_after.map(|after| after.as_millis() as u64),
-            "error": told.text,
+        "refused": refused.map(|report| json!({
+            "by": report.rule,
+            "reason": report.reason,
+            "retryAfterMillis": report.retry_after.map(|after| after.as_millis() as u64),
+            "error": report.text,
         })),
         "request": request(admitted.rpc, &admitted.message),
     })

@@ -115,7 +115,7 @@ pub fn read_recording(mut lines: impl BufRead) -> Result<Recording, RecordingErr
         return Err(RecordingError::Empty);
     }
     recording.began = Duration::from_micros(first);
-    recording.lasted = Duration::from_micros(last - first);
+    recording.duration = Duration::from_micros(last - first);
     recording.requests.iter_mut().for_each(|request| request.at -= recording.began);
     recording.sort();
     Ok(recording)
@@ -146,7 +146,7 @@ impl Line {
         let request = attributes(&client, rpc, Some(&summary));
         let (bytes, writes) = (request.bytes, u64::from(request.writes));
         let shape = RequestShape {
-            teaches: range.is_some_and(|range| range.plain),
+            reveals_sizes: range.is_some_and(|range| range.plain),
             puts: puts.iter().map(|put| put.key as u32).collect(),
             ..RequestShape::new(&request)
         };
@@ -172,7 +172,7 @@ impl Line {
             shape,
             at: Duration::from_micros(at),
             served: Some(Duration::from_micros(self.took_micros.saturating_sub(self.rate_wait_micros))),
-            patience: self.patience_micros.map_or(WAIT_MAX, Duration::from_micros),
+            wait_max: self.patience_micros.map_or(WAIT_MAX, Duration::from_micros),
             bytes,
             value_bytes,
             rule: recording.name(&self.rule),
@@ -238,7 +238,7 @@ mod tests {
     fn a_recording_of_an_older_release_is_read() {
         let recording = read_recording(OLD.as_bytes()).expect("a recording");
         assert_eq!((recording.left_out, recording.requests.len()), (5, 2));
-        assert_eq!(recording.lasted, Duration::from_micros(1_001_500));
+        assert_eq!(recording.duration, Duration::from_micros(1_001_500));
         let [list, put] = &recording.requests[..] else { panic!("{recording:?}") };
         assert_eq!((list.at, put.at), (Duration::ZERO, Duration::from_secs(1)));
         assert_eq!(recording.shape(list).keys, [KeyRange::Range("/a/".into(), "/a0".into())]);

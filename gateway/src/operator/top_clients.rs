@@ -177,11 +177,11 @@ mod tests {
         {
             let mut accounting = admission.0.accounting.lock();
             for client in 0..10_000u32 {
-                let did = Sums { requests: 1, objects: 1, bytes: u64::from(client), ..Sums::default() };
+                let sums = Sums { requests: 1, objects: 1, bytes: u64::from(client), ..Sums::default() };
                 let prefix = format!("/registry/pods/namespace-{client}/");
-                accounting.record(ClientName::User(&client.to_string()), prefix.as_bytes(), Rpc::Put, did, None);
+                accounting.record(ClientName::User(&client.to_string()), prefix.as_bytes(), Rpc::Put, sums, None);
             }
-            accounting.turn();
+            accounting.rotate();
         }
         let scrape = |_| {
             let began = Instant::now();

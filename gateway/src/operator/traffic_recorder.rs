@@ -144,7 +144,7 @@ impl TrafficRecorder {
             let full = self.full.lock();
             (full.chunks.clone(), full.since(now))
         };
-        let mut recording = Recording { began: self.began_at + since, lasted: now - since, ..Recording::default() };
+        let mut recording = Recording { began: self.began_at + since, duration: now - since, ..Recording::default() };
         for chunk in chunks {
             chunk.read(since, &mut recording);
         }
@@ -202,7 +202,7 @@ mod tests {
     }
 
     fn entry<'a>(request: &'a Request<'a>, puts: &'a [PutSummary]) -> TrafficEntry<'a> {
-        TrafficEntry { request, puts, teaches: false, rule: "all", patience: Duration::from_secs(1) }
+        TrafficEntry { request, puts, reveals_sizes: false, rule: "all", wait_max: Duration::from_secs(1) }
     }
 
     #[test]
@@ -226,7 +226,7 @@ mod tests {
         recorder.add(&entry(&put, &puts), at(400), Duration::from_millis(20), answered);
 
         let recording = recorder.recording(at(1000));
-        assert_eq!(recording.lasted, Duration::from_secs(1));
+        assert_eq!(recording.duration, Duration::from_secs(1));
         let requests = &recording.requests;
         let times: Vec<u128> = requests.iter().map(|request| request.at.as_millis()).collect();
         assert_eq!(times, [100, 400, 500, 600]);
@@ -262,7 +262,11 @@ mod tests {
         let covered = recorder.covered(now);
         assert!((Duration::from_secs(60)..Duration::from_secs(199)).contains(&covered), "{covered:?}");
         let recording = recorder.recording(now);
-        assert_eq!(recording.requests.len() as u128, recording.lasted.as_millis(), "every request of the covered time");
+        assert_eq!(
+            recording.requests.len() as u128,
+            recording.duration.as_millis(),
+            "every request of the covered time"
+        );
     }
 
     #[test]
@@ -292,7 +296,7 @@ mod tests {
         recorder.close(early, at(10), ActualCost::default());
         recorder.close(late, at(80), ActualCost::default());
         let recording = recorder.recording(at(90));
-        assert_eq!(recording.lasted, KEPT);
+        assert_eq!(recording.duration, KEPT);
         let requests: Vec<_> = recording.requests.iter().map(|request| (request.at, request.served)).collect();
         assert_eq!(requests, [(Duration::ZERO, Some(Duration::from_secs(50 * 60))), (Duration::ZERO, None)]);
         assert_eq!(recording.shape(&recording.requests[1]).keys, keys);

@@ -49,9 +49,9 @@ impl GatewayUser {
         self.identity = CallerIdentity::default();
         let Some(Credentials { name, password }) = &self.credentials else { return Ok(()) };
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        let nobody = CallerIdentity::default();
-        let asked = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &nobody, TIMEOUT).await;
-        let token = match asked {
+        let anonymous = CallerIdentity::default();
+        let result = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &anonymous, TIMEOUT).await;
+        let token = match result {
             Ok(response) => response.token,
             // Auth is disabled, or the upstream has no Auth service.
             Err(status) if status.message() == Error::AuthNotEnabled.message() => return Ok(()),

@@ -34,7 +34,7 @@ pub(crate) struct AdmittedRequest {
     /// How long the request waited for limits.
     pub(crate) waits: WaitTimes,
     /// How long the request may wait for its admission.
-    pub(crate) patience: Duration,
+    pub(crate) wait_max: Duration,
     /// Expected number and size of the objects that the request names.
     pub(crate) expected: Option<ExpectedObjects>,
     /// Predicted cost.
@@ -55,14 +55,14 @@ impl AdmittedRequest {
         TrafficEntry {
             request,
             puts: summary.map_or(&[], |summary| &summary.puts),
-            teaches: self.teaches(),
+            reveals_sizes: self.reveals_sizes(),
             rule: &self.policy.policy.rule(self.class.rule).name,
-            patience: self.patience,
+            wait_max: self.wait_max,
         }
     }
 
     /// Returns whether the response shows how many objects the ranges have, and of which size.
-    pub(crate) fn teaches(&self) -> bool {
+    pub(crate) fn reveals_sizes(&self) -> bool {
         self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.plain))
     }
 

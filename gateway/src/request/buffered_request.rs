@@ -15,7 +15,8 @@ use tonic::Status;
 use super::call::CallFailure;
 
 /// etcd's error if a client sends a second message where the method allows only one.
-const SECOND: &str = "cardinality violation: received multiple request messages for non-client-streaming RPC";
+const SECOND_MESSAGE_ERROR: &str =
+    "cardinality violation: received multiple request messages for non-client-streaming RPC";
 
 /// A request body after its first message was read.
 pub(crate) struct BufferedRequest {
@@ -28,38 +29,38 @@ pub(crate) struct BufferedRequest {
 
 /// Reads the first message, of at most `max` bytes.
 ///
-/// Set `to_its_end` for methods that the upstream answers only after the end of the request body. Then the whole body
+/// Set `read_to_end` for methods that the upstream answers only after the end of the request body. Then the whole body
 /// is read first, so that a slow upload does not keep the upstream waiting.
 ///
-/// `hold` gets the length of the message with its prefix, once the message is complete. A length that a client only
+/// `reserve` gets the length of the message with its prefix, once the message is complete. A length that a client only
 /// announces reserves no memory.
 pub(crate) async fn read<E: From<CallFailure>>(
     mut body: Body,
     max: usize,
-    to_its_end: bool,
-    hold: impl FnOnce(usize) -> Result<(), E>,
+    read_to_end: bool,
+    reserve: impl FnOnce(usize) -> Result<(), E>,
 ) -> Result<BufferedRequest, E> {
     if let Some(message) = body.message(max) {
-        hold(PREFIX + message.len())?;
+        reserve(PREFIX + message.len())?;
         return Ok(BufferedRequest { message: Some(message), body });
     }
     let mut pieces = VecDeque::new();
     let (mut len, mut has_ended) = (0, false);
-    let mut hold = Some(hold);
+    let mut reserve = Some(reserve);
     loop {
-        match wanted(&pieces, len) {
-            Some(wanted) if wanted > max + PREFIX => break,
-            Some(wanted) if len >= wanted => {
-                if let Some(hold) = hold.take() {
-                    hold(wanted)?;
+        match framed_len(&pieces, len) {
+            Some(frame_len) if frame_len > max + PREFIX => break,
+            Some(frame_len) if len >= frame_len => {
+                if let Some(reserve) = reserve.take() {
+                    reserve(frame_len)?;
                 }
-                if !to_its_end || has_ended {
+                if !read_to_end || has_ended {
                     let is_compressed = pieces.iter().find_map(|piece: &Bytes| piece.first()) != Some(&0);
-                    let message = (!is_compressed).then(|| first(&pieces, wanted));
+                    let message = (!is_compressed).then(|| first(&pieces, frame_len));
                     return Ok(BufferedRequest { message, body: rejoin(pieces, body) });
                 }
-                if len > wanted {
-                    return Err(CallFailure::Refused(Status::internal(SECOND)).into());
+                if len > frame_len {
+                    return Err(CallFailure::Refused(Status::internal(SECOND_MESSAGE_ERROR)).into());
                 }
             }
             _ if has_ended => break,
@@ -79,7 +80,7 @@ pub(crate) async fn read<E: From<CallFailure>>(
 }
 
 /// Returns the length of the first message with its prefix, or `None` if the prefix is incomplete.
-fn wanted(pieces: &VecDeque<Bytes>, len: usize) -> Option<usize> {
+fn framed_len(pieces: &VecDeque<Bytes>, len: usize) -> Option<usize> {
     if len < PREFIX {
         return None;
     }
@@ -89,13 +90,13 @@ fn wanted(pieces: &VecDeque<Bytes>, len: usize) -> Option<usize> {
 }
 
 /// Returns the first message. It is copied only if it came in several pieces, which is rare.
-fn first(pieces: &VecDeque<Bytes>, wanted: usize) -> Bytes {
+fn first_message(pieces: &VecDeque<Bytes>, frame_len: usize) -> Bytes {
     match pieces.front() {
-        Some(piece) if piece.len() >= wanted => piece.slice(PREFIX..wanted),
+        Some(piece) if piece.len() >= frame_len => piece.slice(PREFIX..frame_len),
         _ => {
-            let mut whole = BytesMut::with_capacity(wanted);
+            let mut whole = BytesMut::with_capacity(frame_len);
             for piece in pieces {
-                whole.extend_from_slice(&piece[..piece.len().min(wanted - whole.len())]);
+                whole.extend_from_slice(&piece[..piece.len().min(frame_len - whole.len())]);
             }
             whole.freeze().slice(PREFIX..)
         }
@@ -167,17 +168,17 @@ mod tests {
     #[test]
     fn what_has_only_begun_takes_nothing_and_goes_no_further() {
         // The last message is complete, but its upstream waits for the end of the body.
-        for (begun, to_its_end, holds) in
+        for (begun, read_to_end, holds) in
             [(&b"\0\0\x10\0\0ab"[..], false, 0), (b"\x01\0\x10\0\0ab", false, 0), (b"\0\0\0\0\x02ab", true, 7)]
         {
             let mut held = 0;
             let frame = Ok::<_, BoxError>(Frame::data(Bytes::from_static(begun)));
             let body = Body::new(StreamBody::new(stream::iter([frame]).chain(stream::pending())));
-            let hold = |bytes| {
+            let reserve = |bytes| {
                 held = bytes;
                 Ok(())
             };
-            assert!(read::<CallFailure>(body, 1 << 21, to_its_end, hold).now_or_never().is_none());
+            assert!(read::<CallFailure>(body, 1 << 21, read_to_end, reserve).now_or_never().is_none());
             assert_eq!(held, holds);
         }
     }

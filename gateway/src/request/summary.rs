@@ -83,7 +83,7 @@ impl RequestSummary {
     }
 
     /// Returns how many watches receive events from the request's writes.
-    pub(crate) fn heard_by(&self, watched: &Mutex<WatchCounts>) -> u32 {
+    pub(crate) fn watcher_count(&self, watched: &Mutex<WatchCounts>) -> u32 {
         match &self.puts[..] {
             _ if self.writes_max() == 0 => 0,
             // The request deletes keys or takes a lock. Its first key stands for all that it writes.

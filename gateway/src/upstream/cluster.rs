@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 #[derive(Debug)]
 pub(super) struct ClusterCheck {
     /// The ID of each endpoint, by index; 0 if it has not reported any.
-    told: Box<[AtomicU64]>,
+    reported: Box<[AtomicU64]>,
     /// ID of the cluster that is used; 0 until an endpoint has reported an ID.
     ours: AtomicU64,
     /// Serializes decisions.
@@ -24,31 +24,31 @@ pub(super) struct ClusterCheck {
 
 impl ClusterCheck {
     pub(super) fn new(endpoints: usize) -> ClusterCheck {
-        let told = (0..endpoints).map(|_| AtomicU64::new(0)).collect();
-        ClusterCheck { told, ours: AtomicU64::new(0), deciding: Mutex::new(()) }
+        let reported = (0..endpoints).map(|_| AtomicU64::new(0)).collect();
+        ClusterCheck { reported, ours: AtomicU64::new(0), deciding: Mutex::new(()) }
     }
 
     /// Returns whether an endpoint is known to belong to another cluster.
     pub(super) fn is_foreign(&self, endpoint: usize) -> bool {
-        let told = self.told[endpoint].load(Ordering::Relaxed);
-        told != 0 && told != self.ours.load(Ordering::Relaxed)
+        let reported = self.reported[endpoint].load(Ordering::Relaxed);
+        reported != 0 && reported != self.ours.load(Ordering::Relaxed)
     }
 
     /// Forgets the ID of a former endpoint when a new endpoint gets its index.
     pub(super) fn forget(&self, endpoint: usize) {
-        self.told[endpoint].store(0, Ordering::Relaxed);
+        self.reported[endpoint].store(0, Ordering::Relaxed);
     }
 
     /// Records the cluster ID that an endpoint has reported, and decides again which cluster is used.
-    pub(super) fn tell(&self, endpoint: usize, id: u64) {
-        if id == 0 || self.told[endpoint].load(Ordering::Relaxed) == id {
+    pub(super) fn record(&self, endpoint: usize, id: u64) {
+        if id == 0 || self.reported[endpoint].load(Ordering::Relaxed) == id {
             return;
         }
         let _deciding = self.deciding.lock();
-        self.told[endpoint].store(id, Ordering::Relaxed);
-        let told: Vec<u64> = self.told.iter().map(|told| told.load(Ordering::Relaxed)).collect();
+        self.reported[endpoint].store(id, Ordering::Relaxed);
+        let reported: Vec<u64> = self.reported.iter().map(|reported| reported.load(Ordering::Relaxed)).collect();
         let before = self.ours.load(Ordering::Relaxed);
-        let ours = decide(before, &told);
+        let ours = decide(before, &reported);
         self.ours.store(ours, Ordering::Relaxed);
         if before != 0 && before != ours {
             tracing::warn!(
@@ -57,7 +57,7 @@ impl ClusterCheck {
                 "most endpoints now belong to a different cluster; switching to that cluster"
             );
         }
-        if let Some(other) = rival(ours, &told) {
+        if let Some(other) = tied_cluster(ours, &reported) {
             tracing::error!(
                 used = format_args!("{ours:x}"),
                 unused = format_args!("{other:x}"),
@@ -69,11 +69,11 @@ impl ClusterCheck {
 
 /// Returns the cluster to which most endpoints belong. In a tie, the present cluster is kept, or else the earliest in
 /// the list is taken.
-fn decide(present: u64, told: &[u64]) -> u64 {
+fn decide(present: u64, reported: &[u64]) -> u64 {
     // Endpoints that have not reported an ID do not count.
-    let votes = |id: u64| told.iter().filter(|told| **told != 0 && **told == id).count();
+    let votes = |id: u64| reported.iter().filter(|reported| **reported != 0 && **reported == id).count();
     let mut best = present;
-    for &id in told.iter().filter(|id| **id != 0) {
+    for &id in reported.iter().filter(|id| **id != 0) {
         if votes(id) > votes(best) || votes(best) == 0 {
             best = id;
         }
@@ -83,9 +83,9 @@ fn decide(present: u64, told: &[u64]) -> u64 {
 
 /// Returns another cluster that has as many endpoints as ours. In that case, only the order of the responses has
 /// decided between them.
-fn rival(ours: u64, told: &[u64]) -> Option<u64> {
-    let votes = |id: u64| told.iter().filter(|told| **told == id).count();
-    told.iter().copied().find(|id| *id != 0 && *id != ours && votes(*id) == votes(ours))
+fn tied_cluster(ours: u64, reported: &[u64]) -> Option<u64> {
+    let votes = |id: u64| reported.iter().filter(|reported| **reported == id).count();
+    reported.iter().copied().find(|id| *id != 0 && *id != ours && votes(*id) == votes(ours))
 }
 
 #[cfg(test)]
@@ -94,20 +94,20 @@ mod tests {
 
     #[test]
     fn two_clusters_with_equally_many_endpoints_are_both_named() {
-        for (ours, told, other) in [
+        for (ours, reported, other) in [
             (5, [5, 0, 0], None),
             (5, [5, 5, 6], None),
             (5, [5, 6, 0], Some(6)),
             (6, [0, 5, 6], Some(5)),
             (7, [5, 7, 6], Some(5)),
         ] {
-            assert_eq!(rival(ours, &told), other, "{told:?} while it is {ours}");
+            assert_eq!(tied_cluster(ours, &reported), other, "{reported:?} while it is {ours}");
         }
     }
 
     #[test]
     fn the_cluster_of_most_is_ours_and_a_tie_changes_nothing() {
-        for (present, told, ours) in [
+        for (present, reported, ours) in [
             (0, [0, 0, 0], 0),
             (0, [0, 5, 0], 5),
             (5, [0, 5, 6], 5),
@@ -117,7 +117,7 @@ mod tests {
             (5, [6, 6, 6], 6),
             (5, [7, 6, 0], 7),
         ] {
-            assert_eq!(decide(present, &told), ours, "{told:?} while it is {present}");
+            assert_eq!(decide(present, &reported), ours, "{reported:?} while it is {present}");
         }
     }
 }

@@ -12,11 +12,11 @@ use tokio::{
 use super::{Address, Connector, Io, lifecycle::Phase};
 
 /// Time limit for finding out which protocol an endpoint speaks.
-const ASK_MAX: Duration = Duration::from_secs(1);
+const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// An empty TLS handshake. A TLS server responds with an alert, an HTTP/1.1 server with a status line.
 const EMPTY_HANDSHAKE: [u8; 9] = [22, 3, 1, 0, 4, 1, 0, 0, 0];
 /// A state that returns within this time is not logged again.
-const TOLD_AGAIN: Duration = Duration::from_secs(60);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reason why the gateway cannot connect to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum ConnectError {
     SpeaksTls,
     /// The address has `https`, but the port does not speak TLS.
     #[error("the endpoint does not speak TLS: use http://")]
-    SpeaksClear,
+    SpeaksPlaintext,
     /// The endpoint closed the connection because it requires a client certificate.
     #[error("the endpoint requires a client certificate that it trusts: name one with --cert and --key")]
     WantsCertificate,
@@ -68,7 +68,7 @@ impl ConnectError {
         matches!(
             self,
             ConnectError::SpeaksTls
-                | ConnectError::SpeaksClear
+                | ConnectError::SpeaksPlaintext
                 | ConnectError::WantsCertificate
                 | ConnectError::NotBelieved(_)
                 | ConnectError::NothingInCommon
@@ -88,7 +88,7 @@ impl ConnectError {
     /// Returns the error for an attempt that failed in a phase.
     pub(super) fn of(phase: Phase, error: &io::Error) -> ConnectError {
         match HandshakeFailure::of(error) {
-            Some(HandshakeFailure::NoTls) => return ConnectError::SpeaksClear,
+            Some(HandshakeFailure::NoTls) => return ConnectError::SpeaksPlaintext,
             Some(HandshakeFailure::WantsCertificate) => return ConnectError::WantsCertificate,
             Some(HandshakeFailure::NotBelieved(reason)) => return ConnectError::NotBelieved(reason),
             Some(HandshakeFailure::NothingInCommon) => return ConnectError::NothingInCommon,
@@ -106,15 +106,15 @@ impl ConnectError {
     }
 
     /// Examines an endpoint that closes unencrypted connections, because it may speak another protocol.
-    pub(super) async fn look_closer(self, connector: &dyn Connector, address: &Address) -> ConnectError {
+    pub(super) async fn diagnose(self, connector: &dyn Connector, address: &Address) -> ConnectError {
         if self != ConnectError::Closes || address.scheme != Scheme::HTTP {
             return self;
         }
-        let asking = async {
+        let probing = async {
             let found = connector.resolve(address).await?;
-            begins_with(connector.open(address, found).await?).await
+            first_response_bytes(connector.open(address, found).await?).await
         };
-        match time::timeout(ASK_MAX, asking).await {
+        match time::timeout(DIAGNOSE_TIMEOUT, probing).await {
             Ok(Ok([21 | 22, 3, ..])) => ConnectError::SpeaksTls,
             Ok(Ok(answer)) if answer == *b"HTTP/" => ConnectError::SpeaksHttp1,
             _ => self,
@@ -123,7 +123,7 @@ impl ConnectError {
 }
 
 /// Returns the first bytes of the response to an empty TLS handshake.
-async fn begins_with(mut io: Box<dyn Io>) -> io::Result<[u8; 5]> {
+async fn first_response_bytes(mut io: Box<dyn Io>) -> io::Result<[u8; 5]> {
     io.write_all(&EMPTY_HANDSHAKE).await?;
     let mut answer = [0; 5];
     io.read_exact(&mut answer).await?;
@@ -140,8 +140,8 @@ pub(super) struct LoggedStates {
 
 impl LoggedStates {
     /// Returns whether to log the present state.
-    pub(super) fn is_news(&mut self, state: &str, now: Instant) -> bool {
-        self.recent.retain(|(_, told)| now - *told < TOLD_AGAIN);
+    pub(super) fn should_log(&mut self, state: &str, now: Instant) -> bool {
+        self.recent.retain(|(_, logged_at)| now - *logged_at < LOG_REPEAT_INTERVAL);
         if self.last == state || self.recent.iter().any(|(recent, _)| recent == state) {
             return false;
         }
@@ -157,12 +157,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_state_is_told_when_it_changes_and_at_most_once_a_minute() {
-        let mut told = LoggedStates::default();
-        let mut is_news = |state| told.is_news(state, Instant::now());
-        assert!(is_news("refused") && !is_news("refused"));
-        assert!(is_news("connected") && !is_news("refused"), "it flaps");
-        time::advance(TOLD_AGAIN).await;
-        assert!(!is_news("connected"), "that is what was told last");
-        assert!(is_news("refused") && !is_news("refused"));
+        let mut logged = LoggedStates::default();
+        let mut should_log = |state| logged.should_log(state, Instant::now());
+        assert!(should_log("refused") && !should_log("refused"));
+        assert!(should_log("connected") && !should_log("refused"), "it flaps");
+        time::advance(LOG_REPEAT_INTERVAL).await;
+        assert!(!should_log("connected"), "that is what was told last");
+        assert!(should_log("refused") && !should_log("refused"));
     }
 }

@@ -30,12 +30,12 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 
-/// Returns whether [`judged`] has to check a call. Nearly all calls are completely buffered and harmless, so they need
-/// no further check.
-pub(super) fn may_be(call: &Call, message_bytes_max: usize) -> bool {
+/// Returns whether [`check_call`] has to check a call. Nearly all calls are completely buffered and harmless, so they
+/// need no further check.
+pub(super) fn needs_check(call: &Call, message_bytes_max: usize) -> bool {
     let path = call.method.path;
     let harmless =
-        || call.request.body().message(message_bytes_max).is_some_and(|message| judge(path, message).is_ok());
+        || call.request.body().message(message_bytes_max).is_some_and(|message| check_message(path, message).is_ok());
     matches!(path, ALARM | GRANT | RANGE | TXN) && !harmless()
 }
 
@@ -49,11 +49,11 @@ pub(super) enum CrashCheck {
 }
 
 /// Reads and checks the request. A truncated, compressed or too long request goes on, because etcd refuses it.
-pub(super) async fn judged(mut call: Box<Call>, message_bytes_max: usize) -> Result<CrashCheck, CallFailure> {
+pub(super) async fn check_call(mut call: Box<Call>, message_bytes_max: usize) -> Result<CrashCheck, CallFailure> {
     let (mut head, body) = std::mem::take(&mut call.request).into_parts();
     let BufferedRequest { message, body } =
         buffered_request::read(body, message_bytes_max, false, |_| Ok::<_, CallFailure>(())).await?;
-    let verdict = message.map_or(Ok(()), |message| judge(call.method.path, message));
+    let verdict = message.map_or(Ok(()), |message| check_message(call.method.path, message));
     match verdict {
         // etcd first checks whether the caller is root, as it does for a list of users.
         Err(status) if call.method.path == GRANT => {
@@ -70,7 +70,7 @@ pub(super) async fn judged(mut call: Box<Call>, message_bytes_max: usize) -> Res
     }
 }
 
-fn judge(path: &str, message: Bytes) -> Result<(), Status> {
+fn check_message(path: &str, message: Bytes) -> Result<(), Status> {
     let undecoded = |error: &dyn std::fmt::Display| match is_whole(&message) {
         // etcd might still read the message: it may have names that are not UTF-8, deeper nesting, or fields of another
         // type.
@@ -168,10 +168,10 @@ mod tests {
     async fn sent(path: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
         let request = http::Request::new(Body::full(grpc::framed(&message)));
         let call = Call::new(Method::find(path), None, None, request);
-        let may_be = may_be(&call, 1 << 20);
-        let judged = judged(call, 1 << 20).await;
-        assert_eq!(may_be, !matches!(judged, Ok(CrashCheck::Harmless(_))), "{path}");
-        match judged {
+        let needs_check = needs_check(&call, 1 << 20);
+        let check_call = check_call(call, 1 << 20).await;
+        assert_eq!(needs_check, !matches!(check_call, Ok(CrashCheck::Harmless(_))), "{path}");
+        match check_call {
             Ok(CrashCheck::Refused(in_its_place, status)) => {
                 assert_eq!((in_its_place.method.path, in_its_place.request.uri().path()), (USER_LIST, USER_LIST));
                 Err(status.message().to_owned())

@@ -33,10 +33,10 @@ use crate::metrics::EndpointMetrics;
 const ADDITIONAL_MAX: usize = 100;
 /// Further connections for calls that other calls depend on, such as lease keep-alives: a lock is lost if its lease is
 /// not renewed.
-const ADDITIONAL_KEPT: usize = 10;
+const ADDITIONAL_FOR_KEEP_ALIVES: usize = 10;
 
 /// Time after which the gateway examines again why the endpoint closes connections.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How usable an endpoint is, best rank first. An endpoint is used only if no endpoint of a better rank is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,9 +85,9 @@ impl EndpointHealth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamUnavailable {
     /// No stream is free yet. Another connection was requested.
-    Yet,
+    Connecting,
     /// All streams are in use, and the endpoint has its maximum number of connections.
-    Left,
+    Exhausted,
 }
 
 /// One endpoint of a pool.
@@ -95,7 +95,7 @@ pub(super) struct Endpoint {
     pub(super) index: usize,
     pub(super) address: Address,
     pub(super) metrics: EndpointMetrics,
-    pub(super) alive: MemberLiveness,
+    pub(super) liveness: MemberLiveness,
     /// Connections that take new calls, by purpose.
     regular: ArcSwap<Vec<Arc<Connection>>>,
     additional: ArcSwap<Vec<Arc<Connection>>>,
@@ -105,13 +105,13 @@ pub(super) struct Endpoint {
     /// Number of calls that found no free stream since the keeper last looked.
     starved: AtomicUsize,
     /// Wakes the keeper when `starved` has increased.
-    pub(super) asked: Notify,
+    pub(super) streams_wanted: Notify,
     health: ArcSwap<EndpointHealth>,
     /// Why the last attempt to connect failed. Cleared when the endpoint is usable again.
-    trouble: ArcSwapOption<ConnectError>,
-    told: Mutex<LoggedStates>,
+    connect_error: ArcSwapOption<ConnectError>,
+    logged_states: Mutex<LoggedStates>,
     /// When the gateway last examined why the endpoint closes connections.
-    looked: Mutex<Option<Instant>>,
+    diagnosed_at: Mutex<Option<Instant>>,
     cluster: Arc<ClusterCheck>,
     /// Unread responses of all endpoints in the pool.
     pub(super) unread: Arc<UnreadResponses>,
@@ -127,7 +127,7 @@ impl fmt::Debug for Endpoint {
 
 impl Endpoint {
     /// Maximum number of additional connections, those for keep-alives included.
-    pub(super) const ADDITIONAL_MAX: usize = ADDITIONAL_MAX + ADDITIONAL_KEPT;
+    pub(super) const ADDITIONAL_MAX: usize = ADDITIONAL_MAX + ADDITIONAL_FOR_KEEP_ALIVES;
 
     pub(super) fn new(
         index: usize,
@@ -141,17 +141,17 @@ impl Endpoint {
             index,
             address,
             metrics,
-            alive: MemberLiveness::default(),
+            liveness: MemberLiveness::default(),
             regular: ArcSwap::default(),
             additional: ArcSwap::default(),
             changing: Mutex::default(),
             next: AtomicUsize::new(0),
             starved: AtomicUsize::new(0),
-            asked: Notify::new(),
+            streams_wanted: Notify::new(),
             health: ArcSwap::from_pointee(EndpointHealth::of(EndpointRank::Doubtful)),
-            trouble: ArcSwapOption::empty(),
-            told: Mutex::default(),
-            looked: Mutex::default(),
+            connect_error: ArcSwapOption::empty(),
+            logged_states: Mutex::default(),
+            diagnosed_at: Mutex::default(),
             cluster,
             unread,
             changed,
@@ -160,7 +160,7 @@ impl Endpoint {
 
     /// Selects the connection for a short call: the next regular one with a free stream. If all are full, the call goes
     /// to an additional connection, or waits on a regular one until another short call ends.
-    pub(super) fn place(&self) -> Option<ConnectionSlot> {
+    pub(super) fn pick_connection(&self) -> Option<ConnectionSlot> {
         let regular = self.regular.load();
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let at = |offset| &regular[(start + offset) % regular.len()];
@@ -170,12 +170,12 @@ impl Endpoint {
         if regular.is_empty() {
             return None;
         }
-        self.place_apart(false).ok().or_else(|| Some(ConnectionSlot { connection: Arc::clone(at(0)), permit: None }))
+        self.reserve_stream(false).ok().or_else(|| Some(ConnectionSlot { connection: Arc::clone(at(0)), permit: None }))
     }
 
     /// Reserves a stream on an additional connection for a call that may last. `keeps_alive` is set for calls that
     /// other calls depend on; they may use more connections.
-    pub(super) fn place_apart(&self, keeps_alive: bool) -> Result<ConnectionSlot, StreamUnavailable> {
+    pub(super) fn reserve_stream(&self, keeps_alive: bool) -> Result<ConnectionSlot, StreamUnavailable> {
         let additional = self.additional.load();
         let max = if keeps_alive { Endpoint::ADDITIONAL_MAX } else { ADDITIONAL_MAX };
         for connection in additional.iter().take(max) {
@@ -184,11 +184,11 @@ impl Endpoint {
             }
         }
         if additional.len() >= max {
-            return Err(StreamUnavailable::Left);
+            return Err(StreamUnavailable::Exhausted);
         }
         self.starved.fetch_add(1, Ordering::Relaxed);
-        self.asked.notify_one();
-        Err(StreamUnavailable::Yet)
+        self.streams_wanted.notify_one();
+        Err(StreamUnavailable::Connecting)
     }
 
     /// Returns how many connections are needed for the calls that found no free stream, and resets their number.
@@ -215,17 +215,18 @@ impl Endpoint {
 
     /// Returns the rank, corrected by what `liveness` has found out since the last probe.
     pub(super) fn present_rank(&self) -> EndpointRank {
-        self.alive.rank(self.rank())
+        self.liveness.rank(self.rank())
     }
 
     /// Returns why the endpoint is not used; `None` if it is used.
     pub(super) fn fault(&self) -> Option<String> {
-        let trouble = self.trouble();
+        let connect_error = self.connect_error();
         match self.rank() {
-            _ if !self.is_connected() => {
-                Some(trouble.map_or_else(|| "it is not connected yet".to_owned(), |trouble| trouble.to_string()))
-            }
-            EndpointRank::Doubtful if let Some(trouble) = trouble => Some(trouble.to_string()),
+            _ if !self.is_connected() => Some(
+                connect_error
+                    .map_or_else(|| "it is not connected yet".to_owned(), |connect_error| connect_error.to_string()),
+            ),
+            EndpointRank::Doubtful if let Some(connect_error) = connect_error => Some(connect_error.to_string()),
             rank @ (EndpointRank::Doubtful | EndpointRank::Ourselves | EndpointRank::Foreign) => {
                 Some(rank.describe().to_owned())
             }
@@ -234,8 +235,8 @@ impl Endpoint {
     }
 
     /// Returns why the last attempt to connect failed.
-    pub(super) fn trouble(&self) -> Option<Arc<ConnectError>> {
-        self.trouble.load_full()
+    pub(super) fn connect_error(&self) -> Option<Arc<ConnectError>> {
+        self.connect_error.load_full()
     }
 
     /// Wakes calls that wait for an endpoint or a stream.
@@ -253,19 +254,19 @@ impl Endpoint {
         drop(changing);
         if purpose == Purpose::Regular {
             self.metrics.connections.inc();
-            self.trouble.store(None);
+            self.connect_error.store(None);
         }
         self.changed();
     }
 
     /// Removes a connection from the list, so that it gets no new calls.
     pub(super) fn withdraw(&self, connection: &Connection) {
-        let is_it = |held: &Arc<Connection>| std::ptr::eq(Arc::as_ptr(held), connection);
+        let is_same = |listed: &Arc<Connection>| std::ptr::eq(Arc::as_ptr(listed), connection);
         let _changing = self.changing.lock();
         for purpose in [Purpose::Regular, Purpose::Additional] {
             let list = self.list(purpose).load();
-            if list.iter().any(is_it) {
-                let others = list.iter().filter(|held| !is_it(held)).cloned().collect();
+            if list.iter().any(is_same) {
+                let others = list.iter().filter(|listed| !is_same(listed)).cloned().collect();
                 self.list(purpose).store(Arc::new(others));
                 if purpose == Purpose::Regular {
                     self.metrics.connections.dec();
@@ -276,7 +277,7 @@ impl Endpoint {
 
     /// Returns whether short calls are sent on a connection.
     pub(super) fn is_regular(&self, connection: &Arc<Connection>) -> bool {
-        self.regular.load().iter().any(|held| Arc::ptr_eq(held, connection))
+        self.regular.load().iter().any(|listed| Arc::ptr_eq(listed, connection))
     }
 
     /// Drops all connections. They hold references to the endpoint, so neither would be freed otherwise.
@@ -294,41 +295,41 @@ impl Endpoint {
     }
 
     /// Records that an attempt to connect has failed.
-    pub(super) fn fails(&self, trouble: ConnectError) {
-        let reason = trouble.to_string();
-        if !self.is_connected() && self.told.lock().is_news(&reason, Instant::now()) {
+    pub(super) fn record_connect_error(&self, connect_error: ConnectError) {
+        let reason = connect_error.to_string();
+        if !self.is_connected() && self.logged_states.lock().should_log(&reason, Instant::now()) {
             tracing::warn!(endpoint = %self.address, reason, "cannot use the endpoint");
         }
-        self.trouble.store(Some(Arc::new(trouble)));
+        self.connect_error.store(Some(Arc::new(connect_error)));
     }
 
-    /// Examines why the endpoint closes connections, unless that was done within `LOOK_AGAIN`.
-    pub(super) async fn look_closer(&self, trouble: ConnectError, connector: &dyn Connector) -> ConnectError {
+    /// Examines why the endpoint closes connections, unless that was done within `DIAGNOSE_INTERVAL`.
+    pub(super) async fn diagnose(&self, connect_error: ConnectError, connector: &dyn Connector) -> ConnectError {
         let now = Instant::now();
-        if let Some(known) = self.trouble()
-            && trouble == ConnectError::Closes
+        if let Some(known) = self.connect_error()
+            && connect_error == ConnectError::Closes
             && matches!(*known, ConnectError::Closes | ConnectError::SpeaksTls | ConnectError::SpeaksHttp1)
-            && self.looked.lock().is_some_and(|looked| now - looked < LOOK_AGAIN)
+            && self.diagnosed_at.lock().is_some_and(|diagnosed_at| now - diagnosed_at < DIAGNOSE_INTERVAL)
         {
             return (*known).clone();
         }
-        *self.looked.lock() = Some(now);
-        trouble.look_closer(connector, &self.address).await
+        *self.diagnosed_at.lock() = Some(now);
+        connect_error.diagnose(connector, &self.address).await
     }
 
     /// Records the result of a probe.
-    pub(super) fn note(&self, health: EndpointHealth) {
+    pub(super) fn record_health(&self, health: EndpointHealth) {
         if let Some(header) = health.status.as_ref().and_then(|status| status.header.as_ref()) {
-            self.cluster.tell(self.index, header.cluster_id);
+            self.cluster.record(self.index, header.cluster_id);
         }
         if health.rank == EndpointRank::Good {
-            self.trouble.store(None);
+            self.connect_error.store(None);
         }
-        self.alive.probed(&health);
+        self.liveness.probed(&health);
         self.health.store(Arc::new(health));
         let rank = self.rank();
         let state = rank.describe();
-        if self.told.lock().is_news(state, Instant::now()) {
+        if self.logged_states.lock().should_log(state, Instant::now()) {
             match rank {
                 EndpointRank::Good => tracing::info!(endpoint = %self.address, state, "connected to the endpoint"),
                 EndpointRank::Leaderless | EndpointRank::Doubtful => {

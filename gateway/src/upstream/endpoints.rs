@@ -18,7 +18,7 @@ use super::{
 use crate::metrics::Metrics;
 
 /// Time that calls have to end after their endpoint was removed from the list.
-const LEAVE: Duration = Duration::from_secs(60);
+const DRAIN_TIME: Duration = Duration::from_secs(60);
 
 /// Settings and handles that all endpoints of a pool share.
 pub(super) struct EndpointContext {
@@ -49,7 +49,7 @@ struct KeeperTask {
     endpoint: Arc<Endpoint>,
     task: AbortHandle,
     /// When the endpoint was removed from the list.
-    left: Option<Instant>,
+    removed_at: Option<Instant>,
 }
 
 impl fmt::Debug for Endpoints {
@@ -83,7 +83,7 @@ impl Endpoints {
     pub(super) fn replace(&self, wanted: &[Address]) {
         let mut keepers = self.keepers.lock();
         keepers.all.retain(|keeper| {
-            let is_over = keeper.left.is_some_and(|left| left.elapsed() > LEAVE);
+            let is_over = keeper.removed_at.is_some_and(|removed_at| removed_at.elapsed() > DRAIN_TIME);
             if is_over {
                 keeper.task.abort();
             }
@@ -105,7 +105,7 @@ impl Endpoints {
             for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint)) {
                 tracing::info!(endpoint = %gone.address, "removed an endpoint that is no longer in the member list");
                 let keeper = keepers.all.iter_mut().find(|keeper| Arc::ptr_eq(&keeper.endpoint, &gone));
-                keeper.expect("invariant: every endpoint has a keeper").left = Some(Instant::now());
+                keeper.expect("invariant: every endpoint has a keeper").removed_at = Some(Instant::now());
             }
         }
         self.list.store(Arc::new(list));
@@ -124,7 +124,7 @@ impl Endpoints {
         let endpoint = Arc::new(Endpoint::new(index, address, metrics, cluster, unread, changed.clone()));
         let keeping = keep_connected(Arc::clone(&endpoint), Arc::clone(connector), Arc::clone(config), via.clone());
         let task = keepers.tasks.spawn(keeping);
-        keepers.all.push(KeeperTask { endpoint: Arc::clone(&endpoint), task, left: None });
+        keepers.all.push(KeeperTask { endpoint: Arc::clone(&endpoint), task, removed_at: None });
         Some(endpoint)
     }
 }

@@ -57,12 +57,12 @@ pub(super) async fn exchange(
             (Some(pieces), body)
         }
     };
-    let mut moves = head.extensions().get().map(|OwnStream(scope)| {
-        let (connection, is_clusters) = (Arc::clone(connection), *scope == Scope::Cluster);
+    let mut move_signal = head.extensions().get().map(|OwnStream(scope)| {
+        let (connection, is_cluster_scope) = (Arc::clone(connection), *scope == Scope::Cluster);
         async move {
             tokio::select! {
                 () = connection.retired() => {}
-                () = connection.endpoint.alive.left(), if is_clusters => {}
+                () = connection.endpoint.liveness.left(), if is_cluster_scope => {}
             }
         }
         .boxed()
@@ -81,7 +81,7 @@ pub(super) async fn exchange(
         if let Poll::Ready(Err(failure)) = pump.poll(&mut upload, cx) {
             return Poll::Ready(Err(ExchangeError::Ended(failure)));
         }
-        if has_to_move(&mut moves, cx) {
+        if has_to_move(&mut move_signal, cx) {
             return Poll::Ready(Err(ExchangeError::Lost(MOVED.into())));
         }
         Pin::new(&mut response).poll(cx).map_err(|error| classify(connection, error))
@@ -100,7 +100,7 @@ pub(super) async fn exchange(
         }
     };
     metrics.answered.inc();
-    connection.endpoint.alive.heard();
+    connection.endpoint.liveness.record_response();
     if !method.may_last() {
         metrics.seconds.observe(began.elapsed().as_secs_f64());
     }
@@ -118,8 +118,8 @@ pub(super) async fn exchange(
     let body = match download.into_short() {
         Ok((data, trailers)) => Body::with_trailers(data, trailers),
         Err(download) => {
-            let answer = connection.endpoint.unread.add(download);
-            Body::new(UpstreamResponseBody { upload, pump, answer, moves, _permit: permit })
+            let response = connection.endpoint.unread.add(download);
+            Body::new(UpstreamResponseBody { upload, pump, response, move_signal, _permit: permit })
         }
     };
     Ok(Response::from_parts(head, body).into())
@@ -128,10 +128,10 @@ pub(super) async fn exchange(
 /// Error text of a stream that the gateway opened for itself and has to open again elsewhere.
 const MOVED: &str = "the stream must move: its member is stopping, or another member is healthier";
 
-/// Returns whether a stream has to be opened elsewhere. `moves` is set only for streams that the gateway opened for
-/// itself.
-fn has_to_move(moves: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) -> bool {
-    moves.as_mut().is_some_and(|moves| moves.poll_unpin(cx).is_ready())
+/// Returns whether a stream has to be opened elsewhere. `move_signal` is set only for streams that the gateway opened
+/// for itself.
+fn has_to_move(move_signal: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) -> bool {
+    move_signal.as_mut().is_some_and(|move_signal| move_signal.poll_unpin(cx).is_ready())
 }
 
 /// Finds out from an HTTP/2 error whether the call may be sent elsewhere.
@@ -195,9 +195,9 @@ impl UploadPump {
 struct UpstreamResponseBody {
     upload: Upload,
     pump: UploadPump,
-    answer: Arc<UnreadResponse>,
+    response: Arc<UnreadResponse>,
     /// Resolves when a stream that the gateway opened for itself has to be opened elsewhere.
-    moves: Option<BoxFuture<'static, ()>>,
+    move_signal: Option<BoxFuture<'static, ()>>,
     _permit: Option<StreamPermit>,
 }
 
@@ -210,10 +210,10 @@ impl http_body::Body for UpstreamResponseBody {
         if let Poll::Ready(Err(failure)) = this.pump.poll(&mut this.upload, cx) {
             return Poll::Ready(Some(Err(failure)));
         }
-        if has_to_move(&mut this.moves, cx) {
+        if has_to_move(&mut this.move_signal, cx) {
             return Poll::Ready(Some(Err(CallFailure::Broken(MOVED.into()))));
         }
-        let more = this.answer.ask(|stream| Pin::new(stream).poll_frame(cx));
+        let more = this.response.read_with(|stream| Pin::new(stream).poll_frame(cx));
         more.map(|more| more.map_err(|error| CallFailure::Broken(error.into()))).unwrap_or_else(|| {
             let text = "the response was dropped because the client did not read it";
             Poll::Ready(Some(Err(CallFailure::Broken(text.into()))))
@@ -221,6 +221,6 @@ impl http_body::Body for UpstreamResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.answer.is_over()
+        self.response.is_over()
     }
 }

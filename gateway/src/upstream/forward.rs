@@ -28,7 +28,7 @@ use crate::request::{
 use forebay_proto::methods::{Effect, Shape};
 
 /// How long a call that may last waits for another connection.
-const STREAM_HOLD: Duration = Duration::from_secs(10);
+const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
@@ -45,11 +45,11 @@ impl Pool {
     pub(super) async fn forward(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let pool = &*self.0;
         let method = call.method;
-        let call = match crash_guard::may_be(&call, pool.message_bytes_max) {
-            true => match crash_guard::judged(call, pool.message_bytes_max).boxed().await? {
+        let call = match crash_guard::needs_check(&call, pool.message_bytes_max) {
+            true => match crash_guard::check_call(call, pool.message_bytes_max).boxed().await? {
                 CrashCheck::Harmless(call) => call,
-                CrashCheck::Refused(in_its_place, status) => {
-                    let answered = response_reader::unary(Box::pin(self.forward(in_its_place)).await?).await?;
+                CrashCheck::Refused(permission_check, status) => {
+                    let answered = response_reader::unary(Box::pin(self.forward(permission_check)).await?).await?;
                     let status = answered.map_or_else(|trailers| response_reader::status(&trailers), |_| status);
                     return Err(CallFailure::Refused(status));
                 }
@@ -65,23 +65,24 @@ impl Pool {
             pool.budget.earn();
         }
         // Calls without facts from admission are the gateway's own.
-        let (is_own, turn) = (call.admitted.is_none(), pool.turn());
-        let read = if pool.may_ask_several(method) { upload.take_whole() } else { None };
+        let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
+        let read = if pool.may_hedge(method) { upload.take_whole() } else { None };
         upload.rewind();
         let mut tried = TriedEndpoints::default();
-        let mut held_since = None;
+        let mut waiting_since = None;
         let mut failure = None;
         loop {
-            let unfit = if read.is_some() { tried } else { pool.without_unfit(method.scope, turn, tried).await };
-            let place = match pool.place(method, is_own, turn, unfit) {
-                Ok(place) => place,
+            let unusable =
+                if read.is_some() { tried } else { pool.with_unusable(method.scope, start_index, tried).await };
+            let slot = match pool.pick_connection(method, is_own, start_index, unusable) {
+                Ok(slot) => slot,
                 Err(reason) => {
-                    let hold_max = match reason {
+                    let wait_max = match reason {
                         // Such a call may also have to wait after it was sent, so a longer wait is acceptable.
-                        NotSent::Stream(StreamUnavailable::Yet) => STREAM_HOLD,
+                        NotSent::Stream(StreamUnavailable::Connecting) => STREAM_WAIT_MAX,
                         _ => pool.hold,
                     };
-                    let until = hold(*held_since.get_or_insert_with(Instant::now), hold_max, call.deadline);
+                    let until = wait_deadline(*waiting_since.get_or_insert_with(Instant::now), wait_max, call.deadline);
                     if Instant::now() >= until {
                         return Err(failure.unwrap_or_else(|| pool.never_sent(method, reason)));
                     }
@@ -92,13 +93,13 @@ impl Pool {
                 }
             };
             let (end, endpoint) = if let Some(message) = &read {
-                let read = HedgedRead { method, head: &head, message, deadline: call.deadline, turn };
-                match pool.read(read, place, tried).await {
+                let read = HedgedRead { method, head: &head, message, deadline: call.deadline, start_index };
+                match pool.read(read, slot, tried).await {
                     Ok(response) => return Ok(response),
                     Err(broken) => broken,
                 }
             } else {
-                let ConnectionSlot { connection, permit } = place;
+                let ConnectionSlot { connection, permit } = slot;
                 let outbound = outbound(&head, &connection.endpoint.address, call.deadline);
                 match exchange(&connection, permit, method, outbound, upload).await {
                     Ok(response) => {
@@ -136,7 +137,7 @@ impl Pool {
 }
 
 /// Returns when a call without an endpoint is given up.
-fn hold(since: Instant, hold: Duration, deadline: Option<Instant>) -> Instant {
+fn wait_deadline(since: Instant, hold: Duration, deadline: Option<Instant>) -> Instant {
     let quarter = deadline.map_or(hold, |deadline| deadline.saturating_duration_since(since) / 4);
     since + hold.min(quarter)
 }
@@ -220,10 +221,10 @@ mod tests {
     async fn a_call_is_held_for_a_quarter_of_its_time_and_two_seconds_at_most() {
         let now = Instant::now();
         let most = Duration::from_secs(2);
-        assert_eq!(hold(now, most, None), now + most);
-        assert_eq!(hold(now, most, Some(now + Duration::from_secs(60))), now + most);
-        assert_eq!(hold(now, most, Some(now + Duration::from_secs(2))), now + Duration::from_millis(500));
-        assert_eq!(hold(now, most, Some(now)), now);
+        assert_eq!(wait_deadline(now, most, None), now + most);
+        assert_eq!(wait_deadline(now, most, Some(now + Duration::from_secs(60))), now + most);
+        assert_eq!(wait_deadline(now, most, Some(now + Duration::from_secs(2))), now + Duration::from_millis(500));
+        assert_eq!(wait_deadline(now, most, Some(now)), now);
     }
 
     #[test]

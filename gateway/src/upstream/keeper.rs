@@ -41,7 +41,7 @@ struct ConnectionEnd {
     id: ConnectionId,
     has_served: bool,
     /// Why the attempt to connect failed, if it did.
-    trouble: Option<ConnectError>,
+    connect_error: Option<ConnectError>,
 }
 
 /// The keeper's handles for one connection.
@@ -84,8 +84,8 @@ pub(super) async fn keep_connected(
             Action::Open(id) => {
                 let (endpoint, connector) = (Arc::clone(&endpoint), Arc::clone(&connector));
                 let (config, via, reports) = (Arc::clone(&config), via.clone(), reports.clone());
-                let life = ConnectionTask { id, endpoint, connector, config, via, reports };
-                held.insert(id, ConnectionHandle { task: tasks.spawn(life.run()), connection: None });
+                let task = ConnectionTask { id, endpoint, connector, config, via, reports };
+                held.insert(id, ConnectionHandle { task: tasks.spawn(task.run()), connection: None });
                 continue;
             }
             Action::Abandon(id, phase) => {
@@ -93,7 +93,7 @@ pub(super) async fn keep_connected(
                     task.abort();
                     if !matches!(phase, Phase::Draining(_)) {
                         let streams_max = connection.map(|connection| connection.sender.streams_max());
-                        endpoint.fails(ConnectError::timed_out(phase, streams_max));
+                        endpoint.record_connect_error(ConnectError::timed_out(phase, streams_max));
                     }
                 }
                 continue;
@@ -120,35 +120,37 @@ pub(super) async fn keep_connected(
                     (ConnectionReport::Ready(health), Some(connection)) => match lifecycle.ready(id, now()) {
                         Some(purpose) => {
                             if purpose == Purpose::Regular {
-                                endpoint.note(health);
+                                endpoint.record_health(health);
                             }
                             endpoint.publish(connection, purpose);
                         }
                         None => connection.retire(),
                     },
-                    (ConnectionReport::Answers(does), _) => lifecycle.answers(id, does),
+                    (ConnectionReport::Answers(is_responsive), _) => lifecycle.answers(id, is_responsive),
                     (ConnectionReport::Draining, Some(connection)) => {
                         lifecycle.draining(id, connection.has_served(), now(), &mut rand::rng());
                     }
-                    (ConnectionReport::Ready(_) | ConnectionReport::Draining, None) => unreachable!("the handshake is reported first"),
+                    (ConnectionReport::Ready(_) | ConnectionReport::Draining, None) => {
+                        unreachable!("the handshake is reported first")
+                    }
                 }
             }
             Some(ended) = tasks.join_next() => {
-                let ConnectionEnd { id, has_served, trouble } = match ended {
+                let ConnectionEnd { id, has_served, connect_error } = match ended {
                     Ok(ended) => ended,
                     Err(error) => match held.iter().find(|(_, held)| held.task.id() == error.id()) {
-                        Some((&id, _)) => ConnectionEnd { id, has_served: false, trouble: None },
+                        Some((&id, _)) => ConnectionEnd { id, has_served: false, connect_error: None },
                         // The connection was abandoned and is already removed.
                         None => continue,
                     },
                 };
                 held.remove(&id);
-                if let Some(trouble) = trouble {
-                    endpoint.fails(trouble);
+                if let Some(connect_error) = connect_error {
+                    endpoint.record_connect_error(connect_error);
                 }
                 lifecycle.ended(id, has_served, now(), &mut rand::rng());
             }
-            () = endpoint.asked.notified() => lifecycle.want(endpoint.connections_wanted()),
+            () = endpoint.streams_wanted.notified() => lifecycle.want(endpoint.connections_wanted()),
             () = time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
         }
     }
@@ -187,7 +189,7 @@ impl ConnectionTask {
     }
 
     async fn run(self) -> ConnectionEnd {
-        let (has_served, trouble) = match self.open().await {
+        let (has_served, connect_error) = match self.open().await {
             Ok((connection, driving)) => {
                 self.serve(&connection, driving).await;
                 connection.retire();
@@ -195,11 +197,11 @@ impl ConnectionTask {
             }
             Err((phase, error)) => {
                 tracing::debug!(endpoint = %self.endpoint.address, %error, ?phase, "failed to connect");
-                let trouble = ConnectError::of(phase, &error);
-                (false, Some(self.endpoint.look_closer(trouble, &*self.connector).await))
+                let connect_error = ConnectError::of(phase, &error);
+                (false, Some(self.endpoint.diagnose(connect_error, &*self.connector).await))
             }
         };
-        ConnectionEnd { id: self.id, has_served, trouble }
+        ConnectionEnd { id: self.id, has_served, connect_error }
     }
 
     /// Opens the connection and waits until the endpoint has answered a first probe.
@@ -245,7 +247,7 @@ impl ConnectionTask {
                 let health = time::timeout(probe_timeout, probe(connection, &self.via)).await.ok();
                 if !connection.sender.is_closed() {
                     self.report(ConnectionReport::Answers(health.is_some()));
-                    self.endpoint.note(health.unwrap_or(EndpointHealth::of(EndpointRank::Doubtful)));
+                    self.endpoint.record_health(health.unwrap_or(EndpointHealth::of(EndpointRank::Doubtful)));
                 }
                 continue;
             }

@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 /// connection served calls, earlier failures are forgotten.
 const PROVEN: Duration = Duration::from_secs(1);
 /// Maximum number of parallel attempts while no attempt fails or is overdue.
-const TOGETHER_MAX: usize = 4;
+const PARALLEL_ATTEMPTS_MAX: usize = 4;
 /// Maximum number of attempts under way, overdue ones included. This is enough to begin one after each pause while
 /// earlier attempts wait for their timeouts.
 const ATTEMPTS_MAX: usize = 12;
@@ -111,7 +111,7 @@ pub(super) struct ConnectionLifecycle {
     /// Number of consecutive failures. A connection that has proven itself resets it.
     failures: i32,
     /// Set if the last attempt that ended has failed.
-    is_away: bool,
+    last_attempt_failed: bool,
     /// Earliest time for the next attempt.
     next_attempt: Instant,
     /// Number of additional connections that waiting calls need.
@@ -125,7 +125,7 @@ impl ConnectionLifecycle {
             connections: Vec::new(),
             next_id: 0,
             failures: 0,
-            is_away: false,
+            last_attempt_failed: false,
             next_attempt: now,
             wanted: 0,
         }
@@ -146,7 +146,7 @@ impl ConnectionLifecycle {
     /// Records that the endpoint has answered a first call on a connection. Returns the connection's purpose, or `None`
     /// if the connection is no longer needed.
     pub(super) fn ready(&mut self, id: ConnectionId, now: Instant) -> Option<Purpose> {
-        self.is_away = false;
+        self.last_attempt_failed = false;
         let purpose = if self.lacks_regular() > 0 {
             Some(Purpose::Regular)
         } else if self.wanted > 0 {
@@ -160,9 +160,9 @@ impl ConnectionLifecycle {
     }
 
     /// Records whether the last probe on a regular connection was answered.
-    pub(super) fn answers(&mut self, id: ConnectionId, does: bool) {
+    pub(super) fn answers(&mut self, id: ConnectionId, is_responsive: bool) {
         if let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) {
-            connection.is_silent = !does;
+            connection.is_silent = !is_responsive;
         }
     }
 
@@ -184,7 +184,7 @@ impl ConnectionLifecycle {
             Phase::Ready(_) => self.lost(now - ended.since, has_served, now, rng),
             Phase::Draining(_) => {}
             _ => {
-                self.is_away = true;
+                self.last_attempt_failed = true;
                 // The pause counts from the start of the attempt. After a slow attempt it has already passed, and other
                 // attempts have begun meanwhile.
                 self.failed(ended.began, rng);
@@ -242,7 +242,7 @@ impl ConnectionLifecycle {
         let in_time = || opening().map(|connection| connection.overdue).filter(|&overdue| overdue > now);
         // While attempts fail, one at a time is enough to notice that the endpoint is back.
         let is_in_doubt = self.failures > 0 || in_time().count() < opening().count();
-        match in_time().count() < if is_in_doubt { 1 } else { missing.min(TOGETHER_MAX) } {
+        match in_time().count() < if is_in_doubt { 1 } else { missing.min(PARALLEL_ATTEMPTS_MAX) } {
             true => Some(self.next_attempt),
             false => in_time().min().map(|overdue| overdue.max(self.next_attempt)),
         }
@@ -279,7 +279,7 @@ impl ConnectionLifecycle {
     fn doomed(&self) -> Option<&TrackedConnection> {
         let is_there = |connection: &TrackedConnection| connection.phase == Phase::Ready(Purpose::Regular);
         let is_doomed = |connection: &&TrackedConnection| connection.phase == Phase::Draining(Purpose::Additional);
-        if !self.is_away || self.connections.iter().any(is_there) {
+        if !self.last_attempt_failed || self.connections.iter().any(is_there) {
             return None;
         }
         self.connections.iter().find(is_doomed)

@@ -41,21 +41,21 @@ use super::{
     exchange::{ExchangeError, exchange},
     forward::outbound,
     member::UpstreamMember,
-    pool::{Shared, TriedEndpoints},
+    pool::{PoolState, TriedEndpoints},
     upload::Upload,
 };
 
 /// How long a member's confirmation that it has a leader stays valid.
-const FRESH: Duration = Duration::from_millis(100);
+const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
 /// How long a member may take to answer a leader check, the smallest call there is.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
 /// How long a leader check stays open. A late response still shows that the member was only busy. Without it, the
 /// member would count as silent until its next probe.
-const QUESTION_MAX: Duration = Duration::from_secs(5);
+const LEADER_CHECK_MAX: Duration = Duration::from_secs(5);
 /// How often the gateway checks the member to which a read was sent. Once the read is late, the interval doubles each
-/// time, up to `LOOK_MAX`.
-const LOOK: Duration = Duration::from_millis(100);
-const LOOK_MAX: Duration = Duration::from_secs(1);
+/// time, up to `CHECK_INTERVAL_MAX`.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Time after which a small read is late. Its member may still believe in a leader that it can no longer reach.
 const LATE: Duration = Duration::from_millis(300);
 /// Maximum number of keys that a small read asks for.
@@ -65,11 +65,11 @@ const SMALL_MAX: i64 = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LeaderReport {
     /// The member does not answer, or does not report it.
-    Nothing,
+    Unknown,
     /// The member has no leader.
     Leaderless,
     /// The member has a leader.
-    Led,
+    HasLeader,
 }
 
 /// State of a member, kept up to date between its probes.
@@ -77,15 +77,15 @@ pub(crate) enum LeaderReport {
 pub(super) struct MemberLiveness {
     began: Instant,
     /// Time of the last response to any call, in milliseconds since `began`; 0 if there was none.
-    heard_ms: AtomicU64,
+    last_response_ms: AtomicU64,
     /// Time of the last report that the member has a leader, in the same form.
-    led_ms: AtomicU64,
+    leader_confirmed_ms: AtomicU64,
     /// Set when the member has left a leader check unanswered for too long, until it answers any call.
     is_silent: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
-    is_asked: AtomicBool,
+    is_checking: AtomicBool,
     answered: watch::Sender<LeaderReport>,
     /// Notified when another member is more useful.
     left: watch::Sender<()>,
@@ -95,12 +95,12 @@ impl Default for MemberLiveness {
     fn default() -> MemberLiveness {
         MemberLiveness {
             began: Instant::now(),
-            heard_ms: AtomicU64::new(0),
-            led_ms: AtomicU64::new(0),
+            last_response_ms: AtomicU64::new(0),
+            leader_confirmed_ms: AtomicU64::new(0),
             is_silent: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
-            is_asked: AtomicBool::new(false),
-            answered: watch::Sender::new(LeaderReport::Nothing),
+            is_checking: AtomicBool::new(false),
+            answered: watch::Sender::new(LeaderReport::Unknown),
             left: watch::Sender::new(()),
         }
     }
@@ -108,8 +108,8 @@ impl Default for MemberLiveness {
 
 impl MemberLiveness {
     /// Records that the member has answered any call.
-    pub(super) fn heard(&self) {
-        self.note(&self.heard_ms);
+    pub(super) fn record_response(&self) {
+        self.note(&self.last_response_ms);
         if self.is_silent() {
             self.is_silent.store(false, Ordering::Relaxed);
         }
@@ -144,7 +144,7 @@ impl MemberLiveness {
 
     /// Notifies `left` if another member, which gave the report `other`, is more useful than this one.
     fn leave_for(&self, other: LeaderReport) {
-        if self.is_silent() || (other == LeaderReport::Led && self.is_leaderless.load(Ordering::Relaxed)) {
+        if self.is_silent() || (other == LeaderReport::HasLeader && self.is_leaderless.load(Ordering::Relaxed)) {
             self.left.send_replace(());
         }
     }
@@ -160,55 +160,55 @@ impl MemberLiveness {
 
     fn is_recent(&self, moment: &AtomicU64) -> bool {
         let moment = moment.load(Ordering::Relaxed);
-        moment > 0 && self.now_ms() <= moment + FRESH.as_millis() as u64
+        moment > 0 && self.now_ms() <= moment + LEADER_VALID_FOR.as_millis() as u64
     }
 
-    fn is_led(&self) -> bool {
-        !self.is_silent() && self.is_recent(&self.led_ms)
+    fn has_recent_leader(&self) -> bool {
+        !self.is_silent() && self.is_recent(&self.leader_confirmed_ms)
     }
 }
 
 /// Returns a member's report about its leader. The member is not asked again if it has confirmed its leader within
-/// `FRESH`.
-pub(super) async fn told(endpoint: &Arc<Endpoint>) -> LeaderReport {
-    let alive = &endpoint.alive;
+/// `LEADER_VALID_FOR`.
+pub(super) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
+    let liveness = &endpoint.liveness;
     if !endpoint.is_connected() {
-        return LeaderReport::Nothing;
+        return LeaderReport::Unknown;
     }
-    if alive.is_led() {
-        return LeaderReport::Led;
+    if liveness.has_recent_leader() {
+        return LeaderReport::HasLeader;
     }
-    let mut answered = alive.answered.subscribe();
-    if !alive.is_asked.swap(true, Ordering::Relaxed) {
-        tokio::spawn(ask(Arc::clone(endpoint)));
+    let mut answered = liveness.answered.subscribe();
+    if !liveness.is_checking.swap(true, Ordering::Relaxed) {
+        tokio::spawn(check_leader(Arc::clone(endpoint)));
     }
-    if alive.is_silent() {
+    if liveness.is_silent() {
         // Callers do not wait for a silent member. It counts as silent until it answers any call.
-        return LeaderReport::Nothing;
+        return LeaderReport::Unknown;
     }
     if time::timeout(SILENCE_MAX, answered.changed()).await.is_ok() {
         return *answered.borrow();
     }
-    if alive.is_recent(&alive.heard_ms) {
+    if liveness.is_recent(&liveness.last_response_ms) {
         // The member has just answered another call, so it is only busy.
-        return LeaderReport::Led;
+        return LeaderReport::HasLeader;
     }
     tracing::debug!(endpoint = %endpoint.address, "the endpoint does not respond; preferring other endpoints");
-    alive.is_silent.store(true, Ordering::Relaxed);
-    LeaderReport::Nothing
+    liveness.is_silent.store(true, Ordering::Relaxed);
+    LeaderReport::Unknown
 }
 
-async fn ask(endpoint: Arc<Endpoint>) {
-    let asked = time::timeout(QUESTION_MAX, UpstreamMember::at(Arc::clone(&endpoint)).ask()).await;
-    let (alive, told) = (&endpoint.alive, asked.unwrap_or(LeaderReport::Nothing));
-    if told == LeaderReport::Led {
-        alive.note(&alive.led_ms);
+async fn check_leader(endpoint: Arc<Endpoint>) {
+    let result = time::timeout(LEADER_CHECK_MAX, UpstreamMember::at(Arc::clone(&endpoint)).check_leader()).await;
+    let (liveness, report) = (&endpoint.liveness, result.unwrap_or(LeaderReport::Unknown));
+    if report == LeaderReport::HasLeader {
+        liveness.note(&liveness.leader_confirmed_ms);
     }
-    if told != LeaderReport::Nothing {
-        alive.is_leaderless.store(told == LeaderReport::Leaderless, Ordering::Relaxed);
+    if report != LeaderReport::Unknown {
+        liveness.is_leaderless.store(report == LeaderReport::Leaderless, Ordering::Relaxed);
     }
-    alive.is_asked.store(false, Ordering::Relaxed);
-    alive.answered.send_replace(told);
+    liveness.is_checking.store(false, Ordering::Relaxed);
+    liveness.answered.send_replace(report);
 }
 
 /// A read that can be sent to several members, because it changes nothing and its request is completely buffered.
@@ -219,7 +219,7 @@ pub(super) struct HedgedRead<'a> {
     pub(super) message: &'a Bytes,
     pub(super) deadline: Option<Instant>,
     /// Position at which the search for an endpoint begins.
-    pub(super) turn: usize,
+    pub(super) start_index: usize,
 }
 
 impl HedgedRead<'_> {
@@ -235,14 +235,14 @@ impl HedgedRead<'_> {
 }
 
 /// The chosen member's report, its endpoint, and the endpoints that the call should avoid.
-type FittestMember<'a> = (LeaderReport, &'a Arc<Endpoint>, TriedEndpoints);
+type BestMember<'a> = (LeaderReport, &'a Arc<Endpoint>, TriedEndpoints);
 
 /// The response to a read, or the error and the endpoint that failed.
 type ReadOutcome = Result<Box<Response>, (ExchangeError, Arc<Endpoint>)>;
 
-impl Shared {
+impl PoolState {
     /// Returns whether there are several members and the call may be sent to more than one.
-    pub(super) fn may_ask_several(&self, method: &Method) -> bool {
+    pub(super) fn may_hedge(&self, method: &Method) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
         is_harmless && self.endpoints.load().len() > 1
@@ -250,42 +250,47 @@ impl Shared {
 
     /// Returns `tried` plus the endpoints that a call should avoid because they are of no use now. If no endpoint is
     /// usable, returns only `tried`, and the call is sent as usual.
-    pub(super) async fn without_unfit(&self, scope: Scope, turn: usize, tried: TriedEndpoints) -> TriedEndpoints {
+    pub(super) async fn with_unusable(
+        &self,
+        scope: Scope,
+        start_index: usize,
+        tried: TriedEndpoints,
+    ) -> TriedEndpoints {
         let endpoints = Arc::clone(&self.endpoints.load());
-        let is_fit = |endpoint: &Arc<Endpoint>| endpoints.len() == 1 || endpoint.alive.is_led();
-        if self.candidate(&endpoints, scope, turn, tried).is_none_or(is_fit) {
+        let is_usable = |endpoint: &Arc<Endpoint>| endpoints.len() == 1 || endpoint.liveness.has_recent_leader();
+        if self.candidate(&endpoints, scope, start_index, tried).is_none_or(is_usable) {
             return tried;
         }
-        self.fittest(&endpoints, scope, turn, tried).boxed().await.map_or(tried, |(_, _, unfit)| unfit)
+        self.best_member(&endpoints, scope, start_index, tried).boxed().await.map_or(tried, |(_, _, unusable)| unusable)
     }
 
     /// Asks all endpoints outside `tried` at the same time. Returns the first one whose member has a leader, or else
     /// the first one whose member answers, and adds all endpoints before it to `tried`.
-    async fn fittest<'e>(
+    async fn best_member<'e>(
         &self,
         endpoints: &'e [Arc<Endpoint>],
         scope: Scope,
-        turn: usize,
+        start_index: usize,
         tried: TriedEndpoints,
-    ) -> Option<FittestMember<'e>> {
-        let (mut rest, mut asked) = (tried, FuturesOrdered::new());
-        while let Some(endpoint) = self.candidate(endpoints, scope, turn, rest) {
+    ) -> Option<BestMember<'e>> {
+        let (mut rest, mut reports) = (tried, FuturesOrdered::new());
+        while let Some(endpoint) = self.candidate(endpoints, scope, start_index, rest) {
             rest.add(endpoint);
-            asked.push_back(async move { (told(endpoint).await, endpoint) });
+            reports.push_back(async move { (leader_report(endpoint).await, endpoint) });
         }
-        let (mut best, mut before) = (None::<FittestMember<'e>>, tried);
-        while let Some((told, endpoint)) = asked.next().await {
-            if told > best.map_or(LeaderReport::Nothing, |(told, ..)| told) {
-                best = Some((told, endpoint, before));
+        let (mut best, mut before) = (None::<BestMember<'e>>, tried);
+        while let Some((report, endpoint)) = reports.next().await {
+            if report > best.map_or(LeaderReport::Unknown, |(report, ..)| report) {
+                best = Some((report, endpoint, before));
             }
             // Member-specific calls do not need a leader.
-            if told == LeaderReport::Led || (told == LeaderReport::Leaderless && scope == Scope::Member) {
+            if report == LeaderReport::HasLeader || (report == LeaderReport::Leaderless && scope == Scope::Member) {
                 break;
             }
             before.add(endpoint);
         }
         if let Some((best, ..)) = best {
-            endpoints.iter().for_each(|endpoint| endpoint.alive.leave_for(best));
+            endpoints.iter().for_each(|endpoint| endpoint.liveness.leave_for(best));
         }
         best
     }
@@ -295,17 +300,17 @@ impl Shared {
     pub(super) fn read<'a>(
         &'a self,
         read: HedgedRead<'a>,
-        place: ConnectionSlot,
+        slot: ConnectionSlot,
         mut tried: TriedEndpoints,
     ) -> BoxFuture<'a, ReadOutcome> {
         async move {
-            let endpoint = Arc::clone(&place.connection.endpoint);
+            let endpoint = Arc::clone(&slot.connection.endpoint);
             tried.add(&endpoint);
-            let mut first = std::pin::pin!(self.send(read, place));
+            let mut first = std::pin::pin!(self.send(read, slot));
             let other = tokio::select! {
                 biased;
                 answered = &mut first => return answered,
-                other = self.in_place_of(&endpoint, read, tried) => other,
+                other = self.wait_for_hedge(&endpoint, read, tried) => other,
             };
             self.metrics.retried("silent");
             match future::select(first, self.read(read, other, tried)).await {
@@ -328,21 +333,29 @@ impl Shared {
     }
 
     /// Waits until a read should also be sent to another member, and returns a connection to that member.
-    async fn in_place_of(&self, asked: &Arc<Endpoint>, read: HedgedRead<'_>, tried: TriedEndpoints) -> ConnectionSlot {
-        let (began, mut pause) = (Instant::now(), LOOK);
+    async fn wait_for_hedge(
+        &self,
+        first_endpoint: &Arc<Endpoint>,
+        read: HedgedRead<'_>,
+        tried: TriedEndpoints,
+    ) -> ConnectionSlot {
+        let (began, mut pause) = (Instant::now(), CHECK_INTERVAL);
         loop {
             time::sleep(pause).await;
             let endpoints = Arc::clone(&self.endpoints.load());
-            let (told, other) = futures::join!(told(asked), self.fittest(&endpoints, Scope::Cluster, read.turn, tried));
+            let (report, other) = futures::join!(
+                leader_report(first_endpoint),
+                self.best_member(&endpoints, Scope::Cluster, read.start_index, tried)
+            );
             let is_late = began.elapsed() >= LATE;
-            if let Some((of_other, other, _)) = other
-                && (of_other > told
-                    || (is_late && of_other == LeaderReport::Led && read.is_small() && self.budget.spend()))
-                && let Some(place) = other.place()
+            if let Some((other_report, other, _)) = other
+                && (other_report > report
+                    || (is_late && other_report == LeaderReport::HasLeader && read.is_small() && self.budget.spend()))
+                && let Some(slot) = other.pick_connection()
             {
-                return place;
+                return slot;
             }
-            pause = if is_late { (pause * 2).min(LOOK_MAX) } else { LOOK };
+            pause = if is_late { (pause * 2).min(CHECK_INTERVAL_MAX) } else { CHECK_INTERVAL };
         }
     }
 }

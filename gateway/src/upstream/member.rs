@@ -48,25 +48,25 @@ impl UpstreamMember {
     }
 
     /// Returns the member's report about its leader, which may be a moment old. The member has little time to answer.
-    pub(crate) async fn told(&self) -> LeaderReport {
+    pub(crate) async fn leader_report(&self) -> LeaderReport {
         match &self.0 {
-            MemberRoute::Remote(endpoint) => liveness::told(endpoint).await,
-            MemberRoute::Local(_) => self.ask().await,
+            MemberRoute::Remote(endpoint) => liveness::leader_report(endpoint).await,
+            MemberRoute::Local(_) => self.check_leader().await,
         }
     }
 
     /// Asks the member whether it has a leader, by the smallest call there is. The caller limits the time.
-    pub(super) async fn ask(&self) -> LeaderReport {
+    pub(super) async fn check_leader(&self) -> LeaderReport {
         let call = call_requiring_a_leader(HEALTH_CHECK, Body::full(grpc::encode(&())));
-        let Ok(response) = self.handle(call).await else { return LeaderReport::Nothing };
-        let Ok(Err(trailers)) = response_reader::unary(response).await else { return LeaderReport::Led };
+        let Ok(response) = self.handle(call).await else { return LeaderReport::Unknown };
+        let Ok(Err(trailers)) = response_reader::unary(response).await else { return LeaderReport::HasLeader };
         let status = response_reader::status(&trailers);
         match status.code() {
             _ if status.message() == Error::NoLeader.message() => LeaderReport::Leaderless,
             // This error says nothing about the leader.
-            Code::Unavailable => LeaderReport::Nothing,
+            Code::Unavailable => LeaderReport::Unknown,
             // The member looks for its leader first, so any other error means that it has one.
-            _ => LeaderReport::Led,
+            _ => LeaderReport::HasLeader,
         }
     }
 }
@@ -77,10 +77,10 @@ impl Handler for UpstreamMember {
             MemberRoute::Remote(endpoint) => endpoint,
             MemberRoute::Local(api) => return Ok(api.call(call.request).await.into()),
         };
-        let is_apart = call.method.may_last();
-        let place = if is_apart { endpoint.place_apart(true).ok() } else { endpoint.place() };
+        let is_long_running = call.method.may_last();
+        let slot = if is_long_running { endpoint.reserve_stream(true).ok() } else { endpoint.pick_connection() };
         let is_used = endpoint.rank() < EndpointRank::Ourselves;
-        let ConnectionSlot { connection, permit } = place.filter(|_| is_used).ok_or(CallFailure::Unreachable)?;
+        let ConnectionSlot { connection, permit } = slot.filter(|_| is_used).ok_or(CallFailure::Unreachable)?;
         let (head, body) = call.request.into_parts();
         let upload = Upload::new(call.method, body, usize::MAX >> 1);
         let head = outbound(&head, &endpoint.address, call.deadline);

@@ -37,13 +37,13 @@ const NO_STREAM: &str =
 
 /// Connections to all endpoints of a cluster. Clones share them, and dropping the last clone closes them.
 #[derive(Clone, Debug)]
-pub struct Pool(pub(super) Arc<Shared>);
+pub struct Pool(pub(super) Arc<PoolState>);
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct PoolState {
     pub(super) endpoints: Endpoints,
-    /// Status that a member returned to the gateway's own user. See [`Pool::learn`].
-    learned: ArcSwapOption<StatusResponse>,
+    /// Status that a member returned to the gateway's own user. See [`Pool::set_fallback_status`].
+    fallback_status: ArcSwapOption<StatusResponse>,
     /// Position at which the next call begins its search for an endpoint.
     next: AtomicUsize,
     /// Index of the endpoint that gets member-specific calls. It changes only when that endpoint cannot be reached,
@@ -78,14 +78,14 @@ impl Pool {
         let pool = Arc::new(pool);
         let mut tasks = JoinSet::new();
         let unread = Arc::new(UnreadResponses::default());
-        tasks.spawn(Arc::clone(&unread).look_after());
+        tasks.spawn(Arc::clone(&unread).run());
         let hold = pool.hold;
         let (metrics_of, changed_of) = (metrics.clone(), changed.clone());
         let context =
             EndpointContext { config: pool, connector, via, metrics: metrics_of, unread, changed: changed_of };
-        Pool(Arc::new(Shared {
+        Pool(Arc::new(PoolState {
             endpoints: Endpoints::new(context, addresses),
-            learned: ArcSwapOption::empty(),
+            fallback_status: ArcSwapOption::empty(),
             next: AtomicUsize::new(0),
             chosen: AtomicUsize::new(0),
             changed,
@@ -111,18 +111,18 @@ impl Pool {
     /// Returns the status of each reachable member from its last probe. If there is none, returns the status that the
     /// gateway's own user got.
     pub(crate) fn statuses(&self) -> Vec<Arc<StatusResponse>> {
-        let told = self.told();
-        if told.is_empty() { self.0.learned.load_full().into_iter().collect() } else { told }
+        let probed = self.probed_statuses();
+        if probed.is_empty() { self.0.fallback_status.load_full().into_iter().collect() } else { probed }
     }
 
     /// Returns the status of each reachable member from its last probe.
-    pub(crate) fn told(&self) -> Vec<Arc<StatusResponse>> {
+    pub(crate) fn probed_statuses(&self) -> Vec<Arc<StatusResponse>> {
         self.health().into_iter().filter_map(|(_, health)| health?.status.clone()).collect()
     }
 
     /// Stores the status that a member returned to the gateway's own user.
-    pub(crate) fn learn(&self, status: Option<StatusResponse>) {
-        self.0.learned.store(status.map(Arc::new));
+    pub(crate) fn set_fallback_status(&self, status: Option<StatusResponse>) {
+        self.0.fallback_status.store(status.map(Arc::new));
     }
 
     /// Waits until an endpoint takes calls.
@@ -163,35 +163,35 @@ pub(super) enum NotSent {
     Stream(StreamUnavailable),
 }
 
-impl Shared {
-    /// Selects an endpoint outside `tried` and a connection to it. The search begins at `turn`.
-    pub(super) fn place(
+impl PoolState {
+    /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`.
+    pub(super) fn pick_connection(
         &self,
         method: &Method,
         is_own: bool,
-        turn: usize,
+        start_index: usize,
         mut tried: TriedEndpoints,
     ) -> Result<ConnectionSlot, NotSent> {
         let endpoints = self.endpoints.load();
-        let endpoint = self.choose(&endpoints, method.scope, turn, tried).ok_or(NotSent::Endpoint)?;
+        let endpoint = self.choose(&endpoints, method.scope, start_index, tried).ok_or(NotSent::Endpoint)?;
         if !method.may_last() {
-            return endpoint.place().ok_or(NotSent::Endpoint);
+            return endpoint.pick_connection().ok_or(NotSent::Endpoint);
         }
         let (keeps_alive, rank) = (is_own || method.priority == Priority::Reserved, endpoint.present_rank());
         let mut next = Some(endpoint);
         while let Some(endpoint) = next.filter(|endpoint| endpoint.present_rank() == rank) {
-            match endpoint.place_apart(keeps_alive) {
-                Ok(place) => return Ok(place),
-                Err(StreamUnavailable::Left) if method.scope == Scope::Cluster => tried.add(endpoint),
+            match endpoint.reserve_stream(keeps_alive) {
+                Ok(slot) => return Ok(slot),
+                Err(StreamUnavailable::Exhausted) if method.scope == Scope::Cluster => tried.add(endpoint),
                 Err(reason) => return Err(NotSent::Stream(reason)),
             }
-            next = self.choose(&endpoints, method.scope, turn, tried);
+            next = self.choose(&endpoints, method.scope, start_index, tried);
         }
-        Err(NotSent::Stream(StreamUnavailable::Left))
+        Err(NotSent::Stream(StreamUnavailable::Exhausted))
     }
 
     /// Returns the position at which the next call begins its search.
-    pub(super) fn turn(&self) -> usize {
+    pub(super) fn next_start_index(&self) -> usize {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -200,10 +200,10 @@ impl Shared {
         &self,
         endpoints: &'e [Arc<Endpoint>],
         scope: Scope,
-        turn: usize,
+        start_index: usize,
         tried: TriedEndpoints,
     ) -> Option<&'e Arc<Endpoint>> {
-        let endpoint = self.candidate(endpoints, scope, turn, tried)?;
+        let endpoint = self.candidate(endpoints, scope, start_index, tried)?;
         if scope == Scope::Member && endpoint.index != self.chosen.load(Ordering::Relaxed) {
             tracing::info!(endpoint = %endpoint.address, "member-specific calls now go to a different endpoint");
             self.chosen.store(endpoint.index, Ordering::Relaxed);
@@ -211,16 +211,16 @@ impl Shared {
         Some(endpoint)
     }
 
-    /// Returns the endpoint that [`Shared::choose`] would choose, and changes nothing.
+    /// Returns the endpoint that [`PoolState::choose`] would choose, and changes nothing.
     pub(super) fn candidate<'e>(
         &self,
         endpoints: &'e [Arc<Endpoint>],
         scope: Scope,
-        turn: usize,
+        start_index: usize,
         tried: TriedEndpoints,
     ) -> Option<&'e Arc<Endpoint>> {
         let start = match scope {
-            Scope::Cluster => turn,
+            Scope::Cluster => start_index,
             Scope::Member => {
                 let chosen = self.chosen.load(Ordering::Relaxed);
                 endpoints.iter().position(|endpoint| endpoint.index == chosen).unwrap_or(0)
@@ -232,7 +232,7 @@ impl Shared {
             !tried.has(endpoint) && endpoint.rank() < EndpointRank::Ourselves && endpoint.is_connected()
         });
         match scope {
-            // Takes the best rank. Among equals, `min_by_key` returns the first one from `turn` on.
+            // Takes the best rank. Among equals, `min_by_key` returns the first one from `start_index` on.
             Scope::Cluster => usable.min_by_key(|endpoint| endpoint.present_rank()),
             Scope::Member => usable.next(),
         }
@@ -247,7 +247,8 @@ impl Shared {
         }
         // Clients retry after `Unreachable`. If no retry can help, they get the cause instead.
         let is_permanent = |endpoint: &Arc<Endpoint>| {
-            !endpoint.is_connected() && endpoint.trouble().is_some_and(|trouble| trouble.is_permanent())
+            !endpoint.is_connected()
+                && endpoint.connect_error().is_some_and(|connect_error| connect_error.is_permanent())
         };
         match self.fault().filter(|_| self.endpoints.load().iter().all(is_permanent)) {
             Some(fault) => {

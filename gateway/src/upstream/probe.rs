@@ -47,7 +47,7 @@ const READ_MAX: Duration = Duration::from_secs(1);
 /// Returns the health that the endpoint reports, or [`EndpointRank::Doubtful`] if it reports none. The caller limits
 /// the time.
 pub(super) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointHealth {
-    let serving = match ask::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest {}, via).await {
+    let serving = match call_unary::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest {}, via).await {
         Ok(response) => response.status == SERVING,
         Err(status) if is_loop(&status) => return EndpointHealth::of(EndpointRank::Ourselves),
         // Not every etcd-compatible server has the service.
@@ -56,7 +56,7 @@ pub(super) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
     if !serving {
         return EndpointHealth::of(EndpointRank::Doubtful);
     }
-    match ask::<StatusResponse>(connection, STATUS, &StatusRequest {}, via).await {
+    match call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via).await {
         Ok(status) => {
             let rank = match (status.is_learner, status.leader) {
                 (true, _) => EndpointRank::Doubtful,
@@ -80,14 +80,14 @@ pub(super) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
 /// leader or is a learner.
 async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointRank {
     let read = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
-    let Ok(answered) = time::timeout(READ_MAX, ask::<RangeResponse>(connection, RANGE, &read, via)).await else {
+    let Ok(answered) = time::timeout(READ_MAX, call_unary::<RangeResponse>(connection, RANGE, &read, via)).await else {
         return EndpointRank::Leaderless;
     };
     let refused = answered.err();
-    let says = |error: Error| refused.as_ref().is_some_and(|status| status.message() == error.message());
-    if says(Error::NoLeader) {
+    let is_error = |error: Error| refused.as_ref().is_some_and(|status| status.message() == error.message());
+    if is_error(Error::NoLeader) {
         EndpointRank::Leaderless
-    } else if says(Error::NotSupportedForLearner) {
+    } else if is_error(Error::NotSupportedForLearner) {
         EndpointRank::Doubtful
     } else {
         EndpointRank::Good
@@ -98,7 +98,7 @@ fn is_loop(status: &Status) -> bool {
     status.message() == LOOP
 }
 
-async fn ask<M: Message + Default>(
+async fn call_unary<M: Message + Default>(
     connection: &Arc<Connection>,
     path: &'static str,
     message: &impl Message,

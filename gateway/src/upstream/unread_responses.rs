@@ -18,22 +18,22 @@ use tokio::time::Instant;
 use super::connection::STREAM_WINDOW;
 
 /// How often the gateway looks for unread responses.
-const LOOK: Duration = Duration::from_millis(500);
-/// How long a client may leave a response unread while the upstream has to wait. Together with two intervals of `LOOK`,
-/// this is shorter than a member of ours waits.
-const PATIENCE: Duration = Duration::from_secs(8);
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a client may leave a response unread while the upstream has to wait. Together with two intervals of
+/// `SCAN_INTERVAL`, this is shorter than a member of ours waits.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(8);
 /// A window counts as full from this size on, because the upstream sends whole frames.
 const FULL: usize = STREAM_WINDOW as usize / 4 * 3;
-/// Maximum size of all unread responses together. Responses that have been unread for less than [`BRIEFLY`] may exceed
-/// it.
+/// Maximum size of all unread responses together. Responses that have been unread for less than [`GRACE_PERIOD`] may
+/// exceed it.
 const UNREAD_MAX: usize = 128 << 20;
 /// A client that leaves a response unread for no longer than this counts as reading.
-const BRIEFLY: Duration = Duration::from_secs(1);
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The responses of a pool that are still being read.
 #[derive(Debug, Default)]
 pub(super) struct UnreadResponses {
-    answers: Mutex<Vec<Weak<UnreadResponse>>>,
+    responses: Mutex<Vec<Weak<UnreadResponse>>>,
 }
 
 /// One response that is still being read; `None` once it was given up.
@@ -44,39 +44,41 @@ pub(super) struct UnreadResponse(Mutex<Option<UnreadStream>>);
 struct UnreadStream {
     receiving: IncomingBody,
     /// When a check first found data that the client has not asked for since.
-    lies_since: Option<Instant>,
+    unread_since: Option<Instant>,
 }
 
 impl UnreadResponses {
     /// Checks the responses regularly and never returns.
-    pub(super) async fn look_after(self: Arc<UnreadResponses>) {
+    pub(super) async fn run(self: Arc<UnreadResponses>) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             self.give_up(UNREAD_MAX);
         }
     }
 
     pub(super) fn add(&self, receiving: IncomingBody) -> Arc<UnreadResponse> {
-        let answer = Arc::new(UnreadResponse(Mutex::new(Some(UnreadStream { receiving, lies_since: None }))));
-        self.answers.lock().push(Arc::downgrade(&answer));
-        answer
+        let response = Arc::new(UnreadResponse(Mutex::new(Some(UnreadStream { receiving, unread_since: None }))));
+        self.responses.lock().push(Arc::downgrade(&response));
+        response
     }
 
     fn give_up(&self, unread_max: usize) {
-        let answers: Vec<_> = {
-            let mut answers = self.answers.lock();
-            answers.retain(|answer| answer.strong_count() > 0);
-            answers.iter().filter_map(Weak::upgrade).collect()
+        let responses: Vec<_> = {
+            let mut responses = self.responses.lock();
+            responses.retain(|response| response.strong_count() > 0);
+            responses.iter().filter_map(Weak::upgrade).collect()
         };
         let now = Instant::now();
-        let mut lying: Vec<_> =
-            answers.iter().filter_map(|answer| answer.unread(now).map(|unread_data| (unread_data, answer))).collect();
-        lying.sort_by_key(|(unread_data, _)| unread_data.since);
-        let mut total: usize = lying.iter().map(|(unread_data, _)| unread_data.len).sum();
-        for (UnreadData { since, len, blocks }, answer) in lying {
-            if blocks && now - since > PATIENCE || total > unread_max && now - since > BRIEFLY {
+        let mut unread: Vec<_> = responses
+            .iter()
+            .filter_map(|response| response.unread(now).map(|unread_data| (unread_data, response)))
+            .collect();
+        unread.sort_by_key(|(unread_data, _)| unread_data.since);
+        let mut total: usize = unread.iter().map(|(unread_data, _)| unread_data.len).sum();
+        for (UnreadData { since, len, blocks }, response) in unread {
+            if blocks && now - since > UNREAD_TIMEOUT || total > unread_max && now - since > GRACE_PERIOD {
                 total -= len;
-                answer.give_up(since);
+                response.give_up(since);
             }
         }
     }
@@ -94,16 +96,16 @@ impl UnreadResponse {
     /// Returns the data that has arrived and that the client has not asked for.
     fn unread(&self, now: Instant) -> Option<UnreadData> {
         let mut stream = self.0.lock();
-        let UnreadStream { receiving, lies_since } = stream.as_mut()?;
+        let UnreadStream { receiving, unread_since } = stream.as_mut()?;
         let len = receiving.unread();
         let unread_data =
-            || UnreadData { since: *lies_since.get_or_insert(now), len, blocks: receiving.window_used() >= FULL };
+            || UnreadData { since: *unread_since.get_or_insert(now), len, blocks: receiving.window_used() >= FULL };
         (len > 0).then(unread_data)
     }
 
     /// Drops the response and resets its stream, unless the client has read from it meanwhile.
     fn give_up(&self, since: Instant) {
-        self.0.lock().take_if(|stream| stream.lies_since == Some(since));
+        self.0.lock().take_if(|stream| stream.unread_since == Some(since));
     }
 
     /// Returns whether the response has ended and was read completely.
@@ -112,10 +114,10 @@ impl UnreadResponse {
     }
 
     /// Reads from the response with `more`; `None` if the response was given up.
-    pub(super) fn ask<T>(&self, more: impl FnOnce(&mut IncomingBody) -> T) -> Option<T> {
+    pub(super) fn read_with<T>(&self, more: impl FnOnce(&mut IncomingBody) -> T) -> Option<T> {
         let mut stream = self.0.lock();
         let stream = stream.as_mut()?;
-        stream.lies_since = None;
+        stream.unread_since = None;
         Some(more(&mut stream.receiving))
     }
 }
@@ -130,7 +132,7 @@ mod tests {
     use super::*;
 
     /// Returns responses of which nothing was read. Each has the delay and the length that `come` lists.
-    async fn answers(unread: &UnreadResponses, come: &[(Duration, usize)]) -> Vec<Arc<UnreadResponse>> {
+    async fn responses(unread: &UnreadResponses, come: &[(Duration, usize)]) -> Vec<Arc<UnreadResponse>> {
         let (ours, theirs) = tokio::io::duplex(1 << 20);
         let mut left = std::collections::VecDeque::from(come.to_vec());
         tokio::spawn(async move {
@@ -156,31 +158,31 @@ mod tests {
         };
         let (sender, connection) = forebay_http2::client::connect(ours, &settings);
         tokio::spawn(connection);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for _ in come {
             let request = http::Request::get("http://upstream/").body(Upload::whole(Bytes::new())).unwrap();
-            answers.push(unread.add(sender.send(request).unwrap().await.unwrap().into_body()));
+            responses.push(unread.add(sender.send(request).unwrap().await.unwrap().into_body()));
         }
         // Afterwards, all responses without a delay have arrived.
         tokio::time::sleep(Duration::from_millis(1)).await;
-        answers
+        responses
     }
 
     async fn look_for(unread: &UnreadResponses, time: Duration, unread_max: usize) {
         let until = Instant::now() + time;
         while Instant::now() < until {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             unread.give_up(unread_max);
         }
     }
 
-    fn read_a_frame(answer: &UnreadResponse) -> usize {
-        let frame = answer.ask(|receiving| receiving.frame().now_or_never()).flatten().flatten();
+    fn read_a_frame(response: &UnreadResponse) -> usize {
+        let frame = response.read_with(|receiving| receiving.frame().now_or_never()).flatten().flatten();
         frame.expect("it lies here").unwrap().into_data().unwrap().len()
     }
 
-    fn are_given_up(answers: &[Arc<UnreadResponse>]) -> Vec<bool> {
-        answers.iter().map(|answer| answer.0.lock().is_none()).collect()
+    fn are_given_up(responses: &[Arc<UnreadResponse>]) -> Vec<bool> {
+        responses.iter().map(|response| response.0.lock().is_none()).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -188,58 +190,62 @@ mod tests {
         let (unread, window) = (UnreadResponses::default(), STREAM_WINDOW as usize);
         let at_once = |len| (Duration::ZERO, len);
         let lens = [window, window / 2, window, window];
-        let answers = answers(&unread, &lens.map(at_once)).await;
+        let responses = responses(&unread, &lens.map(at_once)).await;
         // Reading a few frames does not yet open the window again.
-        let read: usize = (0..5).map(|_| read_a_frame(&answers[3])).sum();
+        let read: usize = (0..5).map(|_| read_a_frame(&responses[3])).sum();
         assert!((50_000..100_000).contains(&read));
-        look_for(&unread, PATIENCE - Duration::from_secs(1), usize::MAX).await;
-        let lens: Vec<_> = answers.iter().map(|answer| answer.unread(Instant::now()).unwrap().len).collect();
+        look_for(&unread, UNREAD_TIMEOUT - Duration::from_secs(1), usize::MAX).await;
+        let lens: Vec<_> = responses.iter().map(|response| response.unread(Instant::now()).unwrap().len).collect();
         assert_eq!(lens, [window, window / 2, window, window - read]);
-        assert!(answers[2].ask(|_| ()).is_some());
+        assert!(responses[2].read_with(|_| ()).is_some());
         look_for(&unread, Duration::from_secs(2), usize::MAX).await;
-        assert_eq!(are_given_up(&answers), [true, false, false, true], "the second blocks nothing, the third is read");
-        assert!(answers[0].ask(|_| ()).is_none() && !answers[0].is_over());
+        assert_eq!(
+            are_given_up(&responses),
+            [true, false, false, true],
+            "the second blocks nothing, the third is read"
+        );
+        assert!(responses[0].read_with(|_| ()).is_none() && !responses[0].is_over());
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_comes_after_a_long_silence_has_its_time() {
-        let (unread, window, silence) = (UnreadResponses::default(), STREAM_WINDOW as usize, 10 * PATIENCE);
-        let answers = answers(&unread, &[(silence, window), (silence, window)]).await;
+        let (unread, window, silence) = (UnreadResponses::default(), STREAM_WINDOW as usize, 10 * UNREAD_TIMEOUT);
+        let responses = responses(&unread, &[(silence, window), (silence, window)]).await;
         look_for(&unread, silence, 0).await;
-        assert_eq!(answers[0].unread(Instant::now()).unwrap().len, window, "it has come between two looks");
+        assert_eq!(responses[0].unread(Instant::now()).unwrap().len, window, "it has come between two looks");
         unread.give_up(0);
-        assert_eq!(are_given_up(&answers), [false, false]);
-        answers[1].ask(|_| ());
-        look_for(&unread, BRIEFLY + LOOK, 0).await;
-        assert_eq!(are_given_up(&answers), [true, false]);
+        assert_eq!(are_given_up(&responses), [false, false]);
+        responses[1].read_with(|_| ());
+        look_for(&unread, GRACE_PERIOD + SCAN_INTERVAL, 0).await;
+        assert_eq!(are_given_up(&responses), [true, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn of_too_much_what_has_lain_longest_is_given_up() {
         let (unread, len) = (UnreadResponses::default(), 10_000);
-        let answers = answers(&unread, &[(Duration::ZERO, len); 4]).await;
-        look_for(&unread, 2 * BRIEFLY, usize::MAX).await;
-        for later in [&answers[0], &answers[2]] {
-            later.ask(|_| ());
+        let responses = responses(&unread, &[(Duration::ZERO, len); 4]).await;
+        look_for(&unread, 2 * GRACE_PERIOD, usize::MAX).await;
+        for later in [&responses[0], &responses[2]] {
+            later.read_with(|_| ());
             unread.give_up(usize::MAX);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         // A client that read a moment ago counts as reading, however much data is unread.
         unread.give_up(len / 2);
-        assert_eq!(are_given_up(&answers), [false, true, false, true]);
-        tokio::time::sleep(2 * BRIEFLY).await;
+        assert_eq!(are_given_up(&responses), [false, true, false, true]);
+        tokio::time::sleep(2 * GRACE_PERIOD).await;
         unread.give_up(len);
-        assert_eq!(are_given_up(&answers), [true, true, false, true]);
+        assert_eq!(are_given_up(&responses), [true, true, false, true]);
         // Responses that their clients dropped are not checked any more.
-        drop(answers);
+        drop(responses);
         unread.give_up(0);
-        assert!(unread.answers.lock().is_empty());
+        assert!(unread.responses.lock().is_empty());
     }
 
     #[tokio::test]
     async fn what_is_asked_for_while_it_is_looked_at_is_in_no_bodys_way() {
         let unread = UnreadResponses::default();
-        let answers = answers(&unread, &[(Duration::ZERO, 1); 500]).await;
+        let responses = responses(&unread, &[(Duration::ZERO, 1); 500]).await;
         std::thread::scope(|scope| {
             let looking = scope.spawn(|| {
                 let until = Instant::now() + Duration::from_secs(1);
@@ -248,10 +254,10 @@ mod tests {
                 }
             });
             while !looking.is_finished() {
-                answers[rand::random_range(0..answers.len())].ask(|_| ());
+                responses[rand::random_range(0..responses.len())].read_with(|_| ());
             }
             looking.join().expect("it does not depend on what is asked meanwhile");
         });
-        assert!(are_given_up(&answers).iter().all(|is| !is));
+        assert!(are_given_up(&responses).iter().all(|is| !is));
     }
 }

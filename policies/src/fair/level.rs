@@ -33,7 +33,7 @@ pub(super) struct Level {
     /// Seats in use that were assigned by the scheduler.
     pub in_use: u32,
     /// Seats in use without the scheduler, see [`Scheduler::room`](super::Scheduler::room).
-    pub beside: u32,
+    pub unscheduled: u32,
     /// The level's share of the seats while all levels are busy.
     pub nominal: u32,
     /// Seats that other levels may not use, even while they are idle.
@@ -62,7 +62,7 @@ impl Level {
             active: Vec::new(),
             waiting: 0,
             in_use: 0,
-            beside: 0,
+            unscheduled: 0,
             nominal: 0,
             kept: 0,
             clock: 0,
@@ -120,7 +120,7 @@ impl Level {
 
     /// All seats in use.
     pub fn taken(&self) -> u32 {
-        self.in_use + self.beside
+        self.in_use + self.unscheduled
     }
 
     /// Returns true if requests of the queue are running.
@@ -190,13 +190,13 @@ impl Level {
     }
 
     /// Ends a request of the queue, and replaces the charge by the actual work.
-    pub fn settle(&mut self, at: u32, seats: u32, charged: u64, lasted: Duration) {
-        let lasted = u64::try_from(lasted.as_nanos()).unwrap_or(u64::MAX);
+    pub fn settle(&mut self, at: u32, seats: u32, charged: u64, duration: Duration) {
+        let duration = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let queue = &mut self.queues[at as usize];
-        queue.start = queue.start.saturating_sub(charged).saturating_add(lasted.saturating_mul(u64::from(seats)));
+        queue.start = queue.start.saturating_sub(charged).saturating_add(duration.saturating_mul(u64::from(seats)));
         queue.running -= seats;
         self.in_use -= seats;
-        self.estimate = self.estimate - self.estimate / 16 + lasted / 16;
+        self.estimate = self.estimate - self.estimate / 16 + duration / 16;
     }
 
     /// Compares levels by the part of their share that is in use.

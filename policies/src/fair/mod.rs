@@ -39,7 +39,7 @@ pub struct Entry {
     /// The number of seats, at least 1.
     pub seats: u32,
     /// Maximum waiting time. The level may have a lower one.
-    pub patience: Duration,
+    pub wait_max: Duration,
 }
 
 /// The immediate result for a request.
@@ -79,15 +79,15 @@ pub struct Scheduler {
     /// The levels of the policy, and levels of an earlier policy that still have requests.
     levels: Vec<Level>,
     /// For each level of the policy, its index in `levels`.
-    places: Vec<usize>,
-    requests: Vec<Slot>,
+    level_indices: Vec<usize>,
+    requests: Vec<RequestSlot>,
     free: Vec<u32>,
     /// The number of seats that the levels share, at least 1.
     limit: u32,
     /// Number of seats in use, without exempt requests. It may exceed the limit after the limit was lowered.
     in_use: u32,
     /// Seats of all levels that are used without [`Scheduler::enqueue`], see [`Scheduler::room`].
-    beside: u32,
+    unscheduled: u32,
     /// The deadlines of waiting requests. It also contains tickets that are no longer valid. They are skipped.
     deadlines: BinaryHeap<Reverse<(Instant, Ticket)>>,
     /// Number of waiting requests.
@@ -97,13 +97,13 @@ pub struct Scheduler {
 }
 
 #[derive(Debug)]
-struct Slot {
+struct RequestSlot {
     generation: u32,
-    state: State,
+    state: RequestState,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum RequestState {
     Free,
     Waiting { level: u16, queue: u32 },
     Running { level: u16, queue: u32, seats: u32, charged: u64, since: Instant },
@@ -131,12 +131,12 @@ impl Scheduler {
     pub fn new(levels: &[policy::Level], limit: u32) -> Scheduler {
         let mut scheduler = Scheduler {
             levels: Vec::new(),
-            places: Vec::new(),
+            level_indices: Vec::new(),
             requests: Vec::new(),
             free: Vec::new(),
             limit: limit.max(1),
             in_use: 0,
-            beside: 0,
+            unscheduled: 0,
             deadlines: BinaryHeap::new(),
             waiting: 0,
             evicted: Vec::new(),
@@ -148,33 +148,34 @@ impl Scheduler {
     /// Changes to the levels of another policy. Requests stay in the level of the same name. A level that is gone
     /// serves its waiting requests, but accepts no new ones. Call [`Scheduler::poll`] afterwards.
     pub fn reconfigure(&mut self, levels: &[policy::Level]) {
-        self.beside = 0;
+        self.unscheduled = 0;
         for level in &mut self.levels {
-            level.beside = 0;
+            level.unscheduled = 0;
             if levels.iter().all(|spec| spec.name != level.name) {
                 level.retire();
             }
         }
-        let mut places: Vec<usize> = Vec::new();
+        let mut level_indices: Vec<usize> = Vec::new();
         for spec in levels {
             let same = self.levels.iter().position(|level| level.name == spec.name);
-            let empty = || (0..self.levels.len()).find(|at| self.levels[*at].is_retired() && !places.contains(at));
+            let empty =
+                || (0..self.levels.len()).find(|at| self.levels[*at].is_retired() && !level_indices.contains(at));
             match same.or_else(empty) {
                 Some(at) if same.is_some() => {
                     self.levels[at].reconfigure(spec);
-                    places.push(at);
+                    level_indices.push(at);
                 }
                 Some(at) => {
                     self.levels[at] = Level::new(spec);
-                    places.push(at);
+                    level_indices.push(at);
                 }
                 None => {
                     self.levels.push(Level::new(spec));
-                    places.push(self.levels.len() - 1);
+                    level_indices.push(self.levels.len() - 1);
                 }
             }
         }
-        self.places = places;
+        self.level_indices = level_indices;
         self.set_limit(self.limit);
     }
 
@@ -190,9 +191,9 @@ impl Scheduler {
 
     /// Requests seats. If the request has to wait, call [`Scheduler::poll`] afterwards.
     pub fn enqueue(&mut self, now: Instant, entry: Entry) -> Enqueued {
-        let at = self.places[entry.level.0];
+        let at = self.level_indices[entry.level.0];
         if self.levels[at].exempt {
-            return Enqueued::Admitted(self.issue(State::Exempt));
+            return Enqueued::Admitted(self.issue(RequestState::Exempt));
         }
         let seats = entry.seats.max(1);
         let queue = self.levels[at].choose(entry.flow);
@@ -202,7 +203,7 @@ impl Scheduler {
             let running = self.start(at, queue, seats, now);
             return Enqueued::Admitted(self.issue(running));
         }
-        let deadline = now + entry.patience.min(self.levels[at].max_wait);
+        let deadline = now + entry.wait_max.min(self.levels[at].max_wait);
         if deadline == now {
             return Enqueued::Rejected(Rejected::TimedOut);
         }
@@ -212,7 +213,7 @@ impl Scheduler {
             self.release(evicted.ticket);
             self.evicted.push(evicted.ticket);
         }
-        let ticket = self.issue(State::Waiting { level: at as u16, queue });
+        let ticket = self.issue(RequestState::Waiting { level: at as u16, queue });
         self.levels[at].push(queue, QueuedRequest { ticket, since: now, seats });
         self.deadlines.push(Reverse((deadline, ticket)));
         self.waiting += 1;
@@ -224,10 +225,10 @@ impl Scheduler {
     /// seats may be free. The ticket of a refused request needs no call.
     pub fn finish(&mut self, now: Instant, ticket: Ticket) {
         match self.state(ticket) {
-            None | Some(State::Free) => return,
-            Some(State::Exempt) => {}
-            Some(State::Waiting { level, queue }) => self.leave(level, queue, ticket),
-            Some(State::Running { level, queue, seats, charged, since }) => {
+            None | Some(RequestState::Free) => return,
+            Some(RequestState::Exempt) => {}
+            Some(RequestState::Waiting { level, queue }) => self.leave(level, queue, ticket),
+            Some(RequestState::Running { level, queue, seats, charged, since }) => {
                 self.levels[usize::from(level)].settle(queue, seats, charged, now.saturating_duration_since(since));
                 self.in_use -= seats;
             }
@@ -244,11 +245,11 @@ impl Scheduler {
         woken.extend(self.evicted.drain(..).map(|ticket| WakeOutcome::Rejected(ticket, Rejected::Overloaded)));
         while let Some(&Reverse((deadline, ticket))) = self.deadlines.peek() {
             let waiting = self.state(ticket);
-            if deadline > now && matches!(waiting, Some(State::Waiting { .. })) {
+            if deadline > now && matches!(waiting, Some(RequestState::Waiting { .. })) {
                 break;
             }
             self.deadlines.pop();
-            if let Some(State::Waiting { level, queue }) = waiting {
+            if let Some(RequestState::Waiting { level, queue }) = waiting {
                 self.leave(level, queue, ticket);
                 self.release(ticket);
                 woken.push(WakeOutcome::Rejected(ticket, Rejected::TimedOut));
@@ -276,7 +277,7 @@ impl Scheduler {
     /// The time at which [`Scheduler::poll`] must be called even if nothing else happens.
     pub fn poll_at(&mut self) -> Option<Instant> {
         while let Some(&Reverse((deadline, ticket))) = self.deadlines.peek() {
-            if matches!(self.state(ticket), Some(State::Waiting { .. })) {
+            if matches!(self.state(ticket), Some(RequestState::Waiting { .. })) {
                 return Some(deadline);
             }
             self.deadlines.pop();
@@ -286,15 +287,15 @@ impl Scheduler {
 
     /// The number of seats, and how many of them are in use.
     pub fn seats(&self) -> (u32, u32) {
-        (self.limit, self.in_use + self.beside)
+        (self.limit, self.in_use + self.unscheduled)
     }
 
     /// Sets the number of seats that a level uses without [`Scheduler::enqueue`]. Call it before [`Scheduler::enqueue`]
     /// and [`Scheduler::poll`].
-    pub fn set_beside(&mut self, level: LevelId, seats: u32) {
-        let level = &mut self.levels[self.places[level.0]];
-        self.beside = self.beside - level.beside + seats;
-        level.beside = seats;
+    pub fn set_unscheduled_seats(&mut self, level: LevelId, seats: u32) {
+        let level = &mut self.levels[self.level_indices[level.0]];
+        self.unscheduled = self.unscheduled - level.unscheduled + seats;
+        level.unscheduled = seats;
     }
 
     /// The number of seats that may be used without [`Scheduler::enqueue`]. Then the order does not matter, because no
@@ -307,7 +308,7 @@ impl Scheduler {
 
     /// The current use of a level.
     pub fn occupancy(&self, level: LevelId) -> Occupancy {
-        let level = &self.levels[self.places[level.0]];
+        let level = &self.levels[self.level_indices[level.0]];
         Occupancy {
             seats: level.taken(),
             nominal: level.nominal,
@@ -346,16 +347,16 @@ impl Scheduler {
         // A queue with running requests leaves the last seats to other queues. So a new flow does not have to wait
         // until a seat is returned.
         let spare = if self.levels[at].runs(queue) { self.limit / SPARE_PART } else { 0 };
-        let taken = self.in_use.saturating_add(self.beside);
+        let taken = self.in_use.saturating_add(self.unscheduled);
         let wanted = taken.saturating_add(kept).saturating_add(spare).saturating_add(seats);
         let has_room = taken == 0 || wanted <= self.limit;
         has_room && self.levels[at].may_take(seats)
     }
 
-    fn start(&mut self, at: usize, queue: u32, seats: u32, now: Instant) -> State {
+    fn start(&mut self, at: usize, queue: u32, seats: u32, now: Instant) -> RequestState {
         self.in_use += seats;
         let charged = self.levels[at].start(queue, seats);
-        State::Running { level: at as u16, queue, seats, charged, since: now }
+        RequestState::Running { level: at as u16, queue, seats, charged, since: now }
     }
 
     /// Removes a request from its queue.
@@ -364,9 +365,9 @@ impl Scheduler {
         self.waiting -= 1;
     }
 
-    fn issue(&mut self, state: State) -> Ticket {
+    fn issue(&mut self, state: RequestState) -> Ticket {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.requests.push(Slot { generation: 0, state: State::Free });
+            self.requests.push(RequestSlot { generation: 0, state: RequestState::Free });
             self.requests.len() as u32 - 1
         });
         let entry = &mut self.requests[slot as usize];
@@ -377,11 +378,11 @@ impl Scheduler {
     fn release(&mut self, ticket: Ticket) {
         let entry = &mut self.requests[ticket.slot as usize];
         entry.generation = entry.generation.wrapping_add(1);
-        entry.state = State::Free;
+        entry.state = RequestState::Free;
         self.free.push(ticket.slot);
     }
 
-    fn state(&self, ticket: Ticket) -> Option<State> {
+    fn state(&self, ticket: Ticket) -> Option<RequestState> {
         let entry = self.requests.get(ticket.slot as usize)?;
         (entry.generation == ticket.generation).then_some(entry.state)
     }
@@ -390,7 +391,7 @@ impl Scheduler {
     fn forget_old_deadlines(&mut self) {
         if self.deadlines.len() > 2 * self.waiting + 1024 {
             let mut deadlines = std::mem::take(&mut self.deadlines);
-            deadlines.retain(|Reverse((_, ticket))| matches!(self.state(*ticket), Some(State::Waiting { .. })));
+            deadlines.retain(|Reverse((_, ticket))| matches!(self.state(*ticket), Some(RequestState::Waiting { .. })));
             self.deadlines = deadlines;
         }
     }

@@ -21,13 +21,13 @@ pub(super) fn hand(flow: u64, queues: u32, hand_size: u32) -> impl Iterator<Item
         rest = digit as u64;
         // Convert the position among the remaining cards to the position in the deck. `dealt` is sorted.
         let dealt = &mut dealt[..=at as usize];
-        let mut place = 0;
-        while place + 1 < dealt.len() && dealt[place] <= card {
+        let mut position = 0;
+        while position + 1 < dealt.len() && dealt[position] <= card {
             card += 1;
-            place += 1;
+            position += 1;
         }
         let mut moved = card;
-        dealt[place..].iter_mut().for_each(|next| std::mem::swap(next, &mut moved));
+        dealt[position..].iter_mut().for_each(|next| std::mem::swap(next, &mut moved));
         card
     })
 }

@@ -14,7 +14,7 @@ fn level(name: &str, shares: u32) -> policy::Level {
 }
 
 fn entry(level: usize, flow: u64, seats: u32) -> Entry {
-    Entry { level: LevelId(level), flow, seats, patience: Duration::from_secs(2) }
+    Entry { level: LevelId(level), flow, seats, wait_max: Duration::from_secs(2) }
 }
 
 /// Enqueues a request that must be admitted at once.
@@ -58,15 +58,15 @@ fn what_finds_a_seat_is_admitted_and_what_does_not_waits_for_one() {
 fn a_wait_ends_with_the_patience_of_its_caller_or_of_its_level() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 1));
     let running = admit(&mut scheduler, now, entry(0, 1, 1));
-    let long = queue(&mut scheduler, now, Entry { patience: Duration::from_secs(60), ..entry(0, 1, 1) });
-    let short = queue(&mut scheduler, now, Entry { patience: 30 * MS, ..entry(0, 1, 1) });
+    let long = queue(&mut scheduler, now, Entry { wait_max: Duration::from_secs(60), ..entry(0, 1, 1) });
+    let short = queue(&mut scheduler, now, Entry { wait_max: 30 * MS, ..entry(0, 1, 1) });
     assert_eq!(scheduler.poll_at(), Some(now + 30 * MS));
     assert_eq!(poll(&mut scheduler, now + 29 * MS), []);
     assert_eq!(poll(&mut scheduler, now + 30 * MS), [WakeOutcome::Rejected(short, Rejected::TimedOut)]);
     assert_eq!(scheduler.poll_at(), Some(now + 2_000 * MS));
     assert_eq!(poll(&mut scheduler, now + 2_000 * MS), [WakeOutcome::Rejected(long, Rejected::TimedOut)]);
     assert_eq!(scheduler.poll_at(), None);
-    let impatient = scheduler.enqueue(now, Entry { patience: Duration::ZERO, ..entry(0, 1, 1) });
+    let impatient = scheduler.enqueue(now, Entry { wait_max: Duration::ZERO, ..entry(0, 1, 1) });
     assert_eq!(impatient, Enqueued::Rejected(Rejected::TimedOut));
     scheduler.finish(now + 2_000 * MS, running);
     assert_eq!(scheduler.seats(), (1, 0));
@@ -337,14 +337,14 @@ fn nothing_is_lost_or_told_twice() {
                 0..5 => {
                     let level = random.random_range(0..3);
                     let seats = random.random_range(1..12);
-                    let patience = Duration::from_millis(random.random_range(1..300));
+                    let wait_max = Duration::from_millis(random.random_range(1..300));
                     let counted = if level == 2 { 0 } else { seats };
-                    match scheduler.enqueue(now, Entry { patience, ..entry(level, random.random(), seats) }) {
+                    match scheduler.enqueue(now, Entry { wait_max, ..entry(level, random.random(), seats) }) {
                         Enqueued::Admitted(ticket) => {
                             running.insert(ticket, counted);
                         }
                         Enqueued::Queued(ticket) => {
-                            waiting.insert(ticket, now + patience);
+                            waiting.insert(ticket, now + wait_max);
                             seats_of.insert(ticket, counted);
                         }
                         Enqueued::Rejected(_) => {}

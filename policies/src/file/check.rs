@@ -23,8 +23,8 @@ impl Finding {
     /// Finds the position in the text of the document.
     pub fn locate(self, text: &str) -> Problem {
         // A missing key has no position, so use the position of its parent.
-        let place = (0..=self.path.len()).rev().find_map(|end| locate(text, &self.path[..end]));
-        let (line, column) = place.unwrap_or((0, 0));
+        let position = (0..=self.path.len()).rev().find_map(|end| locate(text, &self.path[..end]));
+        let (line, column) = position.unwrap_or((0, 0));
         Problem { line, column, path: write_path(&self.path), text: self.text, hint: self.hint }
     }
 }
@@ -55,13 +55,13 @@ impl CheckPosition {
 }
 
 impl Findings {
-    fn error(&mut self, place: &CheckPosition, text: impl Into<String>) -> &mut Finding {
-        self.errors.push(Finding { path: place.0.clone(), text: text.into(), hint: None });
+    fn error(&mut self, position: &CheckPosition, text: impl Into<String>) -> &mut Finding {
+        self.errors.push(Finding { path: position.0.clone(), text: text.into(), hint: None });
         self.errors.last_mut().expect("invariant: a finding was just pushed")
     }
 
-    fn warn(&mut self, place: &CheckPosition, text: impl Into<String>) -> &mut Finding {
-        self.warnings.push(Finding { path: place.0.clone(), text: text.into(), hint: None });
+    fn warn(&mut self, position: &CheckPosition, text: impl Into<String>) -> &mut Finding {
+        self.warnings.push(Finding { path: position.0.clone(), text: text.into(), hint: None });
         self.warnings.last_mut().expect("invariant: a finding was just pushed")
     }
 }
@@ -78,7 +78,7 @@ const LIST_MAX: usize = 1_000;
 /// Checks the whole document, and returns all problems in order.
 pub(super) fn check(spec: &Spec) -> Findings {
     let mut findings = Findings::default();
-    let place = CheckPosition::default().key("spec");
+    let position = CheckPosition::default().key("spec");
     let lists = [
         ("flowRules", spec.flow_rules.len()),
         ("quotas", spec.quotas.len()),
@@ -86,81 +86,81 @@ pub(super) fn check(spec: &Spec) -> Findings {
         ("priorityLevels", spec.priority_levels.len()),
     ];
     for (key, _) in lists.iter().filter(|(_, len)| *len > LIST_MAX) {
-        findings.error(&place.key(key), format!("too many entries; the maximum is {LIST_MAX}"));
+        findings.error(&position.key(key), format!("too many entries; the maximum is {LIST_MAX}"));
     }
     if !findings.errors.is_empty() {
         return findings;
     }
-    identity(spec, &place, &mut findings);
-    levels::check(spec, &place.key("priorityLevels"), &mut findings);
-    rules::check(spec, &place.key("flowRules"), &mut findings);
-    quotas::check(&spec.quotas, &place.key("quotas"), &mut findings);
-    namespaces(spec, &place.key("namespaces"), &mut findings);
+    identity(spec, &position, &mut findings);
+    levels::check(spec, &position.key("priorityLevels"), &mut findings);
+    rules::check(spec, &position.key("flowRules"), &mut findings);
+    quotas::check(&spec.quotas, &position.key("quotas"), &mut findings);
+    namespaces(spec, &position.key("namespaces"), &mut findings);
     findings
 }
 
-fn identity(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
+fn identity(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
     if let Some(sources) = &spec.identity {
-        let place = place.key("identity");
+        let position = position.key("identity");
         if sources.is_empty() {
             findings
-                .error(&place, "the list of identity sources is empty, so all clients would count as one")
+                .error(&position, "the list of identity sources is empty, so all clients would count as one")
                 .hint("omit the key to use the default: tlsCommonName, authUser, peerIP");
         }
         let forged = sources.iter().position(|source| *source == IdentitySource::UserAgent);
         if let Some(at) = forged.filter(|at| at + 1 < sources.len()) {
             findings
-                .warn(&place.index(at), "a client can evade its limits by changing its user agent")
+                .warn(&position.index(at), "a client can evade its limits by changing its user agent")
                 .hint("put userAgent last");
         }
         let metadata = sources.iter().enumerate().filter(|(_, source)| matches!(source, IdentitySource::Metadata(_)));
         for (nth, (at, _)) in metadata.enumerate() {
             if spec.trusted_peers.is_empty() {
                 findings
-                    .error(&place.index(at), "no peer is trusted, so identity metadata is always stripped")
+                    .error(&position.index(at), "no peer is trusted, so identity metadata is always stripped")
                     .hint("list the proxies that set it in spec.trustedPeers");
             }
             if nth > 0 {
-                findings.error(&place.index(at), "only one metadata key can carry an identity");
+                findings.error(&position.index(at), "only one metadata key can carry an identity");
             }
         }
     }
     for (at, network) in spec.trusted_peers.iter().enumerate() {
         if network.is_everything() {
             findings
-                .warn(&place.key("trustedPeers").index(at), "every peer is trusted: anybody can claim any identity");
+                .warn(&position.key("trustedPeers").index(at), "every peer is trusted: anybody can claim any identity");
         }
     }
     if let Some(admins) = &spec.admin {
-        let place = place.key("admin");
+        let position = position.key("admin");
         if admins.is_empty() {
             findings
-                .error(&place, "the admin list is empty, so a limit could lock you out")
+                .error(&position, "the admin list is empty, so a limit could lock you out")
                 .hint("omit the key to use the default: CN=root, user=root, listener=admin");
         }
         for (at, subject) in admins.iter().enumerate().filter(|(_, subject)| subject.can_be_forged()) {
             findings
-                .error(&place.index(at), format!("anybody can claim to be {subject}, and would bypass every limit"));
+                .error(&position.index(at), format!("anybody can claim to be {subject}, and would bypass every limit"));
         }
     }
 }
 
-fn namespaces(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
-    unique(spec.namespaces.iter().map(|namespace| namespace.name.as_str()), place, findings);
+fn namespaces(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
+    unique(spec.namespaces.iter().map(|namespace| namespace.name.as_str()), position, findings);
     for (at, namespace) in spec.namespaces.iter().enumerate() {
-        let place = place.index(at);
-        name(&namespace.name, &place, findings);
+        let position = position.index(at);
+        name(&namespace.name, &position, findings);
         if namespace.prefix.is_empty() {
-            findings.error(&place.key("prefix"), "the prefix is empty, so the namespace restricts nothing");
+            findings.error(&position.key("prefix"), "the prefix is empty, so the namespace restricts nothing");
         }
         if namespace.subjects.is_empty() {
             findings
-                .error(&place.key("subjects"), "the namespace has no subjects")
+                .error(&position.key("subjects"), "the namespace has no subjects")
                 .hint("write [\"*\"] to match all clients");
         }
         for (nth, subject) in namespace.subjects.iter().enumerate().filter(|(_, subject)| subject.is_agent()) {
             findings.warn(
-                &place.key("subjects").index(nth),
+                &position.key("subjects").index(nth),
                 format!("a client that changes its user agent no longer matches {subject}, and sees all keys"),
             );
         }
@@ -168,12 +168,12 @@ fn namespaces(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
 }
 
 /// Checks that all names in a list are different.
-fn unique<'a>(names: impl Iterator<Item = &'a str>, place: &CheckPosition, findings: &mut Findings) {
+fn unique<'a>(names: impl Iterator<Item = &'a str>, position: &CheckPosition, findings: &mut Findings) {
     let mut seen: Vec<&str> = Vec::new();
     for (at, name) in names.enumerate() {
         if let Some(first) = seen.iter().position(|earlier| *earlier == name) {
             findings.error(
-                &place.index(at).key("name"),
+                &position.index(at).key("name"),
                 format!("duplicate name {name:?}: entry {} already uses it", first + 1),
             );
         }
@@ -182,20 +182,20 @@ fn unique<'a>(names: impl Iterator<Item = &'a str>, place: &CheckPosition, findi
 }
 
 /// Checks a name. Names are used in trailers, metrics and commands.
-fn name(name: &str, place: &CheckPosition, findings: &mut Findings) {
-    let place = place.key("name");
+fn name(name: &str, position: &CheckPosition, findings: &mut Findings) {
+    let position = position.key("name");
     let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
     let ends = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
     let bytes = name.as_bytes();
     if bytes.len() > 63 || !bytes.iter().all(|byte| inner(*byte)) || !ends(bytes.first()) || !ends(bytes.last()) {
         findings.error(
-            &place,
+            &position,
             format!(
                 "invalid name {name:?}: use at most 63 lower case letters, digits, - and ., \
                                     with a letter or digit first and last"
             ),
         );
     } else if name.starts_with(OURS) {
-        findings.error(&place, format!("names that begin with {OURS:?} are reserved for built-in rules"));
+        findings.error(&position, format!("names that begin with {OURS:?} are reserved for built-in rules"));
     }
 }

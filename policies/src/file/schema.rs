@@ -19,18 +19,18 @@ pub(super) struct UnknownKey {
 /// Finds all keys of a document that are not in the schema.
 pub(super) fn unknown_keys(document: &Value) -> Vec<UnknownKey> {
     let schema: Json = serde_json::from_str(SCHEMA).expect("invariant: the shipped schema is JSON");
-    let mut walk = Walk { schema: &schema, path: Vec::new(), found: Vec::new() };
+    let mut walk = SchemaWalker { schema: &schema, path: Vec::new(), found: Vec::new() };
     walk.node(document, &schema);
     walk.found
 }
 
-struct Walk<'a> {
+struct SchemaWalker<'a> {
     schema: &'a Json,
     path: Vec<Step>,
     found: Vec<UnknownKey>,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> SchemaWalker<'a> {
     fn node(&mut self, node: &Value, schema: &'a Json) {
         let schema = self.follow(schema);
         match node {

@@ -185,8 +185,8 @@ fn every_unknown_key_is_found_with_its_place_and_the_nearest() {
             "line 4, column 3: spec: unknown key \"flowrules\" [did you mean flowRules?]",
             "line 6, column 17: spec.priorityLevels[0]: unknown key \"share\" [did you mean shares?]",
             "line 8, column 7: spec.priorityLevels[1]: unknown key \"queuelength\" [did you mean queueLength?]",
-            "line 9, column 3: spec: unknown key \"xyzzy\" [valid keys: admin, flowRules, identity, mode, namespaces, priorityLevels, \
-         quotas, trustedPeers]",
+            "line 9, column 3: spec: unknown key \"xyzzy\" [valid keys: admin, flowRules, identity, mode, namespaces, \
+             priorityLevels, quotas, trustedPeers]",
         ]
     );
 }

@@ -33,16 +33,16 @@ impl Front {
         Front { policy: policy(rule), accounts: Accounts::new() }
     }
 
-    fn ask(&mut self, now: Instant, request: &Request<'_>, load: u64, patience: Duration) -> Charge {
+    fn ask(&mut self, now: Instant, request: &Request<'_>, load: u64, wait_max: Duration) -> Charge {
         let cost = Cost { objects: 1, load, units: 125, seats: 1 };
         let class = self.policy.classify(request, &cost);
-        self.accounts.charge(now, &self.policy, &class, request, &cost, patience)
+        self.accounts.charge(now, &self.policy, &class, request, &cost, wait_max)
     }
 
     /// The wait before a client's get passes, or its refusal.
-    fn get(&mut self, now: Instant, client: &str, patience: Duration) -> Result<Duration, Refusal> {
+    fn get(&mut self, now: Instant, client: &str, wait_max: Duration) -> Result<Duration, Refusal> {
         let (client, keys) = (user(client), key("/a/b"));
-        match self.ask(now, &Request { keys: &keys, ..Request::new(&client, Rpc::Range) }, 1, patience).verdict {
+        match self.ask(now, &Request { keys: &keys, ..Request::new(&client, Rpc::Range) }, 1, wait_max).verdict {
             Verdict::Pass(wait, receipt) => {
                 self.accounts.settle(now, &self.policy, receipt, 1);
                 Ok(wait)
@@ -239,7 +239,7 @@ fn a_rule_of_the_cluster_is_held_to_this_gateways_share() {
     assert_eq!((0..100).filter(|_| passes(now)).count(), 25, "a quarter of the burst");
     let second: usize = (1..=1_000).filter(|milli| passes(now + Duration::from_millis(*milli))).count();
     assert_eq!(second, 25, "and of the rate");
-    assert_eq!(accounts.take_asked().into_values().collect::<Vec<_>>(), [1_100], "refused or not");
+    assert_eq!(accounts.take_demand().into_values().collect::<Vec<_>>(), [1_100], "refused or not");
 }
 
 #[test]

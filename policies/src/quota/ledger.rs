@@ -45,22 +45,22 @@ pub enum Verdict {
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     quotas: Vec<Quota>,
-    budgets: BTreeMap<BudgetId, Budget>,
+    budgets: BTreeMap<BudgetId, BudgetUsage>,
     /// The keys that pending requests write.
     keys: BTreeMap<Vec<u8>, Key>,
-    requests: BTreeMap<u64, Request>,
+    requests: BTreeMap<u64, PendingRequest>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Budget {
+struct BudgetUsage {
     stored: Usage,
     /// The maximum that pending requests add.
-    coming: Amount,
+    pending: UsageDelta,
 }
 
 /// A change of the usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Amount {
+struct UsageDelta {
     objects: i64,
     bytes: i64,
     uncompacted_bytes: i64,
@@ -84,7 +84,7 @@ struct Key {
 type Room = BTreeMap<usize, (i64, i64)>;
 
 #[derive(Clone, Debug, Default)]
-struct Request {
+struct PendingRequest {
     puts: Vec<(Vec<u8>, u64)>,
     /// Keys that the request deletes or makes smaller to make room.
     rooms: Vec<Vec<u8>>,
@@ -92,7 +92,7 @@ struct Request {
 
 impl Key {
     /// The maximum that the key adds to the stored usage of its budget in a quota.
-    fn coming(&self, quota: usize) -> Amount {
+    fn pending(&self, quota: usize) -> UsageDelta {
         let stored = self.stored.map_or(0, signed);
         let (objects, bytes) = self.room.get(&quota).copied().unwrap_or_default();
         let (objects, bytes) = match &self.puts[..] {
@@ -106,7 +106,7 @@ impl Key {
                 (i64::from(self.stored.is_none()), (largest - stored).max(0))
             }
         };
-        Amount { objects, bytes, uncompacted_bytes: 0 }
+        UsageDelta { objects, bytes, uncompacted_bytes: 0 }
     }
 }
 
@@ -160,8 +160,8 @@ impl Ledger {
             return Err(Verdict::Repeated);
         }
         let puts: Vec<(&[u8], u64)> = writes.puts().filter(|(key, _)| self.is_about(key)).collect();
-        let mut asked: BTreeMap<BudgetId, Amount> = BTreeMap::new();
-        let mut least = asked.clone();
+        let mut requested: BTreeMap<BudgetId, UsageDelta> = BTreeMap::new();
+        let mut least = requested.clone();
         for (key, size) in &puts {
             let stored = objects.object(key);
             self.check_object(key, *size, stored)?;
@@ -175,11 +175,11 @@ impl Ledger {
             // updates.
             let revision = if stored.is_none_or(|stored| *size >= stored) { signed(*size) } else { 0 };
             for id in self.budgets_of(key) {
-                let (before, after) = (before.coming(id.quota), after.coming(id.quota));
-                let asked = asked.entry(id.clone()).or_default();
-                asked.objects += after.objects - before.objects;
-                asked.bytes += after.bytes - before.bytes;
-                asked.uncompacted_bytes += revision;
+                let (before, after) = (before.pending(id.quota), after.pending(id.quota));
+                let requested = requested.entry(id.clone()).or_default();
+                requested.objects += after.objects - before.objects;
+                requested.bytes += after.bytes - before.bytes;
+                requested.uncompacted_bytes += revision;
                 let least = least.entry(id).or_default();
                 least.objects += i64::from(stored.is_none());
                 least.bytes += (signed(*size) - stored.map_or(0, signed)).max(0);
@@ -187,9 +187,9 @@ impl Ledger {
             }
         }
         let mut room: BTreeMap<Vec<u8>, Room> = BTreeMap::new();
-        for (id, asked) in &asked {
+        for (id, requested) in &requested {
             let budget = self.budgets.get(id).copied().unwrap_or_default();
-            let mut lacks = Shortfall::of(&self.quotas[id.quota], budget.stored, budget.coming, *asked);
+            let mut lacks = Shortfall::of(&self.quotas[id.quota], budget.stored, budget.pending, *requested);
             if !lacks.is_none() && !lacks.uncompacted {
                 self.make_room(id, writes, objects, &mut lacks, &mut room);
             }
@@ -197,11 +197,11 @@ impl Ledger {
                 continue;
             }
             let quota = &self.quotas[id.quota];
-            let alone = Shortfall::of(quota, budget.stored, Amount::default(), least[id]);
+            let alone = Shortfall::of(quota, budget.stored, UsageDelta::default(), least[id]);
             let waiting = !self.requests.is_empty();
             // If other requests no longer write the same keys, the room that this request makes may be enough.
             let helps = alone.is_none() || writes.gives_up();
-            let exceeded = |lacks: &Shortfall| lacks.exceeded(quota, id, budget.stored, *asked);
+            let exceeded = |lacks: &Shortfall| lacks.exceeded(quota, id, budget.stored, *requested);
             return Err(match waiting && helps {
                 true => Verdict::Wait,
                 false => Verdict::Refused(exceeded(if waiting { &alone } else { &lacks })),
@@ -215,7 +215,7 @@ impl Ledger {
     pub fn done(&mut self, id: u64) -> bool {
         let Some(request) = self.requests.remove(&id) else { return false };
         for (key, size) in request.puts {
-            self.each_budget(&key, |budget| budget.coming.uncompacted_bytes -= signed(size));
+            self.each_budget(&key, |budget| budget.pending.uncompacted_bytes -= signed(size));
             self.change_key(&key, |state| {
                 let at =
                     state.puts.iter().position(|put| *put == size).expect("invariant: a put counts until it is done");
@@ -235,8 +235,8 @@ impl Ledger {
         self.requests.clear();
         self.keys.clear();
         self.budgets.retain(|_, budget| {
-            budget.coming = Amount::default();
-            *budget != Budget::default()
+            budget.pending = UsageDelta::default();
+            *budget != BudgetUsage::default()
         });
     }
 
@@ -330,10 +330,10 @@ impl Ledger {
         if self.quotas.is_empty() {
             return;
         }
-        let mut request = Request::default();
+        let mut request = PendingRequest::default();
         for (key, size) in puts {
             self.track(key, objects);
-            self.each_budget(key, |budget| budget.coming.uncompacted_bytes += signed(*size));
+            self.each_budget(key, |budget| budget.pending.uncompacted_bytes += signed(*size));
             self.change_key(key, |state| {
                 state.puts.push(*size);
                 state.owned = !room.is_empty();
@@ -375,24 +375,24 @@ impl Ledger {
             self.keys.remove(key);
         }
         for id in self.budgets_of(key) {
-            let (before, after) = (before.coming(id.quota), after.coming(id.quota));
+            let (before, after) = (before.pending(id.quota), after.pending(id.quota));
             self.change_budget(id, |budget| {
-                budget.coming.objects += after.objects - before.objects;
-                budget.coming.bytes += after.bytes - before.bytes;
+                budget.pending.objects += after.objects - before.objects;
+                budget.pending.bytes += after.bytes - before.bytes;
             });
         }
     }
 
-    fn each_budget(&mut self, key: &[u8], change: impl Fn(&mut Budget)) {
+    fn each_budget(&mut self, key: &[u8], change: impl Fn(&mut BudgetUsage)) {
         for id in self.budgets_of(key) {
             self.change_budget(id, &change);
         }
     }
 
-    fn change_budget(&mut self, id: BudgetId, change: impl FnOnce(&mut Budget)) {
+    fn change_budget(&mut self, id: BudgetId, change: impl FnOnce(&mut BudgetUsage)) {
         let budget = self.budgets.entry(id.clone()).or_default();
         change(budget);
-        if *budget == Budget::default() {
+        if *budget == BudgetUsage::default() {
             self.budgets.remove(&id);
         }
     }
@@ -414,23 +414,23 @@ struct Shortfall {
 }
 
 impl Shortfall {
-    fn of(quota: &Quota, stored: Usage, coming: Amount, asked: Amount) -> Shortfall {
-        let over = |hard: Option<u64>, used: u64, coming: i64, asked: i64| match hard {
+    fn of(quota: &Quota, stored: Usage, pending: UsageDelta, requested: UsageDelta) -> Shortfall {
+        let over = |hard: Option<u64>, used: u64, pending: i64, requested: i64| match hard {
             // Only growth is refused. An existing excess is not the fault of this request.
-            Some(hard) if asked > 0 => {
-                (signed(used).saturating_add(coming).saturating_add(asked) - signed(hard)).min(asked)
+            Some(hard) if requested > 0 => {
+                (signed(used).saturating_add(pending).saturating_add(requested) - signed(hard)).min(requested)
             }
             _ => 0,
         };
         let uncompacted = over(
             quota.hard.uncompacted_bytes,
             stored.uncompacted_bytes,
-            coming.uncompacted_bytes,
-            asked.uncompacted_bytes,
+            pending.uncompacted_bytes,
+            requested.uncompacted_bytes,
         );
         Shortfall {
-            objects: over(quota.hard.objects, stored.objects, coming.objects, asked.objects),
-            bytes: over(quota.hard.bytes, stored.bytes, coming.bytes, asked.bytes),
+            objects: over(quota.hard.objects, stored.objects, pending.objects, requested.objects),
+            bytes: over(quota.hard.bytes, stored.bytes, pending.bytes, requested.bytes),
             uncompacted: uncompacted > 0,
         }
     }
@@ -439,20 +439,20 @@ impl Shortfall {
         self.objects <= 0 && self.bytes <= 0 && !self.uncompacted
     }
 
-    fn exceeded(&self, quota: &Quota, id: &BudgetId, stored: Usage, asked: Amount) -> Exceeded {
-        let (resource, used, hard, asked) = if self.objects > 0 {
-            (Resource::Objects, stored.objects, quota.hard.objects, asked.objects)
+    fn exceeded(&self, quota: &Quota, id: &BudgetId, stored: Usage, requested: UsageDelta) -> Exceeded {
+        let (resource, used, hard, requested) = if self.objects > 0 {
+            (Resource::Objects, stored.objects, quota.hard.objects, requested.objects)
         } else if self.bytes > 0 {
-            (Resource::Bytes, stored.bytes, quota.hard.bytes, asked.bytes)
+            (Resource::Bytes, stored.bytes, quota.hard.bytes, requested.bytes)
         } else {
             (
                 Resource::UncompactedBytes,
                 stored.uncompacted_bytes,
                 quota.hard.uncompacted_bytes,
-                asked.uncompacted_bytes,
+                requested.uncompacted_bytes,
             )
         };
-        quota.exceeded(resource, &id.prefix, used, hard.unwrap_or(0), asked.cast_unsigned())
+        quota.exceeded(resource, &id.prefix, used, hard.unwrap_or(0), requested.cast_unsigned())
     }
 }
 
@@ -463,7 +463,7 @@ fn signed(bytes: u64) -> i64 {
 #[cfg(test)]
 impl Ledger {
     pub(super) fn keys_on_their_way(&self) -> usize {
-        let coming = self.budgets.values().filter(|budget| budget.coming != Amount::default()).count();
-        self.keys.len() + self.requests.len() + coming
+        let pending = self.budgets.values().filter(|budget| budget.pending != UsageDelta::default()).count();
+        self.keys.len() + self.requests.len() + pending
     }
 }

@@ -127,7 +127,8 @@ impl fmt::Display for Exceeded {
                 let resource = resource.name();
                 write!(
                     f,
-                    "forebay: quota {quota} exceeded: {used} of {hard} {resource} under {prefix} used, {asked} more requested"
+                    "forebay: quota {quota} exceeded: {used} of {hard} {resource} under {prefix} used, \
+                     {asked} more requested"
                 )
             }
         }

@@ -138,7 +138,7 @@ impl PolicyComparison {
     pub fn new(recording: &Recording, policy: &Policy, treatments: &[PredictedTreatment]) -> PolicyComparison {
         let mut comparison = PolicyComparison {
             name: policy.name.clone(),
-            window_seconds: recording.lasted.as_secs_f64(),
+            window_seconds: recording.duration.as_secs_f64(),
             from_micros: micros(recording.began),
             requests: recording.requests.len() as u64,
             left_out: recording.left_out,
@@ -308,14 +308,14 @@ struct RecordedClients {
 
 impl RecordedClients {
     fn new(recording: &Recording, policy: &Policy) -> RecordedClients {
-        let mut places: HashMap<String, usize> = HashMap::new();
+        let mut indices: HashMap<String, usize> = HashMap::new();
         let of = recording.shapes.iter().map(|shape| {
-            let next = places.len();
-            *places.entry(shape.client.name(&policy.identity).to_string()).or_insert(next)
+            let next = indices.len();
+            *indices.entry(shape.client.name(&policy.identity).to_string()).or_insert(next)
         });
         let of: Vec<usize> = of.collect();
-        let mut names = vec![String::new(); places.len()];
-        places.into_iter().for_each(|(name, place)| names[place] = name);
+        let mut names = vec![String::new(); indices.len()];
+        indices.into_iter().for_each(|(name, place)| names[place] = name);
         let mut requests = vec![0; names.len()];
         recording.requests.iter().for_each(|request| requests[of[request.shape as usize]] += 1);
         RecordedClients { names, requests, of }

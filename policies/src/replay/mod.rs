@@ -1,8 +1,8 @@
 //! Predicts the effect of a policy: decides about recorded requests again, with the same code that decides about live
 //! ones.
 //!
-//! The recorded times are the clock. [`Replay`] charges each request at the time of its admission and settles it when it
-//! ended, so rates, bursts, flows and concurrency fill up as they did. [`ReplayedQuotas`] has the budgets of quotas.
+//! The recorded times are the clock. [`Replay`] charges each request at the time of its admission and settles it when
+//! it ended, so rates, bursts, flows and concurrency fill up as they did. [`ReplayedQuotas`] has the budgets of quotas.
 //! [`PolicyComparison`] sums up the result by client.
 //!
 //! Streams that were open before the recording began arrive at its start. So they occupy the limits of their rules, and
@@ -76,13 +76,13 @@ struct Arrival {
     cost: Cost,
     /// The time until which it may wait for other requests to end.
     until: Duration,
-    /// True if [`Step::GiveUp`] is planned for this time.
+    /// True if [`ReplayEvent::GiveUp`] is planned for this time.
     gives_up: bool,
 }
 
 /// Something that happens between two requests.
 #[derive(Debug)]
-enum Step {
+enum ReplayEvent {
     /// The request ends.
     End { arrival: Arrival, receipt: Option<Receipt>, load: u64 },
     /// The request has waited for a rate and is decided again.
@@ -101,7 +101,7 @@ struct Replay<'r> {
     sizes: Sizes,
     quotas: ReplayedQuotas,
     /// By time, and in the order in which they were planned.
-    steps: BTreeMap<(Duration, u64), Step>,
+    steps: BTreeMap<(Duration, u64), ReplayEvent>,
     planned: u64,
     /// Requests that wait for others of their rule to end.
     waiting: HashMap<RuleId, VecDeque<Arrival>>,
@@ -145,7 +145,7 @@ pub fn replay(
             replay.start += OLD_STREAM_INTERVAL;
         }
     }
-    replay.advance(recording.lasted);
+    replay.advance(recording.duration);
     Some(replay.treatments)
 }
 
@@ -157,7 +157,7 @@ impl<'r> Replay<'r> {
         (recorded, recording.shape(recorded).request(recorded.bytes))
     }
 
-    fn plan(&mut self, at: Duration, step: Step) {
+    fn plan(&mut self, at: Duration, step: ReplayEvent) {
         self.planned += 1;
         self.steps.insert((at, self.planned), step);
     }
@@ -167,9 +167,9 @@ impl<'r> Replay<'r> {
         while let Some(next) = self.steps.first_entry().filter(|next| next.key().0 <= until) {
             let ((now, _), step) = next.remove_entry();
             match step {
-                Step::End { arrival, receipt, load } => self.end(now, arrival, receipt, load),
-                Step::Again(arrival) => self.decide(now, arrival),
-                Step::GiveUp(arrival) => {
+                ReplayEvent::End { arrival, receipt, load } => self.end(now, arrival, receipt, load),
+                ReplayEvent::Again(arrival) => self.decide(now, arrival),
+                ReplayEvent::GiveUp(arrival) => {
                     let waiting = self.waiting.entry(arrival.class.rule).or_default();
                     let found = waiting.iter().position(|other| other.index == arrival.index);
                     if let Some(at) = found {
@@ -189,7 +189,7 @@ impl<'r> Replay<'r> {
         let cost = Cost::predict(&request, expected);
         let class = self.policy.classify(&request, &cost);
         let max_wait = self.policy.level(class.level).max_wait;
-        let until = recorded.at + recorded.patience.min(max_wait);
+        let until = recorded.at + recorded.wait_max.min(max_wait);
         self.treatments[index].rule = class.rule;
         self.decide(recorded.at, Arrival { index, class, cost, until, gives_up: false });
     }
@@ -200,7 +200,7 @@ impl<'r> Replay<'r> {
         let Arrival { index, class, cost, until, .. } = arrival;
         let instant = self.start + now;
         let charge = Charge::free(self.policy, &class)
-            .unwrap_or_else(|| self.accounts.charge(instant, self.policy, &class, &request, &cost, recorded.patience));
+            .unwrap_or_else(|| self.accounts.charge(instant, self.policy, &class, &request, &cost, recorded.wait_max));
         self.treatments[index].shadow = charge.shadow.map(PredictedRefusal::by_rule);
         let refusal = match charge.verdict {
             Verdict::Pass(wait, receipt) => return self.pass(now + wait, arrival, receipt),
@@ -210,7 +210,7 @@ impl<'r> Replay<'r> {
         match (refusal.limit, refusal.retry_after) {
             // A watch is created later, and never refused for its rate.
             (Limit::Requests | Limit::Load, Some(after)) if request.creates_watch() => {
-                self.plan(now + after, Step::Again(arrival));
+                self.plan(now + after, ReplayEvent::Again(arrival));
             }
             (Limit::Concurrency, _) if may_wait && now < until && self.enqueue(arrival) => {}
             (_, after) => {
@@ -231,7 +231,7 @@ impl<'r> Replay<'r> {
         }
         waiting.push_back(Arrival { gives_up: true, ..arrival });
         if !arrival.gives_up {
-            self.plan(arrival.until, Step::GiveUp(arrival));
+            self.plan(arrival.until, ReplayEvent::GiveUp(arrival));
         }
         true
     }
@@ -253,8 +253,8 @@ impl<'r> Replay<'r> {
             RecordedOutcome::Refused { .. } => arrival.cost.load,
             RecordedOutcome::Answered { actual, .. } => Cost::settle(&request, actual).load,
         };
-        if let Some(served) = recorded.served.filter(|_| receipt.is_some() || shape.teaches) {
-            self.plan(now + served, Step::End { arrival, receipt, load });
+        if let Some(served) = recorded.served.filter(|_| receipt.is_some() || shape.reveals_sizes) {
+            self.plan(now + served, ReplayEvent::End { arrival, receipt, load });
         }
     }
 
@@ -272,7 +272,7 @@ impl<'r> Replay<'r> {
     fn learn(&mut self, recorded: &'r RecordedRequest) {
         let shape = self.recording.shape(recorded);
         if let RecordedOutcome::Answered { succeeded: true, actual, count } = recorded.outcome
-            && shape.teaches
+            && shape.reveals_sizes
         {
             self.sizes.learn(&shape.request(recorded.bytes), actual, count);
         }

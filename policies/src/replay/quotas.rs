@@ -31,7 +31,7 @@ pub struct ReplayedQuotas {
 #[derive(Debug, Default)]
 struct QuotaLedger {
     ledger: Ledger,
-    places: Vec<usize>,
+    policy_indices: Vec<usize>,
 }
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Objects for StoredKeys {
 impl QuotaLedger {
     fn new(quotas: &[Quota], mode: Mode) -> QuotaLedger {
         let own = quotas.iter().enumerate().filter(|(_, quota)| quota.mode == mode);
-        let (places, quotas) = own
+        let (policy_indices, quotas) = own
             .map(|(place, quota)| {
                 let mut quota = quota.clone();
                 // Versions that were compacted meanwhile are unknown.
@@ -70,7 +70,7 @@ impl QuotaLedger {
                 (place, quota)
             })
             .unzip();
-        QuotaLedger { ledger: Ledger::new(quotas), places }
+        QuotaLedger { ledger: Ledger::new(quotas), policy_indices }
     }
 
     /// The quota that refuses these writes, if one does.
@@ -83,7 +83,7 @@ impl QuotaLedger {
             }
             Err(Verdict::Refused(exceeded)) => {
                 let at = self.ledger.quotas().iter().position(|quota| quota.name == exceeded.quota)?;
-                Some(PredictedRefusal::Quota { quota: self.places[at], resource: exceeded.resource })
+                Some(PredictedRefusal::Quota { quota: self.policy_indices[at], resource: exceeded.resource })
             }
             Err(Verdict::Wait | Verdict::Repeated) => unreachable!("invariant: no other write is pending"),
         }
@@ -162,7 +162,7 @@ impl ReplayedQuotas {
         shape: &RequestShape,
         request: &RecordedRequest,
     ) -> (Option<PredictedRefusal>, Option<PredictedRefusal>) {
-        if self.enforced.places.is_empty() && self.shadowed.places.is_empty() {
+        if self.enforced.policy_indices.is_empty() && self.shadowed.policy_indices.is_empty() {
             return (None, None);
         }
         let puts = || shape.puts(request).filter(|(key, _)| self.concerns(key));

@@ -26,17 +26,17 @@ impl Traffic {
             limit: 0,
             answer: Answer::Objects,
             elects: false,
-            teaches: rpc.lists(),
+            reveals_sizes: rpc.lists(),
             puts: if is_put { smallvec![0] } else { smallvec![] },
         };
         let rule = self.0.name("forebay-catch-all");
         self.0.shapes.push(shape);
-        self.0.lasted = self.0.lasted.max(Duration::from_millis(millis + 10_000));
+        self.0.duration = self.0.duration.max(Duration::from_millis(millis + 10_000));
         self.0.requests.push(RecordedRequest {
             shape: self.0.shapes.len() as u32 - 1,
             at: Duration::from_millis(millis),
             served: Some(Duration::from_millis(10)),
-            patience: Duration::from_secs(1),
+            wait_max: Duration::from_secs(1),
             bytes,
             value_bytes: if is_put { smallvec![bytes as u32] } else { smallvec![] },
             rule,

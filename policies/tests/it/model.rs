@@ -161,8 +161,8 @@ impl Model<'_> {
         let request = Request { keys: &spec.keys, bytes: 200, ..Request::new(&spec.client, spec.rpc) };
         let cost = Cost::predict(&request, Some(spec.expected));
         let class = self.policy.classify(&request, &cost);
-        let patience = self.policy.level(class.level).max_wait;
-        match self.accounts.charge(self.now, self.policy, &class, &request, &cost, patience).verdict {
+        let wait_max = self.policy.level(class.level).max_wait;
+        match self.accounts.charge(self.now, self.policy, &class, &request, &cost, wait_max).verdict {
             Verdict::Refuse(_) => self.results[load].refused += 1,
             Verdict::Pass(wait, receipt) => {
                 let flow = self.policy.flow(class.rule, &request);
@@ -177,8 +177,8 @@ impl Model<'_> {
     }
 
     fn enqueue(&mut self, pending: Pending) {
-        let patience = self.policy.level(pending.level).max_wait;
-        let entry = Entry { level: pending.level, flow: pending.flow, seats: pending.cost.seats, patience };
+        let wait_max = self.policy.level(pending.level).max_wait;
+        let entry = Entry { level: pending.level, flow: pending.flow, seats: pending.cost.seats, wait_max };
         match self.scheduler.enqueue(self.now, entry) {
             Enqueued::Admitted(ticket) => {
                 self.pending.insert(ticket, pending);
@@ -207,11 +207,11 @@ impl Model<'_> {
 
     fn answer(&mut self, ticket: Ticket) {
         let pending = self.pending.remove(&ticket).expect("it was forwarded");
-        let lasted = self.now - self.forwarded.remove(&ticket).expect("it was forwarded");
+        let duration = self.now - self.forwarded.remove(&ticket).expect("it was forwarded");
         self.seats -= pending.cost.seats;
         self.scheduler.finish(self.now, ticket);
         let in_flight = self.scheduler.seats().1 + pending.cost.seats;
-        let changed = self.limit.record(self.now, lasted, pending.cost.units, in_flight, Outcome::Served);
+        let changed = self.limit.record(self.now, duration, pending.cost.units, in_flight, Outcome::Served);
         if let Some(limit) = changed {
             self.scheduler.set_limit(limit);
         }

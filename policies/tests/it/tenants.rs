@@ -39,24 +39,24 @@ fn unharmed_beside(abuser: Load, seed: u64) -> Vec<Result> {
     let alone = run(&policy, &victims(), seed);
     let mut loads = victims();
     loads.push(abuser);
-    let beside = run(&policy, &loads, seed);
-    let (usual, now) = (p99(&alone), p99(&beside[..VICTIMS]));
-    let fairness = fairness(&beside[..VICTIMS]);
+    let unscheduled = run(&policy, &loads, seed);
+    let (usual, now) = (p99(&alone), p99(&unscheduled[..VICTIMS]));
+    let fairness = fairness(&unscheduled[..VICTIMS]);
     println!(
         "p99 alone {usual:?}, beside {now:?}; fairness {fairness:.4}; abuser {} of {}",
-        beside[VICTIMS].answered.len(),
-        beside[VICTIMS].sent
+        unscheduled[VICTIMS].answered.len(),
+        unscheduled[VICTIMS].sent
     );
     assert!(now <= usual * 6 / 5, "p99 {now:?}, alone {usual:?}");
     assert!(fairness >= 0.95, "{fairness}");
-    beside
+    unscheduled
 }
 
 #[test]
 fn victims_of_a_flood_of_gets_do_not_notice_it() {
     for seed in [2, 12, 22] {
-        let beside = unharmed_beside(gets("abuser", 1_250.0 * 4.0, 5, 30), seed);
-        let refused: u64 = beside[..VICTIMS].iter().map(|victim| victim.refused).sum();
+        let unscheduled = unharmed_beside(gets("abuser", 1_250.0 * 4.0, 5, 30), seed);
+        let refused: u64 = unscheduled[..VICTIMS].iter().map(|victim| victim.refused).sum();
         assert!(refused < 20, "{refused} requests of victims were refused");
     }
 }
@@ -69,6 +69,6 @@ fn victims_of_a_flood_of_lists_do_not_notice_it() {
         service: Duration::from_millis(300),
         ..gets("abuser", 1_250.0, 5, 30)
     };
-    let beside = unharmed_beside(lists, 3);
-    assert!(beside[VICTIMS].answered.len() > 10, "the abuser gets something too");
+    let unscheduled = unharmed_beside(lists, 3);
+    assert!(unscheduled[VICTIMS].answered.len() > 10, "the abuser gets something too");
 }

@@ -24,24 +24,24 @@ type Delivery = BoxFuture<'static, (Ticket, Option<(FeedItem, MemoryPermit)>, Fe
 /// A poll looks only at feeds that have an item ready, however many feeds there are.
 #[derive(Default)]
 pub(super) struct Feeds {
-    asked: FuturesUnordered<Abortable<Delivery>>,
+    pending: FuturesUnordered<Abortable<Delivery>>,
     /// Handles that cancel a pending request when its feed is closed.
     aborts: HashMap<Ticket, AbortHandle>,
     /// Feeds without a pending request, with the memory permit of their last item.
-    resting: HashMap<Ticket, (Feed, MemoryPermit)>,
+    idle: HashMap<Ticket, (Feed, MemoryPermit)>,
 }
 
 impl Feeds {
-    pub(super) fn carry_out(&mut self, order: FeedCommand, open: impl FnOnce(FeedRequest) -> Feed) {
-        match order {
-            FeedCommand::Open(catch_up) => self.ask(catch_up.ticket, open(catch_up)),
+    pub(super) fn execute(&mut self, command: FeedCommand, open: impl FnOnce(FeedRequest) -> Feed) {
+        match command {
+            FeedCommand::Open(catch_up) => self.request_next(catch_up.ticket, open(catch_up)),
             FeedCommand::More(ticket) => {
-                if let Some((feed, _written)) = self.resting.remove(&ticket) {
-                    self.ask(ticket, feed);
+                if let Some((feed, _written)) = self.idle.remove(&ticket) {
+                    self.request_next(ticket, feed);
                 }
             }
             FeedCommand::Close(ticket) => {
-                self.resting.remove(&ticket);
+                self.idle.remove(&ticket);
                 if let Some(abort) = self.aborts.remove(&ticket) {
                     abort.abort();
                 }
@@ -49,26 +49,26 @@ impl Feeds {
         }
     }
 
-    fn ask(&mut self, ticket: Ticket, feed: Feed) {
+    fn request_next(&mut self, ticket: Ticket, feed: Feed) {
         let (abort, registration) = AbortHandle::new_pair();
         let delivery = feed.into_future().map(move |(fed, feed)| (ticket, fed, feed)).boxed();
-        self.asked.push(Abortable::new(delivery, registration));
+        self.pending.push(Abortable::new(delivery, registration));
         self.aborts.insert(ticket, abort);
     }
 
     /// The memory permit of a feed's last item. It also covers every message that is written from the item.
     pub(super) fn memory(&self, ticket: Ticket) -> MemoryPermit {
-        self.resting.get(&ticket).map(|(_, held)| held.clone()).unwrap_or_default()
+        self.idle.get(&ticket).map(|(_, permit)| permit.clone()).unwrap_or_default()
     }
 
     /// The next item of any feed; `None` in its place if the feed has given up. Also pending if there are no feeds.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(Ticket, Option<FeedItem>)> {
         loop {
-            match self.asked.poll_next_unpin(cx) {
+            match self.pending.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok((ticket, fed, feed)))) => {
                     self.aborts.remove(&ticket);
-                    let (fed, held) = fed.unzip();
-                    self.resting.insert(ticket, (feed, held.unwrap_or_default()));
+                    let (fed, permit) = fed.unzip();
+                    self.idle.insert(ticket, (feed, permit.unwrap_or_default()));
                     return Poll::Ready((ticket, fed));
                 }
                 Poll::Ready(Some(Err(_aborted))) => {}

@@ -20,7 +20,7 @@ pub(crate) const LONG_WRITES: u32 = 10;
 /// A policy and the state that belongs to it. A request that was admitted under a policy also ends under it.
 pub(crate) struct ActivePolicy {
     pub(crate) policy: Policy,
-    pub(crate) naming: IdentityRules,
+    pub(crate) identity_rules: IdentityRules,
     pub(crate) reads: Arc<Seats>,
     pub(crate) writes: Arc<Seats>,
     pub(crate) long_writes: Arc<Seats>,
@@ -31,7 +31,7 @@ pub(crate) struct ActivePolicy {
 impl ActivePolicy {
     pub(crate) fn new(mut policy: Policy, metrics: &Metrics, previous: Option<&ActivePolicy>) -> ActivePolicy {
         policy.seed = rand::rng().random();
-        let naming = IdentityRules::new(&policy);
+        let identity_rules = IdentityRules::new(&policy);
         let seats = |initial| Seats::new(&policy.levels, Gradient { initial, ..Gradient::default() });
         let admitted = policy.rules.iter().map(|rule| metrics.admitted.with_label_values(&[&rule.name])).collect();
         // Measured limits describe the upstream, not the policy, so the new policy starts with them.
@@ -39,7 +39,7 @@ impl ActivePolicy {
         let writes = seats(previous.map_or(WRITES, |previous| previous.writes.seats().0));
         let fixed = Gradient { initial: LONG_WRITES, min: LONG_WRITES, max: LONG_WRITES, ..Gradient::default() };
         let long_writes = Seats::new(&policy.levels, fixed);
-        ActivePolicy { reads, writes, long_writes, admitted, naming, policy }
+        ActivePolicy { reads, writes, long_writes, admitted, identity_rules, policy }
     }
 
     /// Counts a request that the rule admitted.

@@ -30,7 +30,7 @@ const GOLDEN: u32 = 0x9e37_79b9;
 pub(crate) struct Pressure {
     began: Instant,
     /// True if the last check found no reason to refuse any request.
-    is_calm: AtomicBool,
+    is_healthy: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -44,20 +44,20 @@ impl Pressure {
     pub(crate) fn new() -> Pressure {
         let throttles = [(); 2].map(|()| Throttle::new(throttle::Admission::default()));
         let state = State { throttles, shedder: LoadShedder::new(WAIT_MAX) };
-        Pressure { began: now(), is_calm: AtomicBool::new(true), state: Mutex::new(state) }
+        Pressure { began: now(), is_healthy: AtomicBool::new(true), state: Mutex::new(state) }
     }
 
-    /// Returns true if a small request that arrived at `arrived_at` may skip the check. While nothing is refused, checking
-    /// one in [`SAMPLED`] requests is enough.
-    pub(crate) fn overlooks(&self, arrived_at: Instant) -> bool {
+    /// Returns true if a small request that arrived at `arrived_at` may skip the check. While nothing is refused,
+    /// checking one in [`SAMPLED`] requests is enough.
+    pub(crate) fn may_skip_check(&self, arrived_at: Instant) -> bool {
         let nanos = arrived_at.saturating_duration_since(self.began).subsec_nanos();
         // Uses the highest bits of the product, because the clock may advance in coarse steps.
-        self.is_calm.load(Ordering::Relaxed) && nanos.wrapping_mul(GOLDEN).leading_zeros() < SAMPLED.ilog2()
+        self.is_healthy.load(Ordering::Relaxed) && nanos.wrapping_mul(GOLDEN).leading_zeros() < SAMPLED.ilog2()
     }
 
     /// Returns the reason to refuse a request of this level and flow, or `None` to let it continue.
     ///
-    /// Levels that stand first in the policy are the most important. `overlooked` is the number of requests that
+    /// Levels that stand first in the policy are the most important. `skipped` is the number of requests that
     /// skipped the check since the last call.
     pub(crate) fn refuses(
         &self,
@@ -65,18 +65,18 @@ impl Pressure {
         kind: Work,
         level: LevelId,
         flow: u64,
-        overlooked: u64,
+        skipped: u64,
     ) -> Option<&'static str> {
         let hour = now.saturating_duration_since(self.began).as_secs() / HOUR;
         let mut state = self.state.lock();
-        if overlooked > 0 {
-            state.throttles[throttle_of(kind)].record(now, overlooked, true);
-            state.shedder.record(now, overlooked, Duration::ZERO);
+        if skipped > 0 {
+            state.throttles[throttle_of(kind)].record(now, skipped, true);
+            state.shedder.record(now, skipped, Duration::ZERO);
         }
         let is_admitted = state.shedder.admits(now, level.0, shed::cohort(flow, hour));
         let refused = state.throttles.each_mut().map(|throttle| throttle.refused_part(now));
-        let is_calm = refused.iter().all(|part| *part == 0.0) && !state.shedder.is_shedding();
-        self.is_calm.store(is_calm, Ordering::Relaxed);
+        let is_healthy = refused.iter().all(|part| *part == 0.0) && !state.shedder.is_shedding();
+        self.is_healthy.store(is_healthy, Ordering::Relaxed);
         if !is_admitted {
             return Some("shed");
         }

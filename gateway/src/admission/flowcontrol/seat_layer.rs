@@ -46,19 +46,19 @@ use crate::{
 };
 
 /// The most of a response that the gateway holds while it passes: the receive window of the response's stream.
-const ANSWER_WINDOW: usize = 1 << 20;
+const RESPONSE_WINDOW: usize = 1 << 20;
 
 /// A write of at least this size also takes seats for long writes: one for each multiple of this size.
 const LONG_WRITE: usize = 100 << 10;
 
 /// The name of the trace span that covers the wait for a seat.
-const WAIT: &str = "wait for a seat";
+const WAIT_SPAN: &str = "wait for a seat";
 
 /// The permits that a request holds until the upstream has responded.
 struct SeatedRequest {
     seat: Seat,
     /// The additional seat of a long write.
-    turn: Option<Seat>,
+    long_write_seat: Option<Seat>,
     /// Memory for a response that is not small.
     reserved: Option<MemoryReservation>,
     /// The time at which the upstream could begin with the request.
@@ -70,23 +70,23 @@ pub(crate) struct SeatLayer<S> {
     inner: S,
     admission: Admission,
     /// True if the last read of one key that took a seat was answered in its first poll.
-    answers_at_once: AtomicBool,
+    responds_immediately: AtomicBool,
 }
 
 impl<S> SeatLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission) -> SeatLayer<S> {
-        SeatLayer { inner, admission, answers_at_once: AtomicBool::new(false) }
+        SeatLayer { inner, admission, responds_immediately: AtomicBool::new(false) }
     }
 
     /// The response to a request that got no seat.
     fn refused(&self, admitted: &AdmittedRequest, reason: &'static str) -> Box<Response> {
         let rule = admitted.policy.policy.rule(admitted.class.rule);
         let level = admitted.policy.policy.level(admitted.class.level);
-        Refusal { rule: rule.name.as_str().into(), reason, what: RefusalKind::Later(level.max_wait) }.response()
+        Refusal { rule: rule.name.as_str().into(), reason, kind: RefusalKind::RetryAfter(level.max_wait) }.response()
     }
 
     /// Waits for every permit that a request needs. The error is the response to a request that did not get them.
-    async fn seat(
+    async fn acquire(
         &self,
         admitted: &AdmittedRequest,
         deadline: Option<Instant>,
@@ -97,42 +97,42 @@ impl<S> SeatLayer<S> {
         let may_be_refused = !policy.level(level).exempt;
         let seats = seats_of(admitted);
         let arrived_at = Instant::now();
-        let patience = crate::admission::patience(arrived_at, deadline);
+        let wait_max = crate::admission::patience(arrived_at, deadline);
         let arrived_at = arrived_at.into_std();
         if may_be_refused && let Some(reason) = shared.pressure.refuses(arrived_at, kind, level, flow, seats.passed()) {
             return Err(self.refused(admitted, reason));
         }
-        let entry = Entry { level, flow, seats: admitted.cost.seats, patience };
+        let entry = Entry { level, flow, seats: admitted.cost.seats, wait_max };
         let bytes = admitted.bytes();
-        let turn = if kind == Work::Write && bytes >= LONG_WRITE {
+        let long_write_seat = if kind == Work::Write && bytes >= LONG_WRITE {
             let seats = u32::try_from(bytes / LONG_WRITE).map_or(LONG_WRITES, |seats| seats.min(LONG_WRITES));
             let taken = admitted.policy.long_writes.take(arrived_at, Entry { seats, ..entry }).boxed().await;
             Some(taken.map_err(|rejected| self.refused(admitted, reason(rejected)))?)
         } else {
             None
         };
-        let span = trace::part(WAIT);
-        let in_turn = turn.as_ref().map_or(Duration::ZERO, |turn| turn.waited);
-        let arrived_at = arrived_at + in_turn;
-        let taken = seats.take(arrived_at, Entry { patience: patience.saturating_sub(in_turn), ..entry }).await;
+        let span = trace::part(WAIT_SPAN);
+        let long_write_wait = long_write_seat.as_ref().map_or(Duration::ZERO, |long_write_seat| long_write_seat.waited);
+        let arrived_at = arrived_at + long_write_wait;
+        let taken = seats.take(arrived_at, Entry { wait_max: wait_max.saturating_sub(long_write_wait), ..entry }).await;
         drop(span);
         let seat = taken.map_err(|rejected| self.refused(admitted, reason(rejected)))?;
         let mut began = arrived_at + seat.waited;
         if may_be_refused {
             shared.pressure.waited(began, seat.waited);
         }
-        admitted.waits.seat(in_turn + seat.waited);
-        shared.metrics.waited_for_seat(in_turn + seat.waited);
+        admitted.waits.acquire(long_write_wait + seat.waited);
+        shared.metrics.waited_for_seat(long_write_wait + seat.waited);
         let mut reserved = None;
-        let answer = held_of_answer(admitted);
-        if kind == Work::Read && answer > SMALL {
+        let response_bytes = response_memory(admitted);
+        if kind == Work::Read && response_bytes > SMALL {
             let reserved = reserved.insert(shared.memory.none());
-            if reserved.grow(answer, patience).boxed().await.is_err() {
+            if reserved.grow(response_bytes, wait_max).boxed().await.is_err() {
                 return Err(Refusal::no_memory().response());
             }
             began = now();
         }
-        Ok(SeatedRequest { seat, turn, reserved, began })
+        Ok(SeatedRequest { seat, long_write_seat, reserved, began })
     }
 }
 
@@ -146,55 +146,56 @@ impl<S: Handler> Handler for SeatLayer<S> {
             _ => return self.inner.handle(call).await,
         };
         let (arrived_at, deadline) = (call.arrived_at, call.deadline);
-        let mut answering = pin!(self.inner.handle(call));
+        let mut response_future = pin!(self.inner.handle(call));
         let reads_one_key = admitted.rpc == Rpc::Range
-            && held_of_answer(&admitted) <= SMALL
+            && response_memory(&admitted) <= SMALL
             && admitted.summary.as_ref().is_some_and(|summary| matches!(summary.keys[..], [KeyRange::Key(_)]));
-        if reads_one_key && self.answers_at_once.load(Ordering::Relaxed) {
-            return match futures::poll!(&mut answering) {
+        if reads_one_key && self.responds_immediately.load(Ordering::Relaxed) {
+            return match futures::poll!(&mut response_future) {
                 Poll::Ready(response) => response,
                 Poll::Pending => {
                     // The read has begun, so it continues without a seat. Later reads take seats again.
-                    self.answers_at_once.store(false, Ordering::Relaxed);
-                    answering.await
+                    self.responds_immediately.store(false, Ordering::Relaxed);
+                    response_future.await
                 }
             };
         }
         let pressure = &self.admission.0.pressure;
         if is_small(&admitted)
-            && pressure.overlooks(arrived_at.into_std())
+            && pressure.may_skip_check(arrived_at.into_std())
             && let Some(free) = seats_of(&admitted).take_free(admitted.class.level)
         {
-            drop(trace::part(WAIT));
-            let response = answering.await;
+            drop(trace::part(WAIT_SPAN));
+            let response = response_future.await;
             if let Some(Outcome::Overloaded) = outcome(admitted.rpc, &response) {
                 free.refused();
                 pressure.answered(now(), admitted.rpc.work(), Outcome::Overloaded);
             }
             return response;
         }
-        let SeatedRequest { seat, turn, reserved, began } = match self.seat(&admitted, deadline).boxed().await {
-            Ok(seated) => seated,
-            Err(refused) => return Ok(refused),
-        };
+        let SeatedRequest { seat, long_write_seat, reserved, began } =
+            match self.seat(&admitted, deadline).boxed().await {
+                Ok(seated) => seated,
+                Err(refused) => return Ok(refused),
+            };
         let mut polls = 0;
         let polled = poll_fn(|cx| {
             polls += 1;
-            answering.as_mut().poll(cx)
+            response_future.as_mut().poll(cx)
         });
         let response = polled.await;
         if reads_one_key && polls == 1 && response.is_ok() {
-            self.answers_at_once.store(true, Ordering::Relaxed);
+            self.responds_immediately.store(true, Ordering::Relaxed);
         }
         let now = now();
-        let answered = outcome(admitted.rpc, &response).map(|outcome| {
+        let feedback = outcome(admitted.rpc, &response).map(|outcome| {
             pressure.answered(now, admitted.rpc.work(), outcome);
-            SeatFeedback { lasted: now.saturating_duration_since(began), units: admitted.cost.units, outcome }
+            SeatFeedback { duration: now.saturating_duration_since(began), units: admitted.cost.units, outcome }
         });
         // When the response's head arrives, the upstream has done the work, so the seat is released here. The rest of
         // the response only needs memory, however slowly the client reads.
-        seat.leave(now, answered);
-        drop(turn);
+        seat.release(now, feedback);
+        drop(long_write_seat);
         let response = response?;
         Ok(match reserved {
             Some(_reserved) => response.map(|inner| Body::new(MemoryBoundBody { inner, _reserved })).into(),
@@ -205,7 +206,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
 
 /// Returns true if the request needs one seat only, and no memory that is worth counting.
 fn is_small(admitted: &AdmittedRequest) -> bool {
-    admitted.cost.seats == 1 && admitted.bytes() < LONG_WRITE && held_of_answer(admitted) <= SMALL
+    admitted.cost.seats == 1 && admitted.bytes() < LONG_WRITE && response_memory(admitted) <= SMALL
 }
 
 /// The seats for requests of this kind.
@@ -217,8 +218,8 @@ fn seats_of(admitted: &AdmittedRequest) -> &Arc<Seats> {
 }
 
 /// The most memory that the response will need here, as far as admission could predict.
-fn held_of_answer(admitted: &AdmittedRequest) -> usize {
-    usize::try_from(admitted.cost.load).map_or(ANSWER_WINDOW, |load| load.min(ANSWER_WINDOW))
+fn response_memory(admitted: &AdmittedRequest) -> usize {
+    usize::try_from(admitted.cost.load).map_or(RESPONSE_WINDOW, |load| load.min(RESPONSE_WINDOW))
 }
 
 /// Tells from the response how the upstream copes with its load. Refusals of bad requests are faster than normal

@@ -30,7 +30,7 @@ pub(crate) struct Seats {
     /// The most free seats that all levels may take together.
     free_max: AtomicU32,
     /// The number of passed requests that [`Seats::passed`] has already reported.
-    told: AtomicU64,
+    reported: AtomicU64,
 }
 
 /// Two counters in one number: the low bits count a level's free seats that are taken now, the bits from [`PASSED`] on
@@ -74,7 +74,7 @@ impl Seats {
         let waits_max = levels.iter().map(|level| level.max_wait).collect();
         let is_plain = |level: &Level| !level.exempt && level.borrowing.is_none();
         let free = levels.iter().map(|level| is_plain(level).then(FreeSeats::default)).collect();
-        Arc::new(Seats { state: Mutex::new(state), waits_max, free, free_max, told: AtomicU64::new(0) })
+        Arc::new(Seats { state: Mutex::new(state), waits_max, free, free_max, reported: AtomicU64::new(0) })
     }
 
     /// Takes one seat without asking the scheduler, if enough seats are free.
@@ -94,14 +94,14 @@ impl Seats {
     /// The number of requests that took free seats since the last call.
     pub(crate) fn passed(&self) -> u64 {
         let passed = self.free.iter().flatten().map(|free| free.0.load(Ordering::Relaxed) / PASSED).sum();
-        u64::saturating_sub(passed, self.told.fetch_max(passed, Ordering::Relaxed))
+        u64::saturating_sub(passed, self.reported.fetch_max(passed, Ordering::Relaxed))
     }
 
     /// The scheduler, after the free seats that are taken were reported to it.
-    fn counted<'s>(&self, state: &'s mut SeatState) -> &'s mut Scheduler {
+    fn synced_scheduler<'s>(&self, state: &'s mut SeatState) -> &'s mut Scheduler {
         for (level, free) in self.free.iter().enumerate() {
             if let Some(free) = free {
-                state.scheduler.set_beside(LevelId(level), free.taken());
+                state.scheduler.set_unscheduled_seats(LevelId(level), free.taken());
             }
         }
         &mut state.scheduler
@@ -112,7 +112,7 @@ impl Seats {
         // `free_max` is stored before the free seats are counted. So a free seat that is given back meanwhile is either
         // seen as free here, or its owner sees that `free_max` is 0 and polls again.
         self.free_max.store(state.scheduler.room(), Ordering::SeqCst);
-        self.counted(state);
+        self.synced_scheduler(state);
         state.poll(now);
         self.free_max.store(state.scheduler.room(), Ordering::SeqCst);
     }
@@ -122,7 +122,7 @@ impl Seats {
         let seat = |ticket| Seat { seats: Arc::clone(self), ticket: Some(ticket), waited: Duration::ZERO };
         let (seat, verdict) = {
             let mut state = self.state.lock();
-            match self.counted(&mut state).enqueue(now, entry) {
+            match self.synced_scheduler(&mut state).enqueue(now, entry) {
                 Enqueued::Admitted(ticket) => {
                     self.free_max.store(state.scheduler.room(), Ordering::SeqCst);
                     return Ok(seat(ticket));
@@ -137,18 +137,18 @@ impl Seats {
                 }
             }
         };
-        let patience = entry.patience.min(self.waits_max[entry.level.0]);
-        seat.wait(now, patience, verdict).boxed().await
+        let wait_max = entry.wait_max.min(self.waits_max[entry.level.0]);
+        seat.wait(now, wait_max, verdict).boxed().await
     }
 
     /// The limit of seats, and how many are taken.
     pub(crate) fn seats(&self) -> (u32, u32) {
-        self.counted(&mut self.state.lock()).seats()
+        self.synced_scheduler(&mut self.state.lock()).seats()
     }
 
     /// The seats and queues of one level.
     pub(crate) fn occupancy(&self, level: LevelId) -> Occupancy {
-        self.counted(&mut self.state.lock()).occupancy(level)
+        self.synced_scheduler(&mut self.state.lock()).occupancy(level)
     }
 }
 
@@ -177,7 +177,7 @@ impl Drop for FreeSeat<'_> {
 /// A measurement from the upstream's response, used to adapt the number of seats.
 pub(crate) struct SeatFeedback {
     /// The time that the upstream took.
-    pub(crate) lasted: Duration,
+    pub(crate) duration: Duration,
     /// The cost units of the request.
     pub(crate) units: u64,
     pub(crate) outcome: Outcome,
@@ -187,10 +187,10 @@ impl Seat {
     async fn wait(
         mut self,
         began: Instant,
-        patience: Duration,
+        wait_max: Duration,
         mut verdict: oneshot::Receiver<Result<(), Rejected>>,
     ) -> Result<Seat, Rejected> {
-        let verdict = match time::timeout(patience, &mut verdict).await {
+        let verdict = match time::timeout(wait_max, &mut verdict).await {
             Ok(verdict) => verdict,
             Err(_elapsed) => {
                 self.seats.poll(&mut self.seats.state.lock(), now());
@@ -202,16 +202,16 @@ impl Seat {
     }
 
     /// Gives the seat back, with a measurement if there is one.
-    pub(crate) fn leave(mut self, now: Instant, answered: Option<SeatFeedback>) {
-        self.end(now, answered);
+    pub(crate) fn release(mut self, now: Instant, feedback: Option<SeatFeedback>) {
+        self.end(now, feedback);
     }
 
-    fn end(&mut self, now: Instant, answered: Option<SeatFeedback>) {
+    fn end(&mut self, now: Instant, feedback: Option<SeatFeedback>) {
         let Some(ticket) = self.ticket.take() else { return };
         let mut state = self.seats.state.lock();
-        if let Some(SeatFeedback { lasted, units, outcome }) = answered {
-            let (_, in_flight) = self.seats.counted(&mut state).seats();
-            if let Some(limit) = state.limit.record(now, lasted, units, in_flight, outcome) {
+        if let Some(SeatFeedback { duration, units, outcome }) = feedback {
+            let (_, in_flight) = self.seats.synced_scheduler(&mut state).seats();
+            if let Some(limit) = state.limit.record(now, duration, units, in_flight, outcome) {
                 state.scheduler.set_limit(limit);
             }
         }
@@ -267,7 +267,7 @@ mod tests {
         let mut free: Vec<FreeSeat<'_>> = std::iter::from_fn(|| seats.take_free(level)).collect();
         assert_eq!((free.len(), seats.seats()), (10, (20, 10)), "half of them");
         assert_eq!(seats.occupancy(level).seats, 10);
-        let entry = Entry { level, flow: 1, seats: 15, patience: Duration::from_secs(1) };
+        let entry = Entry { level, flow: 1, seats: 15, wait_max: Duration::from_secs(1) };
         let mut wide = Box::pin(seats.take(now(), entry));
         assert!(poll!(&mut wide).is_pending(), "there are not so many left");
         assert!(seats.take_free(level).is_none(), "somebody waits");
@@ -278,7 +278,7 @@ mod tests {
         let wide = wide.await.expect("all were given back");
         assert_eq!(wide.waited, Duration::ZERO);
         assert!(seats.take_free(level).is_none(), "more than half are taken");
-        wide.leave(now(), None);
+        wide.release(now(), None);
         assert!(seats.take_free(level).is_some());
     }
 }

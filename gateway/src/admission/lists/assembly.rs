@@ -53,7 +53,7 @@ impl Assembly {
     }
 
     /// Returns true if a page failed because its revision was compacted after the first page.
-    pub(super) fn is_overtaken(&self, status: &HeaderMap) -> bool {
+    pub(super) fn was_compacted_meanwhile(&self, status: &HeaderMap) -> bool {
         self.revision == 0
             && self.next.is_some()
             && response_reader::status(status).message() == Error::Compacted.message()

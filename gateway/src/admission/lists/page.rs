@@ -51,7 +51,7 @@ pub(super) fn request(message: &Bytes, start: Option<&PageStart>, limit: u64) ->
 pub(super) async fn read(
     response: Box<Response>,
     reserved: &mut MemoryReservation,
-    patience: Duration,
+    wait_max: Duration,
 ) -> Result<Result<Bytes, HeaderMap>, CallFailure> {
     let (head, mut body) = response.into_parts();
     if grpc::code(&head.headers).is_some() {
@@ -85,8 +85,8 @@ pub(super) async fn read(
                 ));
             }
             let len = u32::from_be_bytes([a, b, c, d]) as usize;
-            if let Err(OutOfMemory) = reserved.grow(len, patience).await {
-                return Ok(Err(no_room()));
+            if let Err(OutOfMemory) = reserved.grow(len, wait_max).await {
+                return Ok(Err(out_of_memory()));
             }
             let mut whole = BytesMut::with_capacity(len);
             whole.extend_from_slice(&prefix[PREFIX..]);
@@ -95,7 +95,7 @@ pub(super) async fn read(
     }
 }
 
-fn no_room() -> HeaderMap {
+fn out_of_memory() -> HeaderMap {
     Refusal::no_memory().response().into_parts().0.headers
 }
 

@@ -40,7 +40,7 @@ pub(super) struct ListQueue<T: Clone> {
 
 struct KeyRangeQueue<T: Clone> {
     /// Locked by the list that runs.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    run_lock: Arc<tokio::sync::Mutex<()>>,
     /// Lists that have not begun. Equal calls can join them.
     waiting: Vec<QueuedList<T>>,
 }
@@ -74,19 +74,19 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
     /// Runs `work` after the earlier lists of the same keys. An equal call that still waits is joined instead; then
     /// `joined` is called, and both get the same response.
     ///
-    /// Returns [`QueueFull`] if the list cannot start within `patience`. The callers that wait for the list drive it,
+    /// Returns [`QueueFull`] if the list cannot start within `wait_max`. The callers that wait for the list drive it,
     /// so it ends when all of them are gone.
     pub(super) async fn take(
         self: &Arc<Self>,
         keys: KeyRange,
         identity: RequestIdentity,
         work: BoxFuture<'static, T>,
-        patience: Duration,
+        wait_max: Duration,
         joined: impl FnOnce(),
     ) -> Result<T, QueueFull> {
-        let _leaving = QueueCleanup { list_queue: self, keys: &keys };
+        let _cleanup = QueueCleanup { list_queue: self, keys: &keys };
         let JoinedList { list, begun } = self.join(&keys, identity, work, joined)?;
-        match time::timeout(patience, list.clone()).await {
+        match time::timeout(wait_max, list.clone()).await {
             Ok(answer) => Ok(answer),
             // A list that has begun will end, so the caller keeps waiting.
             Err(_elapsed) if begun.load(Ordering::Relaxed) => Ok(list.await),
@@ -102,8 +102,9 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
         joined: impl FnOnce(),
     ) -> Result<JoinedList<T>, QueueFull> {
         let mut by_keys = self.by_keys.lock();
-        let queue =
-            by_keys.entry(keys.clone()).or_insert_with(|| KeyRangeQueue { turn: Arc::default(), waiting: Vec::new() });
+        let queue = by_keys
+            .entry(keys.clone())
+            .or_insert_with(|| KeyRangeQueue { run_lock: Arc::default(), waiting: Vec::new() });
         queue.waiting.retain(|waiting| waiting.list.upgrade().is_some());
         let waiting = queue.waiting.iter().find(|waiting| waiting.identity == identity);
         if let Some((list, begun)) = waiting.and_then(|waiting| Some((waiting.list.upgrade()?, &waiting.begun))) {
@@ -113,11 +114,12 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
         if queue.waiting.len() >= WAITING_MAX {
             return Err(QueueFull);
         }
-        let (turn, list_queue, own, keys) = (Arc::clone(&queue.turn), Arc::clone(self), identity.clone(), keys.clone());
+        let (run_lock, list_queue, own, keys) =
+            (Arc::clone(&queue.run_lock), Arc::clone(self), identity.clone(), keys.clone());
         let begun = Arc::new(AtomicBool::new(false));
         let begins = Arc::clone(&begun);
         let list = async move {
-            let _turn = turn.lock().await;
+            let _running = run_lock.lock().await;
             begins.store(true, Ordering::Relaxed);
             list_queue.begin(&keys, &own);
             work.await
@@ -147,7 +149,7 @@ impl<T: Clone> Drop for QueueCleanup<'_, T> {
     fn drop(&mut self) {
         let mut by_keys = self.list_queue.by_keys.lock();
         // Every list that waits or runs has a clone of the lock.
-        if by_keys.get(self.keys).is_some_and(|queue| Arc::strong_count(&queue.turn) == 1) {
+        if by_keys.get(self.keys).is_some_and(|queue| Arc::strong_count(&queue.run_lock) == 1) {
             by_keys.remove(self.keys);
         }
     }
@@ -186,14 +188,14 @@ mod tests {
             self.within(identity, Duration::from_secs(3600)).await.expect("there is time")
         }
 
-        async fn within(&self, identity: RequestIdentity, patience: Duration) -> Result<usize, QueueFull> {
+        async fn within(&self, identity: RequestIdentity, wait_max: Duration) -> Result<usize, QueueFull> {
             let begun = Arc::clone(&self.begun);
             let work = async move {
                 let number = begun.fetch_add(1, Ordering::SeqCst);
                 time::sleep(Duration::from_secs(1)).await;
                 number
             };
-            self.list_queue.take(keys(), identity, work.boxed(), patience, || {}).await
+            self.list_queue.take(keys(), identity, work.boxed(), wait_max, || {}).await
         }
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Budget {
     /// Objects of writes that were sent without a guard and have no response yet.
     pending: AtomicU64,
     /// The guard's state. Near the limit, a write locks it while it is under way.
-    pub(super) line: tokio::sync::Mutex<GuardState>,
+    pub(super) guard_state: tokio::sync::Mutex<GuardState>,
 }
 
 /// The last known state of the guard; `None` at first.
@@ -46,12 +46,12 @@ pub(super) struct GuardedCount {
 impl GuardState {
     /// Returns true if this number of keys fits for certain.
     pub(super) fn has_room(&self, keys: usize, limit: u64) -> bool {
-        self.0.is_some_and(|turn| turn.objects + keys as u64 <= limit)
+        self.0.is_some_and(|guarded_count| guarded_count.objects + keys as u64 <= limit)
     }
 
     /// Records a guarded write of this number of keys. Returns the highest possible number of objects.
     pub(super) fn written(&mut self, revision: i64, keys: usize) -> u64 {
-        let objects = self.0.map_or(0, |turn| turn.objects) + keys as u64;
+        let objects = self.0.map_or(0, |guarded_count| guarded_count.objects) + keys as u64;
         self.0 = Some(GuardedCount { mod_revision: revision, objects });
         objects
     }
@@ -81,7 +81,7 @@ impl Budget {
             limit,
             count: Mutex::default(),
             pending: AtomicU64::new(0),
-            line: tokio::sync::Mutex::default(),
+            guard_state: tokio::sync::Mutex::default(),
         }
     }
 
@@ -113,7 +113,7 @@ impl Budget {
     }
 
     /// Records keys that are being sent. Until the next count, they are considered to be created.
-    pub(super) fn fly(self: &Arc<Budget>, keys: usize) -> PendingObjects {
+    pub(super) fn add_pending(self: &Arc<Budget>, keys: usize) -> PendingObjects {
         let keys = keys as u64;
         self.pending.fetch_add(keys, Ordering::Relaxed);
         if let Some((objects, _)) = &mut *self.count.lock() {

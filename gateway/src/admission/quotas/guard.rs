@@ -46,7 +46,7 @@ fn count_of(range: &KeyRange) -> RangeRequest {
 }
 
 /// The operations that read a budget's state: the guard's mod revision and the count.
-fn turn_of(budget: &Budget) -> [RequestOp; 2] {
+fn read_guard_ops(budget: &Budget) -> [RequestOp; 2] {
     let guard = RangeRequest { key: budget.guard.clone(), keys_only: true, ..RangeRequest::default() };
     [guard, count_of(&budget.range())].map(|range| RequestOp { request: Some(Request::RequestRange(range)) })
 }
@@ -67,10 +67,10 @@ pub(super) fn counted(message: &Bytes) -> Option<u64> {
 }
 
 /// The framed requests that read the state of each budget, and which of its keys exist.
-pub(super) fn look(summary: &[(&Budget, &[&Bytes])]) -> Vec<Bytes> {
+pub(super) fn read_states(summary: &[(&Budget, &[&Bytes])]) -> Vec<Bytes> {
     let mut ops = Vec::new();
     for (budget, keys) in summary {
-        ops.extend(turn_of(budget));
+        ops.extend(read_guard_ops(budget));
         let existing = keys.iter().map(|key| count_of(&KeyRange::Key((*key).clone())));
         ops.extend(existing.map(|range| RequestOp { request: Some(Request::RequestRange(range)) }));
     }
@@ -84,13 +84,13 @@ pub(super) fn ranges(message: &Bytes) -> Option<Vec<RangeResponse>> {
     ranges_of(TxnResponse::decode(message.clone()).ok()?.responses)
 }
 
-/// Reads the responses to [`look`]. `keys` is the number of keys for each budget.
-pub(super) fn looked(ranges: Vec<RangeResponse>, keys: &[usize]) -> Option<Vec<CountedBudget>> {
+/// Reads the responses to [`read_states`]. `keys` is the number of keys for each budget.
+pub(super) fn parse_states(ranges: Vec<RangeResponse>, keys: &[usize]) -> Option<Vec<CountedBudget>> {
     let mut ranges = ranges.into_iter();
     let found = keys.iter().map(|keys| {
-        let turn = next_turn(&mut ranges)?;
+        let guarded_count = next_guarded_count(&mut ranges)?;
         let existing = ranges.by_ref().take(*keys).map(|range| range.count.cast_unsigned()).sum();
-        Some(CountedBudget { turn, existing })
+        Some(CountedBudget { guarded_count, existing })
     });
     found.collect()
 }
@@ -103,20 +103,20 @@ fn ranges_of(responses: Vec<ResponseOp>) -> Option<Vec<RangeResponse>> {
     ranges.collect()
 }
 
-fn next_turn(ranges: &mut impl Iterator<Item = RangeResponse>) -> Option<GuardedCount> {
+fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Option<GuardedCount> {
     let mod_revision = ranges.next()?.kvs.first().map_or(0, |guard| guard.mod_revision);
     Some(GuardedCount { mod_revision, objects: ranges.next()?.count.cast_unsigned() })
 }
 
-/// The framed txn around a Put or a Txn. `turns` has the budgets and the mod revisions that their guards must have. The
-/// client's message is copied unchanged, with any fields of later releases.
-pub(super) fn wrap(method: &Method, message: &Bytes, turns: &[(&Budget, i64)]) -> Bytes {
+/// The framed txn around a Put or a Txn. `guard_revisions` has the budgets and the mod revisions that their guards must
+/// have. The client's message is copied unchanged, with any fields of later releases.
+pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&Budget, i64)]) -> Bytes {
     let op = if method.path == TXN { TXN_OP } else { PUT_OP };
     let mut inner = BytesMut::with_capacity(message.len() + 16);
     encoding::bytes::encode(op, message, &mut inner);
     let inner = inner.freeze();
     let mut guards = TxnRequest::default();
-    for (budget, mod_revision) in turns {
+    for (budget, mod_revision) in guard_revisions {
         guards.compare.push(Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
@@ -126,7 +126,7 @@ pub(super) fn wrap(method: &Method, message: &Bytes, turns: &[(&Budget, i64)]) -
         });
         let put = PutRequest { key: budget.guard.clone(), ..PutRequest::default() };
         guards.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
-        guards.failure.extend(turn_of(budget));
+        guards.failure.extend(read_guard_ops(budget));
     }
     // The client's operation comes first, so its response is the first one too.
     let mut outer = BytesMut::with_capacity(inner.len() + 256);
@@ -141,7 +141,7 @@ pub(super) enum GuardedOutcome {
     /// The write succeeded. Contains its response and revision.
     Written(Bytes, i64),
     /// Another gateway wrote first. Contains the current state of each budget.
-    Overtaken(Vec<GuardedCount>),
+    Conflict(Vec<GuardedCount>),
 }
 
 /// Reads the response to [`wrap`]. `budgets` is the number of budgets.
@@ -155,7 +155,10 @@ pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option
     })?;
     if !succeeded {
         let mut ranges = ranges(message)?.into_iter();
-        return (0..budgets).map(|_| next_turn(&mut ranges)).collect::<Option<Vec<_>>>().map(GuardedOutcome::Overtaken);
+        return (0..budgets)
+            .map(|_| next_guarded_count(&mut ranges))
+            .collect::<Option<Vec<_>>>()
+            .map(GuardedOutcome::Conflict);
     }
     let op = if method.path == TXN { TXN_OP } else { PUT_OP };
     let response = first?;
@@ -234,6 +237,6 @@ mod tests {
         let responses = [RangeResponse::default(), counted].map(|range| op(Response::ResponseRange(range)));
         let overtaken = TxnResponse { header: Some(header), succeeded: false, responses: responses.into() };
         let answer = unwrap(Method::find(TXN), &overtaken.encode_to_vec().into(), 1).unwrap();
-        assert_eq!(answer, GuardedOutcome::Overtaken(vec![GuardedCount { mod_revision: 0, objects: 7 }]));
+        assert_eq!(answer, GuardedOutcome::Conflict(vec![GuardedCount { mod_revision: 0, objects: 7 }]));
     }
 }

@@ -32,8 +32,9 @@ impl Admission {
         self.0.byte_quotas.mirror().is_some_and(|mirror| mirror.reader().ranges().covers(range))
     }
 
-    /// Calls `visit` for each object in a range, if the mirror has the range. Returns `None` if not. A large range takes
-    /// a while, so do not call this in a task. The error means that the mirror has dropped this revision meanwhile.
+    /// Calls `visit` for each object in a range, if the mirror has the range. Returns `None` if not. A large range
+    /// takes a while, so do not call this in a task. The error means that the mirror has dropped this revision
+    /// meanwhile.
     pub(crate) fn mirrored_objects(
         &self,
         range: &KeyRange,
@@ -61,7 +62,7 @@ impl Admission {
             return Err(Status::unavailable("the gateway has no upstream yet"));
         };
         let (mut key, range_end) = guard::pair(range);
-        let (mut revision, mut seen) = (0, 0);
+        let (mut revision, mut keys_read) = (0, 0);
         loop {
             let range_end = range_end.clone();
             let request =
@@ -72,9 +73,9 @@ impl Admission {
                 let (bytes, version) = (kv.key.len() as u64, kv.version.cast_unsigned());
                 visit(StoredObject { key: &kv.key, bytes, version });
             }
-            seen += page.kvs.len();
+            keys_read += page.kvs.len();
             match page.kvs.last() {
-                Some(_) if seen >= KEYS_MAX => {
+                Some(_) if keys_read >= KEYS_MAX => {
                     return Err(Status::resource_exhausted(format!("there are more than {KEYS_MAX} keys")));
                 }
                 Some(last) if page.more => key = [&last.key[..], b"\0"].concat().into(),

@@ -37,11 +37,11 @@ const INDEX_BYTES: usize = 16;
 pub(crate) struct TrafficEntry<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) puts: &'a [PutSummary],
-    /// See [`RequestShape::teaches`].
-    pub(crate) teaches: bool,
+    /// See [`RequestShape::reveals_sizes`].
+    pub(crate) reveals_sizes: bool,
     /// The name of the rule that the request belongs to.
     pub(crate) rule: &'a str,
-    pub(crate) patience: Duration,
+    pub(crate) wait_max: Duration,
 }
 
 /// The outcome of a request.
@@ -116,7 +116,7 @@ impl Chunk {
         self.events.push(kind);
         self.time(at);
         self.number(shape);
-        self.number(entry.patience.as_millis() as u64);
+        self.number(entry.wait_max.as_millis() as u64);
         self.number(entry.request.bytes);
         for put in entry.puts {
             self.number(put.value_bytes as u64);
@@ -143,7 +143,8 @@ impl Chunk {
         let request = entry.request;
         let mut hash = hasher.build_hasher();
         (request.client, request.rpc, request.keys, entry.rule).hash(&mut hash);
-        (request.ops, request.writes, request.limit, request.answer, request.elects, entry.teaches).hash(&mut hash);
+        (request.ops, request.writes, request.limit, request.answer, request.elects, entry.reveals_sizes)
+            .hash(&mut hash);
         entry.puts.iter().for_each(|put| put.key.hash(&mut hash));
         let hash = hash.finish();
         if let Some(number) = self.shape_index.get(&hash) {
@@ -159,7 +160,7 @@ impl Chunk {
         let client = self.client(hasher, request.client);
         let rule = self.name(entry.rule);
         let answer = [Answer::Objects, Answer::Keys, Answer::Count].iter().position(|answer| *answer == request.answer);
-        let flags = answer.unwrap_or(0) as u64 | u64::from(request.elects) << 2 | u64::from(entry.teaches) << 3;
+        let flags = answer.unwrap_or(0) as u64 | u64::from(request.elects) << 2 | u64::from(entry.reveals_sizes) << 3;
         let head = [client, request.rpc as u64, rule, request.ops.into(), request.writes.into(), request.limit, flags];
         let shapes = &mut self.shapes;
         head.into_iter().for_each(|number| encode_varint(number, shapes));
@@ -231,7 +232,7 @@ impl Chunk {
             time = time.wrapping_add(difference >> 1 ^ (difference & 1).wrapping_neg());
             let number = events.number() as usize;
             let shape = first_shape + number as u32;
-            let patience = Duration::from_millis(events.number());
+            let wait_max = Duration::from_millis(events.number());
             let bytes = events.number();
             let RequestShape { rpc, puts, .. } = &recording.shapes[shape as usize];
             let value_bytes: SmallVec<[u32; 1]> = puts.iter().map(|_| events.number() as u32).collect();
@@ -251,7 +252,7 @@ impl Chunk {
             }
             let served = Some(served.saturating_sub(since.saturating_sub(at)));
             let (at, rule) = (at.saturating_sub(since), rules[number]);
-            let request = RecordedRequest { shape, at, served, patience, bytes, value_bytes, rule, outcome };
+            let request = RecordedRequest { shape, at, served, wait_max, bytes, value_bytes, rule, outcome };
             recording.requests.push(request);
         }
     }
@@ -321,7 +322,7 @@ impl Reader<'_> {
         }
         let puts = (0..self.number()).map(|_| self.number() as u32).collect();
         let answer = [Answer::Objects, Answer::Keys, Answer::Count][(flags & 3) as usize];
-        let (elects, teaches) = (flags & 4 != 0, flags & 8 != 0);
-        (RequestShape { client, rpc, keys, ops, writes, limit, answer, elects, teaches, puts }, rule)
+        let (elects, reveals_sizes) = (flags & 4 != 0, flags & 8 != 0);
+        (RequestShape { client, rpc, keys, ops, writes, limit, answer, elects, reveals_sizes, puts }, rule)
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct OpenStream {
     pub(super) at: Duration,
     shape: RequestShape,
     rule: Box<str>,
-    patience: Duration,
+    wait_max: Duration,
     bytes: u64,
 }
 
@@ -73,7 +73,7 @@ impl OpenStreams {
                 shape: recording.shapes.len() as u32 - 1,
                 at: stream.at.saturating_sub(since),
                 served: None,
-                patience: stream.patience,
+                wait_max: stream.wait_max,
                 bytes: stream.bytes,
                 value_bytes: SmallVec::new(),
                 rule,
@@ -87,13 +87,13 @@ impl OpenStream {
     pub(super) fn new(entry: &TrafficEntry<'_>, at: Duration) -> Box<OpenStream> {
         let shape = RequestShape::new(entry.request);
         let rule = entry.rule.into();
-        Box::new(OpenStream { at, shape, rule, patience: entry.patience, bytes: entry.request.bytes })
+        Box::new(OpenStream { at, shape, rule, wait_max: entry.wait_max, bytes: entry.request.bytes })
     }
 
     /// Calls `record` with the request of this stream.
     pub(super) fn describe(&self, record: impl FnOnce(&TrafficEntry<'_>)) {
         let request = self.shape.request(self.bytes);
-        let (rule, patience) = (&*self.rule, self.patience);
-        record(&TrafficEntry { request: &request, puts: &[], teaches: false, rule, patience });
+        let (rule, wait_max) = (&*self.rule, self.wait_max);
+        record(&TrafficEntry { request: &request, puts: &[], reveals_sizes: false, rule, wait_max });
     }
 }

@@ -14,32 +14,32 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of levels, because the queues of each need memory.
 const LEVELS_MAX: usize = 32;
 
-pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
+pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
     let levels = &spec.priority_levels;
     if levels.len() > LEVELS_MAX {
-        findings.error(place, format!("too many priority levels; the maximum is {LEVELS_MAX}"));
+        findings.error(position, format!("too many priority levels; the maximum is {LEVELS_MAX}"));
     }
-    unique(levels.iter().map(|level| level.name.as_str()), place, findings);
+    unique(levels.iter().map(|level| level.name.as_str()), position, findings);
     for (at, level) in levels.iter().enumerate() {
-        let place = place.index(at);
-        name(&level.name, &place, findings);
-        one(level, &place, findings);
+        let position = position.index(at);
+        name(&level.name, &position, findings);
+        check_entry(level, &position, findings);
         let used = spec.flow_rules.iter().any(|rule| rule.priority_level == level.name);
         if !used && level.name != EXEMPT && level.name != CATCH_ALL {
-            findings.warn(&place, format!("no rule sends requests to level {:?}", level.name));
+            findings.warn(&position, format!("no rule sends requests to level {:?}", level.name));
         }
     }
 }
 
-fn one(level: &LevelSpec, place: &CheckPosition, findings: &mut Findings) {
+fn check_entry(level: &LevelSpec, position: &CheckPosition, findings: &mut Findings) {
     if level.name == EXEMPT && !level.exempt {
         findings
-            .error(place, "the level \"exempt\" must be exempt: it takes the requests that must never wait")
+            .error(position, "the level \"exempt\" must be exempt: it takes the requests that must never wait")
             .hint("write exempt: true");
     }
     if level.name == CATCH_ALL && level.exempt {
         findings.error(
-            &place.key("exempt"),
+            &position.key("exempt"),
             "the level \"catch-all\" cannot be exempt: it takes all requests that no rule matches",
         );
     }
@@ -55,7 +55,8 @@ fn one(level: &LevelSpec, place: &CheckPosition, findings: &mut Findings) {
             ("codel", level.codel.is_some()),
         ];
         for (key, _) in set.iter().filter(|(_, set)| *set) {
-            findings.error(&place.key(key), format!("requests of an exempt level never wait, so {key} cannot be set"));
+            findings
+                .error(&position.key(key), format!("requests of an exempt level never wait, so {key} cannot be set"));
         }
         return;
     }
@@ -67,39 +68,41 @@ fn one(level: &LevelSpec, place: &CheckPosition, findings: &mut Findings) {
     ];
     for (key, value, most, why) in bounds {
         if value == Some(0) {
-            findings.error(&place.key(key), format!("{key} of 0 {why}"));
+            findings.error(&position.key(key), format!("{key} of 0 {why}"));
         } else if value.is_some_and(|value| value > most) {
-            findings.error(&place.key(key), format!("{key} must be at most {most}"));
+            findings.error(&position.key(key), format!("{key} must be at most {most}"));
         }
     }
     let queues = level.queues.unwrap_or(64);
     if level.hand_size.is_some_and(|hand| hand > queues) {
-        findings.error(&place.key("handSize"), format!("handSize must not exceed queues ({queues})"));
+        findings.error(&position.key("handSize"), format!("handSize must not exceed queues ({queues})"));
     }
     // A hand is chosen by 64 bits of the flow. With more queues or a larger hand, some hands would never be chosen.
     if u64::from(queues).checked_pow(level.hand_size.unwrap_or(0)).is_none() {
         findings.error(
-            &place.key("handSize"),
+            &position.key("handSize"),
             "queues and handSize need more than the 64 bits of a flow's hash; lower one of them",
         );
     }
     if let Some(wait) = level.max_wait {
         if wait.0.is_zero() {
-            findings
-                .warn(&place.key("maxWait"), "maxWait is 0, so a request that finds no free seat is refused at once");
+            findings.warn(
+                &position.key("maxWait"),
+                "maxWait is 0, so a request that finds no free seat is refused at once",
+            );
         } else if wait.0 >= CLIENT_TIMEOUT {
             findings
-                .warn(&place.key("maxWait"), "etcd clients time out after 5s and retry")
+                .warn(&position.key("maxWait"), "etcd clients time out after 5s and retry")
                 .hint("set maxWait to 2s or less");
         }
     }
     if let Some(codel) = level.codel {
-        let place = place.key("codel");
+        let position = position.key("codel");
         if codel.target.0.is_zero() {
-            findings.error(&place.key("target"), "target must be above 0, or every wait would count as overload");
+            findings.error(&position.key("target"), "target must be above 0, or every wait would count as overload");
         }
         if codel.interval.0 < codel.target.0 {
-            findings.error(&place.key("interval"), "interval must not be shorter than target");
+            findings.error(&position.key("interval"), "interval must not be shorter than target");
         }
     }
 }

@@ -9,48 +9,49 @@ use crate::{
     file::{Mode, OnLimit, RuleSpec, Spec},
 };
 
-pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings) {
+pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
     let rules = &spec.flow_rules;
-    unique(rules.iter().map(|rule| rule.name.as_str()), place, findings);
+    unique(rules.iter().map(|rule| rule.name.as_str()), position, findings);
     for (at, rule) in rules.iter().enumerate() {
-        let place = place.index(at);
-        name(&rule.name, &place, findings);
-        level(spec, rule, &place, findings);
-        matches(&rule.matches, &place.key("match"), findings);
+        let position = position.index(at);
+        name(&rule.name, &position, findings);
+        level(spec, rule, &position, findings);
+        matches(&rule.matches, &position.key("match"), findings);
         if let Some(own) = &rule.limits {
-            limits(own, &place.key("limits"), findings);
+            limits(own, &position.key("limits"), findings);
         }
         if let Some(total) = &rule.total {
-            limits(total, &place.key("total"), findings);
+            limits(total, &position.key("total"), findings);
         }
         if let (Some(own), Some(total)) = (&rule.limits, &rule.total) {
-            below(own, total, &place.key("limits"), findings);
+            below(own, total, &position.key("limits"), findings);
         }
         let limits_something = [&rule.limits, &rule.total].into_iter().flatten().any(|limits| !limits.is_empty());
         if limits_something && !rule.matches.keys.is_empty() && rule.matches.touching.is_empty() {
             findings
-                .warn(&place.key("match").key("keys"), "a request for a wider range of keys evades these limits")
+                .warn(&position.key("match").key("keys"), "a request for a wider range of keys evades these limits")
                 .hint("write `touching` in place of `keys`: it also matches requests that reach beyond the prefix");
         }
         if !limits_something && rule.priority_level == EXEMPT && rule.matches.subjects.is_empty() {
             findings
                 .warn(
-                    &place.key("priorityLevel"),
+                    &position.key("priorityLevel"),
                     "any client can send these requests without waiting or limit, and starve all others",
                 )
                 .hint("name the clients in match.subjects, or limit the requests");
         }
         let bounds_objects = |limits: &Option<Limits>| limits.as_ref().is_some_and(|limits| limits.objects.is_some());
         if rule.on_limit == OnLimit::Paginate && !bounds_objects(&rule.limits) && !bounds_objects(&rule.total) {
-            findings.warn(&place.key("onLimit"), "Paginate has no effect: the rule has no objects limit");
+            findings.warn(&position.key("onLimit"), "Paginate has no effect: the rule has no objects limit");
         }
         if !(1..=10_000).contains(&rule.matching_precedence) {
-            findings.error(&place.key("matchingPrecedence"), "matchingPrecedence must be from 1 to 10000");
+            findings.error(&position.key("matchingPrecedence"), "matchingPrecedence must be from 1 to 10000");
         }
-        if let Some(twin) = rules[..at].iter().find(|other| other.matching_precedence == rule.matching_precedence) {
+        if let Some(duplicate) = rules[..at].iter().find(|other| other.matching_precedence == rule.matching_precedence)
+        {
             findings.error(
-                &place.key("matchingPrecedence"),
-                format!("rule {:?} has the same matchingPrecedence, so their order is undefined", twin.name),
+                &position.key("matchingPrecedence"),
+                format!("rule {:?} has the same matchingPrecedence, so their order is undefined", duplicate.name),
             );
         }
         // A rule in Shadow mode does not end the search, so it can hide only other rules in Shadow mode.
@@ -61,7 +62,7 @@ pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings)
         if let Some(earlier) = hidden_by.into_iter().find(|earlier| overlap::covers(&earlier.matches, &rule.matches)) {
             findings
                 .warn(
-                    &place,
+                    &position,
                     format!("never reached: rule {:?} comes first and matches all of its requests", earlier.name),
                 )
                 .hint("give it a lower matchingPrecedence");
@@ -69,58 +70,60 @@ pub(super) fn check(spec: &Spec, place: &CheckPosition, findings: &mut Findings)
     }
 }
 
-fn level(spec: &Spec, rule: &RuleSpec, place: &CheckPosition, findings: &mut Findings) {
+fn level(spec: &Spec, rule: &RuleSpec, position: &CheckPosition, findings: &mut Findings) {
     let names = || spec.priority_levels.iter().map(|level| level.name.as_str()).chain([EXEMPT, CATCH_ALL]);
-    let asked = rule.priority_level.as_str();
-    if names().any(|name| name == asked) {
+    let wanted = rule.priority_level.as_str();
+    if names().any(|name| name == wanted) {
         return;
     }
-    let hint = match suggest::nearest(asked, names()) {
+    let hint = match suggest::nearest(wanted, names()) {
         Some(near) => format!("did you mean {near}?"),
         None => format!("valid levels: {}", names().collect::<Vec<_>>().join(", ")),
     };
-    findings.error(&place.key("priorityLevel"), format!("unknown priority level {asked:?}")).hint(hint);
+    findings.error(&position.key("priorityLevel"), format!("unknown priority level {wanted:?}")).hint(hint);
 }
 
-fn matches(matches: &Match, place: &CheckPosition, findings: &mut Findings) {
+fn matches(matches: &Match, position: &CheckPosition, findings: &mut Findings) {
     let reserved = |at: &usize| matches.rpcs[*at].is_reserved();
     let found: Vec<usize> = (0..matches.rpcs.len()).filter(reserved).collect();
     for at in &found {
         let text = format!("{} is handled by a built-in rule and never reaches this rule", matches.rpcs[*at]);
-        let place = place.key("rpcs").index(*at);
+        let position = position.key("rpcs").index(*at);
         if found.len() == matches.rpcs.len() {
-            findings.error(&place, format!("{text}, so the rule matches nothing"));
+            findings.error(&position, format!("{text}, so the rule matches nothing"));
         } else {
-            findings.warn(&place, text);
+            findings.warn(&position, text);
         }
     }
     if matches.min_objects.is_some_and(|least| least.0 > 0)
         && !matches.rpcs.is_empty()
         && !matches.rpcs.iter().any(|rpc| rpc.answers_objects())
     {
-        findings
-            .error(&place.key("minObjects"), "none of the rule's methods returns objects, so the rule matches nothing");
+        findings.error(
+            &position.key("minObjects"),
+            "none of the rule's methods returns objects, so the rule matches nothing",
+        );
     }
     for (key, prefixes) in [("keys", &matches.keys), ("touching", &matches.touching)] {
         for (at, _) in prefixes.iter().enumerate().filter(|(_, prefix)| prefix.is_empty()) {
-            findings.warn(&place.key(key).index(at), "an empty prefix matches every key");
+            findings.warn(&position.key(key).index(at), "an empty prefix matches every key");
         }
         if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(|rpc| rpc.names_keys()) {
-            findings.error(&place.key(key), "none of the rule's methods has keys, so the rule matches nothing");
+            findings.error(&position.key(key), "none of the rule's methods has keys, so the rule matches nothing");
         }
     }
     if !matches.keys.is_empty() && !matches.touching.is_empty() {
         let apart =
             |key: &String| !matches.touching.iter().any(|other| key.starts_with(other) || other.starts_with(key));
         if matches.keys.iter().all(apart) {
-            findings.error(&place.key("touching"), "keys and touching do not overlap, so the rule matches nothing");
+            findings.error(&position.key("touching"), "keys and touching do not overlap, so the rule matches nothing");
         }
     }
 }
 
-fn limits(limits: &Limits, place: &CheckPosition, findings: &mut Findings) {
+fn limits(limits: &Limits, position: &CheckPosition, findings: &mut Findings) {
     if limits.is_empty() {
-        findings.warn(place, "no limit is set");
+        findings.warn(position, "no limit is set");
     }
     let zero = [
         ("concurrency", limits.concurrency == Some(0)),
@@ -132,20 +135,20 @@ fn limits(limits: &Limits, place: &CheckPosition, findings: &mut Findings) {
         ("requestBytes", limits.request_bytes.is_some_and(|bytes| bytes.0 == 0)),
     ];
     for (key, _) in zero.iter().filter(|(_, zero)| *zero) {
-        findings.error(&place.key(key), format!("{key} of 0 would block every request that the rule matches"));
+        findings.error(&position.key(key), format!("{key} of 0 would block every request that the rule matches"));
     }
     for (burst, set, rate, rated) in [
         ("burst", limits.burst.is_some(), "requests", limits.requests.is_some()),
         ("loadBurst", limits.load_burst.is_some(), "load", limits.load.is_some()),
     ] {
         if set && !rated {
-            findings.error(&place.key(burst), format!("{burst} needs a rate, but {rate} is not set"));
+            findings.error(&position.key(burst), format!("{burst} needs a rate, but {rate} is not set"));
         }
     }
 }
 
 /// Warns about limits of one flow that are higher than those of all flows together.
-fn below(own: &Limits, total: &Limits, place: &CheckPosition, findings: &mut Findings) {
+fn below(own: &Limits, total: &Limits, position: &CheckPosition, findings: &mut Findings) {
     let wider = |own: Option<u64>, total: Option<u64>| own.zip(total).is_some_and(|(own, total)| own > total);
     let rate = |rate: Option<crate::units::Rate>| {
         rate.map(|rate| rate.amount().saturating_mul(3600 / rate.period().as_secs()))
@@ -160,7 +163,7 @@ fn below(own: &Limits, total: &Limits, place: &CheckPosition, findings: &mut Fin
     for (key, own, total) in pairs {
         if wider(own, total) {
             findings.warn(
-                &place.key(key),
+                &position.key(key),
                 format!("this limit is never reached: total.{key}, for all flows together, is lower"),
             );
         }
