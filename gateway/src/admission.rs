@@ -244,7 +244,7 @@ impl Shared {
         let active_policy = self.active_policy.load();
         let recorded = self.recorder.covered(self::flowcontrol::seats::now());
         self.metrics.recorded_seconds.set(i64::try_from(recorded.as_secs()).unwrap_or(i64::MAX));
-        self.metrics.memory_held.set(i64::try_from(self.memory.held()).unwrap_or(i64::MAX));
+        self.metrics.memory_held.set(i64::try_from(self.memory.reserved_bytes()).unwrap_or(i64::MAX));
         self.metrics.set_seats("read", active_policy.reads.seats());
         self.metrics.set_seats("write", active_policy.writes.seats());
     }

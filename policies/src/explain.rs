@@ -13,7 +13,7 @@ pub struct Explanation<'p> {
     pub cost: Cost,
     pub class: Class,
     /// Every rule that was compared, in order, with the first condition that did not hold; `None` if the rule matched.
-    pub asked: Vec<(RuleId, Option<&'static str>)>,
+    pub compared: Vec<(RuleId, Option<&'static str>)>,
     /// Limits that the request exceeds by its own size, so that a retry cannot help.
     pub never: Vec<String>,
     /// The quotas that apply to the request, each with the prefix of its budget.
@@ -74,7 +74,7 @@ pub fn explain_with_sizes<'p>(policy: &'p Policy, request: &Request<'_>, known: 
 pub fn explain<'p>(policy: &'p Policy, request: &Request<'_>, cost: Cost) -> Explanation<'p> {
     let class = policy.classify(request, &cost);
     let rules = policy.rules[..=class.rule.0].iter().enumerate();
-    let asked = rules.map(|(at, rule)| (RuleId(at), rule.matches.unmet(request, &cost))).collect();
+    let compared = rules.map(|(at, rule)| (RuleId(at), rule.matches.unmet(request, &cost))).collect();
     let rule = policy.rule(class.rule);
     let mut never = Vec::new();
     for (scope, limits) in [("limits", &rule.limits), ("total", &rule.total)] {
@@ -89,7 +89,7 @@ pub fn explain<'p>(policy: &'p Policy, request: &Request<'_>, cost: Cost) -> Exp
         client: request.client.name(&policy.identity).to_string(),
         cost,
         class,
-        asked,
+        compared,
         never,
         quotas,
         basis: CostBasis::Given,
@@ -103,10 +103,10 @@ fn too_large(limits: &Limits, request: &Request<'_>, cost: &Cost, pages: bool) -
         ("ops", limits.ops.map(u64::from), u64::from(request.ops)),
         ("objects", limits.objects.filter(|_| request.rpc.lists() && !pages).map(|objects| objects.0), cost.objects),
     ];
-    let exceeded = bounds.into_iter().filter_map(|(name, bound, asked)| Some((name, bound?, asked)));
+    let exceeded = bounds.into_iter().filter_map(|(name, bound, actual)| Some((name, bound?, actual)));
     exceeded
-        .filter(|(_, bound, asked)| asked > bound)
-        .map(|(name, bound, asked)| format!("{name} is {bound}, but the request has {asked}"))
+        .filter(|(_, bound, actual)| actual > bound)
+        .map(|(name, bound, actual)| format!("{name} is {bound}, but the request has {actual}"))
 }
 
 impl Explanation<'_> {
@@ -205,7 +205,7 @@ impl fmt::Display for Explanation<'_> {
             writeln!(f, "shadow    {} would act instead if it were enforced", policy.rule(shadow).name)?;
         }
         writeln!(f, "why")?;
-        for (id, unmet) in &self.asked {
+        for (id, unmet) in &self.compared {
             let rule = policy.rule(*id);
             match unmet {
                 Some(unmet) => writeln!(f, "  {}: no, its {unmet} do not match", rule.name)?,

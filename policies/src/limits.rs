@@ -140,7 +140,7 @@ pub struct Accounts {
     shares: HashMap<u64, Share>,
     /// The demand by [`Rule::key`] since the last [`Accounts::take_demand`]. It is counted in requests, or in load if
     /// the rule limits only load.
-    asked: HashMap<u64, u64>,
+    demand: HashMap<u64, u64>,
     /// Number of charges since idle accounts were dropped.
     charges: usize,
 }
@@ -254,7 +254,7 @@ impl Accounts {
     fn note_asked(&mut self, rule: &Rule, requests: u64, load: u64) {
         if rule.scope == Scope::Cluster {
             let limits_requests = rule.limits.requests.or(rule.total.requests).is_some();
-            *self.asked.entry(rule.key).or_default() += if limits_requests { requests } else { load };
+            *self.demand.entry(rule.key).or_default() += if limits_requests { requests } else { load };
         }
     }
 
@@ -265,7 +265,7 @@ impl Accounts {
 
     /// The demand since the last call by [`Rule::key`], for rules whose limits are divided among gateways.
     pub fn take_demand(&mut self) -> HashMap<u64, u64> {
-        std::mem::take(&mut self.asked)
+        std::mem::take(&mut self.demand)
     }
 
     fn share(&self, rule: &Rule) -> Share {
@@ -346,7 +346,7 @@ impl ChargeRequest<'_> {
         limits: &Limits,
         account: Option<&Account>,
     ) -> Result<(Duration, Limit), (Limit, Option<Duration>)> {
-        let too_many = |bound: Option<u64>, asked: u64| bound.is_some_and(|bound| asked > bound);
+        let too_many = |bound: Option<u64>, actual: u64| bound.is_some_and(|bound| actual > bound);
         if too_many(limits.request_bytes.map(|bytes| bytes.0), self.request.bytes) {
             return Err((Limit::RequestBytes, None));
         }

@@ -38,21 +38,21 @@ pub(super) struct HeadFinder {
     /// The start of the current line.
     line: usize,
     /// Bytes that were already searched.
-    seen: usize,
+    scanned: usize,
 }
 
 impl HeadFinder {
     /// The length of the head at the start of `bytes`, or `None` if it is incomplete. Call this again with more bytes.
     pub(super) fn find(&mut self, bytes: &[u8]) -> Option<usize> {
-        while let Some(len) = bytes[self.seen..].iter().position(|byte| *byte == b'\n') {
-            let end = self.seen + len;
+        while let Some(len) = bytes[self.scanned..].iter().position(|byte| *byte == b'\n') {
+            let end = self.scanned + len;
             let is_blank = matches!(&bytes[self.line..end], [] | [b'\r']);
-            (self.line, self.seen) = (end + 1, end + 1);
+            (self.line, self.scanned) = (end + 1, end + 1);
             if is_blank {
                 return Some(end + 1);
             }
         }
-        self.seen = bytes.len();
+        self.scanned = bytes.len();
         None
     }
 }

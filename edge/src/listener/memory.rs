@@ -55,7 +55,7 @@ pub(super) struct MemoryBudget {
     waiting: AtomicUsize,
     /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
     refused: AtomicBool,
-    held: Mutex<OpenExchanges>,
+    open: Mutex<OpenExchanges>,
 }
 
 #[derive(Default)]
@@ -70,7 +70,7 @@ struct ExchangeMemory {
     /// Bytes that the client has read or sent.
     moved: AtomicU64,
     /// The units that are reserved.
-    held: AtomicUsize,
+    reserved_units: AtomicUsize,
     /// Two earlier samples of the progress, the older one first. They are at least the stall timeout apart.
     samples: Mutex<Option<[ProgressSample; 2]>>,
     /// The number of responses that are being made. While there is one, the client is not responsible for the delay.
@@ -82,7 +82,7 @@ struct ExchangeMemory {
 struct ProgressSample {
     at_ms: u64,
     moved: u64,
-    held: usize,
+    reserved_units: usize,
 }
 
 impl ExchangeMemory {
@@ -93,8 +93,9 @@ impl ExchangeMemory {
     /// Returns true if the client is too slow for the memory that it holds. Call this often, because it also takes the
     /// samples.
     fn is_slow(&self) -> bool {
-        let held = self.held.load(Ordering::Relaxed);
-        let now = ProgressSample { at_ms: self.budget().now_ms(), moved: self.moved.load(Ordering::Relaxed), held };
+        let reserved_units = self.reserved_units.load(Ordering::Relaxed);
+        let now =
+            ProgressSample { at_ms: self.budget().now_ms(), moved: self.moved.load(Ordering::Relaxed), reserved_units };
         let mut samples = self.samples.lock();
         if self.making.load(Ordering::Relaxed) > 0 {
             *samples = None;
@@ -107,7 +108,7 @@ impl ExchangeMemory {
         }
         let took_ms = now.at_ms - older.at_ms;
         // Only memory that was held during the whole time counts.
-        let bytes = (now.held.min(older.held) * UNIT) as u64;
+        let bytes = (now.reserved_units.min(older.reserved_units) * UNIT) as u64;
         let due = bytes.saturating_mul(took_ms) / stall_timeout_ms.saturating_mul(TRANSFER_TIMEOUT_FACTOR).max(1);
         took_ms >= stall_timeout_ms && now.moved - older.moved < due.max(1)
     }
@@ -124,7 +125,7 @@ impl MemoryBudget {
             start: Instant::now(),
             waiting: AtomicUsize::new(0),
             refused: AtomicBool::new(false),
-            held: Mutex::default(),
+            open: Mutex::default(),
         }
     }
 
@@ -145,8 +146,8 @@ impl MemoryBudget {
     pub(super) fn close_slow_connections(&self) {
         let refused = self.refused.swap(false, Ordering::Relaxed);
         let is_wanted = refused || self.waiting.load(Ordering::Relaxed) > 0;
-        let held = self.held.lock();
-        let slow = held.exchanges.values().filter(|exchange| exchange.is_slow() && is_wanted);
+        let open = self.open.lock();
+        let slow = open.exchanges.values().filter(|exchange| exchange.is_slow() && is_wanted);
         slow.for_each(|exchange| exchange.connection.abort());
     }
 }
@@ -197,7 +198,7 @@ impl RequestMemory {
         let exchange = ExchangeMemory {
             connection,
             moved: AtomicU64::new(0),
-            held: AtomicUsize::new(0),
+            reserved_units: AtomicUsize::new(0),
             samples: Mutex::new(None),
             making: AtomicUsize::new(0),
         };
@@ -297,11 +298,11 @@ impl RequestMemory {
         Some((exchange, exchange.budget().share_of(bytes)))
     }
 
-    fn keep(&self, held: MemoryPermit) -> MemoryPermit {
+    fn keep(&self, permit: MemoryPermit) -> MemoryPermit {
         match &self.kept {
-            None => held,
+            None => permit,
             Some(kept) => {
-                kept.lock().add(held);
+                kept.lock().add(permit);
                 MemoryPermit::default()
             }
         }
@@ -349,13 +350,13 @@ struct ReservedUnits {
 
 impl MemoryPermit {
     fn of(exchange: &Arc<ExchangeMemory>, units: u32, half: usize) -> MemoryPermit {
-        let mut held = exchange.budget().held.lock();
-        if exchange.held.fetch_add(units as usize, Ordering::Relaxed) == 0 {
+        let mut open = exchange.budget().open.lock();
+        if exchange.reserved_units.fetch_add(units as usize, Ordering::Relaxed) == 0 {
             *exchange.samples.lock() = None;
         }
-        let id = held.next;
-        held.next += 1;
-        held.exchanges.insert(id, Arc::clone(exchange));
+        let id = open.next;
+        open.next += 1;
+        open.exchanges.insert(id, Arc::clone(exchange));
         MemoryPermit(vec![Arc::new(ReservedUnits { exchange: Arc::clone(exchange), id, units, half })])
     }
 
@@ -389,8 +390,8 @@ pub(crate) fn keeping(bytes: impl AsRef<[u8]> + Send + 'static, kept: impl Send 
 impl Drop for ReservedUnits {
     fn drop(&mut self) {
         let budget = self.exchange.budget();
-        budget.held.lock().exchanges.remove(&self.id);
-        self.exchange.held.fetch_sub(self.units as usize, Ordering::Relaxed);
+        budget.open.lock().exchanges.remove(&self.id);
+        self.exchange.reserved_units.fetch_sub(self.units as usize, Ordering::Relaxed);
         budget.free[self.half].add_permits(self.units as usize);
     }
 }
@@ -401,23 +402,23 @@ pub(crate) struct RequestBuffer {
     memory: RequestMemory,
     /// The size at the last call of [`RequestBuffer::set`].
     bytes: usize,
-    held: Vec<MemoryPermit>,
+    permits: Vec<MemoryPermit>,
 }
 
 impl RequestBuffer {
     /// Creates an empty buffer.
     pub(crate) fn new(memory: RequestMemory) -> RequestBuffer {
-        RequestBuffer { memory, bytes: 0, held: Vec::new() }
+        RequestBuffer { memory, bytes: 0, permits: Vec::new() }
     }
 
     /// Sets the number of buffered bytes, after new data has arrived.
     pub(crate) fn set(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
         let steps = bytes.saturating_sub(STEP).div_ceil(STEP);
-        self.held.truncate(steps);
+        self.permits.truncate(steps);
         self.memory.moved(bytes.saturating_sub(self.bytes));
         self.bytes = bytes;
-        while self.held.len() < steps {
-            self.held.push(self.memory.try_hold(STEP)?);
+        while self.permits.len() < steps {
+            self.permits.push(self.memory.try_hold(STEP)?);
         }
         Ok(())
     }

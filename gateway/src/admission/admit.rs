@@ -82,9 +82,9 @@ impl<S: Handler> Handler for AdmitLayer<S> {
         }
         let response = self.inner.handle(call).boxed().await?;
         if rpc == Rpc::Authenticate {
-            return admitted_call.settling_login(response, &self.admission).boxed().await;
+            return admitted_call.settle_login_at_end(response, &self.admission).boxed().await;
         }
-        Ok(admitted_call.settling(response, &self.admission))
+        Ok(admitted_call.settle_at_end(response, &self.admission))
     }
 }
 

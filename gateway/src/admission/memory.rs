@@ -52,7 +52,7 @@ impl MemoryLimiter {
     }
 
     /// The reserved bytes.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         (self.total - self.left.available_permits().min(self.total)) * UNIT
     }
 }
@@ -114,9 +114,9 @@ mod tests {
             first.shrink_to(14 * MIB);
         };
         assert_eq!(tokio::join!(waiting, giving).0, Ok(()));
-        assert_eq!(memory.held(), 20 * MIB);
+        assert_eq!(memory.reserved_bytes(), 20 * MIB);
         drop((first, second));
-        assert_eq!(memory.held(), 0);
+        assert_eq!(memory.reserved_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -125,8 +125,8 @@ mod tests {
         let mut all = memory.none();
         all.grow(MIB, SOON).await.unwrap();
         all.grow(1 << 40, SOON).await.unwrap();
-        assert_eq!(memory.held(), memory.total());
+        assert_eq!(memory.reserved_bytes(), memory.total());
         drop(all);
-        assert_eq!(memory.held(), 0);
+        assert_eq!(memory.reserved_bytes(), 0);
     }
 }

@@ -50,7 +50,7 @@ pub(crate) struct ResponseCounter {
 #[derive(Debug)]
 enum ScanPosition {
     Prefix {
-        seen: usize,
+        bytes_read: usize,
         len: u32,
     },
     Key {
@@ -79,7 +79,7 @@ impl ResponseCounter {
         ResponseCounter {
             fields,
             counted: ResponseCounts::default(),
-            at: ScanPosition::Prefix { seen: 0, len: 0 },
+            at: ScanPosition::Prefix { bytes_read: 0, len: 0 },
             left: 0,
         }
     }
@@ -104,20 +104,20 @@ impl ResponseCounter {
             }
             match &mut self.at {
                 ScanPosition::Lost => return,
-                ScanPosition::Prefix { seen: 0, .. } if let Some(&[0, a, b, c, d]) = piece.first_chunk() => {
+                ScanPosition::Prefix { bytes_read: 0, .. } if let Some(&[0, a, b, c, d]) = piece.first_chunk() => {
                     self.left = u32::from_be_bytes([a, b, c, d]) as usize;
                     piece = &piece[PREFIX..];
                     self.next_field();
                 }
-                ScanPosition::Prefix { seen, len } => {
-                    if *seen > 0 {
+                ScanPosition::Prefix { bytes_read, len } => {
+                    if *bytes_read > 0 {
                         *len = *len << 8 | u32::from(byte);
                     } else if byte != 0 {
                         self.at = ScanPosition::Lost; // The message is compressed.
                         return;
                     }
-                    *seen += 1;
-                    if *seen == PREFIX {
+                    *bytes_read += 1;
+                    if *bytes_read == PREFIX {
                         self.left = *len as usize;
                         self.next_field();
                     }
@@ -180,7 +180,7 @@ impl ResponseCounter {
     /// Continues with the next field, or with the next message if this one has ended.
     fn next_field(&mut self) {
         self.at = if self.left == 0 {
-            ScanPosition::Prefix { seen: 0, len: 0 }
+            ScanPosition::Prefix { bytes_read: 0, len: 0 }
         } else {
             ScanPosition::Key { value: 0, shift: 0 }
         };

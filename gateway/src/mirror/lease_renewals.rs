@@ -315,7 +315,7 @@ impl PendingRenewals {
 mod tests {
     use super::*;
 
-    fn requests(lease: i64) -> (RenewalRequest, oneshot::Receiver<RenewalResult>) {
+    fn renewal(lease: i64) -> (RenewalRequest, oneshot::Receiver<RenewalResult>) {
         let (answer, answered) = oneshot::channel();
         (RenewalRequest { lease, answer }, answered)
     }
@@ -327,10 +327,10 @@ mod tests {
     #[test]
     fn b42_a_renewal_answers_those_who_asked_before_it_was_sent() {
         let mut leases = PendingRenewals::default();
-        let (first, mut first_answered) = requests(5);
+        let (first, mut first_answered) = renewal(5);
         assert_eq!(leases.enqueue(first), Some(5), "sent at once");
-        let (second, mut second_answered) = requests(5);
-        let (third, mut third_answered) = requests(5);
+        let (second, mut second_answered) = renewal(5);
+        let (third, mut third_answered) = renewal(5);
         assert_eq!((leases.enqueue(second), leases.enqueue(third)), (None, None), "they wait for the next");
         assert_eq!(leases.on_response(&renewed(5)).unwrap(), Some(5), "which is sent for both");
         assert!(first_answered.try_recv().unwrap().is_ok());
@@ -343,9 +343,9 @@ mod tests {
     #[test]
     fn b42_nothing_is_renewed_for_a_client_that_has_gone() {
         let mut leases = PendingRenewals::default();
-        let (first, _first) = requests(5);
+        let (first, _first) = renewal(5);
         leases.enqueue(first);
-        let (gone, answered) = requests(5);
+        let (gone, answered) = renewal(5);
         leases.enqueue(gone);
         drop(answered);
         assert_eq!(leases.on_response(&renewed(5)).unwrap(), None);
@@ -355,8 +355,8 @@ mod tests {
     #[test]
     fn an_answer_out_of_order_is_not_believed() {
         let mut leases = PendingRenewals::default();
-        let (five, _five) = requests(5);
-        let (six, _six) = requests(6);
+        let (five, _five) = renewal(5);
+        let (six, _six) = renewal(6);
         leases.enqueue(five);
         leases.enqueue(six);
         assert!(leases.on_response(&renewed(6)).is_err());

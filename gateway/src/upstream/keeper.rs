@@ -75,7 +75,7 @@ pub(super) async fn keep_connected(
     let _clearing = EndpointCleanup(Arc::clone(&endpoint));
     let (reports, mut reported) = mpsc::unbounded_channel();
     let mut lifecycle = ConnectionLifecycle::new(bounds, Instant::now().into_std());
-    let mut held: HashMap<ConnectionId, ConnectionHandle> = HashMap::new();
+    let mut handles: HashMap<ConnectionId, ConnectionHandle> = HashMap::new();
     let mut tasks = JoinSet::new();
     loop {
         let now = || Instant::now().into_std();
@@ -85,11 +85,11 @@ pub(super) async fn keep_connected(
                 let (endpoint, connector) = (Arc::clone(&endpoint), Arc::clone(&connector));
                 let (config, via, reports) = (Arc::clone(&config), via.clone(), reports.clone());
                 let task = ConnectionTask { id, endpoint, connector, config, via, reports };
-                held.insert(id, ConnectionHandle { task: tasks.spawn(task.run()), connection: None });
+                handles.insert(id, ConnectionHandle { task: tasks.spawn(task.run()), connection: None });
                 continue;
             }
             Action::Abandon(id, phase) => {
-                if let Some(ConnectionHandle { task, connection }) = held.remove(&id) {
+                if let Some(ConnectionHandle { task, connection }) = handles.remove(&id) {
                     task.abort();
                     if !matches!(phase, Phase::Draining(_)) {
                         let streams_max = connection.map(|connection| connection.sender.streams_max());
@@ -99,7 +99,7 @@ pub(super) async fn keep_connected(
                 continue;
             }
             Action::Retire(id) => {
-                if let Some(connection) = held.get(&id).and_then(|held| held.connection.as_ref()) {
+                if let Some(connection) = handles.get(&id).and_then(|handle| handle.connection.as_ref()) {
                     connection.retire();
                 }
                 continue;
@@ -110,11 +110,11 @@ pub(super) async fn keep_connected(
         tokio::select! {
             Some((id, report)) = reported.recv() => {
                 // A connection may have sent a report just before it was abandoned.
-                let Some(held) = held.get_mut(&id) else { continue };
-                match (report, &held.connection) {
+                let Some(handle) = handles.get_mut(&id) else { continue };
+                match (report, &handle.connection) {
                     (ConnectionReport::Reached(phase), _) => lifecycle.reached(id, phase, now()),
                     (ConnectionReport::Handshaking(connection), _) => {
-                        held.connection = Some(connection);
+                        handle.connection = Some(connection);
                         lifecycle.reached(id, Phase::Handshaking, now());
                     }
                     (ConnectionReport::Ready(health), Some(connection)) => match lifecycle.ready(id, now()) {
@@ -138,13 +138,13 @@ pub(super) async fn keep_connected(
             Some(ended) = tasks.join_next() => {
                 let ConnectionEnd { id, has_served, connect_error } = match ended {
                     Ok(ended) => ended,
-                    Err(error) => match held.iter().find(|(_, held)| held.task.id() == error.id()) {
+                    Err(error) => match handles.iter().find(|(_, handle)| handle.task.id() == error.id()) {
                         Some((&id, _)) => ConnectionEnd { id, has_served: false, connect_error: None },
                         // The connection was abandoned and is already removed.
                         None => continue,
                     },
                 };
-                held.remove(&id);
+                handles.remove(&id);
                 if let Some(connect_error) = connect_error {
                     endpoint.record_connect_error(connect_error);
                 }
