@@ -202,7 +202,7 @@ impl World {
         let additional =
             self.in_phase(Phase::Ready(Purpose::Additional)) + self.in_phase(Phase::Draining(Purpose::Additional));
         // Attempts that were under way when the limit was reached may still become ready.
-        assert!(additional <= BOUNDS.additional_max + TOGETHER_MAX, "{:?}", self.machine);
+        assert!(additional <= BOUNDS.additional_max + PARALLEL_ATTEMPTS_MAX, "{:?}", self.machine);
         assert!(self.in_phase(Phase::Ready(Purpose::Regular)) <= BOUNDS.regular, "{:?}", self.machine);
         while self.attempts.front().is_some_and(|&first| first + ms(10_000) < self.now) {
             self.attempts.pop_front();
