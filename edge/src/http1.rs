@@ -66,12 +66,12 @@ impl Upgrade {
 }
 
 /// Serves a client until it or the server ends the connection. `ahead` has the bytes that were already read. The client
-/// has `patience` to send the head of a request, from its first byte on. After `leaving` is notified, the current
+/// has `header_timeout` to send the head of a request, from its first byte on. After `leaving` is notified, the current
 /// request is the last one.
 pub(crate) async fn serve<S, H, F, B>(
     stream: S,
     ahead: &[u8],
-    patience: Duration,
+    header_timeout: Duration,
     leaving: &Notify,
     mut handler: H,
 ) -> io::Result<()>
@@ -86,7 +86,7 @@ where
     let mut is_leaving = false;
     loop {
         let head = tokio::select! {
-            head = input.head(patience) => head,
+            head = input.head(header_timeout) => head,
             () = leaving.notified(), if !is_leaving => {
                 is_leaving = true;
                 if input.is_idle() {
@@ -230,7 +230,7 @@ impl<S: AsyncRead + Unpin> OpenExchange<S> {
     }
 
     fn take(&self) -> Input<S> {
-        self.reading.lock().take().expect("only the connection takes it, once").input
+        self.reading.lock().take().expect("the stream is taken only once").input
     }
 
     fn poll_event(&self, cx: &mut Context<'_>) -> Poll<io::Result<ExchangeEvent>> {
@@ -302,7 +302,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ResponseWait<'_, S> {
                     ExchangeEvent::HalfClosed => self.half_closed_until = Some(Instant::now() + HALF_CLOSED),
                 },
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client has ended the connection"));
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection"));
                 }
             }
         }

@@ -52,15 +52,15 @@ impl MemoryLimiter {
     }
 
     /// The reserved bytes.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         (self.total - self.left.available_permits().min(self.total)) * UNIT
     }
 }
 
 impl MemoryReservation {
-    /// Reserves `bytes` more. If there is not enough memory, this waits for at most `patience`. Reservations are served
+    /// Reserves `bytes` more. If there is not enough memory, this waits for at most `wait_max`. Reservations are served
     /// in the order of their arrival.
-    pub(crate) async fn grow(&mut self, bytes: usize, patience: Duration) -> Result<(), OutOfMemory> {
+    pub(crate) async fn grow(&mut self, bytes: usize, wait_max: Duration) -> Result<(), OutOfMemory> {
         // A reservation that exceeds the limit would wait for ever. It gets all the memory instead, once no other
         // reservation has any.
         let units = bytes.div_ceil(UNIT).min(self.memory.total.saturating_sub(self.units));
@@ -69,7 +69,7 @@ impl MemoryReservation {
             Ok(permit) => permit,
             Err(TryAcquireError::Closed) => unreachable!("the semaphore is never closed"),
             Err(TryAcquireError::NoPermits) => {
-                match time::timeout(patience, self.memory.left.acquire_many(count)).await {
+                match time::timeout(wait_max, self.memory.left.acquire_many(count)).await {
                     Ok(permit) => permit.expect("the semaphore is never closed"),
                     Err(_elapsed) => return Err(OutOfMemory),
                 }
@@ -114,9 +114,9 @@ mod tests {
             first.shrink_to(14 * MIB);
         };
         assert_eq!(tokio::join!(waiting, giving).0, Ok(()));
-        assert_eq!(memory.held(), 20 * MIB);
+        assert_eq!(memory.reserved_bytes(), 20 * MIB);
         drop((first, second));
-        assert_eq!(memory.held(), 0);
+        assert_eq!(memory.reserved_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -125,8 +125,8 @@ mod tests {
         let mut all = memory.none();
         all.grow(MIB, SOON).await.unwrap();
         all.grow(1 << 40, SOON).await.unwrap();
-        assert_eq!(memory.held(), memory.total());
+        assert_eq!(memory.reserved_bytes(), memory.total());
         drop(all);
-        assert_eq!(memory.held(), 0);
+        assert_eq!(memory.reserved_bytes(), 0);
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct Metrics {
     rebuilds: IntCounterVec,
     audits: IntCounterVec,
     revoked: IntCounter,
-    renewals_asked: IntCounter,
+    renewals_requested: IntCounter,
     renewals_sent: IntCounter,
 }
 
@@ -73,7 +73,7 @@ pub(super) enum Served {
     /// By the upstream, because the revision is outside the mirror's window.
     Window,
     /// By the upstream, because it did not confirm the caller's permission.
-    Unvouched,
+    Unconfirmed,
     /// With an error, because the upstream could not be asked for the caller's permission.
     Unavailable,
 }
@@ -85,7 +85,7 @@ impl Served {
         Served::Uncovered,
         Served::Lagging,
         Served::Window,
-        Served::Unvouched,
+        Served::Unconfirmed,
         Served::Unavailable,
     ];
 
@@ -96,7 +96,7 @@ impl Served {
             Served::Uncovered => "uncovered",
             Served::Lagging => "lagging",
             Served::Window => "window",
-            Served::Unvouched => "unvouched",
+            Served::Unconfirmed => "unvouched",
             Served::Unavailable => "unavailable",
         }
     }
@@ -130,7 +130,7 @@ impl Metrics {
         let freshness_seconds = Histogram::with_opts(
             HistogramOpts::new(
                 "forebay_mirror_freshness_seconds",
-                "Time of a freshness round: one small read of the upstream for all who waited.",
+                "Duration of a freshness round: one small upstream read that all waiting reads share.",
             )
             .buckets(exponential_buckets(0.0001, 2.0, 16)?),
         )?;
@@ -144,14 +144,14 @@ impl Metrics {
             )?,
             freshness_waits: counter(
                 "forebay_mirror_freshness_waits_total",
-                "Reads that joined a freshness round; divided by the rounds it is how many share one.",
+                "Reads that joined a freshness round. Divide by the number of rounds for the mean batch size.",
             )?,
             freshness_rounds: counter(
                 "forebay_mirror_freshness_rounds_total",
-                "Freshness rounds asked of the upstream.",
+                "Freshness rounds sent to the upstream.",
             )?,
             freshness_seconds,
-            serving: gauge("forebay_mirror_serving", "Whether there is a mirror to answer from.")?,
+            serving: gauge("forebay_mirror_serving", "1 if the mirror serves requests, otherwise 0.")?,
             bytes: gauge("forebay_mirror_bytes", "Bytes of records in the mirror, its history window included.")?,
             file_bytes: gauge("forebay_mirror_file_bytes", "Size of the mirror's file; 0 without one.")?,
             cold_reads: ColdReadMetrics {
@@ -167,11 +167,12 @@ impl Metrics {
                 "Revisions that the mirror was behind the upstream at the last heartbeat.",
             )?,
             lag_seconds,
-            watch_streams: gauge("forebay_mirror_watch_streams", "Client watch streams that ride the mirror.")?,
-            watchers: gauge("forebay_mirror_watchers", "Client watches that ride the mirror.")?,
+            watch_streams: gauge("forebay_mirror_watch_streams", "Client watch streams that the mirror serves.")?,
+            watchers: gauge("forebay_mirror_watchers", "Client watchers that the mirror serves.")?,
             upstream_watches: gauge(
                 "forebay_mirror_upstream_watches",
-                "Watches open at the upstream, private catch-ups included; clients' watches divided by it is the coalescing ratio.",
+                "Watches open at the upstream, including catch-ups. \
+                 Divide client watchers by this for the coalescing ratio.",
             )?,
             catch_ups: counter(
                 "forebay_mirror_catch_ups_total",
@@ -179,13 +180,13 @@ impl Metrics {
             )?,
             reconnects: counters(
                 "forebay_mirror_reconnects_total",
-                "Times the upstream watch was opened anew and went on where it was, by reason.",
+                "Times the upstream watch was reopened and resumed, by reason.",
                 "reason",
                 &["unreachable", "ended", "broken", "stalled", "cancelled", "denied"],
             )?,
             rebuilds: counters(
                 "forebay_mirror_rebuilds_total",
-                "Times the mirror was dropped and built anew, by reason.",
+                "Times the mirror was dropped and rebuilt, by reason.",
                 "reason",
                 &REBUILDS,
             )?,
@@ -197,15 +198,15 @@ impl Metrics {
             )?,
             revoked: counter(
                 "forebay_mirror_revoked_streams_total",
-                "Watch streams ended because the upstream would not grant them any more.",
+                "Watch streams ended because the upstream no longer authorizes them.",
             )?,
-            renewals_asked: counter(
+            renewals_requested: counter(
                 "forebay_mirror_lease_renewals_asked_total",
-                "Lease renewals that clients asked for.",
+                "Lease renewals that clients requested.",
             )?,
             renewals_sent: counter(
                 "forebay_mirror_lease_renewals_sent_total",
-                "Lease renewals sent to the upstream; fewer than asked for where clients share a lease.",
+                "Lease renewals sent to the upstream; fewer than requested if clients share a lease.",
             )?,
         })
     }
@@ -214,7 +215,7 @@ impl Metrics {
         self.requests.with_label_values(&[served.label()]).inc();
     }
 
-    pub(super) fn asked(&self) {
+    pub(super) fn joined_round(&self) {
         self.freshness_waits.inc();
     }
 
@@ -247,7 +248,7 @@ impl Metrics {
     }
 
     /// Sets the numbers of watch streams and watchers that the mirror serves.
-    pub(super) fn riders(&self, hub: &HubStats) {
+    pub(super) fn set_watch_counts(&self, hub: &HubStats) {
         self.watch_streams.set(i64::try_from(hub.streams).unwrap_or(i64::MAX));
         self.watchers.set(i64::try_from(hub.watchers).unwrap_or(i64::MAX));
     }
@@ -256,8 +257,8 @@ impl Metrics {
         self.audits.with_label_values(&[outcome]).inc();
     }
 
-    pub(super) fn renewal_asked(&self) {
-        self.renewals_asked.inc();
+    pub(super) fn renewal_requested(&self) {
+        self.renewals_requested.inc();
     }
 
     pub(super) fn renewal_sent(&self) {

@@ -49,16 +49,17 @@ impl GatewayUser {
         self.identity = CallerIdentity::default();
         let Some(Credentials { name, password }) = &self.credentials else { return Ok(()) };
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-        let nobody = CallerIdentity::default();
-        let asked = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &nobody, TIMEOUT).await;
-        let token = match asked {
+        let anonymous = CallerIdentity::default();
+        let result = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &anonymous, TIMEOUT).await;
+        let token = match result {
             Ok(response) => response.token,
             // Auth is disabled, or the upstream has no Auth service.
             Err(status) if status.message() == Error::AuthNotEnabled.message() => return Ok(()),
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
             Err(status) => return Err(status),
         };
-        let mut token = HeaderValue::try_from(token).map_err(|_| Status::internal("the token is no metadata value"))?;
+        let mut token = HeaderValue::try_from(token)
+            .map_err(|_| Status::internal("the upstream's auth token is not a valid metadata value"))?;
         token.set_sensitive(true);
         self.identity = CallerIdentity::with_token(token);
         Ok(())

@@ -19,18 +19,18 @@ pub(super) struct UnknownKey {
 /// Finds all keys of a document that are not in the schema.
 pub(super) fn unknown_keys(document: &Value) -> Vec<UnknownKey> {
     let schema: Json = serde_json::from_str(SCHEMA).expect("invariant: the shipped schema is JSON");
-    let mut walk = Walk { schema: &schema, path: Vec::new(), found: Vec::new() };
+    let mut walk = SchemaWalker { schema: &schema, path: Vec::new(), found: Vec::new() };
     walk.node(document, &schema);
     walk.found
 }
 
-struct Walk<'a> {
+struct SchemaWalker<'a> {
     schema: &'a Json,
     path: Vec<Step>,
     found: Vec<UnknownKey>,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> SchemaWalker<'a> {
     fn node(&mut self, node: &Value, schema: &'a Json) {
         let schema = self.follow(schema);
         match node {
@@ -71,7 +71,7 @@ impl<'a> Walk<'a> {
         }
         let hint = match suggest::nearest(key, known.clone()) {
             Some(near) => format!("did you mean {near}?"),
-            None => format!("there is {}", known.collect::<Vec<_>>().join(", ")),
+            None => format!("valid keys: {}", known.collect::<Vec<_>>().join(", ")),
         };
         self.found.push(UnknownKey { path: self.path.clone(), text: format!("unknown key {key:?}"), hint });
     }
