@@ -128,7 +128,7 @@ async fn a_proxy_takes_its_endpoints_from_the_member_list() {
         "--endpoints-auto-sync-interval=100ms".to_owned(),
     ];
     // When the gateway has connected to the member itself, it no longer uses the given endpoint.
-    let proxy = Proxy::start(dir.path(), "grpc-proxy", "the member list has the endpoint no more", &args);
+    let proxy = Proxy::start(dir.path(), "grpc-proxy", "removed an endpoint that is no longer in", &args);
     drop(forwarding);
     let put = proxy.ask("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
     assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}");
