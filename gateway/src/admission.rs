@@ -44,7 +44,7 @@ use arc_swap::ArcSwap;
 use forebay_edge::{Response, grpc};
 use forebay_policies::{
     Accounts, Charge, ClientName, Limit, OnLimit, Policy, Request, Rpc, Sizes, Verdict, WatchCounts,
-    failed_logins::FailedLoginLimiter,
+    guesses::FailedLoginLimiter,
     heavy::{Accounting, Sums},
     prefix,
 };
@@ -369,7 +369,7 @@ impl Shared {
         refused: Option<&RefusalReport>,
         count: Option<u64>,
     ) {
-        self.tap.publish_to_tap(|| crate::operator::tap::event(admitted, sums, duration, code, refused, count));
+        self.tap.publish(|| crate::operator::tap::event(admitted, sums, duration, code, refused, count));
     }
 
     /// Logs a slow request. Under overload all requests are slow, so the number of log lines is limited.

@@ -54,7 +54,7 @@ impl UpstreamQuotas {
     }
 
     fn record_response(&self, policy: &Policy, response: &HoldResponse) {
-        if !response.confirmed || response.quotas.is_empty() {
+        if !response.held || response.quotas.is_empty() {
             return self.clear();
         }
         let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();

@@ -41,7 +41,7 @@ impl Shared {
             "all": sums(accounting.all().last),
             "total": sums(accounting.all().total),
             "seats": {"read": seats(active_policy.reads.seats()), "write": seats(active_policy.writes.seats())},
-            "memory": {"held": self.memory.held(), "limit": self.memory.total()},
+            "memory": {"held": self.memory.reserved_bytes(), "limit": self.memory.total()},
         })
     }
 

@@ -52,7 +52,7 @@ impl TapSubscribers {
     }
 
     /// Sends an event. `line` is called only if there is a subscriber.
-    pub(crate) fn publish_to_tap(&self, line: impl FnOnce() -> Value) {
+    pub(crate) fn publish(&self, line: impl FnOnce() -> Value) {
         if self.is_open.load(Ordering::Acquire) && self.lines.send(Arc::new(line())).is_err() {
             // The flag is cleared before the subscribers are counted again. So a new subscriber is either counted here,
             // or sets the flag afterwards.

@@ -56,7 +56,7 @@ pub(crate) async fn read<E: From<CallFailure>>(
                 }
                 if !read_to_end || has_ended {
                     let is_compressed = pieces.iter().find_map(|piece: &Bytes| piece.first()) != Some(&0);
-                    let message = (!is_compressed).then(|| first(&pieces, frame_len));
+                    let message = (!is_compressed).then(|| first_message(&pieces, frame_len));
                     return Ok(BufferedRequest { message, body: rejoin(pieces, body) });
                 }
                 if len > frame_len {

@@ -121,7 +121,7 @@ impl<S> SeatLayer<S> {
         if may_be_refused {
             shared.pressure.waited(began, seat.waited);
         }
-        admitted.waits.acquire(long_write_wait + seat.waited);
+        admitted.waits.seat(long_write_wait + seat.waited);
         shared.metrics.waited_for_seat(long_write_wait + seat.waited);
         let mut reserved = None;
         let response_bytes = response_memory(admitted);
@@ -174,7 +174,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
             return response;
         }
         let SeatedRequest { seat, long_write_seat, reserved, began } =
-            match self.seat(&admitted, deadline).boxed().await {
+            match self.acquire(&admitted, deadline).boxed().await {
                 Ok(seated) => seated,
                 Err(refused) => return Ok(refused),
             };
