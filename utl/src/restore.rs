@@ -88,33 +88,35 @@ impl Restore {
         let existed = self.data_dir.exists();
         let member = self.data_dir.join("member");
         let made = [&member, &wal_dir].map(|path| outermost_missing(path));
-        let restored = self.write(&cluster, &wal_dir).and_then(|restored| {
+        // Only one process can create the db file. The others stop here, and remove nothing.
+        let snap_dir = files::snap_dir(&self.data_dir);
+        let path = snap_dir.join("db");
+        create_dir_all_durably(&OsDisk, &snap_dir).context("create", &snap_dir)?;
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).context("create", &path)?;
+        let lock = || LockedDataDir::lock(Arc::new(OsDisk), &path, &wal_dir);
+        let restored = self.write(&cluster, lock()?, file).and_then(|restored| {
             for (path, parent) in &made {
                 Ownership::in_dir(parent).and_then(|owner| owner.give(path)).context("change the owner of", path)?;
             }
             Ok(restored)
         });
-        if restored.is_err() {
+        if restored.is_err()
+            && let Ok(_locked) = lock()
+        {
             // Report the first error, not those of the removal.
             let _ = fs::remove_dir_all(&wal_dir);
-            let made = if existed { self.data_dir.join("member") } else { self.data_dir.clone() };
-            let _ = fs::remove_dir_all(made);
+            let _ = fs::remove_dir_all(if existed { &member } else { &self.data_dir });
         }
         restored
     }
 
-    fn write(&self, cluster: &Cluster, wal_dir: &Path) -> Result<Restored> {
-        let snap_dir = files::snap_dir(&self.data_dir);
-        create_dir_all_durably(&OsDisk, &snap_dir).context("create", &snap_dir)?;
-        let path = snap_dir.join("db");
-        copy_verified(&self.snapshot, &path, self.skip_hash_check)?;
-        let dir = LockedDataDir::lock(Arc::new(OsDisk), &path, wal_dir)?;
+    /// Fills the empty db file, and writes the log. The locks are held until both are complete.
+    fn write(&self, cluster: &Cluster, dir: LockedDataDir, db_file: File) -> Result<Restored> {
+        copy_verified(&self.snapshot, db_file, dir.db_path(), self.skip_hash_check)?;
         let db = Db::open_locked(&dir, Options::default(), schema::KEY, &mut |_| {})?;
         let revision = self.rewrite(&db, cluster)?;
-        let size = db.size();
-        drop(db);
         cluster.write_log(&dir)?;
-        Ok(Restored { member_id: cluster.own, cluster_id: cluster.id, revision, size })
+        Ok(Restored { member_id: cluster.own, cluster_id: cluster.id, revision, size: db.size() })
     }
 
     /// Changes the db file to that of a member of the new cluster, in one commit. Returns its last revision.
@@ -235,7 +237,7 @@ impl Cluster {
 
 /// Copies the db file out of a snapshot, durably. The digest at the snapshot's end must be present and correct, unless
 /// `skip_hash_check` is true.
-pub(crate) fn copy_verified(from: &Path, to: &Path, skip_hash_check: bool) -> Result<()> {
+fn copy_verified(from: &Path, mut target: File, to: &Path, skip_hash_check: bool) -> Result<()> {
     const CHUNK: usize = 1 << 20;
     let (mut left, digest) = files::digest(from)?;
     if digest.is_none() && !skip_hash_check {
@@ -246,8 +248,6 @@ pub(crate) fn copy_verified(from: &Path, to: &Path, skip_hash_check: bool) -> Re
         ));
     }
     let mut source = File::open(from).context("open", from)?;
-    let mut options = OpenOptions::new();
-    let mut target = options.write(true).create_new(true).mode(0o600).open(to).context("create", to)?;
     let mut chunk = vec![0; CHUNK];
     let mut hash = Sha256::new();
     while left > 0 {

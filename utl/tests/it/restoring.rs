@@ -1,6 +1,12 @@
 //! Tests of restores and their results.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, Barrier},
+    thread,
+    time::Duration,
+};
 
 use forebay_storage::{data_dir::LockedDataDir, disk::OsDisk, schema};
 use forebay_utl::{
@@ -42,6 +48,23 @@ fn a_snapshot_comes_back_as_a_member_of_a_new_cluster() {
     assert_eq!(schema::read_auth(&txn).unwrap().users[0].name, "root");
     let (before, after) = (status::status(&snapshot).unwrap(), schema::read_status(&txn).unwrap());
     assert_eq!((before.revision, before.total_keys), (after.revision, after.total_keys));
+}
+
+#[test]
+fn of_concurrent_restores_into_one_directory_one_succeeds_and_keeps_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = snapshot(dir.path(), &[]);
+    for round in 0..20 {
+        let restore = Restore { data_dir: dir.path().join(format!("data-{round}")), ..restore(&snapshot) };
+        let start = Barrier::new(4);
+        let run = || {
+            start.wait();
+            restore.run().is_ok()
+        };
+        let succeeded = thread::scope(|scope| [(); 4].map(|()| scope.spawn(run)).map(|thread| thread.join().unwrap()));
+        assert_eq!(succeeded.iter().filter(|is_ok| **is_ok).count(), 1);
+        assert_eq!(hash(&db_path(&restore.data_dir)), hash(&snapshot));
+    }
 }
 
 #[test]
