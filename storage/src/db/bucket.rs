@@ -26,6 +26,10 @@ pub const VALUE_MAX: usize = 1 << 30;
 /// Memory limit for the changed nodes of one bucket. Beyond it, they are written to the file before the commit. With a
 /// large value, a page that one transaction changes many times is written once. A small value takes less memory.
 const WEIGHT_MAX: usize = 4 << 20;
+/// A bucket with long values may hold this many of them instead, up to [`LONG_WEIGHT_MAX`]. Each early write leaves
+/// the last leaf's old pages unused, and that leaf has up to four values.
+const LONG_VALUES: usize = 24;
+const LONG_WEIGHT_MAX: usize = 32 << 20;
 
 /// A bucket that the write transaction has opened.
 #[derive(Debug)]
@@ -37,6 +41,8 @@ pub(super) struct OpenBucket {
     changed: bool,
     /// Bytes of changes in memory since the tree was last written.
     weight: usize,
+    /// The length of the longest value that this transaction has put.
+    longest_value: usize,
     /// Set while the tree is being written. It stays set after an error, and then the transaction cannot commit.
     broken: bool,
     nested: Vec<OpenBucket>,
@@ -44,7 +50,17 @@ pub(super) struct OpenBucket {
 
 impl OpenBucket {
     pub(super) fn new(name: Vec<u8>, sequence: u64, tree: Tree) -> Self {
-        Self { name, sequence, tree, fill: DEFAULT_FILL, changed: false, weight: 0, broken: false, nested: Vec::new() }
+        Self {
+            name,
+            sequence,
+            tree,
+            fill: DEFAULT_FILL,
+            changed: false,
+            weight: 0,
+            longest_value: 0,
+            broken: false,
+            nested: Vec::new(),
+        }
     }
 
     pub(super) fn is_changed(&self) -> bool {
@@ -166,6 +182,7 @@ impl<'t> BucketMut<'t> {
         let mut pages = Pages::new(&self.writer.store, self.staged.high_water);
         self.bucket.tree.put(&mut pages, key, value, 0)?;
         self.bucket.weight += pages.bytes_read() + key.len() + value.len();
+        self.bucket.longest_value = self.bucket.longest_value.max(value.len());
         self.bucket.changed = true;
         self.relieve()
     }
@@ -184,7 +201,8 @@ impl<'t> BucketMut<'t> {
     /// Writes the tree to the file if its changes take too much memory. After an error the transaction cannot be
     /// committed.
     fn relieve(&mut self) -> Result<()> {
-        if self.bucket.weight < WEIGHT_MAX {
+        if self.bucket.weight < self.bucket.longest_value.saturating_mul(LONG_VALUES).clamp(WEIGHT_MAX, LONG_WEIGHT_MAX)
+        {
             return Ok(());
         }
         self.bucket.broken = true;

@@ -425,3 +425,18 @@ fn reopen(path: &Path, options: &Options) -> Db {
     }
     panic!("the file stays locked");
 }
+
+#[test]
+fn a_defragmented_file_of_long_values_is_not_much_larger_than_they_are() {
+    const VALUES: u64 = 40;
+    let directory = tempfile::tempdir().unwrap();
+    let db = Db::open(directory.path().join("db"), Options::default()).unwrap();
+    let value = vec![7; 1 << 20];
+    let mut txn = db.begin_write().unwrap();
+    for key in 0..VALUES {
+        txn.create_bucket_if_missing(b"key").unwrap().put(&key.to_be_bytes(), &value).unwrap();
+    }
+    txn.commit().unwrap();
+    db.defragment().unwrap();
+    assert!(db.size() < (VALUES << 20) / 5 * 6, "{} bytes", db.size());
+}
