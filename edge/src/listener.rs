@@ -13,8 +13,9 @@ use std::{
     future::Future,
     io,
     net::{Ipv4Addr, SocketAddr},
+    num::NonZeroU32,
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -25,6 +26,7 @@ use futures::{
     FutureExt as _,
     future::{self, Either},
 };
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
@@ -49,6 +51,10 @@ use crate::{
     rewind::Rewind,
     tls::{Acceptor, TlsPeer},
 };
+
+/// Limits the warnings about new connections that fail their TLS handshake. Any client can cause them.
+static REJECTION_LINES: LazyLock<DefaultDirectRateLimiter> =
+    LazyLock::new(|| RateLimiter::direct(Quota::per_minute(const { NonZeroU32::new(60).unwrap() })));
 
 /// A port to serve.
 pub struct Port {
@@ -292,7 +298,11 @@ impl<S: Service> ListenerContext<S> {
         };
         match handshake {
             Ok(Ok((stream, tls))) => self.http(stream, Some(deadline), address, Some(tls), permit).await,
-            Ok(Err(error)) => tracing::warn!(%error, peer = %address, "rejected connection"),
+            // Health checks of load balancers connect and close without a byte.
+            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof && REJECTION_LINES.check().is_ok() => {
+                tracing::warn!(%error, peer = %address, "rejected connection");
+            }
+            Ok(Err(error)) => tracing::debug!(%error, peer = %address, "rejected connection"),
             Err(_) => tracing::debug!(peer = %address, "the TLS handshake timed out"),
         }
     }

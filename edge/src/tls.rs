@@ -49,8 +49,9 @@ pub struct KeyPair {
 }
 
 impl KeyPair {
-    /// The common name of the certificate.
+    /// The common name of the certificate. Fails if the two files are not a usable pair.
     pub fn common_name(&self) -> Result<Option<String>, Error> {
+        certificates::key_pair(self, &rustls::crypto::aws_lc_rs::default_provider())?;
         let chain = certificates::certificates(&self.certificate)?;
         Ok(chain.first().and_then(identity::common_name))
     }
@@ -82,7 +83,15 @@ fn explained(error: io::Error) -> io::Error {
         Some(E::InvalidMessage(InvalidMessage::InvalidContentType)) => "the peer does not speak TLS",
         _ => return error,
     };
-    io::Error::new(error.kind(), format!("{error}: {advice}"))
+    io::Error::new(error.kind(), ExplainedError { error, advice })
+}
+
+/// A failed handshake with advice. It keeps the library's error for [`HandshakeFailure::of`].
+#[derive(Debug, thiserror::Error)]
+#[error("{error}: {advice}")]
+struct ExplainedError {
+    error: io::Error,
+    advice: &'static str,
 }
 
 /// The reasons why TLS cannot be set up.

@@ -3,7 +3,12 @@
 use std::{net::SocketAddr, time::Duration};
 
 use forebay_edge::tls::{Acceptor, KeyPair, ServerOptions};
-use tokio::{io::AsyncReadExt as _, net::TcpListener, sync::mpsc};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpListener,
+    sync::mpsc,
+    time::Instant,
+};
 
 use crate::{
     pki::{Authority, Wanted},
@@ -69,5 +74,42 @@ async fn a_gateway_says_nothing_to_an_endpoint_that_is_not_who_it_should_be() {
         let (.., expected) = served.iter().find(|(own, ..)| *own == what).unwrap();
         assert_eq!(said, *expected, "{what}");
         waiting.retain(|own| *own != what);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
+    let dir = tempfile::tempdir().unwrap();
+    let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
+    let plain = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    let (sender, _received) = mpsc::unbounded_channel();
+    let foreign = endpoint(theirs.sign("other", &Wanted::good("")), "foreign", sender).await;
+    // etcd's port without TLS closes the connection after a handshake, and answers HTTP.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let closing = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut request = [0; 4096];
+            if stream.read(&mut request).await.is_ok() && request.starts_with(b"GET ") {
+                let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
+            }
+        }
+    });
+    let pair = ours.sign("client", &Wanted::good(""));
+    let swapped = [format!("--cert={}", pair.key.display()), format!("--key={}", pair.certificate.display())];
+    let cases: [(u16, &[String], &str); 4] = [
+        (plain.port, &[], "the endpoint does not speak TLS: use http://"),
+        (closing, &[], "the endpoint does not speak TLS: use http://"),
+        (foreign, &[], "see --cacert"),
+        (foreign, &swapped, "the certificate and key files are swapped"),
+    ];
+    for (number, (port, more, expected)) in cases.into_iter().enumerate() {
+        let args = [format!("--endpoints=https://localhost:{port}"), format!("--cacert={}", ours.ca().display())];
+        let gateway = Role::spawn(dir.path(), &format!("gateway-{number}"), "gateway", "http", &[&args, more].concat());
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !gateway.said().contains(expected) {
+            assert!(Instant::now() < deadline, "{expected}\n{}", gateway.said());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 }

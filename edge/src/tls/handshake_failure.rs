@@ -4,6 +4,8 @@ use std::io;
 
 use rustls::{AlertDescription, Error, InvalidMessage};
 
+use super::ExplainedError;
+
 /// The reason why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandshakeFailure {
@@ -21,6 +23,7 @@ impl HandshakeFailure {
     /// Reads the reason from a connection's error; `None` if the error has another cause.
     pub fn of(error: &io::Error) -> Option<HandshakeFailure> {
         use AlertDescription as Alert;
+        let error = error.get_ref()?.downcast_ref::<ExplainedError>().map_or(error, |explained| &explained.error);
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some(HandshakeFailure::NoTls),
             Error::InvalidCertificate(error) => Some(HandshakeFailure::NotBelieved(error.to_string())),

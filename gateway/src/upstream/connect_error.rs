@@ -9,12 +9,14 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Address, Connector, Io, lifecycle::Phase};
+use super::{Address, Connector, lifecycle::Phase};
 
 /// Time limit for finding out which protocol an endpoint speaks.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// An empty TLS handshake. A TLS server responds with an alert, an HTTP/1.1 server with a status line.
 const EMPTY_HANDSHAKE: [u8; 9] = [22, 3, 1, 0, 4, 1, 0, 0, 0];
+/// A request that etcd answers on a port without TLS. It closes the connection after a TLS handshake there.
+const HTTP_REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 /// A state that returns within this time is not logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -105,29 +107,28 @@ impl ConnectError {
         }
     }
 
-    /// Examines an endpoint that closes unencrypted connections, because it may speak another protocol.
+    /// Examines an endpoint that closes connections, because it may speak another protocol.
     pub(super) async fn diagnose(self, connector: &dyn Connector, address: &Address) -> ConnectError {
-        if self != ConnectError::Closes || address.scheme != Scheme::HTTP {
+        if self != ConnectError::Closes {
             return self;
         }
+        let expects_tls = address.scheme != Scheme::HTTP;
         let probing = async {
-            let found = connector.resolve(address).await?;
-            first_response_bytes(connector.open(address, found).await?).await
+            let mut plain = address.clone();
+            plain.scheme = Scheme::HTTP;
+            let mut io = connector.open(&plain, connector.resolve(address).await?).await?;
+            io.write_all(if expects_tls { HTTP_REQUEST } else { &EMPTY_HANDSHAKE }).await?;
+            let mut answer = [0; 12];
+            // A TLS alert is shorter than the beginning of a status line.
+            io.read_exact(&mut answer[..if expects_tls { 12 } else { 5 }]).await.map(|_| answer)
         };
-        match time::timeout(DIAGNOSE_TIMEOUT, probing).await {
-            Ok(Ok([21 | 22, 3, ..])) => ConnectError::SpeaksTls,
-            Ok(Ok(answer)) if answer == *b"HTTP/" => ConnectError::SpeaksHttp1,
+        match (expects_tls, time::timeout(DIAGNOSE_TIMEOUT, probing).await) {
+            (true, Ok(Ok(answer))) if answer == *b"HTTP/1.1 200" => ConnectError::SpeaksPlaintext,
+            (false, Ok(Ok([21 | 22, 3, ..]))) => ConnectError::SpeaksTls,
+            (false, Ok(Ok(answer))) if answer.starts_with(b"HTTP/") => ConnectError::SpeaksHttp1,
             _ => self,
         }
     }
-}
-
-/// Returns the first bytes of the response to an empty TLS handshake.
-async fn first_response_bytes(mut io: Box<dyn Io>) -> io::Result<[u8; 5]> {
-    io.write_all(&EMPTY_HANDSHAKE).await?;
-    let mut answer = [0; 5];
-    io.read_exact(&mut answer).await?;
-    Ok(answer)
 }
 
 /// The states of an endpoint that were logged. Only changes are logged, and not every change if the state changes

@@ -308,7 +308,13 @@ impl Endpoint {
         let now = Instant::now();
         if let Some(known) = self.connect_error()
             && connect_error == ConnectError::Closes
-            && matches!(*known, ConnectError::Closes | ConnectError::SpeaksTls | ConnectError::SpeaksHttp1)
+            && matches!(
+                *known,
+                ConnectError::Closes
+                    | ConnectError::SpeaksTls
+                    | ConnectError::SpeaksPlaintext
+                    | ConnectError::SpeaksHttp1
+            )
             && self.diagnosed_at.lock().is_some_and(|diagnosed_at| now - diagnosed_at < DIAGNOSE_INTERVAL)
         {
             return (*known).clone();
