@@ -10,13 +10,19 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use forebay_proto::{
+    Error,
     etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
-        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+        LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, WatchCreateRequest,
+        WatchRequest, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+        watch_client::WatchClient, watch_request::RequestUnion,
     },
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
-use futures::{StreamExt as _, future::join_all, stream};
+use futures::{
+    StreamExt as _,
+    future::{join_all, try_join_all},
+    stream,
+};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -360,6 +366,41 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
         }
     }
     Ok(())
+}
+
+/// Adds a member and removes a running follower while clients write and read through a gateway. No call may fail. The
+/// gateway is given only that follower, so it must find the other members in the member list.
+pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
+    // A busy machine is no reason for an election.
+    let mut cluster = Cluster::start(&[kind; 3], &["--heartbeat-interval=300", "--election-timeout=3000"]).await?;
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    let gateway = Gateway::start(&[cluster.members[follower].url()], &[]).await?;
+    let channel = connect(&gateway)?;
+    let client = async |key: &str| -> anyhow::Result<()> {
+        let mut kv = KvClient::new(channel.clone());
+        loop {
+            kv.put(put(key)).await?;
+            kv.range(get(key, false)).await?;
+        }
+    };
+    let changing = async {
+        let id = cluster.members[follower].id().await?;
+        cluster.join(leader, kind, false).await?;
+        // The gateway reads the member list every five seconds, and etcd removes no member for as long after a change.
+        sleep(Duration::from_secs(8)).await;
+        let mut members = ClusterClient::new(channel.clone());
+        while let Err(status) = members.member_remove(MemberRemoveRequest { id }).await {
+            ensure!(status.message() == Error::Unhealthy.message(), "the removal failed: {status}");
+        }
+        cluster.ended(follower).await?;
+        sleep(Duration::from_secs(1)).await;
+        Ok(())
+    };
+    tokio::select! {
+        failed = try_join_all(["a", "b", "c", "d"].map(client)) => failed.map(drop),
+        changed = changing => changed,
+    }
 }
 
 /// Returns the result of a call, which must not be delayed.

@@ -18,10 +18,23 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
     let mut is_following = sync.is_explicit;
     pool.ready().await;
+    if !is_following {
+        // The decision needs to know which of the endpoints can be reached.
+        tokio::time::sleep(sync.interval).await;
+    }
     loop {
-        let used: Vec<Address> = pool.health().into_iter().map(|(address, _)| address).collect();
+        let health = pool.health();
+        let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
+        let connected: Vec<Address> =
+            health.into_iter().filter_map(|(address, health)| health.map(|_| address)).collect();
         match voters(client).await {
-            Ok(voters) if !is_following && !are_the_voters(&used, &voters) => return,
+            Ok(voters) if !is_following && !are_members(&connected, &voters) => {
+                tracing::info!(
+                    "the endpoints are not the members' advertised URLs, so the gateway does not follow the member \
+                     list; --endpoints-auto-sync-interval=5s would follow it"
+                );
+                return;
+            }
             Ok(voters) => {
                 is_following = true;
                 let mut wanted = if sync.is_explicit { voters.concat() } else { one_of_each(&used, &voters) };
@@ -44,10 +57,10 @@ async fn voters(client: &GatewayClient) -> Result<Vec<Vec<Address>>, Status> {
     Ok(voters.map(|member| member.client_ur_ls.iter().filter_map(|url| url.parse().ok()).collect()).collect())
 }
 
-/// Returns true if there is one endpoint for each voter, at an address that the voter advertises.
-fn are_the_voters(used: &[Address], voters: &[Vec<Address>]) -> bool {
-    let is_used = |voter: &Vec<Address>| voter.is_empty() || voter.iter().any(|address| used.contains(address));
-    used.len() == voters.len() && voters.iter().all(is_used)
+/// Returns true if each endpoint is the advertised address of exactly one voter. That is not so for a load balancer, or
+/// for another gateway, which lists its own address for all voters.
+fn are_members(connected: &[Address], voters: &[Vec<Address>]) -> bool {
+    connected.iter().all(|address| voters.iter().filter(|voter| voter.contains(address)).count() == 1)
 }
 
 /// One address of each voter: the one in use, or else one with the same scheme, so that TLS is never given up.
@@ -68,12 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn a_load_balancer_or_a_choice_of_members_is_not_bypassed() {
+    fn members_are_followed_and_a_load_balancer_is_not_bypassed() {
         let voters = [list("a:1,a:2"), list("b:1")];
-        assert!(are_the_voters(&list("b:1,a:2"), &voters));
-        for other in ["a:1", "balancer:1", "a:1,balancer:1", "a:1,b:1,balancer:1"] {
-            assert!(!are_the_voters(&list(other), &voters), "{other}");
+        assert!(are_members(&list("b:1,a:2"), &voters) && are_members(&list("a:1"), &voters));
+        for other in ["balancer:1", "a:1,balancer:1", "a:1,b:1,balancer:1"] {
+            assert!(!are_members(&list(other), &voters), "{other}");
         }
+        assert!(!are_members(&list("gateway:1"), &[list("gateway:1"), list("gateway:1")]));
     }
 
     #[test]

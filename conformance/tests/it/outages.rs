@@ -2,7 +2,7 @@
 
 use forebay_conformance::{
     network,
-    outages::{Outage, one_of_three, quorum},
+    outages::{Outage, one_of_three, quorum, replace_a_follower},
     peers::{self, Release},
     target::Kind,
 };
@@ -43,4 +43,13 @@ outages! {
     the_leader_of_etcd_3_7_freezes: one_of_three(Kind::Etcd(Release::V3_7), Frozen, true);
     the_leader_of_ours_is_killed: one_of_three(Kind::Server, Killed, true);
     a_follower_of_ours_stops: one_of_three(Kind::Server, Stopping, false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_are_added_and_removed_under_load_without_a_failed_call() {
+    let kind = Kind::Etcd(Release::V3_7);
+    match kind.missing().or(Kind::Server.missing()) {
+        Some(missing) => peers::skip("outages::members_are_added_and_removed_under_load", missing),
+        None => within(replace_a_follower(kind)).await,
+    }
 }

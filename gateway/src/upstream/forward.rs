@@ -25,7 +25,7 @@ use crate::request::{
     call::{Call, CallFailure, OwnStream},
     response_reader,
 };
-use forebay_proto::methods::{Effect, Shape};
+use forebay_proto::methods::{Effect, Rpc, Shape};
 
 /// How long a call that may last waits for another connection.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -56,6 +56,9 @@ impl Pool {
             },
             false => call,
         };
+        if method.rpc == Rpc::MemberRemove {
+            pool.drain_before_removal(&call.message).boxed().await;
+        }
         let (head, body) = call.request.into_parts();
         let mut upload = Upload::new(method, body, pool.message_bytes_max);
         if method.shape != Shape::Duplex {

@@ -80,6 +80,8 @@ pub(super) struct MemberLiveness {
     last_response_ms: AtomicU64,
     /// Time of the last report that the member has a leader, in the same form.
     leader_confirmed_ms: AtomicU64,
+    /// The time until which other members are preferred, in the same form.
+    avoided_until_ms: AtomicU64,
     /// Set when the member has left a leader check unanswered for too long, until it answers any call.
     is_silent: AtomicBool,
     /// Set if the member last reported that it has no leader.
@@ -97,6 +99,7 @@ impl Default for MemberLiveness {
             began: Instant::now(),
             last_response_ms: AtomicU64::new(0),
             leader_confirmed_ms: AtomicU64::new(0),
+            avoided_until_ms: AtomicU64::new(0),
             is_silent: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
@@ -125,9 +128,15 @@ impl MemberLiveness {
         self.is_silent.load(Ordering::Relaxed)
     }
 
-    /// Returns the rank from the last probe, or a worse one if the member is silent or has no leader now.
+    /// Makes calls prefer other members for this time.
+    pub(super) fn avoid(&self, duration: Duration) {
+        self.avoided_until_ms.store(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the rank from the last probe, or a worse one if the member is silent, avoided or has no leader now.
     pub(super) fn rank(&self, probed: EndpointRank) -> EndpointRank {
-        if self.is_silent() {
+        let avoided_until_ms = self.avoided_until_ms.load(Ordering::Relaxed);
+        if self.is_silent() || (avoided_until_ms > 0 && self.now_ms() < avoided_until_ms) {
             probed.max(EndpointRank::Doubtful)
         } else if self.is_leaderless.load(Ordering::Relaxed) {
             probed.max(EndpointRank::Leaderless)
