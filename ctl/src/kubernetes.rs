@@ -93,8 +93,29 @@ pub fn show(kv: &KeyValue) -> Vec<u8> {
     shown.map_or_else(|| kv.value.to_vec(), String::into_bytes)
 }
 
+/// A prefix for which the YAML writer must use quotes, and the way in which it writes the prefix.
+const FORCES_QUOTES: (&str, &str) = ("\0quoted:", "\"\\0quoted:");
+
 fn yaml(value: &Value) -> Option<String> {
-    Some(yaml_serde::to_string(value).ok()?.trim_end().to_owned())
+    let text = yaml_serde::to_string(&mark_ambiguous(value)).ok()?;
+    Some(text.trim_end().replace(FORCES_QUOTES.1, "\""))
+}
+
+/// Marks the texts that readers of YAML 1.1, such as kubectl, would take for booleans or numbers in base 60.
+fn mark_ambiguous(value: &Value) -> yaml_serde::Value {
+    let text = |text: &String| {
+        let is_boolean = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| text.eq_ignore_ascii_case(word));
+        let is_number = text.contains(':') && text.bytes().all(|byte| b"0123456789:._+-".contains(&byte));
+        format!("{}{text}", if is_boolean || is_number { FORCES_QUOTES.0 } else { "" }).into()
+    };
+    match value {
+        Value::String(value) => text(value),
+        Value::Array(items) => items.iter().map(mark_ambiguous).collect(),
+        Value::Object(fields) => {
+            yaml_serde::Value::Mapping(fields.iter().map(|(key, value)| (text(key), mark_ambiguous(value))).collect())
+        }
+        other => yaml_serde::to_value(other).unwrap_or_default(),
+    }
 }
 
 fn envelope_of(envelope: &[u8], revision: i64) -> Option<String> {
@@ -148,6 +169,14 @@ mod tests {
         for line in ["apiVersion: example.com/v1", "kind: Foo", "  name: a", "  resourceVersion: '42'", "  size: 3"] {
             assert!(yaml.lines().any(|found| found == line), "{line}\n{yaml}");
         }
+    }
+
+    #[test]
+    fn texts_stay_texts_for_readers_of_yaml_1_1() {
+        assert_eq!(
+            shown(r#"{"at":"12:30","b":["No",true],"on":"yes"}"#),
+            "at: \"12:30\"\nb:\n- \"No\"\n- true\n\"on\": \"yes\""
+        );
     }
 
     #[test]

@@ -414,6 +414,11 @@ impl ParsedArguments {
         go::parse_int(&self.text(name)).expect("invariant: values are checked when they are set")
     }
 
+    /// Returns the value of a flag for a number without a sign.
+    pub fn uint(&self, name: &str) -> u64 {
+        go::parse_uint(&self.text(name), 64).expect("invariant: values are checked when they are set")
+    }
+
     /// Returns the value of a duration flag.
     pub fn duration(&self, name: &str) -> std::time::Duration {
         Duration::parse(&self.text(name)).expect("invariant: values are checked when they are set").to_std()

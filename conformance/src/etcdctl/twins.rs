@@ -156,6 +156,8 @@ const MORE: &[&str] = &[
     "auth enable x",
     "user",
     "role add",
+    "role add in-hex -w json --hex",
+    "role delete in-hex",
     "role get",
     "role grant-permission r read",
     "role grant-permission r reed a",

@@ -37,7 +37,14 @@ async fn endpoints(call: &Call) -> Result<Vec<String>, Failure> {
         let text = format!("failed to fetch endpoints from etcd cluster member list: {error}");
         Failure::Failed { status: status::ERROR, text, hint: error.hint() }
     })?;
-    Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+    let urls: Vec<String> = members.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+    if let Some(shared) = urls.iter().find(|url| urls.iter().filter(|other| other == url).count() > 1) {
+        screen::complain(&format!(
+            "Warning: several members have the URL {shared}, as behind a gateway, so --cluster does not reach each of \
+             them. Give the members' own URLs in --endpoints."
+        ));
+    }
+    Ok(urls)
 }
 
 /// Formats a duration like Go.
@@ -110,6 +117,7 @@ async fn each<A>(
             Ok(answer) => answers.push((endpoint, answer)),
             Err(error) => {
                 screen::complain(&format!("Failed to get the {what} of endpoint {endpoint} ({error})"));
+                error.hint().inspect(|hint| screen::remark(hint));
                 failed = Some(error);
             }
         }

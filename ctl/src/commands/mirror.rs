@@ -42,7 +42,7 @@ pub async fn run(call: Rc<Call>) -> Done {
         return Err(Failure::arguments("make-mirror takes one destination argument"));
     };
     let has_no_prefix = given.is("no-dest-prefix");
-    if has_no_prefix && given.has("dest-prefix") {
+    if has_no_prefix && !given.bytes("dest-prefix").is_empty() {
         let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
         return Err(Failure::arguments(text));
     }
@@ -62,7 +62,7 @@ pub async fn run(call: Rc<Call>) -> Done {
         source: call.client().await?,
         prefix,
         new_prefix,
-        txn_ops_max: usize::try_from(given.int("max-txn-ops")).unwrap_or(usize::MAX).max(1),
+        txn_ops_max: usize::try_from(given.uint("max-txn-ops")).unwrap_or(usize::MAX).max(1),
         total: Cell::new(0),
     };
     let copying = async {

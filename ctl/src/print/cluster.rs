@@ -26,6 +26,8 @@ pub struct Changed<M> {
 pub trait HeaderOnly: Message {
     /// True if the output format `fields` is supported.
     const HAS_FIELDS: bool = true;
+    /// True if `--hex` applies to the IDs in JSON. In etcdctl, it does so only for responses with members.
+    const HAS_HEX_IDS: bool = false;
 
     fn header(&self) -> Option<&ResponseHeader>;
 
@@ -46,7 +48,7 @@ impl<M: HeaderOnly> Answer for Changed<M> {
     }
 
     fn json(&self, is_hex: bool) -> String {
-        let header = self.answer.header().map(|header| json::header(header, is_hex));
+        let header = self.answer.header().map(|header| json::header(header, is_hex && M::HAS_HEX_IDS));
         self.answer.rest(Object::new().some("header", header), is_hex).end()
     }
 
@@ -101,6 +103,7 @@ macro_rules! with_members {
     ($($message:ident)*) => {
         $(impl HeaderOnly for $message {
             const HAS_FIELDS: bool = false;
+            const HAS_HEX_IDS: bool = true;
 
             fn header(&self) -> Option<&ResponseHeader> {
                 self.header.as_ref()
@@ -117,6 +120,7 @@ with_members! { MemberRemoveResponse MemberUpdateResponse MemberPromoteResponse 
 
 impl HeaderOnly for MemberAddResponse {
     const HAS_FIELDS: bool = false;
+    const HAS_HEX_IDS: bool = true;
 
     fn header(&self) -> Option<&ResponseHeader> {
         self.header.as_ref()
