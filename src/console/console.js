@@ -354,7 +354,7 @@ const breakable = key => key.split(/(?<=.\/)/).flatMap(part => [part, el('wbr')]
 
 function heatMap() {
   const rows = state.top?.rows || [];
-  if (!rows.length) return el('p', { class: 'soft' }, state.top ? 'nobody asked anything in the last seconds' : needsGateway());
+  if (!rows.length) return el('p', { class: 'soft' }, state.top ? 'no requests in the last seconds' : needsGateway());
   const total = (key) => {
     const sums = new Map();
     for (const row of rows) sums.set(row[key], (sums.get(row[key]) || 0) + row.loadBytesPerSecond);
@@ -375,9 +375,9 @@ function heatMap() {
 }
 
 function needsGateway() {
-  if (!isGateway()) return 'a member alone does not tell who asks for what: look at a gateway';
+  if (!isGateway()) return 'a member does not record its clients: open the console of a gateway';
   if (!state.isForbidden) return 'nothing yet';
-  return el('span', {}, 'Who does what is told to who brings the admin token (--admin-token-file); without one, to this machine alone.', tokenForm('Show'));
+  return el('span', {}, 'This view needs the admin token (--admin-token-file). A gateway without one shows it only on its own machine.', tokenForm('Show'));
 }
 
 function tokenForm(label) {
@@ -407,7 +407,7 @@ function act(title, warning, doing) {
 
 function changeMode(rule) {
   const mode = rule.mode === 'Enforce' ? 'Shadow' : 'Enforce';
-  const effect = mode === 'Enforce' ? `${rule.name} holds requests to its limits from now on` : `${rule.name} only counts from now on, and holds nobody up`;
+  const effect = mode === 'Enforce' ? `${rule.name} holds requests to its limits from now on` : `${rule.name} only counts from now on, and limits no request`;
   act(mode === 'Enforce' ? 'Enforce this rule' : 'Only count', `${effect}, on this gateway, until it loads its policy file again.`, async () => {
     const response = await admin(`policy/mode?${new URLSearchParams({ rule: rule.name, mode })}`, { method: 'POST' });
     if (!response.ok) throw new Error(await response.text());
@@ -435,7 +435,7 @@ function clients() {
       rows.map(row => [row.client, number(0, `${bytes(row.loadBytesPerSecond)}`),
         number(row.requestsPerSecond, count(row.requestsPerSecond)), alarming(row.refused), row.prefix, row.rpc, number(0, count(per(row.objects, row.requests))),
         number(0, bytes(per(row.bytes, row.objects || row.requests))), micros(row.p50Micros), micros(row.p99Micros), row.queued,
-        el('button', { class: 'link', onclick: () => draft(row) }, 'draft rule')]), 'nobody in the last seconds') : el('p', { class: 'soft' }, needsGateway()));
+        el('button', { class: 'link', onclick: () => draft(row) }, 'draft rule')]), 'no clients in the last seconds') : el('p', { class: 'soft' }, needsGateway()));
   };
   draw();
   return [card('Clients: requests × objects × size = load, over the last ten seconds', '', filterBox('clients', draw), list)];
@@ -459,9 +459,9 @@ function refusals() {
     card('Refused in the last hour', '', table(['CLIENT', 'REFUSED', 'RULE OR QUOTA', 'REASON', 'LAST', 'FIRST', 'RPC', 'PREFIX', 'RETRY AFTER', 'ERROR', ''],
       rows.map(row => [row.client, alarming(row.refused), row.rule, row.reason, ago(row.lastUnixSeconds), ago(row.firstUnixSeconds), row.rpc, row.prefix,
         row.retryAfterMillis === null ? 'waiting does not help' : lasting(row.retryAfterMillis / 1000), row.error,
-        el('button', { class: 'link', onclick: () => explainRefusal(row) }, 'what now?')]), state.refusals ? 'nobody was refused' : needsGateway())),
+        el('button', { class: 'link', onclick: () => explainRefusal(row) }, 'what now?')]), state.refusals ? 'no request was refused' : needsGateway())),
     card('Refused since the start, by rule', 'w6', table(['RULE OR QUOTA', 'REASON', 'REFUSED', 'NOW/s'], totals.map(([{ rule, reason }, value]) => [rule, reason, value,
-      number(0, count(rate('forebay_admission_refused_total', labels => labels.rule === rule && labels.reason === reason)))]), 'nobody was refused')),
+      number(0, count(rate('forebay_admission_refused_total', labels => labels.rule === rule && labels.reason === reason)))]), 'no request was refused')),
     card('What rules that only count would refuse', 'w6', table(['RULE', 'REASON', 'WOULD REFUSE'], (now().page.get('forebay_admission_shadow_refused_total') || [])
       .filter(([, value]) => value > 0).map(([{ rule, reason }, value]) => [rule, reason, value]), 'no rule that only counts would refuse anybody')),
   ];

@@ -143,7 +143,7 @@ async fn operator(chromium: &Path) -> anyhow::Result<()> {
 
     let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{client}/console/#policy")).await?;
     // Without the token nothing is told, and nothing offered that changes anything.
-    page.until("document.body?.innerText.includes('brings the admin token') === true").await?;
+    page.until("document.body?.innerText.includes('needs the admin token') === true").await?;
     ensure!(page.eval(&offers("enforce")).await? == false, "somebody without the token may change a rule");
     page.eval(&press("operator")).await?;
     bring(&mut page, "wrong").await?;
