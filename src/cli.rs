@@ -34,9 +34,9 @@ pub enum Command<'a> {
     Server(&'a [String]),
     Gateway(&'a [String]),
     /// etcd's `gateway start`.
-    GatewayStart(&'a [String]),
+    GatewayStart(Vec<String>),
     /// etcd's `grpc-proxy start`.
-    ProxyStart(&'a [String]),
+    ProxyStart(Vec<String>),
     Top(&'a [String]),
     Quota(&'a [String]),
     Tap(&'a [String]),
@@ -94,12 +94,10 @@ impl Command<'_> {
             return Ok(Command::Ctl("etcdctl", rest));
         }
         if name == "etcd" {
-            return Ok(match (first, rest.get(1).map(String::as_str)) {
-                (Some("gateway"), Some("start")) => Command::GatewayStart(&rest[2..]),
-                (Some("grpc-proxy"), Some("start")) => Command::ProxyStart(&rest[2..]),
-                (Some(proxy @ ("gateway" | "grpc-proxy")), _) => Command::Help(Some(proxy)),
-                _ => Command::Server(rest),
-            });
+            return match first {
+                Some(proxy @ ("gateway" | "grpc-proxy")) => etcd_proxy(proxy, &rest[1..]),
+                _ => Ok(Command::Server(rest)),
+            };
         }
         // A renamed binary has all commands, but without one it would start a server for a tool that it is not.
         let is_command = |word| COMMANDS.contains(&word) || ["--version", "--help", "-h"].contains(&word);
@@ -118,9 +116,13 @@ impl Command<'_> {
         match first.as_str() {
             "up" => Ok(Command::Up(after)),
             "server" => Ok(Command::Server(after)),
-            "gateway" if after.first().is_some_and(|word| word == "start") => Ok(Command::GatewayStart(&after[1..])),
+            "gateway" if after.first().is_some_and(|word| word == "start") => {
+                Ok(Command::GatewayStart(after[1..].to_vec()))
+            }
             "gateway" => Ok(Command::Gateway(after)),
-            "grpc-proxy" if after.first().is_some_and(|word| word == "start") => Ok(Command::ProxyStart(&after[1..])),
+            "grpc-proxy" if after.first().is_some_and(|word| word == "start") => {
+                Ok(Command::ProxyStart(after[1..].to_vec()))
+            }
             "grpc-proxy" if after.is_empty() => Ok(Command::Help(Some("grpc-proxy"))),
             "grpc-proxy" => {
                 let problem = Problem::new(format!("unexpected {}", quote(&after[0])));
@@ -156,6 +158,19 @@ impl Command<'_> {
     }
 }
 
+/// Reads the arguments of `etcd gateway` or `etcd grpc-proxy`. As in etcd, flags may stand before `start`.
+fn etcd_proxy<'a>(proxy: &'a str, args: &[String]) -> Result<Command<'a>, (u8, Problem)> {
+    let Some(at) = args.iter().position(|word| word == "start") else {
+        if args.is_empty() || help_wanted(proxy, args).is_some() {
+            return Ok(Command::Help(Some(proxy)));
+        }
+        let problem = Problem::new(format!("unexpected {}", quote(&args[0])));
+        return Err((1, problem.hint(format!("use `etcd {proxy} start`"))));
+    };
+    let flags = [&args[..at], &args[at + 1..]].concat();
+    Ok(if proxy == "gateway" { Command::GatewayStart(flags) } else { Command::ProxyStart(flags) })
+}
+
 /// Returns the topic if the command line asks for help: by a flag at any place, or by the word `help` before or after a
 /// command. The outer `Option` is `None` if it does not.
 fn help_wanted<'a>(first: &'a str, after: &'a [String]) -> Option<Option<&'a str>> {
@@ -180,10 +195,10 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
             start(&SERVER, etcd::load(args, env, server::default_host()), |c| &c.log, roles::server)
         }
         Ok(Command::Gateway(args)) => start(&GATEWAY, gateway::load(args, env), |c| &c.log, roles::gateway),
-        Ok(Command::ProxyStart(args)) => start(&PROXY, gateway::proxy::load(args, env), |c| &c.log, roles::gateway),
-        Ok(Command::GatewayStart(args)) => match forward::as_proxy(args) {
+        Ok(Command::ProxyStart(args)) => start(&PROXY, gateway::proxy::load(&args, env), |c| &c.log, roles::gateway),
+        Ok(Command::GatewayStart(args)) => match forward::as_proxy(&args) {
             Some(args) => start(&PROXY, gateway::proxy::load(&args, env), |c| &c.log, roles::gateway),
-            None => start(&FORWARD, forward::load(args, env), |c| &c.log, roles::forward),
+            None => start(&FORWARD, forward::load(&args, env), |c| &c.log, roles::forward),
         },
         Ok(Command::Top(args)) => ask("top", args, observe::top),
         Ok(Command::Quota(args)) => ask("quota", args, observe::quota),

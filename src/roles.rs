@@ -147,6 +147,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
 pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     let config = discover_endpoints(config).await?;
     let bound = BoundPorts::new(&config.listen_client_urls, &[], &config.listen_metrics_urls, false).await?;
+    settings::warn_beyond_machine(&config);
     let registry = registry(config.backups.as_deref())?;
     let metrics = Metrics::new(&registry)?;
     let file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
@@ -366,6 +367,7 @@ fn proxy_ready(config: &GatewayConfig) {
         tracing::info!(address, "listening for gRPC proxy client requests");
         tracing::info!(address, "started gRPC proxy");
     }
+    tracing::info!(endpoints = ?config.endpoints, "ready to proxy client requests");
 }
 
 /// Prints commands for a first try.

@@ -34,6 +34,14 @@ fn first(text: &str) -> &str {
 }
 
 #[test]
+fn flags_of_etcds_proxies_may_stand_before_start_and_a_mistyped_start_fails() {
+    let ran = run_as("etcd", &["grpc-proxy", "--endpoints=a:1", "start", "--print-config"], &[]);
+    assert!(ran.status == Some(0) && ran.stdout.contains("listen-addr:"), "{}", ran.stdout);
+    let ran = run_as("etcd", &["grpc-proxy", "strat", "--endpoints=a:1"], &[]);
+    assert!(ran.status == Some(1) && ran.stderr.contains("etcd grpc-proxy start"), "{}", ran.stderr);
+}
+
+#[test]
 fn the_version_has_etcds_lines_first() {
     let ran = run_as("etcd", &["--version"], &[]);
     assert_eq!((ran.status, ran.stderr.as_str()), (Some(0), ""));

@@ -38,6 +38,9 @@ pub struct Settings {
     insecure_discovery: bool,
     trusted_ca_file: String,
     retry_delay: Duration,
+    /// Flags that need a gateway which reads the requests.
+    advertise_client_urls: String,
+    member_list: String,
 }
 
 impl Default for Settings {
@@ -50,6 +53,8 @@ impl Default for Settings {
             insecure_discovery: false,
             trusted_ca_file: String::new(),
             retry_delay: Duration::from_secs(60),
+            advertise_client_urls: String::new(),
+            member_list: String::new(),
         }
     }
 }
@@ -71,6 +76,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag("insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints from DNS without verifying them."),
         flag("trusted-ca-file", Text(|s| &mut s.trusted_ca_file), "File with the CAs that sign the certificates of endpoints from DNS."),
         flag("retry-delay", Slot::Duration(|s| &mut s.retry_delay), "Pause before an unreachable endpoint is tried again, while others can be reached."),
+        flag("advertise-client-urls", Text(|s| &mut s.advertise_client_urls), "With http:// endpoints: URLs where clients reach the gateway, for the member list."),
+        flag("member-list", Text(|s| &mut s.member_list), "With http:// endpoints: members keeps the members' own URLs in the member list."),
     ]
 }
 
@@ -90,9 +97,14 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
         && settings.discovery_srv.is_empty()
         && !settings.endpoints.is_empty()
         && settings.endpoints.iter().all(is_clear);
-    is_proxy.then(|| {
-        vec![format!("--endpoints={}", settings.endpoints.join(",")), format!("--listen-addr={}", settings.listen_addr)]
-    })
+    let passed = [
+        ("endpoints", settings.endpoints.join(",")),
+        ("listen-addr", settings.listen_addr),
+        ("advertise-client-urls", settings.advertise_client_urls),
+        ("member-list", settings.member_list),
+    ];
+    let given = passed.iter().filter(|(_, value)| !value.is_empty());
+    is_proxy.then(|| given.map(|(flag, value)| format!("--{flag}={value}")).collect())
 }
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
@@ -133,6 +145,10 @@ fn validate(s: Settings) -> Result<ForwardConfig, Vec<Problem>> {
             Problem::new(format!("the endpoint {} is the gateway itself", s.listen_addr))
                 .hint("listen on another port with --listen-addr"),
         );
+    }
+    if !s.advertise_client_urls.is_empty() || !s.member_list.is_empty() {
+        let problem = Problem::new("--advertise-client-urls and --member-list need endpoints that begin with http://");
+        problems.push(problem.hint("for endpoints with TLS, use `grpc-proxy start`"));
     }
     let (Some(listen), true) = (listen, problems.is_empty()) else { return Err(problems) };
     let authority = |url: &Url| match url.address() {
@@ -188,6 +204,8 @@ mod tests {
             proxy(&["--endpoints=http://a:1", "--listen-addr=:5"]).as_deref(),
             Some("--endpoints=http://a:1 --listen-addr=:5")
         );
+        let args = proxy(&["--endpoints=http://a:1", "--member-list=members"]);
+        assert!(args.is_some_and(|args| args.ends_with(" --member-list=members")));
         for args in [&[][..], &["--endpoints=a:1"], &["--endpoints=https://a:1"], &["--endpoints=http://a:1,b:1"]] {
             assert_eq!(proxy(args), None, "{args:?}");
         }

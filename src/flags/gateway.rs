@@ -1,6 +1,7 @@
 //! The gateway's flags. Where etcd or etcdctl have the same setting, the name is the same.
 
 mod advertised;
+mod ineffective;
 mod kubeadm;
 mod mirror;
 pub mod proxy;
@@ -11,6 +12,7 @@ use std::{collections::BTreeSet, path::PathBuf, time};
 use forebay_gateway::Registration;
 use forebay_policies::units::Quantity;
 
+pub use self::ineffective::STREAMS_MAX;
 pub use self::{
     mirror::MirrorFlags,
     tls::{GatewayTls, UpstreamTls},
@@ -250,9 +252,9 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(UPSTREAM, "discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints. Their certificates must be valid for this domain."),
         flag(UPSTREAM, "discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag(UPSTREAM, "insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints without TLS from DNS."),
-        flag(UPSTREAM, "endpoints-auto-sync-interval", Text(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. With auto, every 5s if the endpoints are the advertised URLs of all members."),
+        flag(UPSTREAM, "endpoints-auto-sync-interval", Text(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. With auto, every 5s if the endpoints are advertised URLs of members."),
         flag(UPSTREAM, "namespace", Text(|s| &mut s.namespace), "Prefix that every client's keys have in the upstream. Clients do not see it. For single clients, use namespaces in a policy file."),
-        flag(UPSTREAM, "connections", Uint(|s| &mut s.connections), "Connections to each endpoint."),
+        flag(UPSTREAM, "connections", Uint(|s| &mut s.connections), "Connections to each endpoint for short calls. Watches, locks and other long calls open more."),
         flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "Time limit for opening a connection."),
         flag(UPSTREAM, "keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often a connection is pinged; 6s at least, or etcd drops it."),
         flag(UPSTREAM, "keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long a ping may go unanswered."),
@@ -332,6 +334,7 @@ fn finish(
         return Ok(Invocation::Print(layered::print(flags, &mut settings, origins)));
     }
     notices.extend(settings.tls.notices());
+    notices.extend(ineffective::notices(&settings));
     let advertises_own_urls = settings.member_list == GATEWAY;
     match validate(settings) {
         Ok(config) => {

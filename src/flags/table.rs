@@ -238,7 +238,7 @@ impl<S> Slot<S> {
             (_, Node::Number(_) | Node::Bool(_)) => {
                 Err(format!("must be a string, not {}: put it in quotes", node.describe()))
             }
-            _ => wrong("a text"),
+            _ => wrong("a string"),
         }
     }
 

@@ -40,6 +40,10 @@ struct Endpoint {
 pub async fn forward(config: ForwardConfig) -> anyhow::Result<Ended> {
     let listener = ports::bind_tcp(&config.listen).await?;
     let addresses = endpoints(&config).await?;
+    tracing::warn!(
+        "connections are forwarded unread, so no limits apply and clients that follow the member list bypass this \
+         gateway; `grpc-proxy start` with --advertise-client-url keeps them"
+    );
     tracing::info!(endpoints = ?addresses, "ready to proxy client requests");
     let all = addresses.into_iter().map(|address| Endpoint { address, rests: Mutex::new(None) }).collect();
     let endpoints = Arc::new(Endpoints { all, next: AtomicUsize::new(0), retry_delay: config.retry_delay });

@@ -8,9 +8,10 @@ use forebay_edge::{
 };
 use forebay_gateway::mirror::{Credentials, MirrorConfig};
 use forebay_server::{GRPC_OVERHEAD_BYTES, InitialState, JwtOptions, TokenKind};
+use rustix::process::{Resource, getrlimit};
 
 use crate::flags::{
-    gateway::GatewayConfig,
+    gateway::{GatewayConfig, STREAMS_MAX},
     server_config::{AuthToken, AutoCompaction, ClusterState, Gate, GrpcKeepalive, ServerConfig},
     url::Url,
 };
@@ -168,9 +169,20 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     })
 }
 
-/// The most open streams of a connection, whatever the flag allows. etcd's default is four billion, and each open stream
-/// takes memory, so one client could use up all of it.
-const STREAMS_MAX: u32 = 100_000;
+/// Warns about limits of a gateway that this machine cannot provide.
+pub(super) fn warn_beyond_machine(config: &GatewayConfig) {
+    // The memory is 80 % of the machine's, as for a member, or 0 if it is unknown.
+    let (files, memory) = (getrlimit(Resource::Nofile).current.unwrap_or(0), forebay_server::memory_limit(None));
+    for (flag, value, available) in [
+        ("max-connections", config.max_connections as u64, files),
+        ("memory-limit", config.memory_limit as u64, memory),
+        ("mirror-max-bytes", config.mirror.as_ref().map_or(0, |mirror| mirror.max_bytes), memory),
+    ] {
+        if available > 0 && value > available {
+            tracing::warn!(flag, value, available, "the limit is more than this process may use; lower it");
+        }
+    }
+}
 
 fn limits(max_concurrent_streams: u32) -> Limits {
     Limits { max_concurrent_streams: max_concurrent_streams.min(STREAMS_MAX), ..Limits::default() }

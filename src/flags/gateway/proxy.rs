@@ -34,14 +34,14 @@ const SOURCES: Sources<'static> = Sources { prefixes: &["FOREBAY_"], borrowed: &
 /// The flags of `forebay grpc-proxy start`.
 #[rustfmt::skip] // keeps one flag per row
 pub fn flags() -> Vec<Flag<Settings>> {
-    use Slot::{List, Other, Text, Unused, Urls};
+    use Slot::{List, Other, Text, Unused};
     let flag = |name, slot, help| Flag::<Settings>::new(PROXY, name, slot, help);
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
         flag("endpoints", Other(Kind::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty."),
         flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Uses TLS with --cert-file or --auto-tls."),
         flag("advertise-client-url", Other(Kind::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty."),
-        flag("metrics-addr", Urls(|s| &mut s.listen_metrics_urls), "Additional URL for metrics and health."),
+        flag("metrics-addr", Other(Kind::Text, metrics_addr), "Additional URL for metrics and health."),
         flag("dial-keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often connections to the endpoints are pinged; 6s at least, 10s when 0."),
         flag("dial-keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long such a ping may go unanswered."),
         flag("max-send-bytes", Other(Kind::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
@@ -66,6 +66,17 @@ fn endpoints(s: &mut Settings, text: &str) -> Result<(), String> {
 fn advertise(s: &mut Settings, text: &str) -> Result<(), String> {
     s.proxy.advertise_client_url = Some(text.to_owned());
     Ok(())
+}
+
+fn metrics_addr(s: &mut Settings, text: &str) -> Result<(), String> {
+    let urls = text.split(',').filter(|url| !url.is_empty()).map(|url| Url::parse(without_path(url)));
+    s.listen_metrics_urls = urls.collect::<Result<_, _>>()?;
+    Ok(())
+}
+
+/// Removes the path of an HTTP URL, which etcd's proxy ignores.
+fn without_path(url: &str) -> &str {
+    url.match_indices('/').nth(2).filter(|_| url.starts_with("http")).map_or(url, |(at, _)| &url[..at])
 }
 
 fn max_send_bytes(s: &mut Settings, text: &str) -> Result<(), String> {
@@ -124,7 +135,8 @@ fn complete(s: &mut Settings, has_urls: bool, notices: &mut Vec<Notice>) -> Resu
     };
     let url = |flag: &str, address: &str| {
         let text = if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") };
-        Url::parse(&text).map_err(|error| Problem::new(format!("--{flag}: {error}")).hint("write HOST:PORT"))
+        let text = without_path(&text);
+        Url::parse(text).map_err(|error| Problem::new(format!("--{flag}: {error}")).hint("write HOST:PORT"))
     };
     if !has_urls {
         s.listen_client_urls = vec![url("listen-addr", address)?];
@@ -192,6 +204,14 @@ mod tests {
         assert_eq!(config.listen_client_urls[0].as_str(), "http://127.0.0.1:23790");
         assert_eq!(config.advertise_client_urls[0].as_str(), "http://127.0.0.1:23790");
         assert_eq!(notices, []);
+    }
+
+    #[test]
+    fn paths_of_urls_are_ignored() {
+        let args = ["--metrics-addr=http://127.0.0.1:2/metrics", "--advertise-client-url=http://front:1/"];
+        let (config, _) = load(&args).expect("accepted");
+        assert_eq!(config.listen_metrics_urls[0].as_str(), "http://127.0.0.1:2");
+        assert_eq!(config.advertise_client_urls[0].as_str(), "http://front:1");
     }
 
     #[test]

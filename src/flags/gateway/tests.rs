@@ -139,3 +139,20 @@ fn an_unknown_key_is_an_error_and_an_unknown_variable_a_warning() {
     };
     assert!(ready.notices[0].fields.contains(&("did-you-mean", "FOREBAY_LOG_LEVEL".to_owned())));
 }
+
+#[test]
+fn values_that_cannot_be_honoured_are_reported() {
+    let notices = |flag: &str| match load(&["--endpoints=a:1", flag], &[]) {
+        Ok(Invocation::Run(ready)) => ready.notices.len(),
+        other => panic!("{flag}: {other:?}"),
+    };
+    let usual = notices("--max-concurrent-streams=100000");
+    for flag in [
+        "--max-concurrent-streams=100001",
+        "--grpc-keepalive-timeout=-1s",
+        "--endpoints-auto-sync-interval=-5s",
+        "--discovery-srv-name=blue",
+    ] {
+        assert_eq!(notices(flag), usual + 1, "{flag}");
+    }
+}

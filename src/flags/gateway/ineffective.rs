@@ -1,0 +1,36 @@
+//! Warnings about flag values that are accepted, but do not have the effect that they state.
+
+use super::Settings;
+use crate::{
+    flags::{Notice, go::Duration},
+    logging::Level,
+};
+
+/// The most streams that a client connection may have. Each open stream takes memory, so one client could use up all of
+/// it.
+pub const STREAMS_MAX: u32 = 100_000;
+
+pub(super) fn notices(s: &Settings) -> Vec<Notice> {
+    let negative = |flag, duration: Duration| (flag, duration < Duration(0), "a negative duration counts as 0");
+    let checks = [
+        negative("grpc-keepalive-min-time", s.grpc_keepalive_min_time),
+        negative("grpc-keepalive-interval", s.grpc_keepalive_interval),
+        negative("grpc-keepalive-timeout", s.grpc_keepalive_timeout),
+        negative("watch-progress-notify-interval", s.watch_progress_notify_interval),
+        negative("endpoints-auto-sync-interval", Duration::parse(&s.auto_sync).unwrap_or(Duration(0))),
+        (
+            "max-concurrent-streams",
+            (STREAMS_MAX + 1..u32::MAX).contains(&s.max_concurrent_streams),
+            "a connection has 100000 streams at most",
+        ),
+        (
+            "discovery-srv-name",
+            !s.discovery_srv_name.is_empty() && s.discovery_srv.is_empty(),
+            "it needs --discovery-srv",
+        ),
+    ];
+    let notice = |(flag, _, reason): (&str, bool, &str)| {
+        Notice::new(Level::Warn, "the flag's value cannot be honoured").with("flag-name", flag).with("reason", reason)
+    };
+    checks.into_iter().filter(|(_, is_ineffective, _)| *is_ineffective).map(notice).collect()
+}
