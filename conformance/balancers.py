@@ -231,11 +231,13 @@ def cycle(number: int, seconds: int, chain: Chain, options: argparse.Namespace, 
 
 
 class Observer:
-    """A watcher that lives through everything, with etcd's own client."""
+    """Two watchers with etcd's own client that live through everything: one behind the chain, and one at a member."""
 
-    def __init__(self, port: int, directory: Path) -> None:
-        self.seen = directory / "seen"
-        self.process = self.watch(port, self.seen)
+    def __init__(self, chain: Chain, directory: Path) -> None:
+        self.seen, self.expected = directory / "seen", directory / "expected"
+        self.process = self.watch(chain.port, self.seen)
+        # It starts now, because etcd would take many minutes to replay the history of an hour.
+        self.direct = self.watch(chain.members[0].port, self.expected)
 
     @staticmethod
     def watch(port: int, into: Path) -> subprocess.Popen[bytes]:
@@ -244,12 +246,10 @@ class Observer:
             return subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
 
     def compare(self, member: Part, result: Result) -> int:
-        """Compares what the watcher saw with what a member tells of its history. Returns the size of both."""
+        """Compares what the watcher saw with what the member sent directly. Returns the size of both."""
         last = "the last change"
         subprocess.run(etcdctl(member.port, "put", f"{CHECKED}end", last), check=True, stdout=subprocess.DEVNULL)
-        expected = self.seen.with_name("expected")
-        direct = self.watch(member.port, expected)
-        for path, process in ((expected, direct), (self.seen, self.process)):
+        for path in (self.expected, self.seen):
 
             def has_ended(path: Path = path) -> bool:
                 with path.open("rb") as file:
@@ -260,11 +260,14 @@ class Observer:
                 wait_until(f"{path.name} has the last change", has_ended, 60)
             except TimeoutError as error:
                 result.problems.append(str(error))
+        if subprocess.run(["cmp", self.seen, self.expected], check=False).returncode != 0:
+            result.problems.append("the watcher missed, repeated or reordered changes")
+        return self.expected.stat().st_size
+
+    def stop(self) -> None:
+        for process in (self.process, self.direct):
             process.kill()
             process.wait()
-        if subprocess.run(["cmp", self.seen, expected], check=False).returncode != 0:
-            result.problems.append("the watcher missed, repeated or reordered changes")
-        return expected.stat().st_size
 
 
 def main() -> None:
@@ -285,7 +288,7 @@ def main() -> None:
     began, observer, reported = time.monotonic(), None, 0
     try:
         chain.start()
-        observer = Observer(chain.port, directory)
+        observer = Observer(chain, directory)
         for number in itertools.count():
             left = round(options.duration - (time.monotonic() - began))
             if number > 0 and left < CYCLE_MIN:
@@ -304,8 +307,7 @@ def main() -> None:
         watched = observer.compare(chain.members[0], result)
     finally:
         if observer is not None:
-            observer.process.kill()
-            observer.process.wait()
+            observer.stop()
         chain.stop()
     cpu = resource.getrusage(resource.RUSAGE_CHILDREN)
     cores = (cpu.ru_utime + cpu.ru_stime) / (time.monotonic() - began)

@@ -120,7 +120,10 @@ def run(cluster: Cluster, options: argparse.Namespace) -> list[str]:
                 checked += check["operations"]
                 problems += [f"cycle {cycle}: {violation}" for violation in check["violations"]]
             # A member that is down or waits for its db file lets requests time out. No other error is expected.
-            expected = ("Unavailable", "DeadlineExceeded", "Cancelled", "Unknown")
+            expected = ["Unavailable", "DeadlineExceeded", "Cancelled", "Unknown"]
+            if action.startswith(("kill", "defrag")):
+                # The client's own timeout has no code.
+                expected.append("(none)")
             problems += [f"cycle {cycle}: {error}" for error in report["errors"] if error["code"] not in expected]
         cluster.note_peaks()
         print(f"{action}: {checked} operations checked, peak {cluster.peak_mib} MiB, problems {problems}", flush=True)
