@@ -72,9 +72,25 @@ impl Endpoint {
 
     /// IDs of the other members that this member does not reach.
     pub(super) fn unreached_peers(&self) -> Vec<u64> {
+        self.peer_ids("Remote", false)
+    }
+
+    /// IDs of this member and of the members that it reaches. Empty if its metrics do not say: a gateway has no peers,
+    /// and metrics may be unavailable.
+    pub(super) fn reached_members(&self) -> Vec<u64> {
+        let mut reached = [self.peer_ids("Local", true), self.peer_ids("Remote", true)].concat();
+        // A member that has never reached a peer has no series for peers at all. It has no leader either.
+        let is_member = self.page.as_ref().is_some_and(|page| page.sum("etcd_server_id").is_some());
+        reached
+            .extend(self.status.iter().filter(|status| is_member && status.leader == 0).map(|status| status.member_id));
+        reached
+    }
+
+    /// Reads the IDs in one label of the series of active or inactive peers.
+    fn peer_ids(&self, label: &str, is_active: bool) -> Vec<u64> {
         let samples = self.page.iter().flat_map(|page| page.samples("etcd_network_active_peers"));
-        let unreached = samples.filter(|(_, active)| *active == 0.0);
-        unreached.filter_map(|(labels, _)| u64::from_str_radix(&labels.get("Remote"), 16).ok()).collect()
+        let wanted = samples.filter(|(_, active)| (*active > 0.0) == is_active);
+        wanted.filter_map(|(labels, _)| u64::from_str_radix(&labels.get(label), 16).ok()).collect()
     }
 }
 

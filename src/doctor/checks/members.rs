@@ -37,15 +37,19 @@ struct DownMember {
     host: String,
 }
 
-/// Returns the voters that are down. Members report which peers they do not reach, and gateways which members. The
+/// Returns the voters that are down. Members report which peers they reach, and gateways which members. The
 /// longer list is used, because either may know members that the other does not.
 fn down_members(facts: &Facts) -> Vec<DownMember> {
     let members: BTreeMap<u64, &Member> =
         facts.endpoints.iter().flat_map(|endpoint| &endpoint.members).map(|member| (member.id, member)).collect();
     let mut unreached: BTreeSet<u64> = facts.endpoints.iter().flat_map(Endpoint::unreached_peers).collect();
-    for (_, status) in statuses(facts) {
-        unreached.remove(&status.member_id);
+    let reached: BTreeSet<u64> = facts.endpoints.iter().flat_map(Endpoint::reached_members).collect();
+    if !reached.is_empty() {
+        // A member has no series for a peer that was already down when it started. A member without a name was added
+        // and never started, which is a finding of its own.
+        unreached.extend(members.values().filter(|member| !member.name.is_empty()).map(|member| member.id));
     }
+    unreached.retain(|id| !reached.contains(id) && statuses(facts).all(|(_, status)| status.member_id != *id));
     // etcd's metrics still have members that were removed, so only those in the list count.
     let listed = unreached.iter().filter_map(|id| members.get(id)).filter(|member| !member.is_learner);
     let by_peers: Vec<DownMember> =

@@ -163,6 +163,29 @@ fn a_member_that_others_do_not_reach_is_down_unless_it_answers() {
 }
 
 #[test]
+fn a_member_that_was_down_before_the_others_started_is_down() {
+    let seen_by_m1 = |active: &[u64], leader: u64| {
+        found("members", |facts| {
+            let series =
+                active.iter().map(|id| format!("etcd_network_active_peers{{Local=\"1\",Remote=\"{id}\"}} 1\n"));
+            let page = format!("etcd_server_id{{server_id=\"1\"}} 1\n{}", series.collect::<String>());
+            facts.endpoints.truncate(1);
+            facts.endpoints[0].page = Some(Page::parse(&page));
+            facts.endpoints[0].status.as_mut().expect("it has one").leader = leader;
+        })
+    };
+    assert_eq!(seen_by_m1(&[2], 1).evidence, "1 of 3 members down: m3; if one more fails, no write is accepted");
+    assert!(seen_by_m1(&[], 0).evidence.starts_with("2 of 3 members down: m2, m3;"));
+    assert_eq!(seen_by_m1(&[2, 3], 1).verdict, Verdict::Pass, "the others need not answer the doctor");
+    assert_eq!(seen_by_m1(&[], 1).verdict, Verdict::Pass, "a release without the metric");
+    let without_metrics = |facts: &mut Facts| {
+        facts.endpoints.truncate(1);
+        facts.endpoints[0].page = None;
+    };
+    assert_eq!(verdict("members", without_metrics), Verdict::Pass);
+}
+
+#[test]
 fn a_mirror_that_lags_or_is_missing_is_found() {
     let mirror = |serving: u8, lag: f64, requests: u64| {
         format!(
