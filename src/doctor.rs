@@ -131,11 +131,11 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     let is_tls = !settings.cacert.is_empty() || !settings.cert.is_empty() || settings.insecure_skip_tls_verify;
     let mut targets = Vec::new();
     for endpoint in &settings.endpoints {
-        targets.push(Target::parse(endpoint, is_tls, &tls(settings), timeout)?);
+        targets.push(Target::parse(endpoint, is_tls, Some(&tls(settings)), timeout)?);
     }
     let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
     let tls = tls(settings);
-    let find = |url: &str| Target::parse(url, is_tls, &tls, timeout).ok();
+    let find = |url: &str| Target::parse(url, is_tls, Some(&tls), timeout).ok();
     let facts = Facts {
         endpoints: runtime.block_on(facts::ask(&targets, find, &settings.user)),
         access: Access {

@@ -49,15 +49,23 @@ enum Route {
 pub(super) type Answer = (u16, String);
 
 impl Target {
-    /// Parses `host:port` or a URL. Without a scheme, `is_tls` selects https.
-    pub(super) fn parse(text: &str, is_tls: bool, tls: &ClientOptions, timeout: Duration) -> anyhow::Result<Target> {
+    /// Parses `host:port` or a URL. Without a scheme, `is_tls` selects https, which needs `tls`.
+    pub(super) fn parse(
+        text: &str,
+        is_tls: bool,
+        tls: Option<&ClientOptions>,
+        timeout: Duration,
+    ) -> anyhow::Result<Target> {
         let (scheme, rest) = text.split_once("://").unwrap_or((if is_tls { "https" } else { "http" }, text));
         ensure!(scheme == "http" || scheme == "https", "{text}: an endpoint must begin with http:// or https://");
         let (host, port) = rest.trim_end_matches('/').rsplit_once(':').unwrap_or((rest.trim_end_matches('/'), "2379"));
         let port = port.parse().with_context(|| format!("{text}: {port:?} is not a valid port"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         ensure!(!host.is_empty(), "{text}: no host");
-        let tls = (scheme == "https").then(|| Connector::new(tls.clone())).transpose()?;
+        let tls = match scheme {
+            "https" => Some(Connector::new(tls.with_context(|| format!("{text}: no TLS settings"))?.clone())?),
+            _ => None,
+        };
         Ok(Target { url: format!("{scheme}://{rest}"), host, route: Route::Network { port, tls }, timeout })
     }
 
@@ -154,7 +162,7 @@ mod tests {
             speaks: vec![],
         };
         let parse = |text: &str| {
-            let target = Target::parse(text, false, &tls, Duration::from_secs(1)).ok()?;
+            let target = Target::parse(text, false, Some(&tls), Duration::from_secs(1)).ok()?;
             let Route::Network { port, .. } = target.route else { return None };
             Some((target.host, port))
         };

@@ -184,10 +184,26 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
     futures::future::join_all(requests).await
 }
 
-/// Queries this process. It sends no reads of its own, and what the cluster tells only to users is left out.
-pub(super) async fn ask_this_process(target: &Target) -> Endpoint {
-    let mut endpoint = Endpoint { url: target.url.clone(), ..Endpoint::default() };
-    endpoint.health = target.get("/health").await.unwrap_or_else(|error| (503, format!("{error:#}")));
+/// Queries this process, and then the members that it is connected to as a gateway. Only they know about members that
+/// are not among the gateway's endpoints.
+pub(super) async fn ask_this_process(target: &Target, find: impl Fn(&str) -> Option<Target>) -> Vec<Endpoint> {
+    let health = target.get("/health").await.unwrap_or_else(|error| (503, format!("{error:#}")));
+    let own = ask_briefly(target, health).await;
+    let connected = own.upstream().into_iter().filter(|(_, is_connected)| *is_connected);
+    let requests: Vec<_> = connected.filter_map(|(url, _)| find(&url)).map(ask_member).collect();
+    let members = futures::future::join_all(requests).await;
+    std::iter::once(own).chain(members.into_iter().flatten()).collect()
+}
+
+/// Queries a member behind this process. Returns `None` if it does not answer; then the gateway's own view decides.
+async fn ask_member(target: Target) -> Option<Endpoint> {
+    let health = target.get("/health").await.ok()?;
+    Some(ask_briefly(&target, health).await).filter(|member| member.status.is_some())
+}
+
+/// Queries an endpoint without timed reads. What the cluster tells only to users is left out.
+async fn ask_briefly(target: &Target, health: (u16, String)) -> Endpoint {
+    let mut endpoint = Endpoint { url: target.url.clone(), health, ..Endpoint::default() };
     if let Err(error) = api(target, "", &mut endpoint, 0).await {
         endpoint.refused = Some(format!("{error:#}"));
     }
@@ -312,4 +328,43 @@ pub(super) fn newest_backup(dir: &Path) -> Backup {
         (name, SystemTime::now().duration_since(modified).unwrap_or(Duration::ZERO), size)
     });
     Backup { dir: dir.to_owned(), newest }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    /// Starts a server with this metrics page. It answers other requests with an empty object.
+    async fn serve(metrics: String) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = format!("http://{}", listener.local_addr().expect("an address"));
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = [0; 1024];
+                let len = stream.read(&mut request).await.expect("a request");
+                let body = if request[..len].starts_with(b"GET /metrics") { metrics.as_str() } else { "{}" };
+                stream.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{body}").as_bytes()).await.expect("a response");
+            }
+        });
+        url
+    }
+
+    #[tokio::test]
+    async fn a_gateway_asks_the_members_that_it_is_connected_to() {
+        let member = serve("etcd_network_active_peers{Local=\"1\",Remote=\"3\"} 0\n".to_owned()).await;
+        let lost = serve(String::new()).await;
+        let series =
+            |url: &str, count: u8| format!("forebay_gateway_upstream_connections{{endpoint=\"{url}\"}} {count}\n");
+        let gateway = serve(series(&member, 2) + &series(&lost, 0)).await;
+        let find = |url: &str| Target::parse(url, false, None, Duration::from_secs(30)).ok();
+        let endpoints = ask_this_process(&find(&gateway).expect("a URL"), find).await;
+        let urls: Vec<&String> = endpoints.iter().map(|endpoint| &endpoint.url).collect();
+        assert_eq!(urls, [&gateway, &member]);
+        assert_eq!(endpoints[1].unreached_peers(), [3]);
+    }
 }

@@ -20,7 +20,7 @@ pub struct Identity {
 
 /// Asks an endpoint for its version. Returns `None` if it does not say.
 pub async fn identify(endpoint: &str, tls: &ClientOptions) -> Option<Identity> {
-    let target = Target::parse(endpoint, false, tls, TIMEOUT).ok()?;
+    let target = Target::parse(endpoint, false, Some(tls), TIMEOUT).ok()?;
     let (_, page) = target.get("/version").await.ok()?;
     let version: Value = serde_json::from_str(&page).ok()?;
     let version = version["etcdserver"].as_str()?;

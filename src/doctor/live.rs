@@ -20,7 +20,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use forebay_edge::http::HttpHandler;
+use forebay_edge::{http::HttpHandler, tls::ClientOptions};
 use http::{
     StatusCode,
     header::{CONTENT_LENGTH, CONTENT_TYPE},
@@ -42,6 +42,8 @@ pub const PATH: &str = "/forebay/v1/doctor";
 /// How long findings are reused. Probes may come every second from many places.
 const REUSED: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The time limit for a member behind a gateway. It is short, because the first request for the findings waits for it.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks of the cluster's state. The others are about load and machines, which health pages leave out.
 const STATE: [&str; 7] = ["leader", "members", "mirror", "space", "backups", "policy", "quotas"];
@@ -52,6 +54,8 @@ pub struct LiveDoctor(Arc<LiveDoctorInner>);
 
 struct LiveDoctorInner {
     target: Target,
+    /// The gateway's TLS settings for its endpoints. Without them, only members with http URLs are queried.
+    upstream_tls: Option<ClientOptions>,
     last: Mutex<Option<(Instant, Arc<[Finding]>)>>,
     is_examining: AtomicBool,
 }
@@ -59,8 +63,19 @@ struct LiveDoctorInner {
 impl LiveDoctor {
     /// Creates a doctor for this process. Suggested commands use `url`.
     pub fn new(url: &str, http: HttpHandler) -> LiveDoctor {
+        LiveDoctor::with_upstream_tls(url, http, None)
+    }
+
+    /// Like [`LiveDoctor::new`], for a gateway that connects to its endpoints with these TLS settings.
+    pub fn with_upstream_tls(url: &str, http: HttpHandler, tls: Option<ClientOptions>) -> LiveDoctor {
+        let upstream_tls = tls.map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
         let target = Target::this_process(url.trim_end_matches('/').to_owned(), http, TIMEOUT);
-        LiveDoctor(Arc::new(LiveDoctorInner { target, last: Mutex::default(), is_examining: AtomicBool::new(false) }))
+        LiveDoctor(Arc::new(LiveDoctorInner {
+            target,
+            upstream_tls,
+            last: Mutex::default(),
+            is_examining: AtomicBool::new(false),
+        }))
     }
 
     /// Returns the last warnings and failures without waiting, the worst first. If they are old, new ones are collected
@@ -79,8 +94,10 @@ impl LiveDoctor {
     }
 
     async fn examine(&self) -> Arc<[Finding]> {
-        let endpoint = facts::ask_this_process(&self.0.target).await;
-        let facts = Facts { endpoints: vec![endpoint], machine: facts::this_machine(), ..Facts::default() };
+        let tls = self.0.upstream_tls.as_ref();
+        let find = |url: &str| Target::parse(url, tls.is_some(), tls, MEMBER_TIMEOUT).ok();
+        let endpoints = facts::ask_this_process(&self.0.target, find).await;
+        let facts = Facts { endpoints, machine: facts::this_machine(), ..Facts::default() };
         let mut findings = checks::examine(&facts);
         findings.retain(|finding| finding.verdict >= Verdict::Warn);
         findings.sort_by_key(|finding| Reverse(finding.verdict));
