@@ -35,6 +35,8 @@ const REDRAW: Duration = Duration::from_secs(1);
 struct Top {
     window_seconds: f64,
     rows: Vec<Row>,
+    /// Missing if the gateway is too old to name the causes of refusals.
+    refusals: Option<Value>,
     other: Sums,
     all: Sums,
     seats: Seats,
@@ -51,6 +53,9 @@ struct Row {
     sums: Sums,
     p50_micros: Option<u64>,
     p99_micros: Option<u64>,
+    /// The rule or quota of the latest refusal.
+    refused_by: Option<String>,
+    retry_after_millis: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -321,8 +326,11 @@ fn top_table(top: &Top, arguments: &Arguments) -> Table {
         sums: top.other,
         p50_micros: None,
         p99_micros: None,
+        refused_by: None,
+        retry_after_millis: None,
     };
-    for row in rows.iter().chain((top.other.requests > 0).then_some(&other)) {
+    rows.extend((top.other.requests > 0).then_some(other));
+    for row in &rows {
         let per = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
         let milliseconds =
             |micros: Option<u64>| micros.map_or("-".to_owned(), |micros| format!("{:.1}", micros as f64 / 1e3));
@@ -340,6 +348,10 @@ fn top_table(top: &Top, arguments: &Arguments) -> Table {
             row.sums.queued.to_string(),
             row.sums.refused.to_string(),
         ]);
+    }
+    if top.refusals.is_some() {
+        table.column("REFUSED BY", rows.iter().map(|row| row.refused_by.clone()));
+        table.column("RETRY ms", rows.iter().map(|row| row.retry_after_millis.map(|millis| millis.to_string())));
     }
     table
 }
@@ -380,6 +392,19 @@ mod tests {
         assert_eq!(lines[0], "CLIENT,PREFIX,RPC,REQ/s,OBJ/req,B/obj,LOAD/s,%,p50 ms,p99 ms,QUEUED,REFUSED");
         assert_eq!(lines[1], "ip=10.0.0.1,/registry/jobs/,Range,0.4,320186,1.1KiB,133.5MiB,100,41.0,2100.0,2,0");
         assert!(lines[4].starts_with("(others),"));
+    }
+
+    #[test]
+    fn refusals_are_shown_with_their_rule_and_retry_time() {
+        let mut top = Top { refusals: Some(Value::Array(Vec::new())), ..answer() };
+        (top.rows[1].refused_by, top.rows[1].retry_after_millis) = (Some("writes".to_owned()), Some(250));
+        top.rows.reverse();
+        for by in ["--by=client,prefix,rpc", "--by=client"] {
+            let csv = top_table(&top, &Arguments::read(&[by.to_owned()]).unwrap()).csv();
+            let lines: Vec<_> = csv.lines().collect();
+            assert!(lines[0].ends_with(",QUEUED,REFUSED,REFUSED BY,RETRY ms"), "{csv}");
+            assert!(lines[1].ends_with(",0,,") && lines[2].ends_with(",7,writes,250"), "{csv}");
+        }
     }
 
     #[test]

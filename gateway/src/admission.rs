@@ -319,14 +319,16 @@ impl Shared {
     /// Counts and logs a refusal. This is called once for every refusal that a client receives.
     fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
         self.metrics.refused.with_label_values(&[&*report.rule, &*report.reason]).inc();
-        self.recent.lock().refused(client, rpc, prefix::folder(key, ACCOUNT_DEPTH), report);
+        let folder = prefix::folder(key, ACCOUNT_DEPTH);
+        self.accounting.lock().record_refusal(client, folder, rpc, &report.rule, report.retry_after);
+        self.recent.lock().refused(client, rpc, folder, report);
         let client = client.to_string();
         let first = self.refusals.lock().add(self::flowcontrol::seats::now(), client, report);
         if let Some(client) = first {
             tracing::warn!(
                 client,
                 rpc = %rpc,
-                prefix = %prefix::folder(key, ACCOUNT_DEPTH).escape_ascii(),
+                prefix = %folder.escape_ascii(),
                 rule = &*report.rule,
                 reason = &*report.reason,
                 retry_after_ms = report.retry_after.map(|after| after.as_millis() as u64),

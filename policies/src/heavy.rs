@@ -62,6 +62,8 @@ pub struct Row {
     pub last: Sums,
     /// Latencies of the requests in the last window, and of up to one window before it.
     pub latency: Latency,
+    /// The latest refusal. It may be older than the last window.
+    pub refusal: Option<Box<RowRefusal>>,
     parts: WindowParts,
     recent_latency: Latency,
     previous_latency: Latency,
@@ -71,6 +73,14 @@ pub struct Row {
     /// The row with the lowest weight is replaced. The weight is halved once a window, and a new row starts with
     /// that of the row it replaces.
     weight: u64,
+}
+
+/// The cause of a refusal in a row.
+#[derive(Clone, Debug, Default)]
+pub struct RowRefusal {
+    /// The rule or quota.
+    pub by: String,
+    pub retry_after: Option<Duration>,
 }
 
 /// A histogram of latencies, in powers of two of microseconds.
@@ -130,7 +140,7 @@ impl WindowParts {
 /// A new row replaces the lightest of this many rows. Comparing all rows would take too long in a large table.
 const CANDIDATES: usize = 16;
 /// Maximum length of a name in bytes. Names come from clients.
-const NAME_BYTES_MAX: usize = 128;
+pub const NAME_BYTES_MAX: usize = 128;
 
 impl Accounting {
     /// Creates an empty table with at most `capacity` rows.
@@ -166,6 +176,22 @@ impl Accounting {
         if let Some(duration) = duration {
             row.recent_latency.record(duration);
         }
+    }
+
+    /// Remembers the cause of a refusal. Call it after [`Accounting::record`], which creates the row.
+    pub fn record_refusal(
+        &mut self,
+        client: ClientName<'_>,
+        prefix: &[u8],
+        rpc: Rpc,
+        by: &str,
+        retry_after: Option<Duration>,
+    ) {
+        let prefix = &prefix[..prefix.len().min(NAME_BYTES_MAX)];
+        let Some(at) = self.index.get(&self.hasher.hash_one((client, prefix, rpc))) else { return };
+        let refusal = self.rows[*at].refusal.get_or_insert_default();
+        by.clone_into(&mut refusal.by);
+        refusal.retry_after = retry_after;
     }
 
     /// Ends a part of a window: [`Row::last`] covers the last [`PARTS`] parts. Call it at a constant interval, because
@@ -223,6 +249,7 @@ impl Accounting {
             total: Sums::default(),
             last: Sums::default(),
             latency: Latency::default(),
+            refusal: None,
             parts: WindowParts::default(),
             recent_latency: Latency::default(),
             previous_latency: Latency::default(),

@@ -184,6 +184,10 @@ impl By {
             match same {
                 None => merged.push(Row { client, prefix, rpc, ..row.clone() }),
                 Some(other) => {
+                    if row.sums.refused > other.sums.refused {
+                        other.refused_by.clone_from(&row.refused_by);
+                        other.retry_after_millis = row.retry_after_millis;
+                    }
                     other.sums.requests += row.sums.requests;
                     other.sums.objects += row.sums.objects;
                     other.sums.bytes += row.sums.bytes;

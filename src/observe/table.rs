@@ -19,9 +19,14 @@ impl Table {
     /// Adds a row. Control characters from clients are escaped, so that they cannot move the cursor.
     pub(super) fn row<const N: usize>(&mut self, cells: [String; N]) {
         assert_eq!(N, self.head.len(), "a row has a cell for each column");
-        let plain =
-            |cell: String| if cell.chars().any(char::is_control) { cell.escape_default().to_string() } else { cell };
         self.rows.push(cells.into_iter().map(plain).collect());
+    }
+
+    /// Adds a column on the right, after all rows were added. A cell without a value stays empty.
+    pub(super) fn column(&mut self, head: &'static str, cells: impl ExactSizeIterator<Item = Option<String>>) {
+        assert_eq!(cells.len(), self.rows.len(), "a column has a cell for each row");
+        self.head.push(head);
+        self.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(plain(cell.unwrap_or_default())));
     }
 
     pub(super) fn csv(&self) -> String {
@@ -39,6 +44,11 @@ impl Table {
             self.rows.iter().map(|row| line(self.head.iter().zip(row).map(|(head, text)| cell(head, text)).collect()));
         head + &rows.collect::<String>()
     }
+}
+
+/// Escapes control characters.
+fn plain(cell: String) -> String {
+    if cell.chars().any(char::is_control) { cell.escape_default().to_string() } else { cell }
 }
 
 /// Columns with names and keys from outside. A spreadsheet must not read them as numbers either.

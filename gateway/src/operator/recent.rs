@@ -13,7 +13,7 @@ use std::{
 use foldhash::quality::RandomState;
 use forebay_policies::{
     ClientName, Rpc,
-    heavy::{Row, Sums},
+    heavy::{NAME_BYTES_MAX, Row, Sums},
 };
 use serde_json::{Value, json};
 
@@ -31,6 +31,10 @@ const REFUSALS_MAX: usize = 200;
 const OTHERS: &str = "(others)";
 /// The longest part of a prefix that is remembered. Prefixes come from clients.
 const PREFIX_BYTES_MAX: usize = 256;
+/// Pairs of client and rule that are listed for the last window. All others are summed.
+const WINDOW_REFUSALS_SHOWN: usize = 20;
+/// Seconds for which refusals are counted separately: those of a window, and the current one.
+const SECONDS_KEPT: usize = WINDOW.as_secs() as usize + 1;
 
 /// The load and the refusals of the last hour.
 #[derive(Debug, Default)]
@@ -62,6 +66,8 @@ struct Refusals {
     client: String,
     rule: Box<str>,
     count: u64,
+    /// A second since 1970 and its refusals, at the index of that second modulo [`SECONDS_KEPT`].
+    by_second: [(u64, u64); SECONDS_KEPT],
     /// Seconds since 1970.
     first: u64,
     last: u64,
@@ -70,6 +76,16 @@ struct Refusals {
     reason: String,
     text: String,
     retry_after: Option<Duration>,
+}
+
+/// The refusals of one client by one rule or quota in the last window.
+#[derive(Debug)]
+pub(crate) struct WindowRefusals {
+    pub(crate) client: String,
+    pub(crate) rule: String,
+    pub(crate) refused: u64,
+    /// The retry time of the latest refusal.
+    pub(crate) retry_after: Option<Duration>,
 }
 
 fn now() -> u64 {
@@ -121,6 +137,7 @@ impl Recent {
             client: if is_other { OTHERS.to_owned() } else { client.to_string() },
             rule: report.rule.clone(),
             count: 0,
+            by_second: [(0, 0); SECONDS_KEPT],
             first: now,
             last: now,
             prefix: Vec::new(),
@@ -130,6 +147,8 @@ impl Recent {
             retry_after: None,
         });
         refusals.count += 1;
+        let (second, count) = &mut refusals.by_second[(now % SECONDS_KEPT as u64) as usize];
+        (*second, *count) = (now, if *second == now { *count + 1 } else { 1 });
         (refusals.last, refusals.rpc, refusals.retry_after) = (now, rpc, report.retry_after);
         refusals.prefix.clear();
         refusals.prefix.extend_from_slice(&prefix[..prefix.len().min(PREFIX_BYTES_MAX)]);
@@ -167,6 +186,34 @@ impl Recent {
             "otherLoadBytesPerSecond": others.collect::<Vec<_>>(),
             "refused": self.load.iter().rev().map(|point| point.refused).collect::<Vec<_>>(),
         })
+    }
+
+    /// The pairs of client and rule with the most refusals in the last window, and then the sum of all others.
+    pub(crate) fn window_refusals(&self) -> Vec<WindowRefusals> {
+        self.refusals_in_window_before(now())
+    }
+
+    fn refusals_in_window_before(&self, end: u64) -> Vec<WindowRefusals> {
+        let window = end.saturating_sub(WINDOW.as_secs())..end;
+        let counted = self.refusals.values().map(|refusals| {
+            let seconds = refusals.by_second.iter().filter(|(second, _)| window.contains(second));
+            (seconds.map(|(_, count)| count).sum::<u64>(), refusals)
+        });
+        let mut pairs: Vec<(u64, &Refusals)> = counted.filter(|(refused, _)| *refused > 0).collect();
+        pairs.sort_by_key(|&(refused, refusals)| (Reverse(refused), &refusals.client, &refusals.rule));
+        let others = WindowRefusals {
+            client: OTHERS.to_owned(),
+            rule: OTHERS.to_owned(),
+            refused: pairs.iter().skip(WINDOW_REFUSALS_SHOWN).map(|(refused, _)| refused).sum(),
+            retry_after: None,
+        };
+        let shown = pairs.into_iter().take(WINDOW_REFUSALS_SHOWN).map(|(refused, refusals)| WindowRefusals {
+            client: refusals.client[..refusals.client.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
+            rule: refusals.rule.to_string(),
+            refused,
+            retry_after: refusals.retry_after,
+        });
+        shown.chain([others]).collect()
     }
 
     /// The refusals of the last hour, the latest first.
@@ -247,5 +294,25 @@ mod tests {
         assert_eq!((count("user=0"), count("user=999")), (Some(3), None));
         let separate = REFUSALS_MAX - 2;
         assert_eq!(count(OTHERS), Some(3 * (5 * REFUSALS_MAX - separate) as u64));
+    }
+
+    #[test]
+    fn the_last_window_lists_the_most_refused_clients_and_sums_the_others() {
+        let mut recent = Recent::default();
+        let retry_after = Some(Duration::from_millis(250));
+        let report = RefusalReport { rule: "lists".into(), reason: "load".into(), retry_after, text: "".into() };
+        for name in (0..50).chain([7, 7]) {
+            recent.refused(ClientName::User(&name.to_string()), Rpc::Range, b"/a/", &report);
+        }
+        let shown = recent.refusals_in_window_before(now() + 1);
+        assert_eq!(shown.len(), WINDOW_REFUSALS_SHOWN + 1);
+        let first = &shown[0];
+        assert_eq!(
+            (&*first.client, &*first.rule, first.refused, first.retry_after),
+            ("user=7", "lists", 3, retry_after)
+        );
+        assert_eq!(shown.iter().map(|pair| pair.refused).sum::<u64>(), 52);
+        let later = recent.refusals_in_window_before(now() + 1 + WINDOW.as_secs());
+        assert_eq!((later.len(), &*later[0].client, later[0].refused), (1, OTHERS, 0));
     }
 }

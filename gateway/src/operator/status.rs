@@ -1,5 +1,7 @@
 //! The current load, policy and quotas, in the JSON of the operator's API.
 
+use std::time::Duration;
+
 use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
@@ -9,6 +11,16 @@ impl Shared {
     /// The load by client, prefix and method in the last complete window.
     pub(super) fn top(&self) -> Value {
         let seconds = WINDOW.as_secs_f64();
+        let millis = |after: Option<Duration>| after.map(|after| after.as_millis() as u64);
+        let refusals = self.recent.lock().window_refusals();
+        let refusals = refusals.iter().filter(|pair| pair.refused > 0).map(|pair| {
+            json!({
+                "client": pair.client,
+                "rule": pair.rule,
+                "refused": pair.refused,
+                "retryAfterMillis": millis(pair.retry_after),
+            })
+        });
         let accounting = self.accounting.lock();
         let sums = |sums: forebay_policies::heavy::Sums| {
             json!({
@@ -29,6 +41,9 @@ impl Shared {
             shown["rpc"] = row.rpc.name().into();
             shown["p50Micros"] = micros(0.5).into();
             shown["p99Micros"] = micros(0.99).into();
+            let refusal = row.refusal.as_deref().filter(|_| row.last.refused > 0);
+            shown["refusedBy"] = refusal.map(|refusal| refusal.by.as_str()).into();
+            shown["retryAfterMillis"] = millis(refusal.and_then(|refusal| refusal.retry_after)).into();
             shown
         });
         let rows: Vec<Value> = rows.collect();
@@ -37,6 +52,7 @@ impl Shared {
         json!({
             "windowSeconds": seconds,
             "rows": rows,
+            "refusals": refusals.collect::<Vec<_>>(),
             "other": sums(accounting.other().last),
             "all": sums(accounting.all().last),
             "total": sums(accounting.all().total),
@@ -108,5 +124,30 @@ pub(super) fn mode(mode: Mode) -> &'static str {
     match mode {
         Mode::Enforce => "Enforce",
         Mode::Shadow => "Shadow",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_policies::{ClientName, Rpc, heavy::Sums};
+    use prometheus::Registry;
+
+    use super::*;
+    use crate::{AdmissionConfig, Metrics, admission::Admission};
+
+    #[test]
+    fn a_row_of_top_names_the_rule_that_refused_it_and_the_retry_time() {
+        let metrics = Metrics::new(&Registry::new()).expect("fresh names");
+        let admission = Admission::new(AdmissionConfig::default(), metrics.admission.clone());
+        {
+            let (mut accounting, client) = (admission.0.accounting.lock(), ClientName::User("a"));
+            accounting.record(client, b"/a/", Rpc::Range, Sums { requests: 1, refused: 1, ..Sums::default() }, None);
+            accounting.record(client, b"/a/", Rpc::Put, Sums { requests: 1, ..Sums::default() }, None);
+            accounting.record_refusal(client, b"/a/", Rpc::Range, "lists", Some(Duration::from_millis(250)));
+            accounting.rotate();
+        }
+        let top = admission.0.top();
+        let cause = |at: usize| json!([top["rows"][at]["refusedBy"], top["rows"][at]["retryAfterMillis"]]);
+        assert_eq!([cause(0), cause(1)], [json!(["lists", 250]), json!([null, null])]);
     }
 }

@@ -1,7 +1,8 @@
 //! Gauges of the busiest clients and prefixes, for the metrics page.
 //!
 //! Clients choose their names, so a label for each name would make the page grow without limit. A scrape shows the
-//! heaviest clients and prefixes of the last window, all others together as `(others)`, and the fullest quota budgets.
+//! heaviest clients and prefixes of the last window, the clients with the most refusals, all others together as
+//! `(others)`, and the fullest quota budgets.
 
 use std::{cmp::Reverse, collections::HashMap, sync::Arc};
 
@@ -32,6 +33,8 @@ struct TopClientsCollector {
     shared: Arc<Shared>,
     client_load: GaugeVec,
     client_requests: GaugeVec,
+    client_refused: GaugeVec,
+    client_retry_after: GaugeVec,
     prefix_load: GaugeVec,
     prefix_objects: GaugeVec,
     quota_used: GaugeVec,
@@ -53,6 +56,16 @@ impl TopClientsCollector {
                 "forebay_client_requests_per_second",
                 "Requests of the busiest clients in the last ten seconds.",
                 &["client"],
+            )?,
+            client_refused: gauges(
+                "forebay_client_refused_per_second",
+                "Refusals of the most refused clients in the last ten seconds, by rule or quota.",
+                &["client", "rule"],
+            )?,
+            client_retry_after: gauges(
+                "forebay_client_retry_after_seconds",
+                "Retry time in the latest refusal of the most refused clients, by rule or quota.",
+                &["client", "rule"],
             )?,
             prefix_load: gauges(
                 "forebay_prefix_load_bytes_per_second",
@@ -82,10 +95,12 @@ impl TopClientsCollector {
         })
     }
 
-    fn gauges(&self) -> [&GaugeVec; 7] {
+    fn gauges(&self) -> [&GaugeVec; 9] {
         [
             &self.client_load,
             &self.client_requests,
+            &self.client_refused,
+            &self.client_retry_after,
             &self.prefix_load,
             &self.prefix_objects,
             &self.quota_used,
@@ -113,6 +128,14 @@ impl TopClientsCollector {
         for (prefix, sums) in heaviest(prefixes, other, |name: Vec<u8>| name.escape_ascii().to_string()) {
             self.prefix_load.with_label_values(&[&prefix]).set(sums.bytes as f64 / seconds);
             self.prefix_objects.with_label_values(&[&prefix]).set(sums.objects as f64 / seconds);
+        }
+        let refusals = self.shared.recent.lock().window_refusals();
+        for pair in refusals {
+            let labels = [pair.client.as_str(), pair.rule.as_str()];
+            self.client_refused.with_label_values(&labels).set(pair.refused as f64 / seconds);
+            if let Some(after) = pair.retry_after {
+                self.client_retry_after.with_label_values(&labels).set(after.as_secs_f64());
+            }
         }
         for quota in &self.shared.active_policy.load().policy.quotas {
             let enforced = f64::from(quota.mode == Mode::Enforce);
@@ -202,5 +225,6 @@ mod tests {
             .sum();
         assert!((sum - 1000.0).abs() < 1e-6, "nobody is left out: {sum}");
         assert!(page.contains("{client=\"user=9999\"}"), "the heaviest is shown");
+        assert_eq!(samples("forebay_client_refused_per_second"), 1, "the sum of the others always exists");
     }
 }
