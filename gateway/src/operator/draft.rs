@@ -1,15 +1,15 @@
 //! Drafts a rule that limits one client, prefix and method: `/forebay/v1/draft`.
 //!
 //! The draft is checked like a policy file before it is shown. It matches nothing but the traffic in question, and only
-//! counts until the operator enforces it.
+//! counts until the operator enforces it. Traffic that the active policy protects gets no draft, because the draft would
+//! come before the protecting rule.
 
 use std::net::IpAddr;
 
 use forebay_policies::{
-    Client, Cost, ExpectedObjects, Policy, Request, Rpc,
-    builtin::{CATCH_ALL, EXEMPT},
-    file, prefix,
+    Client, Cost, ExpectedObjects, Mode, Policy, Request, Rpc, Rule, Subject, builtin::CATCH_ALL, file, prefix,
 };
+use forebay_proto::KeyRange;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -62,6 +62,17 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
     let subject = subject(&traffic.client)?;
     let prefix = std::str::from_utf8(&traffic.prefix)
         .map_err(|_| "a policy file cannot have this prefix, because it is not UTF-8")?;
+    if prefix.is_empty() && traffic.rpc.names_keys() {
+        let rpc = traffic.rpc.name();
+        return Err(format!("these requests have no common prefix, so a rule would limit every {rpc} of this client"));
+    }
+    if let Some(rule) = protecting_rule(traffic, policy)? {
+        return Err(format!(
+            "rule {} protects this traffic or a part of it from limits; limiting it could stop heartbeats, elections or \
+             other vital requests",
+            rule.name
+        ));
+    }
     // Texts of JSON are texts of YAML too.
     let quoted = |text: &str| Value::from(text).to_string();
     // `keys` keeps the rule from matching requests for wider ranges. `touching` says that this is intended.
@@ -81,7 +92,7 @@ fn draft(traffic: &Traffic, policy: &Policy) -> Result<Value, String> {
         traffic.rpc.name(),
     );
     let levels = match level {
-        CATCH_ALL | EXEMPT => String::new(),
+        CATCH_ALL => String::new(),
         level => format!("  priorityLevels:\n    - {{name: {level}}}\n"),
     };
     let whole = format!(
@@ -107,7 +118,42 @@ fn subject(client: &str) -> Result<String, String> {
     // The accounting has one name for all addresses of an IPv6 host, which has a /64 network.
     let is_v6 = client.strip_prefix("ip=").and_then(|ip| ip.parse().ok()).is_some_and(|ip: IpAddr| ip.is_ipv6());
     let subject = if is_v6 { format!("{client}/64") } else { client.to_owned() };
-    subject.parse::<forebay_policies::Subject>().map(|_| subject)
+    subject.parse::<Subject>().map(|_| subject)
+}
+
+/// Returns a protecting rule from which a draft would take requests.
+///
+/// A draft matches all keys under its prefix. So this tries a single key and a list, under that prefix and under each
+/// longer prefix that a rule names.
+fn protecting_rule<'a>(traffic: &Traffic, policy: &'a Policy) -> Result<Option<&'a Rule>, String> {
+    let client = Client::default().with(&traffic.client)?;
+    let named = policy.rules.iter().flat_map(|rule| rule.matches.keys.iter().chain(&rule.matches.touching));
+    let longer = named.map(String::as_bytes).filter(|named| named.starts_with(&traffic.prefix));
+    for start in std::iter::once(&traffic.prefix[..]).chain(longer) {
+        for keys in [[KeyRange::Key(start.to_vec().into())], [prefix::range(start)]] {
+            let keys = if traffic.rpc.names_keys() { &keys[..] } else { &[] };
+            let request = Request { keys, ..Request::new(&client, traffic.rpc) };
+            let cost = Cost::predict(&request, None);
+            for rule in policy.rules.iter().filter(|rule| rule.matches.holds(&request, &cost)) {
+                if protects(rule, policy) {
+                    return Ok(Some(rule));
+                }
+                // A rule in Shadow mode does not end the search.
+                if rule.mode == Mode::Enforce {
+                    break;
+                }
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns true if a rule's level is exempt, or if the rule singles out clients or keys and does not limit them.
+fn protects(rule: &Rule, policy: &Policy) -> bool {
+    let names_clients = rule.matches.subjects.iter().any(|subject| *subject != Subject::Everybody);
+    let names_keys = !rule.matches.keys.is_empty() || !rule.matches.touching.is_empty();
+    let is_unlimited = rule.limits.is_empty() && rule.total.is_empty();
+    policy.level(rule.level).exempt || is_unlimited && (names_clients || names_keys)
 }
 
 /// Returns the level that the traffic has now, so that the rule changes nothing but the limit.
@@ -194,5 +240,29 @@ mod tests {
         }
         assert!(draft(&traffic(&ClientName::Unknown.to_string(), b"", Rpc::Put), &Policy::builtin()).is_err());
         assert!(draft(&traffic("CN=a*", b"", Rpc::Put), &Policy::builtin()).is_err());
+    }
+
+    #[test]
+    fn protected_traffic_gets_no_draft() {
+        for text in [Policy::kubernetes_text().to_owned(), Policy::kubernetes_text().replace("Enforce", "Shadow")] {
+            let policy = file::load(&text).expect("a good file").policy;
+            for (client, prefix, rule) in [
+                ("ip=10.0.0.1", "/registry/leases/kube-system/", "heartbeats"),
+                ("ip=10.0.0.1", "/registry/", "heartbeats"),
+                ("CN=kube-apiserver", "/registry/pods/default/", "api-server"),
+                ("CN=root", "/a/", "forebay-admin"),
+            ] {
+                let reason = draft(&traffic(client, prefix.as_bytes(), Rpc::Txn), &policy).expect_err(prefix);
+                assert!(reason.starts_with(&format!("rule {rule} protects")), "{reason}");
+            }
+            assert!(draft(&traffic("ip=10.0.0.1", b"/registry/jobs/", Rpc::Range), &policy).is_ok());
+        }
+    }
+
+    #[test]
+    fn keys_without_a_common_prefix_get_no_draft() {
+        let draft = |rpc| draft(&traffic("ip=10.0.0.1", b"", rpc), &Policy::builtin());
+        assert!(draft(Rpc::Put).is_err_and(|reason| reason.contains("every Put of this client")));
+        assert!(draft(Rpc::LeaseGrant).is_ok(), "the method has no keys");
     }
 }
