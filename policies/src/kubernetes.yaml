@@ -15,6 +15,29 @@ spec:
     # Events only describe what happened. The cluster works without them.
     - {name: events, shares: 5, borrowing: 50%, queueLength: 64, maxWait: 1s}
   flowRules:
+    # API servers list all nodes and leases when they start. These lists are never limited.
+    - name: heartbeat-lists
+      matchingPrecedence: 70
+      match:
+        subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]
+        keys: [/registry/leases/, /registry/masterleases/, /registry/minions/]
+        rpcs: [Range, RangeStream]
+        minObjects: 5000
+      priorityLevel: heartbeats
+    # For controllers that list a whole resource again and again. Two such lists of a resource may run at a time, and
+    # further requests for the same list share a response.
+    - name: long-lists
+      matchingPrecedence: 80
+      match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver], rpcs: [Range, RangeStream], minObjects: 5000}
+      distinguishBy: [prefix/3]
+      priorityLevel: lists
+      limits: {concurrency: 2}
+    # Long lists of other clients. This rule comes before `heartbeats`, so it also limits lists of nodes and leases.
+    - name: other-lists
+      matchingPrecedence: 90
+      match: {rpcs: [Range, RangeStream], minObjects: 5000}
+      priorityLevel: lists
+      limits: {concurrency: 2, load: 50MiB/s, loadBurst: 200MiB}
     - name: heartbeats
       matchingPrecedence: 100
       match: {keys: [/registry/leases/, /registry/masterleases/, /registry/minions/, /registry/health, compact_rev_key]}
@@ -25,24 +48,11 @@ spec:
       distinguishBy: []
       priorityLevel: events
       limits: {requests: 500/s, burst: 2000}
-    # For controllers that list a whole resource again and again. Two such lists of a resource may run at a time, and
-    # further requests for the same list share a response.
-    - name: long-lists
-      matchingPrecedence: 300
-      match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver], rpcs: [Range, RangeStream], minObjects: 5000}
-      distinguishBy: [prefix/3]
-      priorityLevel: lists
-      limits: {concurrency: 2}
     - name: api-server
       matchingPrecedence: 400
       match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]}
       priorityLevel: workload
     # Other clients, for example backup jobs, network plugins and people.
-    - name: other-lists
-      matchingPrecedence: 8000
-      match: {rpcs: [Range, RangeStream], minObjects: 5000}
-      priorityLevel: lists
-      limits: {concurrency: 2, load: 50MiB/s, loadBurst: 200MiB}
     - name: others
       matchingPrecedence: 9000
       match: {}

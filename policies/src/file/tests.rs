@@ -125,6 +125,25 @@ fn the_policy_for_kubernetes_is_valid_and_never_limits_what_keeps_the_cluster_al
     );
 }
 
+#[test]
+fn the_policy_for_kubernetes_limits_long_lists_of_nodes_except_for_api_servers() {
+    use crate::{Client, Cost, ExpectedObjects, Request, Rpc, prefix};
+    let policy = load(Policy::kubernetes_text()).expect("a valid file").policy;
+    for (client, keys, objects, rule) in [
+        ("CN=backup", "/registry/minions/", 100_000, "other-lists"),
+        ("CN=backup", "/registry/leases/", 100_000, "other-lists"),
+        ("CN=backup", "/registry/leases/", 10, "heartbeats"),
+        ("CN=kube-apiserver", "/registry/minions/", 100_000, "heartbeat-lists"),
+        ("CN=kube-apiserver", "/registry/minions/", 10, "heartbeats"),
+        ("CN=kube-apiserver", "/registry/pods/", 100_000, "long-lists"),
+    ] {
+        let (client, keys) = (Client::default().with(client).expect("a client"), [prefix::range(keys.as_bytes())]);
+        let request = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
+        let cost = Cost::predict(&request, Some(ExpectedObjects { objects, object_bytes: 1_000 }));
+        assert_eq!(policy.rule(policy.classify(&request, &cost).rule).name, rule);
+    }
+}
+
 /// The schema must have every key that the types write, and the full file must contain every key of the schema.
 #[test]
 fn the_schema_and_the_types_have_the_same_keys() {
