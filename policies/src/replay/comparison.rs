@@ -1,6 +1,7 @@
 //! Sums up what another policy would have done, next to what the active policy did.
 
 use std::{
+    cmp::{Ordering, Reverse},
     collections::{BTreeMap, HashMap},
     time::Duration,
 };
@@ -15,6 +16,11 @@ use crate::{
 
 /// Rows of each list. The others are left out, and a note says how many.
 const ROWS_MAX: usize = 1_000;
+/// Rows for the refusals of one client by one rule or quota, for one reason. The methods and prefixes with fewer
+/// refusals are summed in one more row.
+const PREFIX_ROWS_MAX: usize = 10;
+/// The prefix of that row.
+const OTHERS: &str = "(others)";
 /// The number of slashes in the prefixes of the rows.
 const PREFIX_DEPTH: u8 = 4;
 /// The reason of refusals by quotas.
@@ -40,7 +46,7 @@ pub struct PolicyComparison {
     pub refused_then: u64,
     /// More requests that it would have refused if its rules and quotas in Shadow mode were enforced.
     pub shadow_refused_then: u64,
-    /// The refusals by client and reason, most first.
+    /// The refusals by client, method, prefix and reason, most first.
     pub refusals: Vec<RefusalComparison>,
     /// The traffic that another rule would handle, or that is refused by one of the policies.
     pub changes: Vec<TrafficComparison>,
@@ -48,7 +54,7 @@ pub struct PolicyComparison {
     pub notes: Vec<String>,
 }
 
-/// The refusals of one client by one rule or quota, for one reason.
+/// The refusals of one client, method and prefix by one rule or quota, for one reason.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RefusalComparison {
@@ -65,7 +71,7 @@ pub struct RefusalComparison {
     /// The time of the first refusal, since the Unix epoch.
     pub first_micros: u64,
     pub last_micros: u64,
-    /// The method and the prefix of the first refused request.
+    /// The method; empty in the row with the prefix `(others)`, which sums the rarest methods and prefixes.
     pub rpc: String,
     pub prefix: String,
 }
@@ -93,6 +99,9 @@ pub struct TrafficComparison {
 
 /// A client, a rule or quota, a reason, and the mode of the rule.
 type RefusalKey<'a> = (usize, &'a str, &'a str, bool);
+
+/// The refusals under one [`RefusalKey`], by method and prefix.
+type RefusalsByPrefix<'a> = HashMap<(Rpc, &'a [u8]), RefusalSums<'a>>;
 
 /// The refusals of a row. The requests are those that the new policy refuses, or if there are none, those that the
 /// active policy refused.
@@ -146,13 +155,15 @@ impl PolicyComparison {
             ..PolicyComparison::default()
         };
         let clients = RecordedClients::new(recording, policy);
-        let mut refusals: HashMap<RefusalKey<'_>, RefusalSums<'_>> = HashMap::new();
+        let mut refusals: HashMap<RefusalKey<'_>, RefusalsByPrefix<'_>> = HashMap::new();
         let mut traffic: HashMap<(usize, &[u8], Rpc), TrafficSums<'_>> = HashMap::new();
         let mut unpredictable: BTreeMap<&str, u64> = BTreeMap::new();
         for (request, treatment) in recording.requests.iter().zip(treatments) {
             let client = clients.of[request.shape as usize];
+            let shape = recording.shape(request);
+            let folder = prefix::folder(shape.request(0).key(), PREFIX_DEPTH);
             let mut refused = |by, reason, is_shadow, is_now| {
-                let sums = refusals.entry((client, by, reason, is_shadow));
+                let sums = refusals.entry((client, by, reason, is_shadow)).or_default().entry((shape.rpc, folder));
                 sums.or_insert_with(|| RefusalSums::new(request)).add(request, is_now);
             };
             let name = |name: u32| &*recording.names[name as usize];
@@ -177,8 +188,6 @@ impl PolicyComparison {
             comparison.refused_then += u64::from(treatment.refusal.is_some());
             let is_only_shadow = treatment.refusal.is_none() && treatment.shadow.is_some();
             comparison.shadow_refused_then += u64::from(is_only_shadow);
-            let shape = recording.shape(request);
-            let folder = prefix::folder(shape.request(0).key(), PREFIX_DEPTH);
             let sums = traffic.entry((client, folder, shape.rpc)).or_insert(TrafficSums {
                 requests: 0,
                 load: 0,
@@ -210,33 +219,29 @@ impl PolicyComparison {
         &mut self,
         recording: &Recording,
         clients: &RecordedClients,
-        refusals: HashMap<RefusalKey<'_>, RefusalSums<'_>>,
+        refusals: HashMap<RefusalKey<'_>, RefusalsByPrefix<'_>>,
     ) {
         let at = |request: &RecordedRequest| micros(recording.began + request.at);
-        self.refusals = refusals
-            .into_iter()
-            .map(|((client, by, reason, is_shadow), sums)| {
-                let shape = recording.shape(sums.first);
-                RefusalComparison {
-                    client: clients.names[client].clone(),
-                    by: by.to_owned(),
-                    reason: reason.to_owned(),
-                    mode: if is_shadow { Mode::Shadow } else { Mode::Enforce },
-                    requests: clients.requests[client],
-                    refused_now: sums.now,
-                    refused_then: sums.then,
-                    first_micros: at(sums.first),
-                    last_micros: at(sums.last),
-                    rpc: shape.rpc.name().to_owned(),
-                    prefix: prefix::folder(shape.request(0).key(), PREFIX_DEPTH).escape_ascii().to_string(),
-                }
-            })
-            .collect();
-        self.refusals.sort_by(|a, b| {
-            let order =
-                |row: &RefusalComparison| (row.mode == Mode::Shadow, u64::MAX - row.refused_then.max(row.refused_now));
-            order(a).cmp(&order(b)).then_with(|| (&a.client, &a.by, &a.reason).cmp(&(&b.client, &b.by, &b.reason)))
-        });
+        for ((client, by, reason, is_shadow), by_prefix) in refusals {
+            let rows = by_prefix.into_iter().map(|((rpc, prefix), sums)| RefusalComparison {
+                client: clients.names[client].clone(),
+                by: by.to_owned(),
+                reason: reason.to_owned(),
+                mode: if is_shadow { Mode::Shadow } else { Mode::Enforce },
+                requests: clients.requests[client],
+                refused_now: sums.now,
+                refused_then: sums.then,
+                first_micros: at(sums.first),
+                last_micros: at(sums.last),
+                rpc: rpc.name().to_owned(),
+                prefix: prefix.escape_ascii().to_string(),
+            });
+            let mut rows: Vec<RefusalComparison> = rows.collect();
+            rows.sort_by(RefusalComparison::order);
+            let others = rows.drain(PREFIX_ROWS_MAX.min(rows.len())..).reduce(RefusalComparison::sum);
+            self.refusals.extend(rows.into_iter().chain(others));
+        }
+        self.refusals.sort_by(RefusalComparison::order);
         if let Some(more) = cut(&mut self.refusals) {
             self.notes.push(format!("{more} more rows of refusals are left out"));
         }
@@ -277,6 +282,30 @@ impl PolicyComparison {
         });
         if let Some(more) = cut(&mut self.changes) {
             self.notes.push(format!("{more} more rows of changes are left out"));
+        }
+    }
+}
+
+impl RefusalComparison {
+    /// Orders enforced refusals first, and then by their number.
+    fn order(&self, other: &RefusalComparison) -> Ordering {
+        let [a, b] = [self, other].map(|row| {
+            let most_first = Reverse(row.refused_then.max(row.refused_now));
+            (row.mode == Mode::Shadow, most_first, &row.client, &row.by, &row.reason, &row.prefix, &row.rpc)
+        });
+        a.cmp(&b)
+    }
+
+    /// Sums two rows that differ in method or prefix.
+    fn sum(self, other: RefusalComparison) -> RefusalComparison {
+        RefusalComparison {
+            refused_now: self.refused_now + other.refused_now,
+            refused_then: self.refused_then + other.refused_then,
+            first_micros: self.first_micros.min(other.first_micros),
+            last_micros: self.last_micros.max(other.last_micros),
+            rpc: String::new(),
+            prefix: OTHERS.to_owned(),
+            ..self
         }
     }
 }

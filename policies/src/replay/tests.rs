@@ -197,3 +197,23 @@ fn both_policies_stand_side_by_side() {
     assert_eq!((&*change.rule_now, &*change.prefix, change.exceeds.as_deref()), ("lists", "/a/", None));
     assert_ne!(change.rule_then, "lists");
 }
+
+#[test]
+fn refusals_are_grouped_by_method_and_prefix_and_the_rarest_are_summed() {
+    let limited =
+        policy("  flowRules:\n    - {name: small, matchingPrecedence: 9, match: {}, limits: {requestBytes: 5}}\n");
+    let mut traffic = Traffic::default();
+    for number in (0..30).chain([7, 7]) {
+        traffic.put(0, "alice", &format!("/{number}/a"), 10);
+    }
+    for _ in 0..2 {
+        traffic.add(0, "alice", Rpc::Range, prefix::range(b"/7/"), 10);
+    }
+    let never = AtomicBool::new(false);
+    let treatments =
+        replay(start(), &traffic.0, &limited, ReplayedQuotas::default(), &never).expect("nothing stops it");
+    let comparison = PolicyComparison::new(&traffic.0, &limited, &treatments);
+    let rows: Vec<_> = comparison.refusals.iter().map(|row| (&*row.rpc, &*row.prefix, row.refused_then)).collect();
+    assert_eq!(rows[..3], [("", "(others)", 21), ("Put", "/7/", 3), ("Range", "/7/", 2)]);
+    assert_eq!((rows.len(), rows.iter().map(|row| row.2).sum::<u64>()), (11, 34));
+}
