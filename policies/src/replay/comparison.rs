@@ -312,7 +312,7 @@ impl RefusalComparison {
 
 /// Returns true if a replay can predict refusals for this reason. Other refusals depend on the upstream, on the
 /// gateway's memory, or on wrong passwords.
-fn is_predictable(reason: &str) -> bool {
+pub(super) fn is_predictable(reason: &str) -> bool {
     reason == QUOTA || Limit::ALL.iter().any(|limit| limit.name() == reason)
 }
 

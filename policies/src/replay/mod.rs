@@ -14,6 +14,7 @@
 mod comparison;
 mod notes;
 mod quotas;
+mod stand_ins;
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -100,6 +101,8 @@ struct Replay<'r> {
     accounts: Accounts,
     sizes: Sizes,
     quotas: ReplayedQuotas,
+    /// Answered requests that give their duration and size to refused ones, by the index of the refused request.
+    stand_ins: HashMap<usize, &'r RecordedRequest>,
     /// By time, and in the order in which they were planned.
     steps: BTreeMap<(Duration, u64), ReplayEvent>,
     planned: u64,
@@ -126,6 +129,7 @@ pub fn replay(
         accounts: Accounts::new(),
         sizes: Sizes::new(SIZES),
         quotas,
+        stand_ins: stand_ins::stand_ins(recording),
         steps: BTreeMap::new(),
         planned: 0,
         waiting: HashMap::new(),
@@ -248,12 +252,20 @@ impl<'r> Replay<'r> {
             treatment.refusal = refusal;
             return self.end(now, arrival, receipt, 0);
         }
-        let load = match recorded.outcome {
+        let (outcome, served) = match self.stand_ins.get(&arrival.index) {
+            Some(similar) => (similar.outcome, similar.served),
+            // The recorded time of a refusal is only the wait for its admission.
+            None if stand_ins::was_refused_by_policy(self.recording, recorded) => {
+                (recorded.outcome, Some(Duration::ZERO))
+            }
+            None => (recorded.outcome, recorded.served),
+        };
+        let load = match outcome {
             // The response is unknown, so the prediction stands for it.
             RecordedOutcome::Refused { .. } => arrival.cost.load,
             RecordedOutcome::Answered { actual, .. } => Cost::settle(&request, actual).load,
         };
-        if let Some(served) = recorded.served.filter(|_| receipt.is_some() || shape.reveals_sizes) {
+        if let Some(served) = served.filter(|_| receipt.is_some() || shape.reveals_sizes) {
             self.plan(now + served, ReplayEvent::End { arrival, receipt, load });
         }
     }

@@ -217,3 +217,39 @@ fn refusals_are_grouped_by_method_and_prefix_and_the_rarest_are_summed() {
     assert_eq!(rows[..3], [("", "(others)", 21), ("Put", "/7/", 3), ("Range", "/7/", 2)]);
     assert_eq!((rows.len(), rows.iter().map(|row| row.2).sum::<u64>()), (11, 34));
 }
+
+#[test]
+fn a_storm_that_was_refused_is_predicted_within_two_percent() {
+    let limited =
+        policy("  flowRules:\n    - {name: lists, matchingPrecedence: 9, match: {}, limits: {concurrency: 2}}\n");
+    let mut traffic = Traffic::default();
+    for number in 0..1000 {
+        let list = traffic.add(number * 10, "alice", Rpc::Range, prefix::range(b"/a/"), 5);
+        list.served = Some(Duration::from_millis(80 + number * 37 % 41));
+    }
+    let refused = |recording: &Recording| -> Vec<usize> {
+        let treatments = replay(start(), recording, &limited, ReplayedQuotas::default(), &AtomicBool::new(false));
+        let treatments = treatments.expect("nothing stops it");
+        (0..treatments.len()).filter(|index| treatments[*index].refusal.is_some()).collect()
+    };
+    let actual = refused(&traffic.0);
+    let (by, reason) = (traffic.0.name("lists"), traffic.0.name("concurrency"));
+    // A gateway records no time for a refusal, and a tap records its wait.
+    for served in [Duration::ZERO, Duration::from_secs(1)] {
+        let mut recording = traffic.0.clone();
+        for index in &actual {
+            let request = &mut recording.requests[*index];
+            (request.outcome, request.served) = (RecordedOutcome::Refused { by, reason }, Some(served));
+        }
+        // The gateway's clock differs a little from that of the replay, so the replay admits other requests.
+        recording.requests.iter_mut().for_each(|request| request.wait_max -= Duration::from_millis(15));
+        let predicted = refused(&recording);
+        assert_ne!(predicted, actual);
+        assert!(
+            predicted.len().abs_diff(actual.len()) * 50 <= actual.len(),
+            "{} for {}",
+            predicted.len(),
+            actual.len()
+        );
+    }
+}
