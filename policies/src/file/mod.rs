@@ -72,12 +72,12 @@ pub fn load(text: &str) -> Result<LoadedPolicy, Vec<Problem>> {
     let text = &*saved::clean(text).map_err(|problem| vec![problem])?;
     let mut reading = read::read(text).map_err(|problem| vec![problem])?;
     let mut problems = std::mem::take(&mut reading.problems);
-    let Some(document) = reading.document.take().filter(|_| reading.is_whole()) else { return Err(problems) };
+    let Some(document) = reading.document.take() else { return Err(problems) };
     let findings = check::check(&document.spec);
     let located = |findings: Vec<check::Finding>| -> Vec<Problem> {
         findings.into_iter().take(FINDINGS_MAX).map(|finding| finding.locate(text)).collect()
     };
-    let errors = findings.errors.into_iter().filter(|finding| !reading.is_incomplete(&finding.path)).collect();
+    let errors = findings.errors.into_iter().filter(|finding| !reading.is_uncertain(&finding.path)).collect();
     problems.extend(located(errors));
     if !problems.is_empty() {
         return Err(problems);

@@ -1,9 +1,10 @@
 //! Reads a document with errors, so that one run reports all of them.
 //!
-//! An entry with an error is reported with its position, and removed. Then the rest is read again.
+//! An entry with an error is reported with its position, and removed. Then the rest is read again. A required key
+//! gets a placeholder, so that the rest of its rule, level, quota or namespace can still be checked.
 
 use serde_path_to_error::{Path, Segment};
-use yaml_serde::Value;
+use yaml_serde::{Mapping, Value};
 
 use super::{
     Document, FINDINGS_MAX, Problem,
@@ -18,7 +19,16 @@ pub(super) struct ReadDocument {
     pub problems: Vec<Problem>,
     /// The paths of the removed entries, as in the file.
     removed: Vec<Vec<Step>>,
+    /// The paths of the placeholders.
+    filled: Vec<Vec<Step>>,
+    /// True if `spec` has an unknown key, which may be a misspelled list that other parts refer to.
+    has_unknown_section: bool,
 }
+
+/// The lists of `spec` whose entries have names.
+const NAMED_LISTS: [&str; 4] = ["priorityLevels", "flowRules", "quotas", "namespaces"];
+/// The keys of such an entry whose checks do not depend on its other keys.
+const INDEPENDENT_KEYS: [&str; 3] = ["name", "matchingPrecedence", "priorityLevel"];
 
 /// Reads a file. It fails only if the text is not valid YAML.
 pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
@@ -29,6 +39,7 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
         let parent = &unknown.path[..unknown.path.len() - 1];
         let problem = Problem { line, column, path: write_path(parent), text: unknown.text, hint: Some(unknown.hint) };
         reading.problems.push(problem);
+        reading.has_unknown_section |= is_key(parent, &["spec"]) && parent.len() == 1;
         reading.take_out(&mut root, unknown.path);
     }
     while reading.problems.len() < FINDINGS_MAX {
@@ -44,7 +55,10 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
         let what = error.into_inner().to_string();
         if !reading.is_known_to_miss(&path, &what) {
             let (line, column) = locate_value(text, &path).unwrap_or((1, 1));
-            reading.problems.push(Problem { line, column, path: write_path(&path), text: what, hint: None });
+            reading.problems.push(Problem { line, column, path: write_path(&path), text: what.clone(), hint: None });
+        }
+        if reading.fill_in(&mut root, &path, &what).is_some() {
+            continue;
         }
         if path.is_empty() {
             break;
@@ -55,25 +69,66 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
 }
 
 impl ReadDocument {
-    /// Returns true if enough was read to check the document as a whole. Otherwise a rule could be reported because the
-    /// level that it names has an error.
-    pub fn is_whole(&self) -> bool {
-        // `spec.flowRules[2]` has three steps.
-        self.removed.iter().all(|path| path.len() > 3)
+    /// Returns true if a finding at this path may only be the result of a part that could not be read. For example, a
+    /// rule's level seems unknown if the name of that level has an error.
+    pub fn is_uncertain(&self, path: &[Step]) -> bool {
+        let lost = || self.removed.iter().chain(&self.filled);
+        let is_damaged = |part: &[Step]| lost().any(|gone| gone.starts_with(part) || part.starts_with(gone));
+        let Some(entry) = path.get(..3).filter(|entry| is_entry(entry)) else {
+            let peers = ["spec", "trustedPeers"].map(|key| Step::Key(key.to_owned()));
+            let section = &path[..path.len().min(2)];
+            return is_damaged(section)
+                || is_key(section, &["identity"]) && (self.has_unknown_section || is_damaged(&peers));
+        };
+        let key = &path[..path.len().min(4)];
+        let is_level_name = |gone: &Vec<Step>| {
+            gone.get(..2).is_some_and(|list| is_key(list, &["priorityLevels"]))
+                && (gone.len() <= 3 || is_key(gone, &["name"]))
+        };
+        if is_key(key, &["priorityLevel"]) && (self.has_unknown_section || lost().any(is_level_name)) {
+            return true;
+        }
+        is_damaged(if is_key(key, &INDEPENDENT_KEYS) { key } else { entry })
     }
 
-    /// Returns true if something was removed from the list element that contains this path.
-    pub fn is_incomplete(&self, path: &[Step]) -> bool {
-        let element = path.iter().position(|step| matches!(step, Step::Index(_)));
-        element.is_some_and(|at| self.removed.iter().any(|gone| gone.starts_with(&path[..=at])))
+    /// Repairs the document or an entry of a named list with a placeholder. Returns `None` for other errors. Entries are
+    /// never removed, so their indices stay those of the file.
+    fn fill_in(&mut self, root: &mut Value, path: &[Step], what: &str) -> Option<()> {
+        let (node, number) = match path {
+            [] => (root, 0),
+            [_, Step::Key(list), Step::Index(index)] if is_entry(path) => {
+                (root.get_mut("spec")?.get_mut(list.as_str())?.get_mut(*index)?, index + 1)
+            }
+            _ => return None,
+        };
+        if is_entry(path) && !node.is_mapping() {
+            *node = Value::Mapping(Mapping::new());
+            self.filled.push(path.to_vec());
+            return Some(());
+        }
+        let key = what.split_once("missing field `")?.1.split('`').next()?;
+        let placeholder = match key {
+            "apiVersion" => Value::from("forebay.dev/v1beta1"),
+            "kind" => Value::from("TrafficPolicy"),
+            "name" | "prefix" => Value::from(format!("(entry {number})")),
+            "matchingPrecedence" => Value::from(0),
+            "match" | "hard" => Value::Mapping(Mapping::new()),
+            "subjects" => Value::Sequence(Vec::new()),
+            _ => return None,
+        };
+        node.as_mapping_mut().filter(|entries| !entries.contains_key(key))?.insert(key.into(), placeholder);
+        self.filled.push([path, &[Step::Key(key.to_owned())]].concat());
+        Some(())
     }
 
     /// Returns true if a key is missing only because it was removed.
     fn is_known_to_miss(&self, parent: &[Step], what: &str) -> bool {
-        self.removed.iter().filter_map(|gone| gone.split_last()).any(|(last, above)| {
-            let Step::Key(key) = last else { return false };
-            above == parent && what.contains(&format!("missing field `{key}`"))
-        })
+        let is_placeholder = self.filled.iter().any(|filled| filled == parent);
+        is_placeholder
+            || self.removed.iter().filter_map(|gone| gone.split_last()).any(|(last, above)| {
+                let Step::Key(key) = last else { return false };
+                above == parent && what.contains(&format!("missing field `{key}`"))
+            })
     }
 
     fn take_out(&mut self, root: &mut Value, path: Vec<Step>) {
@@ -132,4 +187,14 @@ impl ReadDocument {
         }
         steps
     }
+}
+
+/// Returns true if the path ends with one of these keys.
+fn is_key(path: &[Step], keys: &[&str]) -> bool {
+    matches!(path.last(), Some(Step::Key(key)) if keys.contains(&key.as_str()))
+}
+
+/// Returns true for the path of an entry of a named list, such as `spec.flowRules[2]`.
+fn is_entry(path: &[Step]) -> bool {
+    matches!(path, [_, Step::Key(list), Step::Index(_)] if NAMED_LISTS.contains(&list.as_str()))
 }

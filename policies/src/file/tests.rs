@@ -76,8 +76,8 @@ fn mistakes_of_all_kinds_are_reported_at_once() {
     - {name: a, shares: many, share: 3}
   flowRules:
     - {name: one, matchingPrecedence: x, match: {}, priorityLevel: a}
-    - {name: two, matchingPrecedence: 2, match: {}, priorityLevel: b, mode: Enforced, limits: {requests: 5}}
-    - {name: three, matchingPrecedence: 3, match: {}, priorityLevel: c}
+    - {name: two, matchingPrecedence: 2, match: {}, priorityLevel: a, mode: Enforced, limits: {requests: 5}}
+    - {name: three, matchingPrecedence: 3, match: {}, priorityLevel: a}
   quotas:
     - {name: q, prefix: /a/, hard: {objects: few}}",
     );
@@ -93,6 +93,43 @@ fn mistakes_of_all_kinds_are_reported_at_once() {
     assert_eq!(found.len(), wanted.len(), "{found:#?}");
     for (found, wanted) in found.iter().zip(wanted) {
         assert!(found.contains(wanted), "wanted {wanted:?}\nfound  {found:?}");
+    }
+}
+
+#[test]
+fn a_value_that_cannot_be_read_hides_no_other_mistake() {
+    let text = spec(
+        "  flowRules:
+    - just text
+    - {name: one, matchingPrecedence: x, match: {}, priorityLevel: none}
+    - {name: one, matchingPrecedence: y, match: {}}
+    - {name: two, matchingPrecedence: 3, match: {}, limits: {concurrency: 0}}",
+    );
+    let found = errors(&text.replace("TrafficPolicy", "Policy"));
+    let wanted = [
+        "kind: unknown variant",
+        "spec.flowRules[0]: invalid type",
+        "spec.flowRules[1].matchingPrecedence: invalid type",
+        "spec.flowRules[2].matchingPrecedence: invalid type",
+        "line 7, column 8: spec.flowRules[2].name: duplicate name \"one\": entry 2",
+        "spec.flowRules[1].priorityLevel: unknown priority level",
+        "spec.flowRules[3].limits.concurrency: concurrency of 0",
+    ];
+    assert_eq!(found.len(), wanted.len(), "{found:#?}");
+    for (found, wanted) in found.iter().zip(wanted) {
+        assert!(found.contains(wanted), "wanted {wanted:?}\nfound  {found:?}");
+    }
+}
+
+#[test]
+fn a_part_that_cannot_be_read_causes_no_false_reports() {
+    let rules = "  flowRules:\n    - {name: r, matchingPrecedence: 1, match: {}, priorityLevel: a}";
+    for levels in ["priorityLevels: [{name: [a]}]", "priorityLevels: [a]", "priorityLevels: a", "levels: [{name: a}]"] {
+        let found = errors(&spec(&format!("  {levels}\n{rules}")));
+        assert_eq!(found.len(), 1, "{found:#?}");
+    }
+    for lines in ["  admin: [root]", "  identity: [nothing]", "  quotas: [{name: q, prefix: /a/, hard: 5}]"] {
+        assert_eq!(errors(&spec(lines)).len(), 1, "{lines}");
     }
 }
 
