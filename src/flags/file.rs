@@ -5,6 +5,7 @@
 
 use std::{fmt, io, path::Path};
 
+use forebay_policies::file::{Problem, clean, decode, stray_fence};
 use serde::{
     Deserialize, Deserializer,
     de::{MapAccess, SeqAccess, Visitor},
@@ -41,12 +42,27 @@ pub fn read(path: &Path) -> Result<Node, String> {
         let verb = if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" };
         format!("{verb} {}: {}", path.display(), os_text(&error))
     })?;
-    let node: Node = yaml_serde::from_slice(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
+    let node = match yaml_serde::from_slice(&bytes) {
+        // A file that etcd can read is never changed, so that it means the same here.
+        Ok(node @ (Node::Map(_) | Node::Null)) => node,
+        _ => parse_cleaned(&bytes).map_err(|error| format!("{}: {error}", path.display()))?,
+    };
     match node {
         Node::Map(_) => Ok(node),
         Node::Null => Ok(Node::Map(Vec::new())),
         other => Err(format!("{}: must be a map of keys and values, not {}", path.display(), other.describe())),
     }
+}
+
+/// Parses a file without what editors and web pages add to it, such as Markdown fences, tabs and non-breaking spaces.
+fn parse_cleaned(bytes: &[u8]) -> Result<Node, String> {
+    let described = |problem: Problem| match &problem.hint {
+        Some(hint) => format!("{problem}; {hint}"),
+        None => problem.to_string(),
+    };
+    let text = decode(bytes).map_err(described)?;
+    let text = clean(&text).map_err(described)?;
+    yaml_serde::from_str(&text).map_err(|error| stray_fence(&text).map_or_else(|| error.to_string(), described))
 }
 
 /// Returns the text of an I/O error as Go writes it: in lower case, without the error number.
@@ -253,5 +269,24 @@ mod tests {
             Err("open /nonexistent.yaml: no such file or directory".into())
         );
         assert_eq!(read(dir.path()), Err(format!("read {}: is a directory", dir.path().display())));
+    }
+
+    #[test]
+    fn additions_of_editors_are_removed_or_named_and_valid_files_keep_their_meaning() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("c.yaml");
+        let read = |text: &str| {
+            std::fs::write(&path, text).expect("writable");
+            read(&path)
+        };
+        for text in ["```yaml\na:\n  b: 1\n```\n", "a:\n\tb: 1\n", "a:\u{a0}{b:\u{a0}1}\n"] {
+            assert_eq!(read(text), Ok(parse("a: {b: 1}")), "{text:?}");
+        }
+        assert_eq!(read("a: x\u{a0}y\n"), Ok(parse("a: 'x\u{a0}y'")));
+        assert!(
+            read("a:\n  b: 1\n\tc: 2\n")
+                .is_err_and(|error| error.contains("line 3, column 1: this line is indented with a tab"))
+        );
+        assert!(read("Use this:\n```\na: 1\n```\n").is_err_and(|error| error.contains("Markdown fence")));
     }
 }

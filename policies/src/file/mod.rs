@@ -22,7 +22,7 @@ pub use document::{
     Scope, Segment, Spec,
 };
 pub use quotas::{QUOTAS_MAX, quotas_from_json, quotas_to_json};
-pub use saved::decode;
+pub use saved::{clean, decode, stray_fence};
 pub use schema::SCHEMA;
 
 /// A valid policy file.
@@ -70,7 +70,7 @@ pub fn load(text: &str) -> Result<LoadedPolicy, Vec<Problem>> {
         return Err(vec![Problem::whole(format!("the file has more than {FILE_BYTES_MAX} bytes"))]);
     }
     let text = &*saved::clean(text).map_err(|problem| vec![problem])?;
-    let mut reading = read::read(text).map_err(|problem| vec![problem])?;
+    let mut reading = read::read(text).map_err(|problem| vec![stray_fence(text).unwrap_or(problem)])?;
     let mut problems = std::mem::take(&mut reading.problems);
     let Some(document) = reading.document.take() else { return Err(problems) };
     let findings = check::check(&document.spec);

@@ -33,7 +33,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, Problem> {
 }
 
 /// Removes byte order marks, Markdown fences, non-breaking spaces outside quotes, and tabs in indentations.
-pub(super) fn clean(text: &str) -> Result<Cow<'_, str>, Problem> {
+pub fn clean(text: &str) -> Result<Cow<'_, str>, Problem> {
     let is_fenced = text.trim_start_matches('\u{feff}').trim_start().starts_with("```");
     if !is_fenced && !text.contains(|c: char| c == '\t' || is_invisible(c) || is_wide_space(c)) {
         return Ok(Cow::Borrowed(text));
@@ -49,6 +49,15 @@ pub(super) fn clean(text: &str) -> Result<Cow<'_, str>, Problem> {
     }
     indent_with_spaces(&mut lines)?;
     Ok(Cow::Owned(lines.join("\n")))
+}
+
+/// Reports a Markdown fence that [`clean`] has left, as the cause of a syntax error. The text around a fence is not
+/// dropped, because it may be a part of the file.
+pub fn stray_fence(text: &str) -> Option<Problem> {
+    let line = 1 + text.lines().position(|line| line.trim_start().starts_with("```"))?;
+    let text = "this line is a Markdown fence, and the file has text outside the fences".to_owned();
+    let hint = Some("keep only the YAML between the fences".to_owned());
+    Some(Problem { line, column: 1, path: String::new(), text, hint })
 }
 
 /// Returns true for characters without a width.
@@ -137,5 +146,13 @@ mod tests {
         assert_eq!(decode("a: ü".as_bytes()).as_deref(), Ok("a: ü"));
         let latin1 = decode(b"a: 1\nb: \xfc").expect_err("not UTF-8");
         assert_eq!((latin1.line, latin1.column), (2, 4));
+    }
+
+    #[test]
+    fn prose_around_a_fence_is_named_as_the_cause() {
+        for (text, line) in [("Use this:\n```yaml\na: 1\n```\n", 2), ("```yaml\na: 1\n```\nThat is all.\n", 3)] {
+            let problems = crate::file::load(text).expect_err(text);
+            assert!(problems[0].line == line && problems[0].text.contains("Markdown fence"), "{problems:?}");
+        }
     }
 }
