@@ -31,6 +31,8 @@ enum CostBasis {
     Measured,
     /// Only the number of objects is known.
     AssumedSize,
+    /// The request writes, and its size of this many bytes is only assumed.
+    AssumedRequest(u64),
     Unknown,
 }
 
@@ -45,6 +47,8 @@ pub struct KnownSizes {
     pub object_bytes: Option<u64>,
     /// The same from responses that a gateway has seen.
     pub measured: Option<ExpectedObjects>,
+    /// True if the operator gave the size of the request itself.
+    pub has_request_bytes: bool,
 }
 
 /// Does the same as [`explain`] for the predicted cost, and says which sizes were given, measured or only assumed.
@@ -59,6 +63,10 @@ pub fn explain_with_sizes<'p>(policy: &'p Policy, request: &Request<'_>, known: 
         (_, None) => CostBasis::AssumedSize,
         used if used == (known.objects, known.object_bytes) => CostBasis::Given,
         _ => CostBasis::Measured,
+    };
+    let basis = match basis {
+        CostBasis::Given if request.writes > 0 && !known.has_request_bytes => CostBasis::AssumedRequest(request.bytes),
+        basis => basis,
     };
     let mut explanation = Explanation { basis, ..explain(policy, request, cost) };
     if basis == CostBasis::Unknown && request.limit == 0 {
@@ -126,6 +134,7 @@ impl Explanation<'_> {
             CostBasis::Given => String::new(),
             CostBasis::Measured => ", estimated from earlier responses".to_owned(),
             CostBasis::AssumedSize => format!(", if each object has {ASSUMED_OBJECT_BYTES} bytes"),
+            CostBasis::AssumedRequest(bytes) => format!(", assuming that the request has {bytes} bytes"),
             CostBasis::Unknown => {
                 return writeln!(
                     f,

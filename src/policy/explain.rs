@@ -77,7 +77,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
 /// Explains how a policy file handles a request.
 pub fn explain(path: &str, args: &[String]) -> Report {
     let mut settings = Settings::default();
-    let Given { rest, help, errors, .. } = syntax::parse(&flags(), &mut settings, args);
+    let flags = flags();
+    let Given { rest, help, errors, set } = syntax::parse(&flags, &mut settings, args);
     if help {
         return Report::page(crate::help::policy());
     }
@@ -101,7 +102,8 @@ pub fn explain(path: &str, args: &[String]) -> Report {
     let keys = keys(&settings);
     let request = settings.request(&client, rpc, &keys);
     let [objects, object_bytes] = [settings.objects, settings.object_bytes].map(|given| (given > 0).then_some(given));
-    let known = explain::KnownSizes { objects, object_bytes, measured: None };
+    let has_request_bytes = set.iter().any(|&index| flags[index].name == "bytes");
+    let known = explain::KnownSizes { objects, object_bytes, measured: None, has_request_bytes };
     let explanation = explain::explain_with_sizes(&loaded.policy, &request, known);
     Report { page: explanation.to_string(), problems: warnings, status: 0 }
 }

@@ -54,6 +54,8 @@ fn a_request_is_explained() {
     {
         assert!(report.page.lines().any(|found| found == line), "{line:?} is not in\n{}", report.page);
     }
+    let page = run(&format!("explain {good} --rpc Put --key /a/b")).page;
+    assert!(page.contains("seats, assuming that the request has 256 bytes"), "{page}");
     let report = run(&format!("explain {good} --client root --rpc Rnage --keys x"));
     assert_eq!(report.status, 2);
     let texts: Vec<&str> = report.problems.iter().map(|problem| problem.text.as_str()).collect();

@@ -86,6 +86,7 @@ mod tests {
         assert!(text.contains("5000 objects") && text.contains("if each object has"), "{text}");
         let text = explain("key=a&prefix=true").unwrap();
         assert!(text.contains("cost      unknown") && !text.contains("bytes of load"), "{text}");
+        assert!(explain("rpc=Put&key=a").unwrap().contains("assuming that the request has 256 bytes"));
         assert!(explain("").is_ok());
         for wrong in ["rpc=Rage", "client=nobody", "objects=many", "kye=a", "key=%zz", "key=%ff", "key=%"] {
             assert!(explain(wrong).is_err(), "{wrong}");
