@@ -133,15 +133,15 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     for endpoint in &settings.endpoints {
         targets.push(Target::parse(endpoint, is_tls, Some(&tls(settings)), timeout)?);
     }
-    let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
+    let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(absolute(text)));
     let tls = tls(settings);
     let find = |url: &str| Target::parse(url, is_tls, Some(&tls), timeout).ok();
     let facts = Facts {
         endpoints: runtime.block_on(facts::ask(&targets, find, &settings.user)),
         access: Access {
-            cacert: settings.cacert.clone(),
-            cert: settings.cert.clone(),
-            key: settings.key.clone(),
+            cacert: absolute(&settings.cacert),
+            cert: absolute(&settings.cert),
+            key: absolute(&settings.key),
             is_insecure: settings.insecure_skip_tls_verify,
             user: settings.user.split(':').next().unwrap_or_default().to_owned(),
         },
@@ -155,6 +155,11 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
         backups: path(&settings.backups).map(|path| facts::newest_backup(&path)),
     };
     Ok(checks::examine(&facts))
+}
+
+/// Makes a path absolute, so that suggested commands work in any directory. An empty path stays empty.
+fn absolute(path: &str) -> String {
+    std::path::absolute(path).map_or_else(|_| path.to_owned(), |path| path.to_string_lossy().into_owned())
 }
 
 fn tls(settings: &Settings) -> ClientOptions {
@@ -245,5 +250,14 @@ mod tests {
         let page = table(&[finding]);
         assert!(page.starts_with("WARN  space       a\\nb\n                → next: forebay ctl defrag\n"), "{page}");
         assert!(page.ends_with("0 passed, 1 warnings, 0 failures, 0 skipped\n"));
+    }
+
+    #[test]
+    fn suggested_commands_have_absolute_paths() {
+        let settings = Settings { endpoints: Vec::new(), backups: "no-backups".to_owned(), ..Settings::default() };
+        let findings = examine(&settings).expect("findings");
+        let next = findings.into_iter().find(|finding| finding.check == "backups").and_then(|finding| finding.next);
+        let dir = std::env::current_dir().expect("a directory").join("no-backups");
+        assert!(next.expect("a command").contains(&*dir.to_string_lossy()));
     }
 }

@@ -36,7 +36,7 @@ pub fn register(dir: &Path, registry: &Registry) -> anyhow::Result<()> {
     let written = Arc::new(Mutex::new(None));
     let (last, folder) = (Arc::downgrade(&written), dir.to_owned());
     thread::Builder::new().name("backups".into()).spawn(move || watch(&folder, &last))?;
-    let dir = dir.to_string_lossy().into_owned();
+    let dir = super::absolute(&dir.to_string_lossy());
     registry.register(Box::new(NewestBackup { dir, written, gauge: GaugeVec::new(opts, &["dir"])? }))?;
     Ok(())
 }
