@@ -27,7 +27,7 @@ td:first-child,th:first-child{text-align:left}svg{width:100%;height:auto}text{fi
 .grid{stroke:var(--line)}.plot{fill:none;stroke-width:1.6}.key{font-weight:600}
 h1{font-size:1.6rem;line-height:1.3}.facts{margin-bottom:2rem}.facts td,.facts th{text-align:left;white-space:normal;overflow-wrap:anywhere;vertical-align:top}
 .left{text-align:left}.plots{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(34rem,100%),1fr));gap:0 2rem}
-.plots>div{overflow-x:auto}.plots svg{min-width:30rem}";
+.facts th{overflow-wrap:normal}.plots{margin-bottom:1rem}@media(max-width:40rem){text{font-size:20px}h1{font-size:1.3rem}td,th{padding:.2rem .3rem}}";
 
 pub fn html(report: &Report) -> String {
     let result = escape(&sentence(report));
@@ -250,5 +250,10 @@ mod tests {
     fn axes_have_round_numbers() {
         let steps = [0.9, 1.0, 7.9, 8.0, 8.1, 31.0, 582.0, 1e6].map(step);
         assert_eq!(steps, [0.25, 0.25, 2.0, 2.0, 2.5, 10.0, 200.0, 250_000.0]);
+    }
+
+    #[test]
+    fn plots_shrink_on_a_narrow_screen() {
+        assert!(STYLE.contains("@media(max-width:40rem)") && !STYLE.contains("svg{min-width"));
     }
 }
