@@ -273,7 +273,7 @@ impl<S: Handler> QuotaLayer<S> {
             };
             match counted {
                 Ok(objects) if demand.is_far_from_limit(objects) => {
-                    pending.push(demand.budget.add_pending(demand.keys.len()))
+                    pending.push(demand.budget.add_pending(demand.keys.len()));
                 }
                 Ok(_) => near.push(demand),
                 Err(status) => return Ok(uncounted(demand.quota, status)),
