@@ -125,6 +125,9 @@ def run(cluster: Cluster, options: argparse.Namespace) -> list[str]:
                 # The client's own timeout has no code.
                 expected.append("(none)")
             problems += [f"cycle {cycle}: {error}" for error in report["errors"] if error["code"] not in expected]
+        # A write that timed out may still wait at a member. It must not land in the history of the next cycle.
+        for member in cluster.members:
+            cluster.ctl(member, "put", "barrier", "")
         cluster.note_peaks()
         print(f"{action}: {checked} operations checked, peak {cluster.peak_mib} MiB, problems {problems}", flush=True)
     revision = min(cluster.revision(member) for member in cluster.members)

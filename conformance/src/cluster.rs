@@ -374,7 +374,8 @@ impl Cluster {
         let add = MemberAddRequest { peer_ur_ls: vec![format!("http://{}", node.advertised_peer())], is_learner };
         // A cluster refuses while it is not sure that all members have long been well.
         let began = Instant::now();
-        while let Err(status) = self.members[by].cluster().member_add(add.clone()).await {
+        let ask = async || tokio::time::timeout(LIMIT, self.members[by].cluster().member_add(add.clone())).await;
+        while let Err(status) = ask().await.context("the member does not answer MemberAdd")? {
             ensure!(began.elapsed() < LIMIT, "no member can be added: {status}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
