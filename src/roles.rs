@@ -19,7 +19,7 @@ use forebay_edge::{
     http::{HttpHandler, HttpOptions, Probes},
     listener::Limits,
     metrics::MeteredApi,
-    tls::Acceptor,
+    tls::{Acceptor, ClientOptions},
 };
 use forebay_gateway::{
     AdminToken, Admission, AdmissionConfig, Config, Gateway, GatewayProbes, Metrics, PolicyFile, PoolConfig, Upstream,
@@ -88,6 +88,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
             grpc: measured(traces.of("forebay.gateway", gateway.api()), &registry)?,
             admission: Some(gateway.admission().clone()),
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
+            upstream_tls: None,
         },
         probes,
         &registry,
@@ -127,6 +128,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
             grpc: measured(api, &registry)?,
             admission: None,
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
+            upstream_tls: None,
         },
         probes,
         &registry,
@@ -178,12 +180,13 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
         ..PoolConfig::default()
     };
     let addresses = Address::list(&config.endpoints.join(","))?;
+    let upstream_tls = tls::upstream_options(&config)?;
     let upstream = Upstream::Remote(Pool::connect(
         gateway_config.id,
         gateway_config.max_message_bytes,
         pool,
         addresses,
-        tls::upstream(&config)?,
+        tls::upstream(upstream_tls.clone())?,
         metrics.clone(),
     ));
     let gateway = Gateway::new(&gateway_config, upstream, metrics);
@@ -198,6 +201,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
         grpc: measured(api, &registry)?,
         admission: Some(gateway.admission().clone()),
         url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
+        upstream_tls,
     };
     let ports = serve(bound, tls, served, Arc::new(probes), &registry, settings::gateway_http(&config), &limits)?;
     ready(&config.listen_client_urls);
@@ -304,6 +308,8 @@ struct Services {
     admission: Option<Admission>,
     /// The URL at which clients reach this process.
     url: String,
+    /// The settings with which a gateway reaches endpoints that use TLS.
+    upstream_tls: Option<ClientOptions>,
 }
 
 /// Returns the URL that suggested commands use. A listen address such as 0.0.0.0 is none for clients.
@@ -317,7 +323,7 @@ fn own_url(advertised: &[Url], listening: &[Url]) -> String {
 fn serve(
     bound: BoundPorts,
     tls: Option<Acceptor>,
-    Services { grpc, admission, url }: Services,
+    Services { grpc, admission, url, upstream_tls }: Services,
     probes: Arc<dyn Probes>,
     registry: &Registry,
     options: HttpOptions,
@@ -328,7 +334,7 @@ fn serve(
     }
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes, options, registry)?;
-    let doctor = LiveDoctor::new(&url, http.clone());
+    let doctor = LiveDoctor::new(&url, http.clone(), upstream_tls);
     let handlers = PortHandlers { grpc, max_message_bytes, http, admission, doctor };
     Ok(Ports::serve(bound, tls.as_ref(), &handlers, limits, GRACE))
 }

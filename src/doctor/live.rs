@@ -61,13 +61,8 @@ struct LiveDoctorInner {
 }
 
 impl LiveDoctor {
-    /// Creates a doctor for this process. Suggested commands use `url`.
-    pub fn new(url: &str, http: HttpHandler) -> LiveDoctor {
-        LiveDoctor::with_upstream_tls(url, http, None)
-    }
-
-    /// Like [`LiveDoctor::new`], for a gateway that connects to its endpoints with these TLS settings.
-    pub fn with_upstream_tls(url: &str, http: HttpHandler, tls: Option<ClientOptions>) -> LiveDoctor {
+    /// Creates a doctor for this process. Suggested commands use `url`. A gateway reaches its endpoints with `tls`.
+    pub fn new(url: &str, http: HttpHandler, tls: Option<ClientOptions>) -> LiveDoctor {
         let upstream_tls = tls.map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
         let target = Target::this_process(url.trim_end_matches('/').to_owned(), http, TIMEOUT);
         LiveDoctor(Arc::new(LiveDoctorInner {

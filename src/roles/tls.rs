@@ -180,11 +180,11 @@ pub(super) fn gateway_clients(config: &GatewayConfig) -> anyhow::Result<Option<A
     acceptor(&tls.clients, identity, protocol).map(Some)
 }
 
-/// Returns the connector for a gateway's endpoints.
-pub(super) fn upstream(config: &GatewayConfig) -> anyhow::Result<Arc<dyn upstream::Connector>> {
+/// Returns the TLS settings for the endpoints; `None` if no endpoint uses TLS.
+pub(super) fn upstream_options(config: &GatewayConfig) -> anyhow::Result<Option<ClientOptions>> {
     let tls = &config.tls.upstream;
     if !config.endpoints.iter().any(|endpoint| endpoint.starts_with("https:")) {
-        return Ok(Arc::new(TcpConnector));
+        return Ok(None);
     }
     let identity = tls.identity.clone().map(|(certificate, key)| KeyPair { certificate, key });
     if let Some(identity) = &identity
@@ -215,7 +215,12 @@ pub(super) fn upstream(config: &GatewayConfig) -> anyhow::Result<Arc<dyn upstrea
         (None, false) => ServerVerification::System,
     };
     let server_name = tls.server_name.clone();
-    let options = ClientOptions { verify, identity, server_name, protocol: Protocol::default(), speaks: vec!["h2"] };
+    Ok(Some(ClientOptions { verify, identity, server_name, protocol: Protocol::default(), speaks: vec!["h2"] }))
+}
+
+/// Returns the connector to the endpoints.
+pub(super) fn upstream(options: Option<ClientOptions>) -> anyhow::Result<Arc<dyn upstream::Connector>> {
+    let Some(options) = options else { return Ok(Arc::new(TcpConnector)) };
     let connector = Connector::new(options).context("cannot set up TLS to the endpoints")?;
     Ok(Arc::new(TlsConnector(connector)))
 }

@@ -329,8 +329,7 @@ fn old_and_mixed_versions_are_found() {
     assert_eq!(verdict("versions", version("3.5.1")), Verdict::Warn);
     assert_eq!(verdict("versions", version("3.4.23")), Verdict::Pass);
     let mixed = found("versions", |facts| status(facts).version = "3.6.11".to_owned());
-    let said =
-        "members differ: 3.6.11, 3.7.1; a member of 3.6.11 lists a learner as a voter once its URLs are changed, accepts";
+    let said = "members differ: 3.6.11, 3.7.1; a member of 3.6.11 lists a learner as a voter once its URLs are changed, accepts";
     assert!(mixed.verdict == Verdict::Warn && mixed.evidence.starts_with(said), "{}", mixed.evidence);
     assert!(mixed.evidence.ends_with("; upgrade the oldest members to 3.6.14 first, one by one"), "{}", mixed.evidence);
 }
