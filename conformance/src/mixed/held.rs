@@ -35,7 +35,11 @@ impl Held {
         let revision = now.header.unwrap_or_default().revision;
         // After a compaction at the last revision, members that ran it remember a hash. Others hash the remaining keys.
         let is_whole = revision == 1 || root.kv().range(root.request(range(revision - 1))).await.is_ok();
-        let history = match is_whole {
+        // Without any key, old etcds also hash the tombstones that newer ones keep at the compacted revision.
+        let all = RangeRequest { range_end: "\0".into(), count_only: true, ..range(0) };
+        let has_keys = root.kv().range(root.request(all)).await?.into_inner().count > 0;
+        let is_comparable = has_keys || root.kv().range(root.request(range(1))).await.is_ok();
+        let history = match is_whole && is_comparable {
             true => {
                 let hashed = maintenance.hash_kv(root.request(HashKvRequest { revision })).await?.into_inner();
                 Some((hashed.hash, hashed.compact_revision))
