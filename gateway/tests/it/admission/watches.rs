@@ -159,7 +159,7 @@ async fn a_write_is_dearer_the_more_watches_hear_of_it() {
         let asked = from("127.0.0.1", asked.body(Body::empty()).unwrap());
         let page = super::operate(&setup.gateway, asked).await.into_body().collect().await.unwrap().to_bytes();
         let page = String::from_utf8(page.to_vec()).unwrap();
-        let cost = page.lines().find_map(|line| line.strip_suffix(" seats")).expect("a cost");
+        let (cost, _) = page.lines().find_map(|line| line.strip_prefix("cost")?.split_once(" seats")).expect("a cost");
         cost.rsplit(' ').next().unwrap().parse::<u32>().unwrap()
     };
     assert_eq!(seats().await, 1);
