@@ -7,10 +7,14 @@ install-peers.sh installs h2spec. Standard library only.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+import socket
 import subprocess
 import sys
 import tempfile
+import threading
+import time
 from pathlib import Path
 
 from processes import PEERS, Command, Part, free_ports, member_command
@@ -22,6 +26,35 @@ CASES = 145
 IMPOSSIBLE = "Sends invalid connection preface"
 # One case opens more streams than a port allows. With the default of 100,000 that takes long.
 STREAMS = "--max-concurrent-streams=100"
+
+
+def copy(source: socket.socket, target: socket.socket, pause: float) -> None:
+    """Forwards bytes until the source ends. Bytes that arrive within the pause are sent together."""
+    with contextlib.suppress(OSError):
+        while source.recv(1, socket.MSG_PEEK):
+            time.sleep(pause)
+            target.sendall(source.recv(1 << 20))
+    with contextlib.suppress(OSError):
+        target.shutdown(socket.SHUT_WR)
+
+
+def relay(port: int) -> int:
+    """Starts a relay to a port, which delivers the frames of a case together. Returns the relay's port.
+
+    Otherwise a response may overtake the faulty rest of its request. HTTP/2 allows that, but h2spec misses the error.
+    """
+    listener = socket.create_server(("127.0.0.1", 0))
+
+    def accept() -> None:
+        while True:
+            client, server = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+            for end in (client, server):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            for arguments in ((client, server, 0.01), (server, client, 0)):
+                threading.Thread(target=copy, args=arguments, daemon=True).start()
+
+    threading.Thread(target=accept, daemon=True).start()
+    return int(listener.getsockname()[1])
 
 
 def broken_rules(port: int) -> list[str]:
@@ -53,11 +86,11 @@ def main() -> None:
             for part in parts:
                 part.start()
                 part.wait()
-                # A response may overtake the rest of its request, and then h2spec misses the error. So a rule is only
-                # broken if it is broken each time.
-                broken = broken_rules(part.port)
+                relayed = relay(part.port)
+                broken = broken_rules(relayed)
+                # A busy machine can still separate the frames. So a rule is only broken if it is broken each time.
                 for _ in range(4 if broken else 0):
-                    again = broken_rules(part.port)
+                    again = broken_rules(relayed)
                     broken = [rule for rule in broken if rule in again]
                 is_fine &= not broken
                 print(
