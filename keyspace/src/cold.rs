@@ -27,15 +27,13 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
 
 /// The records in one state of the db file.
 pub trait PinnedRecords: fmt::Debug + Send + Sync {
-    /// Calls `found` with the index and the record of each revision that exists. `revisions` ascends, and may contain
-    /// duplicates. Waits for the disk.
-    fn read(&self, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError>;
-
-    /// Reports that a record which was read is not the expected one. Returns the error for the reader.
-    fn damaged(&self, reason: String) -> ValueError {
-        ValueError::Unreadable(reason)
-    }
+    /// Calls `found` for each revision that exists. `revisions` ascends, and may contain duplicates. Waits for the disk.
+    fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError>;
 }
+
+/// Takes the index of a revision and its record. If the record is not the expected one, it returns what was found
+/// instead.
+pub type OnRecord<'f> = dyn FnMut(usize, &[u8]) -> Result<(), String> + 'f;
 
 /// The reason why values cannot be loaded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -161,17 +159,14 @@ impl ColdValues {
         cold.sort_unstable_by_key(|version| version.revision());
         let revisions: Vec<Revision> = cold.iter().map(|version| version.revision()).collect();
         let records = self.0.records.lock().get_or_insert_with(|| self.0.store.pin()).clone();
-        let mut wrong = None;
         records.read(&revisions, &mut |index, record| {
             let version = &mut *cold[index];
-            match Version::restore(version.revision(), false, record) {
-                Ok(loaded) if loaded.key() == version.key() && loaded.value_len() == version.value_len() => {
-                    *version = loaded;
-                }
-                Ok(_) => wrong = Some(format!("the record of {version:?} has another key or length")),
-                Err(error) => wrong = Some(error.to_string()),
+            let loaded = Version::restore(version.revision(), false, record).map_err(|error| error.to_string())?;
+            if loaded.key() != version.key() || loaded.value_len() != version.value_len() {
+                return Err(format!("another key or length than in {version:?}"));
             }
-        })?;
-        wrong.map_or(Ok(()), |wrong| Err(records.damaged(wrong)))
+            *version = loaded;
+            Ok(())
+        })
     }
 }

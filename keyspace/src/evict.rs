@@ -197,7 +197,7 @@ fn cutoff(by_rank: &[u64], mut wanted: u64) -> Option<(usize, u64)> {
 mod tests {
     use super::*;
     use crate::{
-        cold::{PinnedRecords, ValueError, ValueStore},
+        cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
         record::Revision,
         store::Keyspace,
     };
@@ -213,7 +213,7 @@ mod tests {
     }
 
     impl PinnedRecords for Unread {
-        fn read(&self, _: &[Revision], _: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError> {
+        fn read(&self, _: &[Revision], _: &mut OnRecord<'_>) -> Result<(), ValueError> {
             unreachable!("an eviction reads nothing")
         }
     }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use forebay_keyspace::{
     Revision,
-    cold::{PinnedRecords, ValueError, ValueStore},
+    cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
 };
 use forebay_storage::{
-    db::{self, Db, ReadTxn},
+    db::{self, Cursor, Db, ReadTxn},
     schema,
 };
 use prometheus::IntCounter;
@@ -43,46 +43,55 @@ struct PinnedDb {
 }
 
 impl PinnedRecords for PinnedDb {
-    fn read(&self, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError> {
+    fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError> {
         self.metrics.reads.inc_by(revisions.len() as u64);
-        blocking(|| read(&self.txn, revisions, found)).map_err(|error| self.fail(error.to_string()))
-    }
-
-    fn damaged(&self, reason: String) -> ValueError {
-        self.fail(format!("{} is damaged: {reason}", self.txn.path().display()))
-    }
-}
-
-impl PinnedDb {
-    fn fail(&self, error: String) -> ValueError {
-        self.metrics.failures.inc();
-        tracing::error!(error, "cannot read a value from the db file");
-        ValueError::Unreadable(error)
+        blocking(|| read(&self.txn, revisions, found)).map_err(|error| {
+            self.metrics.failures.inc();
+            tracing::error!(%error, "cannot read a value from the db file");
+            ValueError::Unreadable(error.to_string())
+        })
     }
 }
 
-fn read(txn: &ReadTxn, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> db::Result<()> {
+fn read(txn: &ReadTxn, revisions: &[Revision], found: &mut OnRecord<'_>) -> db::Result<()> {
     let Some(bucket) = txn.bucket(schema::KEY)? else { return Ok(()) };
     let mut cursor = bucket.cursor();
     let mut last = None;
     for (index, revision) in revisions.iter().enumerate() {
         let key = revision.to_bytes();
+        let mut take_next = |cursor: &mut Cursor<'_>| match cursor.next_entry()? {
+            Some(entry) if entry.key == key => {
+                found(index, entry.value).map(|()| true).map_err(|wrong| cursor.corrupt("a key's record", wrong))
+            }
+            _ => Ok(false),
+        };
         // The next entry needs no search from the root.
         let is_near = last.is_some_and(|last: Revision| last < *revision && revision.main - last.main <= NEAR);
         last = Some(*revision);
-        if is_near
-            && let Some(entry) = cursor.next_entry()?
-            && entry.key == key
-        {
-            found(index, entry.value);
+        if is_near && take_next(&mut cursor)? {
             continue;
         }
         cursor.seek(&key)?;
-        if let Some(entry) = cursor.next_entry()?
-            && entry.key == key
-        {
-            found(index, entry.value);
+        if !take_next(&mut cursor)? {
+            cursor.seek(&key)?;
+            check_leaf(&cursor)?;
         }
+    }
+    Ok(())
+}
+
+/// Checks the leaf in which a record is missing. The record counts as compacted, and clients try again, only if the
+/// keys of the leaf are ascending revisions.
+fn check_leaf(cursor: &Cursor<'_>) -> db::Result<()> {
+    let mut before = None;
+    for key in cursor.leaf_keys() {
+        let revision = Revision::from_bytes(key).map(|(revision, _)| revision);
+        if revision.is_none() || revision < before {
+            return Err(
+                cursor.corrupt("ascending revisions as keys", format!("{:.80}", key.escape_ascii().to_string()))
+            );
+        }
+        before = revision;
     }
     Ok(())
 }

@@ -25,6 +25,8 @@ const VALUE_BYTES: usize = 64 << 10;
 /// Less than half of the 375 MiB of all values.
 const LIMIT: &str = "--memory-limit=160MiB";
 const LIMIT_BYTES: u64 = 160 << 20;
+/// The page size of a db file.
+const PAGE: usize = 4096;
 
 fn value(key: usize, version: usize) -> Vec<u8> {
     format!("{key}/{version} ").into_bytes().into_iter().cycle().take(VALUE_BYTES).collect()
@@ -231,18 +233,37 @@ async fn a_damaged_page_fails_only_the_reads_that_need_it() {
         target.stop().await?;
         target.restart_as(Kind::Server, &[LIMIT]).await?;
         let path = target.data_dir().join("member/snap/db");
-        let at = std::fs::read(&path)?.windows(9).position(|bytes| bytes == b"large/500").expect("the key is stored");
+        let content = std::fs::read(&path)?;
         let file = std::fs::File::options().write(true).open(&path)?;
-        file.write_all_at(&vec![0xff; 16 * VALUE_BYTES], (at - 8 * VALUE_BYTES) as u64)?;
+        // Free pages may hold older copies of a record, so all copies are damaged.
+        let records = |at: usize| {
+            let start = format!("\n\t{}", key(at));
+            let found = content.windows(start.len()).enumerate().filter(|(_, bytes)| *bytes == start.as_bytes());
+            found.map(|(offset, _)| offset).collect::<Vec<_>>()
+        };
+        for record in records(300) {
+            // The revision, under which the record is stored, comes before it.
+            file.write_all_at(&[0xff; 17], record as u64 - 17)?;
+        }
+        for record in records(500) {
+            file.write_all_at(b"other", record as u64 + 2)?;
+        }
+        for record in records(700) {
+            let has_header = |page: &usize| content[page * PAGE..].starts_with(&(*page as u64).to_le_bytes());
+            let page = (0..=record / PAGE).rfind(has_header).expect("a record is in a page");
+            file.write_all_at(&[0xff; 8], (page * PAGE) as u64)?;
+        }
 
         let mut kv = KvClient::new(session::connect(&target).await?);
-        let mut failures = Vec::new();
+        let mut failed = Vec::new();
         for at in 0..1000 {
-            failures.extend(kv.range(RangeRequest { key: key(at).into(), ..Default::default() }).await.err());
+            if let Err(status) = kv.range(RangeRequest { key: key(at).into(), ..Default::default() }).await {
+                assert!(status.code() == Code::DataLoss && status.message().contains("snap/db: page"), "{status}");
+                failed.push(at);
+            }
         }
-        assert!((1..500).contains(&failures.len()), "{} reads failed", failures.len());
-        assert!(failures.iter().all(|status| status.code() == Code::DataLoss && status.message().contains("snap/db")));
-        assert!(failures.iter().any(|status| status.message().contains("page")), "{failures:?}");
+        // Other keys in the same leaves may fail too.
+        assert!([300, 500, 700].iter().all(|at| failed.contains(at)) && failed.len() < 50, "{failed:?}");
         Ok(())
     })
     .await;

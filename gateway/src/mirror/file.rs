@@ -17,7 +17,7 @@ use std::{
 
 use forebay_keyspace::{
     Keyspace, Piece, RecordError, Restore, Revision,
-    cold::{PinnedRecords, ValueError, ValueStore},
+    cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
     mirror::{Journal, KEPT_VALUES, ListFile, Mirror, Ranges},
 };
 use forebay_services::db_values::DbValues;
@@ -216,12 +216,10 @@ impl ValueStore for ReportingFailures<DbValues> {
 }
 
 impl PinnedRecords for ReportingFailures<Arc<dyn PinnedRecords>> {
-    fn read(&self, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError> {
-        self.inner.read(revisions, found).map_err(|error| self.damaged(error.to_string()))
-    }
-
-    fn damaged(&self, reason: String) -> ValueError {
-        self.state.fail(reason);
-        ValueError::Unavailable("etcdserver: the file of the gateway's mirror cannot be read".into())
+    fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError> {
+        self.inner.read(revisions, found).map_err(|error| {
+            self.state.fail(error.to_string());
+            ValueError::Unavailable("etcdserver: the file of the gateway's mirror cannot be read".into())
+        })
     }
 }

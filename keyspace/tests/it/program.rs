@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::{Bytes, BytesMut};
 use forebay_keyspace::{
     Batch, CompactStep, Keyspace, Piece, Reader, Restore, Revision, Version, View, check,
-    cold::{PinnedRecords, ValueError, ValueStore},
+    cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
     eval::{self, Response},
     evict::{Evictor, KeptValues},
 };
@@ -173,11 +173,11 @@ impl ValueStore for File {
 }
 
 impl PinnedRecords for Pinned {
-    fn read(&self, revisions: &[Revision], found: &mut dyn FnMut(usize, &[u8])) -> Result<(), ValueError> {
+    fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError> {
         assert!(revisions.is_sorted());
         for (index, revision) in revisions.iter().enumerate() {
             if let Some(record) = self.0.get(revision) {
-                found(index, record);
+                found(index, record).map_err(ValueError::Unreadable)?;
             }
         }
         Ok(())

@@ -245,6 +245,18 @@ impl Cursor<'_> {
         self.descend(page, Some(key))
     }
 
+    /// The keys of the leaf at which the cursor is.
+    pub fn leaf_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.leaf.iter().flat_map(|leaf| (0..leaf.count()).map(|index| leaf.key(index)))
+    }
+
+    /// Returns the error for content of that leaf which only the caller can recognize as wrong.
+    #[must_use]
+    pub fn corrupt(&self, expected: &'static str, found: String) -> Error {
+        let page = self.leaf.as_ref().map_or(0, |leaf| page::Header::read(leaf.bytes()).id);
+        self.pages.store.corrupt(page, PageDefect::new(expected, found))
+    }
+
     /// Descends from `page` to the leaf where `key` belongs, or to the first leaf if there is no key.
     fn descend(&mut self, mut page: Page, key: Option<&[u8]>) -> Result<()> {
         while page.kind == Kind::Branch {
