@@ -39,7 +39,7 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast::error::RecvError;
 use tower_http::{sensitive_headers::SetSensitiveRequestHeadersLayer, trace::TraceLayer};
 
-use super::{draft::DraftQuery, policy_trial::PolicyTrialError, query::StrictQuery, status};
+use super::{policy_trial::PolicyTrialError, query::StrictQuery, status};
 use crate::admission::Admission;
 
 /// The limit for policy files that are checked or tried. Each can take seconds of CPU time, which clients' calls need.
@@ -115,15 +115,12 @@ async fn quota(State(admission): State<Admission>) -> Response {
     json(&admission.0.quota_status(admission.usage().await))
 }
 
-async fn explain(
-    State(admission): State<Admission>,
-    StrictQuery(query): StrictQuery<Vec<(String, String)>>,
-) -> Response {
+async fn explain(State(admission): State<Admission>, StrictQuery(query): StrictQuery) -> Response {
     admission.0.explain(&query).map_or_else(bad_request, String::into_response)
 }
 
-async fn draft(State(admission): State<Admission>, StrictQuery(query): StrictQuery<DraftQuery>) -> Response {
-    admission.0.draft(query).map_or_else(bad_request, |rule| json(&rule))
+async fn draft(State(admission): State<Admission>, query: StrictQuery) -> Response {
+    query.fields().and_then(|row| admission.0.draft(row)).map_or_else(bad_request, |rule| json(&rule))
 }
 
 #[derive(Deserialize)]
@@ -138,7 +135,7 @@ async fn change_mode(State(admission): State<Admission>, uri: Uri) -> Response {
     if admission.0.admin_token.is_none() {
         return text(StatusCode::FORBIDDEN, "changes need an admin token: start the gateway with --admin-token-file");
     }
-    let ModeQuery { rule: name, mode } = match StrictQuery::parse(&uri) {
+    let ModeQuery { rule: name, mode } = match StrictQuery::parse(&uri).and_then(StrictQuery::fields) {
         Ok(query) => query,
         Err(reason) => return bad_request(reason),
     };

@@ -316,7 +316,8 @@ async fn a_rule_is_enforced_or_only_counted_at_the_word_of_who_brings_the_token(
         assert_eq!(post(&held, &format!("rule={foreign}&mode=Shadow"), "secret").await.0, 404, "{foreign}");
     }
     for mode in ["Shadow", "Enforce"] {
-        let (status, text) = post(&held, &format!("rule=five&mode={mode}"), "secret").await;
+        // Of a repeated parameter, the last value counts.
+        let (status, text) = post(&held, &format!("rule=six&rule=five&mode={mode}"), "secret").await;
         let now: serde_json::Value = serde_json::from_str(&text).unwrap();
         let rules = now["rules"].as_array().unwrap();
         let five = rules.iter().find(|rule| rule["name"] == "five").unwrap();
