@@ -17,7 +17,7 @@
 //!   `liveness` detects unusable members between probes.
 //! - `cluster` detects endpoints of another cluster. `budget` limits retries.
 //! - `forward` takes a call through all of this. `crash_guard` first refuses requests that would crash an etcd member.
-//!   `removal` moves calls away from a member before it is removed.
+//!   `removal` moves calls and the leadership away from a member before it is removed.
 //! - `member` sends calls to one particular member.
 
 mod address;

@@ -21,9 +21,12 @@ use super::{
     pool::{NotSent, TriedEndpoints},
     upload::Upload,
 };
-use crate::request::{
-    call::{Call, CallFailure, OwnStream},
-    response_reader,
+use crate::{
+    own_calls::identity::CallerIdentity,
+    request::{
+        call::{Call, CallFailure, OwnStream},
+        response_reader,
+    },
 };
 use forebay_proto::methods::{Effect, Rpc, Shape};
 
@@ -57,7 +60,10 @@ impl Pool {
             false => call,
         };
         if method.rpc == Rpc::MemberRemove {
-            pool.drain_before_removal(&call.message).boxed().await;
+            pool.prepare_removal(&call.message, &CallerIdentity::of(call.request.headers())).boxed().await;
+        }
+        if pool.leader_transfer.may_be_running() {
+            pool.leader_transfer.finished().boxed().await;
         }
         let (head, body) = call.request.into_parts();
         let mut upload = Upload::new(method, body, pool.message_bytes_max);

@@ -27,6 +27,7 @@ use super::{
     connection::ConnectionSlot,
     endpoint::{Endpoint, StreamUnavailable},
     endpoints::{EndpointContext, Endpoints},
+    removal::LeaderTransfer,
     unread_responses::UnreadResponses,
 };
 use crate::{gateway_id::GatewayId, metrics::Metrics, request::call::CallFailure, upstream::config::PoolConfig};
@@ -51,6 +52,7 @@ pub(super) struct PoolState {
     chosen: AtomicUsize,
     changed: watch::Sender<()>,
     pub(super) budget: RetryBudget,
+    pub(super) leader_transfer: LeaderTransfer,
     pub(super) metrics: Metrics,
     pub(super) hold: Duration,
     pub(super) message_bytes_max: usize,
@@ -90,6 +92,7 @@ impl Pool {
             chosen: AtomicUsize::new(0),
             changed,
             budget: RetryBudget::default(),
+            leader_transfer: LeaderTransfer::default(),
             metrics,
             hold,
             message_bytes_max,
