@@ -12,8 +12,9 @@ use anyhow::{Context as _, ensure};
 use forebay_proto::{
     Error,
     etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, WatchCreateRequest,
-        WatchRequest, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+        AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
+        LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+        auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
         watch_client::WatchClient, watch_request::RequestUnion,
     },
     v3lockpb::{LockRequest, lock_client::LockClient},
@@ -27,7 +28,12 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
-use tonic::{Code, IntoStreamingRequest, Request, Status, Streaming, transport::Channel};
+use tonic::{
+    Code, IntoStreamingRequest, Request, Status, Streaming,
+    metadata::{Ascii, MetadataValue},
+    service::interceptor::InterceptedService,
+    transport::Channel,
+};
 
 use crate::{
     cluster::{Cluster, LIMIT},
@@ -55,23 +61,27 @@ const LATER_MAX: Duration = Duration::from_millis(500);
 const SLACK: Duration = Duration::from_millis(900);
 /// A call without a response after this time counts as open.
 const OPEN: Duration = Duration::from_secs(13);
+/// A lock that a third client holds.
+const TAKEN: &str = "taken";
 
 /// The result of a call.
 #[derive(Clone)]
-pub struct Heard {
+pub struct CallOutcome {
     call: &'static str,
     /// The status; `None` if the call is still open.
     status: Option<Status>,
     after: Duration,
 }
 
-impl Heard {
+impl CallOutcome {
     /// Returns code and text, if the call has ended.
     fn result(&self) -> Option<(Code, &str)> {
         let status = self.status.as_ref()?;
-        // An interrupted write may also end with "context deadline exceeded". Clients do not repeat the write in this
-        // case either, so it counts as a timeout.
-        let is_cut_off = status.message() == "context deadline exceeded" && self.call == "put without a leader";
+        // A write that waited for a leader ends with "context deadline exceeded", and etcd's lock service passes on a
+        // timeout without its code. Clients do not repeat the write in these cases either, so they count as timeouts.
+        let is_write = matches!(self.call, "put" | "put without a leader" | "lock");
+        let is_cut_off = is_write && status.message() == "context deadline exceeded"
+            || self.call == "lock" && status.message() == TIMED_OUT.1;
         Some(if is_cut_off { TIMED_OUT } else { (status.code(), status.message()) })
     }
 }
@@ -79,7 +89,7 @@ impl Heard {
 const TIMED_OUT: (Code, &str) = (Code::Unavailable, "etcdserver: request timed out");
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 
-impl fmt::Debug for Heard {
+impl fmt::Debug for CallOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {:?} after {:?}", self.call, self.result(), self.after)
     }
@@ -109,6 +119,8 @@ fn get(key: &str, serializable: bool) -> RangeRequest {
 #[derive(Clone)]
 struct Client {
     channel: Channel,
+    /// Leads to the remaining member only. A waiting lock ends if its own member fails.
+    lock_channel: Channel,
     /// The time when the quorum was lost.
     lost: watch::Receiver<Option<Instant>>,
     lease: i64,
@@ -123,7 +135,7 @@ impl Client {
 
     /// Waits for the end of a call. The time is measured from the loss of the quorum, or from the start of the call if
     /// that was later.
-    async fn heard<T>(&self, name: &'static str, ended: impl Future<Output = Result<T, Status>>) -> Heard {
+    async fn outcome<T>(&self, name: &'static str, ended: impl Future<Output = Result<T, Status>>) -> CallOutcome {
         let (made, mut ended) = (Instant::now(), std::pin::pin!(ended));
         let late = async {
             let lost = self.lost().await;
@@ -133,17 +145,17 @@ impl Client {
             ended = &mut ended => Some(ended.err().unwrap_or_else(|| Status::ok(""))),
             () = late => None,
         };
-        Heard { call: name, status, after: made.max(self.lost().await).elapsed() }
+        CallOutcome { call: name, status, after: made.max(self.lost().await).elapsed() }
     }
 
-    async fn watch(&self, name: &'static str, request: Request<WatchRequest>) -> Heard {
+    async fn watch(&self, name: &'static str, request: Request<WatchRequest>) -> CallOutcome {
         let request = request.map(|create| stream::iter([create]).chain(stream::pending()));
         let mut client = WatchClient::new(self.channel.clone());
-        self.heard(name, async { end(client.watch(request).await?.into_inner()).await }).await
+        self.outcome(name, async { end(client.watch(request).await?.into_inner()).await }).await
     }
 
     /// Opens a keep-alive stream, which renews the lease at this interval or never.
-    async fn keep_alive(&self, name: &'static str, interval: Option<Duration>) -> Heard {
+    async fn keep_alive(&self, name: &'static str, interval: Option<Duration>) -> CallOutcome {
         let id = self.lease;
         let renewals = stream::unfold(interval, move |interval| async move {
             let Some(pause) = interval else { return std::future::pending().await };
@@ -152,33 +164,40 @@ impl Client {
         });
         let mut client = LeaseClient::new(self.channel.clone());
         let request = requiring_a_leader(renewals.boxed()).into_streaming_request();
-        self.heard(name, async { end(client.lease_keep_alive(request).await?.into_inner()).await }).await
+        self.outcome(name, async { end(client.lease_keep_alive(request).await?.into_inner()).await }).await
+    }
+
+    async fn lock(&self, name: &'static str, channel: &Channel, request: Request<&str>) -> CallOutcome {
+        let request = request.map(|lock| LockRequest { name: lock.to_owned().into(), lease: self.lease });
+        self.outcome(name, LockClient::new(channel.clone()).lock(request)).await
     }
 
     /// Calls that are opened before the quorum is lost.
-    async fn before(&self) -> Vec<Heard> {
+    async fn before(&self) -> Vec<CallOutcome> {
         let (led, any) = (requiring_a_leader(create("k")), Request::new(create("k")));
         let (idle, busy) = (None, Some(Duration::from_millis(500)));
-        let (watch, patient, silent, renewing) = tokio::join!(
+        let (watch, patient, silent, renewing, lock) = tokio::join!(
             self.watch("watch", led),
             self.watch("watch that requires no leader", any),
             self.keep_alive("keep-alive that says nothing", idle),
             self.keep_alive("keep-alive", busy),
+            self.lock("waiting lock", &self.lock_channel, Request::new(TAKEN)),
         );
-        vec![watch, patient, silent, renewing]
+        vec![watch, patient, silent, renewing, lock]
     }
 
     /// Calls that are sent soon after the loss, and calls that are sent when every member knows about it.
-    async fn after(&self) -> Vec<Heard> {
+    async fn after(&self) -> Vec<CallOutcome> {
         self.lost().await;
         let kv = || KvClient::new(self.channel.clone());
         let (mut reading, mut stale, mut writing) = (kv(), kv(), kv());
         let soon = async {
             sleep(NOTICED).await;
             tokio::join!(
-                self.heard("get", async { reading.range(get("k", false)).await }),
-                self.heard("serializable get", async { stale.range(get("k", true)).await }),
-                self.heard("put", async { writing.put(put("k")).await }),
+                self.outcome("get", async { reading.range(get("k", false)).await }),
+                self.outcome("serializable get", async { stale.range(get("k", true)).await }),
+                self.outcome("put", async { writing.put(put("k")).await }),
+                self.lock("lock", &self.channel, Request::new("free")),
             )
         };
         let (mut led, mut stale, mut writing) = (kv(), kv(), kv());
@@ -188,15 +207,16 @@ impl Client {
             tokio::join!(
                 self.watch("new watch", requiring_a_leader(create("k"))),
                 self.keep_alive("new keep-alive that says nothing", None),
-                self.heard("get that requires a leader", async {
+                self.outcome("get that requires a leader", async {
                     led.range(requiring_a_leader(get("k", false))).await
                 }),
-                self.heard("serializable get without a leader", async { stale.range(get("k", true)).await }),
-                self.heard("put without a leader", async { writing.put(put("k")).await }),
+                self.outcome("serializable get without a leader", async { stale.range(get("k", true)).await }),
+                self.outcome("put without a leader", async { writing.put(put("k")).await }),
+                self.lock("lock that requires a leader", &self.channel, requiring_a_leader("free")),
             )
         };
-        let ((a, b, c), (d, e, f, g, h)) = tokio::join!(soon, later);
-        vec![a, b, c, d, e, f, g, h]
+        let (soon, later) = tokio::join!(soon, later);
+        <[_; 4]>::from(soon).into_iter().chain(<[_; 6]>::from(later)).collect()
     }
 }
 
@@ -207,18 +227,20 @@ async fn end<T>(mut responses: Streaming<T>) -> Result<(), Status> {
 }
 
 /// The expected results after the quorum was lost. Calls that are not in this list stay open.
-const EXPECTED: [(&str, (Code, &str)); 11] = [
+const EXPECTED: [(&str, (Code, &str)); 13] = [
     ("watch", NO_LEADER),
     ("keep-alive that says nothing", NO_LEADER),
     ("keep-alive", NO_LEADER),
     ("get", TIMED_OUT),
     ("serializable get", (Code::Ok, "")),
     ("put", TIMED_OUT),
+    ("lock", TIMED_OUT),
     ("new watch", NO_LEADER),
     ("new keep-alive that says nothing", NO_LEADER),
     ("get that requires a leader", NO_LEADER),
     ("serializable get without a leader", (Code::Ok, "")),
     ("put without a leader", TIMED_OUT),
+    ("lock that requires a leader", NO_LEADER),
 ];
 
 async fn three(kind: Kind, outage: Outage) -> anyhow::Result<Cluster> {
@@ -265,26 +287,39 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
     // The remaining member is a follower, so it must notice that the leader is gone.
     let left = (cluster.leader().await? + 1) % 3;
     let mut leases = LeaseClient::new(cluster.members[left].channel.clone());
-    for id in 1..=2 {
+    for id in 1..=3 {
         leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
     }
+    LockClient::new(cluster.members[left].channel.clone()).lock(LockRequest { name: TAKEN.into(), lease: 3 }).await?;
     let (losing, lost) = watch::channel(None);
-    let channels = [cluster.members[left].channel.clone(), connect(&gateway)?];
-    let clients = (1..).zip(channels).map(|(lease, channel)| Client { channel, lost: lost.clone(), lease });
-    let hearing = join_all(clients.map(async |client| {
+    let pinned = Gateway::start(&[cluster.members[left].url()], &["--endpoints-auto-sync-interval=0"]).await?;
+    let direct = cluster.members[left].channel.clone();
+    let channels = [(direct.clone(), direct), (connect(&gateway)?, connect(&pinned)?)];
+    let clients = (1..).zip(channels).map(|(lease, (channel, lock_channel))| Client {
+        channel,
+        lock_channel,
+        lost: lost.clone(),
+        lease,
+    });
+    let calls = join_all(clients.map(async |client| {
         let (mut before, after) = tokio::join!(client.before(), client.after());
         before.extend(after);
         before
     }));
     let failing = async {
         sleep(Duration::from_secs(2)).await;
-        fail(&mut cluster, &[(left + 1) % 3, (left + 2) % 3], outage)?;
+        let others = [(left + 1) % 3, (left + 2) % 3];
+        fail(&mut cluster, &others, outage)?;
+        // A member that shuts down votes until it has ended.
+        for member in others.into_iter().filter(|_| outage == Outage::Stopping) {
+            cluster.ended(member).await?;
+        }
         losing.send_replace(Some(Instant::now()));
         anyhow::Ok(())
     };
-    let hearing = async { Ok(hearing.await) };
-    let (heard, ()) = timeout(2 * LIMIT, async { tokio::try_join!(hearing, failing) }).await??;
-    let [direct, through] = <[_; 2]>::try_from(heard).expect("there are two clients");
+    let calls = async { Ok(calls.await) };
+    let (outcome, ()) = timeout(2 * LIMIT, async { tokio::try_join!(calls, failing) }).await??;
+    let [direct, through] = <[_; 2]>::try_from(outcome).expect("there are two clients");
     // If several members still run, each notices the missing leader at a different time.
     let earlier_max = Duration::from_secs(if outage == Outage::CutOff { 2 } else { 1 });
     let mut wrong = Vec::new();
@@ -294,7 +329,8 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
         let is_late = through.after > direct.after + LATER_MAX + SLACK;
         let is_early = direct.result() == Some(NO_LEADER) && through.after + earlier_max < direct.after;
         // etcd makes a read wait until the read before it has timed out.
-        let is_expected = |heard: &Heard| heard.result() == expected || (heard.call == "get" && heard.status.is_none());
+        let is_expected =
+            |outcome: &CallOutcome| outcome.result() == expected || (outcome.call == "get" && outcome.status.is_none());
         let is_late = is_late && through.call != "get";
         if !is_expected(direct) || !is_expected(through) || is_late || is_early {
             wrong.push(format!("{direct:?} from the member, {through:?} through the gateway, expected {expected:?}"));
@@ -368,11 +404,13 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
     Ok(())
 }
 
+/// Flags with which a busy machine is no reason for an election.
+const CALM: &[&str] = &["--heartbeat-interval=300", "--election-timeout=3000"];
+
 /// Adds a member and removes a running follower while clients write and read through a gateway. No call may fail. The
 /// gateway is given only that follower, so it must find the other members in the member list.
 pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
-    // A busy machine is no reason for an election.
-    let mut cluster = Cluster::start(&[kind; 3], &["--heartbeat-interval=300", "--election-timeout=3000"]).await?;
+    let mut cluster = Cluster::start(&[kind; 3], CALM).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;
     let gateway = Gateway::start(&[cluster.members[follower].url()], &[]).await?;
@@ -401,6 +439,52 @@ pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
         failed = try_join_all(["a", "b", "c", "d"].map(client)) => failed.map(drop),
         changed = changing => changed,
     }
+}
+
+/// Removes the running leader of a cluster with auth enabled, while clients write and read through a gateway. No call
+/// may fail.
+pub async fn remove_the_leader(kind: Kind) -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(&[kind; 3], CALM).await?;
+    let leader = cluster.leader().await?;
+    let id = cluster.members[leader].id().await?;
+    let gateway = gateway(&cluster, &[]).await?;
+    let token = enable_auth(cluster.members[leader].channel.clone()).await?.parse::<MetadataValue<Ascii>>()?;
+    let channel = InterceptedService::new(connect(&gateway)?, move |mut request: Request<()>| {
+        request.metadata_mut().insert("token", token.clone());
+        Ok(request)
+    });
+    let client = async |key: &str| -> anyhow::Result<()> {
+        let mut kv = KvClient::new(channel.clone());
+        loop {
+            kv.put(put(key)).await?;
+            kv.range(get(key, false)).await?;
+        }
+    };
+    let removing = async {
+        // etcd removes no member until the others have been connected for five seconds.
+        sleep(Duration::from_secs(6)).await;
+        let mut members = ClusterClient::new(channel.clone());
+        while let Err(status) = members.member_remove(MemberRemoveRequest { id }).await {
+            ensure!(status.message() == Error::Unhealthy.message(), "the removal failed: {status}");
+        }
+        cluster.ended(leader).await?;
+        // A lost write would time out within this time.
+        sleep(Duration::from_secs(12)).await;
+        Ok(())
+    };
+    tokio::select! {
+        failed = try_join_all(["a", "b", "c", "d"].map(client)) => failed.map(drop),
+        removed = removing => removed,
+    }
+}
+
+/// Enables auth, and returns a token of root.
+async fn enable_auth(channel: Channel) -> anyhow::Result<String> {
+    let (mut auth, root) = (AuthClient::new(channel), || "root".to_owned());
+    auth.user_add(AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await?;
+    auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await?;
+    auth.auth_enable(AuthEnableRequest {}).await?;
+    Ok(auth.authenticate(AuthenticateRequest { name: root(), password: root() }).await?.into_inner().token)
 }
 
 /// Returns the result of a call, which must not be delayed.

@@ -2,7 +2,7 @@
 
 use forebay_conformance::{
     network,
-    outages::{Outage, one_of_three, quorum, replace_a_follower},
+    outages::{Outage, one_of_three, quorum, remove_the_leader, replace_a_follower},
     peers::{self, Release},
     target::Kind,
 };
@@ -31,6 +31,7 @@ outages! {
     an_etcd_3_5_without_a_quorum: quorum(Kind::Etcd(Release::V3_5), Frozen);
     an_etcd_3_7_whose_peers_are_killed: quorum(Kind::Etcd(Release::V3_7), Killed);
     an_etcd_3_7_whose_peers_are_frozen: quorum(Kind::Etcd(Release::V3_7), Frozen);
+    an_etcd_3_7_whose_peers_stop: quorum(Kind::Etcd(Release::V3_7), Stopping);
     an_etcd_3_7_that_reaches_no_peer: quorum(Kind::Etcd(Release::V3_7), CutOff);
     a_member_whose_peers_are_killed: quorum(Kind::Server, Killed);
     a_member_whose_peers_are_frozen: quorum(Kind::Server, Frozen);
@@ -51,5 +52,14 @@ async fn members_are_added_and_removed_under_load_without_a_failed_call() {
     match kind.missing().or(Kind::Server.missing()) {
         Some(missing) => peers::skip("outages::members_are_added_and_removed_under_load", missing),
         None => within(replace_a_follower(kind)).await,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_is_removed_under_load_without_a_failed_call() {
+    let kind = Kind::Etcd(Release::V3_7);
+    match kind.missing().or(Kind::Server.missing()) {
+        Some(missing) => peers::skip("outages::the_leader_is_removed_under_load", missing),
+        None => within(remove_the_leader(kind)).await,
     }
 }
