@@ -328,8 +328,10 @@ const EXIT_STATUS: &str = "Exit status
 /// Writes the usage and the flags under their headings, in the table's order.
 fn page<S>(usage: &str, flags: &[Flag<S>], mut defaults: S) -> String {
     let mut page = usage.to_owned();
+    let mut offered: Vec<_> = flags.iter().filter(|flag| flag.is_offered() && !flag.help.is_empty()).collect();
+    offered.sort_by_key(|flag| flags.iter().position(|first| first.group == flag.group));
     let mut group = "";
-    for flag in flags.iter().filter(|flag| flag.is_offered() && !flag.help.is_empty()) {
+    for flag in offered {
         if flag.group != group {
             group = flag.group;
             let _ = write!(page, "\n{group}:\n");
@@ -381,6 +383,11 @@ mod tests {
         }
         assert_eq!(topic("nonsense"), None);
         assert!(overview().contains("forebay gateway"));
+    }
+
+    #[test]
+    fn the_flags_of_a_group_stand_together() {
+        assert_eq!(gateway().matches("\nClients:\n").count(), 1);
     }
 
     #[test]

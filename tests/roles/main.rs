@@ -1,6 +1,7 @@
 //! Tests the roles of the binary as processes, through their sockets.
 
 mod attacks;
+mod defaults;
 mod endpoints;
 mod faulty;
 mod floors;

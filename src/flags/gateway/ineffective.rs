@@ -12,17 +12,14 @@ pub const STREAMS_MAX: u32 = 100_000;
 
 pub(super) fn notices(s: &Settings) -> Vec<Notice> {
     let negative = |flag, duration: Duration| (flag, duration < Duration(0), "a negative duration counts as 0");
+    let too_many_streams = format!("a connection has {STREAMS_MAX} streams at most");
     let checks = [
         negative("grpc-keepalive-min-time", s.grpc_keepalive_min_time),
         negative("grpc-keepalive-interval", s.grpc_keepalive_interval),
         negative("grpc-keepalive-timeout", s.grpc_keepalive_timeout),
         negative("watch-progress-notify-interval", s.watch_progress_notify_interval),
         negative("endpoints-auto-sync-interval", Duration::parse(&s.auto_sync).unwrap_or(Duration(0))),
-        (
-            "max-concurrent-streams",
-            (STREAMS_MAX + 1..u32::MAX).contains(&s.max_concurrent_streams),
-            "a connection has 100000 streams at most",
-        ),
+        ("max-concurrent-streams", (STREAMS_MAX + 1..u32::MAX).contains(&s.max_concurrent_streams), &too_many_streams),
         (
             "discovery-srv-name",
             !s.discovery_srv_name.is_empty() && s.discovery_srv.is_empty(),

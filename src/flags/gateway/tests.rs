@@ -156,3 +156,16 @@ fn values_that_cannot_be_honoured_are_reported() {
         assert_eq!(notices(flag), usual + 1, "{flag}");
     }
 }
+
+#[test]
+fn giving_the_default_of_the_help_changes_nothing() {
+    let usual = config(&["--endpoints=a:1"], &[]);
+    let help = crate::help::gateway();
+    let defaults = help.lines().filter_map(|line| line.strip_prefix("  --")?.strip_suffix('\'')?.split_once(" '"));
+    let mut compared = 0;
+    for (name, default) in defaults.filter(|(_, default)| !default.is_empty()) {
+        assert_eq!(config(&["--endpoints=a:1", &format!("--{name}={default}")], &[]), usual, "--{name}");
+        compared += 1;
+    }
+    assert!(compared > 30, "the help has only {compared} defaults");
+}
