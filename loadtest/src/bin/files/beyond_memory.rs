@@ -19,11 +19,14 @@ use forebay_proto::etcdserverpb::{
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use tokio::time::timeout;
 
 use crate::{Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, print, puts_during, ready, receive};
 
 /// The length of each measurement of reads.
 const MEASURED: Duration = Duration::from_secs(10);
+/// The longest wait for a start. With much less memory than data, etcd reads its file again and again.
+const START_MAX: Duration = Duration::from_secs(600);
 /// Keys in a list, and clients that list at the same time.
 const LIST_KEYS: u64 = 500;
 const LISTERS: usize = 4;
@@ -106,14 +109,21 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
     }
     let mut peak = process.rss_max()?;
     drop(process);
-    let ((process, channel), seconds) = timed(server.start(Some(&cgroup))).await?;
-    note("start after kill -9, s", seconds);
-    if is_ours {
-        KvClient::new(channel).compact(CompactionRequest { revision, physical: true }).await?;
+    match timeout(START_MAX, timed(server.start(Some(&cgroup)))).await {
+        Ok(started) => {
+            let ((process, channel), seconds) = started?;
+            note("start after kill -9, s", seconds);
+            if is_ours {
+                KvClient::new(channel).compact(CompactionRequest { revision, physical: true }).await?;
+            }
+            peak = peak.max(process.rss_max()?);
+        }
+        Err(_) => {
+            eprintln!("{}: has not started in time; its real time is longer than the one shown", server.name);
+            note("start after kill -9, s", START_MAX.as_secs_f64());
+        }
     }
-    peak = peak.max(process.rss_max()?);
     note("peak resident memory, MiB", (peak >> 20) as f64);
-    drop(process);
     fs::remove_dir_all(server.scratch)?;
     Ok(figures)
 }
