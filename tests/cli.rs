@@ -5,13 +5,13 @@ use std::{
     process::{Command, Output},
 };
 
-struct Ran {
+struct CommandOutput {
     status: Option<i32>,
     stdout: String,
     stderr: String,
 }
 
-fn run_as(name: &str, args: &[&str], env: &[(&str, &str)]) -> Ran {
+fn run_as(name: &str, args: &[&str], env: &[(&str, &str)]) -> CommandOutput {
     let Output { status, stdout, stderr } = Command::new(env!("CARGO_BIN_EXE_forebay"))
         .arg0(name)
         .args(args)
@@ -20,12 +20,12 @@ fn run_as(name: &str, args: &[&str], env: &[(&str, &str)]) -> Ran {
         .output()
         .expect("the binary runs");
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
-    let ran = Ran { status: status.code(), stdout: text(stdout), stderr: text(stderr) };
+    let ran = CommandOutput { status: status.code(), stdout: text(stdout), stderr: text(stderr) };
     assert!(!ran.stdout.contains('\x1b') && !ran.stderr.contains('\x1b'), "escape codes without a terminal");
     ran
 }
 
-fn run(args: &[&str]) -> Ran {
+fn run(args: &[&str]) -> CommandOutput {
     run_as("forebay", args, &[])
 }
 

@@ -34,7 +34,7 @@ pub struct Exploit {
     /// True if the attack works on etcd 3.4.23.
     pub works_on_3_4: bool,
     /// Tries the attack. Returns true if it worked.
-    pub run: for<'a> fn(&'a Scene) -> BoxFuture<'a, anyhow::Result<bool>>,
+    pub run: for<'a> fn(&'a Fixture) -> BoxFuture<'a, anyhow::Result<bool>>,
 }
 
 /// All attacks.
@@ -143,7 +143,7 @@ pub const EXPLOITS: &[Exploit] = &[
 const LEASE: i64 = 7;
 
 /// A target with auth enabled. `root` has all permissions. `alice` may read and write `a`, and write `w`.
-pub struct Scene {
+pub struct Fixture {
     channel: Channel,
     root: String,
     alice: String,
@@ -199,9 +199,9 @@ const REFUSALS: [&str; 4] = [
     "etcdserver: authentication failed",
 ];
 
-impl Scene {
+impl Fixture {
     /// Starts a target and creates the users and keys.
-    pub async fn set(kind: Kind) -> anyhow::Result<Scene> {
+    pub async fn set(kind: Kind) -> anyhow::Result<Fixture> {
         let target = Target::start(kind, &[]).await?;
         let channel = session::connect(&target).await?;
         let mut auth = AuthClient::new(channel.clone());
@@ -230,7 +230,7 @@ impl Scene {
         };
         let root = log_in("root", ROOT_PASSWORD).await?;
         let alice = log_in("alice", "secret").await?;
-        let scene = Scene { channel, root, alice, _target: target };
+        let scene = Fixture { channel, root, alice, _target: target };
         // Check alice's permissions. If she had none or all, the attacks would prove nothing.
         anyhow::ensure!(scene.reads(&scene.alice, "a").await?, "alice may not read what she may");
         anyhow::ensure!(!scene.reads(&scene.alice, "b").await?, "alice may read everything");
@@ -362,7 +362,7 @@ pub async fn tried(kind: Kind) -> anyhow::Result<Vec<String>> {
     let mut worked = Vec::new();
     for exploit in EXPLOITS {
         let Exploit { id, about, .. } = exploit;
-        let scene = Scene::set(kind).await.with_context(|| format!("{id} ({about}) on {kind}"))?;
+        let scene = Fixture::set(kind).await.with_context(|| format!("{id} ({about}) on {kind}"))?;
         match (exploit.run)(&scene).await {
             Ok(true) => worked.push(format!("{id}: {about}")),
             Ok(false) => {}

@@ -4,7 +4,7 @@ use crate::{diff::Difference, peers::Release, target::Kind};
 
 /// One expected difference.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowed {
+pub struct ExpectedDifference {
     /// The targets where it is expected.
     pub on: On,
     /// The name of the case. A `*` matches any text.
@@ -36,14 +36,14 @@ impl On {
     }
 }
 
-impl Allowed {
+impl ExpectedDifference {
     fn covers(&self, kind: Kind, case: &str, path: &str) -> bool {
         self.on.holds(kind) && matches(self.case, case) && matches(self.path, path)
     }
 }
 
 /// Returns the entry that allows a difference, if there is one.
-pub fn reason(kind: Kind, case: &str, difference: &Difference) -> Option<&'static Allowed> {
+pub fn reason(kind: Kind, case: &str, difference: &Difference) -> Option<&'static ExpectedDifference> {
     ALLOWED.iter().find(|allowed| allowed.covers(kind, case, &difference.path))
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
 }
 
 /// All expected differences.
-pub const ALLOWED: &[Allowed] = &[
+pub const ALLOWED: &[ExpectedDifference] = &[
     old("range_stream::*", "*", "RangeStream is new in 3.7"),
     old("auth::range_stream_permissions", "*", "RangeStream is new in 3.7"),
     old(
@@ -95,7 +95,7 @@ pub const ALLOWED: &[Allowed] = &[
     older("maintenance::*", "*.header", "in 3.4 Alarm answers without a header"),
     older("header::of_cluster_and_maintenance", "*", "3.4 has no AuthStatus, and Alarm answers without a header"),
     older("concurrency::lock_queue", "9.*", "3.4 gives a lock to whoever waited for it, though the lease is gone"),
-    Allowed {
+    ExpectedDifference {
         on: On::Gateway,
         case: "limits::deadlines",
         path: "3.*",
@@ -108,18 +108,18 @@ pub const ALLOWED: &[Allowed] = &[
 ];
 
 /// Allows a difference where the bundled server does more than etcd.
-const fn beyond(case: &'static str, path: &'static str, reason: &'static str) -> Allowed {
-    Allowed { on: On::Server, case, path, reason }
+const fn beyond(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
+    ExpectedDifference { on: On::Server, case, path, reason }
 }
 
 /// Allows a difference of etcd 3.4.23.
-const fn older(case: &'static str, path: &'static str, reason: &'static str) -> Allowed {
-    Allowed { on: On::EtcdUpTo(Release::V3_4), case, path, reason }
+const fn older(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
+    ExpectedDifference { on: On::EtcdUpTo(Release::V3_4), case, path, reason }
 }
 
 /// Allows a difference of etcd 3.5.1 and 3.4.23.
-const fn old(case: &'static str, path: &'static str, reason: &'static str) -> Allowed {
-    Allowed { on: On::EtcdUpTo(Release::V3_5), case, path, reason }
+const fn old(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
+    ExpectedDifference { on: On::EtcdUpTo(Release::V3_5), case, path, reason }
 }
 
 #[cfg(test)]

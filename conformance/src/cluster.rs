@@ -20,7 +20,7 @@ use tonic::{
 };
 
 use crate::{
-    faraway::{Sky, Way, Weather},
+    faulty_proxy::{FaultyProxy, NetworkFaults, SharedFaults},
     network::Network,
     target::{Kind, Process, data_dir, free_addresses, named_command},
     tools::Tool,
@@ -42,7 +42,7 @@ pub struct Cluster {
     // Dropped after the processes that are in it, and that write into it.
     network: Option<Network>,
     /// Delays and losses between members, if they are simulated.
-    sky: Option<Sky>,
+    sky: Option<SharedFaults>,
     dir: TempDir,
 }
 
@@ -55,7 +55,7 @@ pub struct Node {
     client: SocketAddr,
     pub(crate) peer: SocketAddr,
     /// How the other members get there, if they are far away.
-    way: Option<Way>,
+    way: Option<FaultyProxy>,
     initial_cluster: String,
     is_joining: bool,
     /// It was removed, and those who come later must not be told of it.
@@ -146,11 +146,12 @@ impl Cluster {
 
     /// The same with so much time between any two members, in each direction.
     pub async fn start_apart(delay: Duration, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::start_under(&Sky::new(Weather { delay, ..Weather::default() }, 0), kinds, args).await
+        Cluster::start_under(&SharedFaults::new(NetworkFaults { delay, ..NetworkFaults::default() }, 0), kinds, args)
+            .await
     }
 
     /// The same with a sky over what members send each other.
-    pub async fn start_under(sky: &Sky, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
+    pub async fn start_under(sky: &SharedFaults, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
         Cluster::laid_out(None, Some(sky.clone()), kinds, args)?.all_started().await
     }
 
@@ -171,7 +172,12 @@ impl Cluster {
         Cluster::laid_out(network, None, kinds, args)
     }
 
-    fn laid_out(network: Option<Network>, sky: Option<Sky>, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
+    fn laid_out(
+        network: Option<Network>,
+        sky: Option<SharedFaults>,
+        kinds: &[Kind],
+        args: &[&str],
+    ) -> anyhow::Result<Cluster> {
         let dir = TempDir::with_prefix("conformance-cluster-")?;
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         let mut cluster = Cluster { members: Vec::new(), args, server_args: Vec::new(), added: 0, network, sky, dir };
@@ -202,7 +208,7 @@ impl Cluster {
             None => free_addresses()?,
         };
         self.added += 1;
-        let way = self.sky.clone().map(|sky| Way::to(peer, sky)).transpose()?;
+        let way = self.sky.clone().map(|sky| FaultyProxy::to(peer, sky)).transpose()?;
         let channel = Endpoint::from_shared(format!("http://{client}"))?.connect_timeout(LIMIT).connect_lazy();
         let name = format!("m{}", self.added);
         Ok(Node {

@@ -50,7 +50,7 @@ const MAINTAINED_EVERY: usize = 4;
 
 /// How a target ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum Termination {
     /// With SIGKILL. All written data is there, synced or not.
     Kill,
     /// With a power cut of its disk. Written data that was not synced is lost.
@@ -59,7 +59,7 @@ pub enum Ending {
 
 /// The state that the writers and the reader share.
 #[derive(Debug, Default)]
-struct Known {
+struct SharedProgress {
     /// Acknowledged transactions: key, value and revision.
     acknowledged: Mutex<Vec<(Bytes, Bytes, i64)>>,
     /// The last transaction of each writer, if it had no response or its response came too late.
@@ -77,7 +77,7 @@ struct Known {
 
 /// Numbers of checked writes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Survived {
+pub struct CheckedWrites {
     /// Acknowledged writes.
     pub acknowledged: usize,
     /// Writes without a response that were executed.
@@ -87,14 +87,20 @@ pub struct Survived {
 }
 
 /// Ends and restarts a target `cycles` times. `args` are its flags.
-pub async fn run(kind: Kind, ending: Ending, args: &[&str], seed: u64, cycles: usize) -> anyhow::Result<Survived> {
+pub async fn run(
+    kind: Kind,
+    ending: Termination,
+    args: &[&str],
+    seed: u64,
+    cycles: usize,
+) -> anyhow::Result<CheckedWrites> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut target = match ending {
-        Ending::Kill => Target::start(kind, args).await?,
-        Ending::PowerCut => Target::on_cut_disk(kind, args).await?,
+        Termination::Kill => Target::start(kind, args).await?,
+        Termination::PowerCut => Target::on_cut_disk(kind, args).await?,
     };
-    let known = Arc::new(Known::default());
-    let mut survived = Survived::default();
+    let known = Arc::new(SharedProgress::default());
+    let mut survived = CheckedWrites::default();
     for cycle in 0..cycles {
         let channel = session::connect(&target).await?;
         known.ending.store(false, Ordering::SeqCst);
@@ -112,14 +118,14 @@ pub async fn run(kind: Kind, ending: Ending, args: &[&str], seed: u64, cycles: u
         tokio::time::sleep(Duration::from_millis(rng.random_range(50..600))).await;
         known.ending.store(true, Ordering::SeqCst);
         match ending {
-            Ending::Kill => target.kill(),
-            Ending::PowerCut => target.cut_power(|| known.is_over.store(true, Ordering::SeqCst)).await?,
+            Termination::Kill => target.kill(),
+            Termination::PowerCut => target.cut_power(|| known.is_over.store(true, Ordering::SeqCst)).await?,
         }
         while let Some(ended) = tasks.join_next().await {
             ended?.with_context(|| format!("cycle {cycle} of seed {seed}, before the end"))?;
         }
         target.restart().await.with_context(|| format!("cycle {cycle} of seed {seed}"))?;
-        if ending == Ending::PowerCut {
+        if ending == Termination::PowerCut {
             target.was_cut()?;
         }
         let channel = session::connect(&target).await?;
@@ -135,7 +141,7 @@ pub async fn run(kind: Kind, ending: Ending, args: &[&str], seed: u64, cycles: u
 
 /// Deletes all keys and compacts their history. The compaction may still be in progress when this returns. Returns the
 /// number of acknowledged writes that were deleted.
-async fn clear(channel: Channel, known: &Known) -> anyhow::Result<usize> {
+async fn clear(channel: Channel, known: &SharedProgress) -> anyhow::Result<usize> {
     let mut client = KvClient::new(channel);
     let both = always([del_range("a/", "a0").op(), del_range("b/", "b0").op()]);
     let revision = client.txn(both).await?.into_inner().header.context("a txn answers with a header")?.revision;
@@ -159,7 +165,13 @@ fn pair(key: &Bytes) -> [Bytes; 2] {
 }
 
 /// Writes pairs of keys until the target has ended.
-async fn write(channel: Channel, known: Arc<Known>, cycle: usize, writer: usize, seed: u64) -> anyhow::Result<()> {
+async fn write(
+    channel: Channel,
+    known: Arc<SharedProgress>,
+    cycle: usize,
+    writer: usize,
+    seed: u64,
+) -> anyhow::Result<()> {
     let mut client = KvClient::new(channel);
     let mut rng = StdRng::seed_from_u64(seed);
     for number in 0.. {
@@ -188,7 +200,7 @@ async fn write(channel: Channel, known: Arc<Known>, cycle: usize, writer: usize,
 }
 
 /// Reads until the target has ended. Data that was read once must not disappear later.
-async fn read(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
+async fn read(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()> {
     let mut client = KvClient::new(channel);
     loop {
         match client.range(bounded(get("nothing"))).await {
@@ -205,7 +217,7 @@ async fn read(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
 
 /// Compacts at the latest revision, again and again, until the target has ended. Each key has only one revision, so no
 /// key is lost.
-async fn compact(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
+async fn compact(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()> {
     let mut client = KvClient::new(channel);
     loop {
         let revision = known.revision.load(Ordering::SeqCst);
@@ -225,7 +237,7 @@ async fn compact(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
 }
 
 /// Defragments again and again until the target has ended.
-async fn defragment(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
+async fn defragment(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()> {
     let mut client = MaintenanceClient::new(channel);
     loop {
         match client.defragment(bounded(DefragmentRequest {})).await {
@@ -236,7 +248,7 @@ async fn defragment(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
     }
 }
 
-async fn check(channel: Channel, known: &Known, survived: &mut Survived) -> anyhow::Result<()> {
+async fn check(channel: Channel, known: &SharedProgress, survived: &mut CheckedWrites) -> anyhow::Result<()> {
     let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
     let both = always([range("a/", "a0").op(), range("b/", "b0").op()]);
     let response = client.txn(both).await?.into_inner();

@@ -66,7 +66,7 @@ const RECORDED: usize = 6;
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Struck {
+pub struct FailpointRun {
     /// Number of times that a member ended at a failpoint.
     pub struck: usize,
     /// Failpoints that no member reached.
@@ -94,7 +94,7 @@ pub fn names() -> anyhow::Result<Vec<String>> {
 }
 
 /// Ends a member at each of these failpoints, `repetitions` times.
-pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Result<Struck> {
+pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Result<FailpointRun> {
     let mut cluster = Cluster::start(&[Kind::Server; 3], &ARGS).await?;
     let (mut struck, mut missed, mut report) = (0, Vec::new(), Report::default());
     let names: Vec<&String> = names.iter().filter(|name| !OF_A_NEW_MEMBER.contains(&name.as_str())).collect();
@@ -123,7 +123,7 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
         report.events += part.events;
     }
     agree(&cluster).await?;
-    Ok(Struck { struck, missed, report })
+    Ok(FailpointRun { struck, missed, report })
 }
 
 /// Ends a member without files at each failpoint that only such a member reaches.

@@ -28,7 +28,7 @@ use tonic::{Status, transport::Channel};
 
 use crate::{
     cluster::{Cluster, LIMIT},
-    faraway::{Sky, Weather},
+    faulty_proxy::{NetworkFaults, SharedFaults},
     network::Network,
     peers::Release,
     target::Kind,
@@ -287,16 +287,16 @@ pub async fn cuts(cycles: usize, seed: u64) -> anyhow::Result<Report> {
 
 /// N3: what members send each other is slow, is lost, waits for a narrow way, or is cut off again and again.
 pub async fn weathers(cycles: usize, seed: u64) -> anyhow::Result<Report> {
-    let sky = Sky::new(Weather::default(), seed);
+    let sky = SharedFaults::new(NetworkFaults::default(), seed);
     let cluster = Cluster::start_under(&sky, &[Kind::Server; 3], &BUSY).await?;
     let recording = record(&cluster, seed).await?;
     let ms = Duration::from_millis;
     let bad = [
-        Weather { delay: ms(25), jitter: ms(100), ..Weather::default() },
-        Weather { loss: 0.5, ..Weather::default() },
+        NetworkFaults { delay: ms(25), jitter: ms(100), ..NetworkFaults::default() },
+        NetworkFaults { loss: 0.5, ..NetworkFaults::default() },
         // A megabit.
-        Weather { bytes_per_second: Some(125_000), ..Weather::default() },
-        Weather { delay: ms(25), jitter: ms(50), loss: 0.2, bytes_per_second: Some(125_000) },
+        NetworkFaults { bytes_per_second: Some(125_000), ..NetworkFaults::default() },
+        NetworkFaults { delay: ms(25), jitter: ms(50), loss: 0.2, bytes_per_second: Some(125_000) },
     ];
     for _ in 0..cycles {
         for weather in bad {
@@ -306,7 +306,7 @@ pub async fn weathers(cycles: usize, seed: u64) -> anyhow::Result<Report> {
                 sky.storm();
                 sleep(ms(50)).await;
             }
-            sky.set(Weather::default());
+            sky.set(NetworkFaults::default());
             cluster.leader().await.with_context(|| format!("after {weather:?}"))?;
             sleep(WELL).await;
         }
@@ -316,7 +316,7 @@ pub async fn weathers(cycles: usize, seed: u64) -> anyhow::Result<Report> {
 
 /// Times of a leader that takes over many leases.
 #[derive(Debug)]
-pub struct TakenOver {
+pub struct TakeoverTimes {
     /// From the end of the old leader until a write was acknowledged.
     pub written: Duration,
     /// The same until a lease was renewed.
@@ -324,7 +324,7 @@ pub struct TakenOver {
 }
 
 /// L4: the leader of a cluster with so many leases is killed. The next one knows all of them, and ends none early.
-pub async fn many_leases(count: i64) -> anyhow::Result<TakenOver> {
+pub async fn many_leases(count: i64) -> anyhow::Result<TakeoverTimes> {
     const GRANTERS: i64 = 64;
     let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await?;
     let ttl = 600;
@@ -376,7 +376,7 @@ pub async fn many_leases(count: i64) -> anyhow::Result<TakenOver> {
         let least = ttl - began.elapsed().as_secs() as i64 - 1;
         ensure!(left >= least, "lease {id} has {left} s left and was promised {least}");
     }
-    Ok(TakenOver { written, renewed })
+    Ok(TakeoverTimes { written, renewed })
 }
 
 /// How long a lease lives after it was renewed.
@@ -384,7 +384,7 @@ const TTL: Duration = Duration::from_secs(10);
 
 /// How leases fared.
 #[derive(Debug)]
-pub struct Kept {
+pub struct LeaseSurvival {
     /// Answered renewals, of all leases.
     pub renewals: u64,
     /// Leases that nobody could renew in time.
@@ -395,7 +395,7 @@ pub struct Kept {
 
 /// L1: leases that are renewed by way of each member live on while leaders are killed and stopped, and end when nobody
 /// renews them any more.
-pub async fn leases(cycles: usize, seed: u64) -> anyhow::Result<Kept> {
+pub async fn leases(cycles: usize, seed: u64) -> anyhow::Result<LeaseSurvival> {
     let mut cluster = three().await?;
     let mut rng = StdRng::seed_from_u64(seed);
     let over = Arc::new(AtomicBool::new(false));
@@ -441,7 +441,7 @@ pub async fn leases(cycles: usize, seed: u64) -> anyhow::Result<Kept> {
         let left = cluster.members[0].get(&format!("kept/{id}"), false).await?.count;
         ensure!(left == 0, "the key of lease {id} is still there");
     }
-    Ok(Kept { renewals, lapsed, gone_after })
+    Ok(LeaseSurvival { renewals, lapsed, gone_after })
 }
 
 /// Renews a lease until it is over; how often that was answered, and when what was answered last had been asked.

@@ -39,7 +39,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// The state that writers, readers and watchers share.
 #[derive(Debug, Default)]
-struct Known {
+struct SharedProgress {
     /// The acknowledged writes by revision, with key and number.
     acknowledged: Mutex<BTreeMap<i64, (String, u64)>>,
     /// The last acknowledged revision.
@@ -52,7 +52,7 @@ struct Known {
 
 /// Numbers of checked writes and reads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Checked {
+pub struct CheckedCounts {
     /// Acknowledged writes that every watcher received.
     pub writes: usize,
     /// Linearizable reads.
@@ -60,9 +60,9 @@ pub struct Checked {
 }
 
 /// Kills the member this many times, while clients write, read and watch.
-pub async fn run(kind: Kind, cycles: usize) -> anyhow::Result<Checked> {
+pub async fn run(kind: Kind, cycles: usize) -> anyhow::Result<CheckedCounts> {
     let mut target = Target::start(kind, &[]).await?;
-    let known = Arc::new(Known::default());
+    let known = Arc::new(SharedProgress::default());
     let channel = session::connect(&target).await?;
     let writer = tokio::spawn(write(channel.clone(), Arc::clone(&known)));
     let readers: Vec<_> = (0..READERS).map(|_| tokio::spawn(read(channel.clone(), Arc::clone(&known)))).collect();
@@ -93,14 +93,14 @@ pub async fn run(kind: Kind, cycles: usize) -> anyhow::Result<Checked> {
         let all = |events: &BTreeMap<i64, (String, u64)>| events.range(..=last).map(|(at, _)| *at).collect::<Vec<_>>();
         ensure!(all(events) == all(&seen[0]), "two watchers saw different revisions");
     }
-    Ok(Checked { writes: acknowledged.len(), reads: known.reads.load(Ordering::SeqCst) })
+    Ok(CheckedCounts { writes: acknowledged.len(), reads: known.reads.load(Ordering::SeqCst) })
 }
 
 fn key(number: u64) -> String {
     format!("flaps/{}", number % KEYS as u64)
 }
 
-async fn write(channel: Channel, known: Arc<Known>) {
+async fn write(channel: Channel, known: Arc<SharedProgress>) {
     let mut client = KvClient::new(channel);
     for number in 1.. {
         let last = known.done.load(Ordering::SeqCst);
@@ -120,7 +120,7 @@ async fn write(channel: Channel, known: Arc<Known>) {
     }
 }
 
-async fn read(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
+async fn read(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()> {
     let mut client = KvClient::new(channel);
     let mut number = 0;
     while !known.done.load(Ordering::SeqCst) {
@@ -147,7 +147,7 @@ async fn read(channel: Channel, known: Arc<Known>) -> anyhow::Result<()> {
 }
 
 /// Watches all keys until every acknowledged write has arrived. Returns the received writes.
-async fn watch(channel: Channel, known: Arc<Known>) -> anyhow::Result<BTreeMap<i64, (String, u64)>> {
+async fn watch(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<BTreeMap<i64, (String, u64)>> {
     let mut client = WatchClient::new(channel);
     let mut seen = BTreeMap::new();
     let mut next = 1;

@@ -47,7 +47,7 @@ pub struct Attempt {
     /// True if the attack works on etcd 3.4.23.
     pub works_on_3_4: bool,
     /// Tries the attack. Returns true if it worked.
-    pub run: for<'a> fn(&'a mut Scene) -> BoxFuture<'a, anyhow::Result<bool>>,
+    pub run: for<'a> fn(&'a mut Fixture) -> BoxFuture<'a, anyhow::Result<bool>>,
 }
 
 /// All attacks, in the order in which they are tried. The last ones enable auth and leave it enabled. The very last one
@@ -176,7 +176,7 @@ pub const ATTEMPTS: &[Attempt] = &[
 ];
 
 /// A target, and the data of its clients.
-pub struct Scene {
+pub struct Fixture {
     target: Target,
     channel: Channel,
     /// The token of root, after auth was enabled.
@@ -186,9 +186,9 @@ pub struct Scene {
 /// The only allowed origin.
 const ORIGIN: &str = "https://console.example:443";
 
-impl Scene {
+impl Fixture {
     /// Starts a target with all protections against web pages, and with debug logs.
-    async fn set(kind: Kind) -> anyhow::Result<Scene> {
+    async fn set(kind: Kind) -> anyhow::Result<Fixture> {
         let mut args = vec!["--cors", ORIGIN, "--host-whitelist", "127.0.0.1", "--bcrypt-cost", "4"];
         match kind.release() {
             // etcd 3.4 uses this logger by default.
@@ -197,7 +197,7 @@ impl Scene {
         }
         let target = Target::start(kind, &args).await?;
         let channel = session::connect(&target).await?;
-        Ok(Scene { target, channel, root: None })
+        Ok(Fixture { target, channel, root: None })
     }
 
     fn kv(&self) -> KvClient<Channel> {
@@ -446,7 +446,7 @@ fn refused_with<A>(answer: Result<A, Status>, refusal: &str) -> anyhow::Result<b
 /// attacks that worked.
 pub async fn tried(kind: Kind) -> anyhow::Result<Vec<String>> {
     let mut worked = Vec::new();
-    let mut scene = Scene::set(kind).await?;
+    let mut scene = Fixture::set(kind).await?;
     for attempt in ATTEMPTS {
         let Attempt { row, about, .. } = attempt;
         let has_worked = (attempt.run)(&mut scene).await.with_context(|| format!("{row} ({about}) on {kind}"))?;

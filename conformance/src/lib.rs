@@ -14,7 +14,7 @@
 //!
 //! - [`crash`]: acknowledged writes survive a `kill -9`, or a [power](power) cut of the disk.
 //! - [`cluster`]: several members, of one kind or mixed.
-//! - [`faults`]: faults from outside, also in a [`network`] of its own, or with members that are [far away](faraway)
+//! - [`faults`]: faults from outside, also in a [`network`] of its own, or with members that are [far away](faulty_proxy)
 //!   from each other.
 //! - [`failpoints`]: members that end at a named place in the code.
 //! - [`corruption`]: members whose data differs from the others'.
@@ -59,8 +59,8 @@ pub mod content;
 pub mod corruption;
 pub mod crash;
 pub mod failpoints;
-pub mod faraway;
 pub mod faults;
+pub mod faulty_proxy;
 pub mod flaps;
 pub mod gateways;
 pub mod histories;

@@ -283,7 +283,7 @@ pub async fn deadly(kind: Kind) -> anyhow::Result<BTreeSet<String>> {
         _ => 0,
     });
     let mut deadly = BTreeSet::new();
-    let mut scene = Scene::set(kind).await?;
+    let mut scene = Fixture::set(kind).await?;
     let of_methods = requests.chunk_by(|a, b| a.path == b.path);
     for group in of_methods.flat_map(|of_method| of_method.chunks(AT_ONCE)) {
         let group: Vec<&Request> = group.iter().filter(|request| !deadly.contains(&request.fault())).collect();
@@ -291,11 +291,11 @@ pub async fn deadly(kind: Kind) -> anyhow::Result<BTreeSet<String>> {
             continue;
         }
         let (before, log) = (deadly.len(), scene.target.log());
-        scene = Scene::set(kind).await?;
+        scene = Fixture::set(kind).await?;
         for request in group {
             if !deadly.contains(&request.fault()) && !scene.survives(&[request]).await? {
                 deadly.insert(request.fault());
-                scene = Scene::set(kind).await?;
+                scene = Fixture::set(kind).await?;
             }
         }
         ensure!(deadly.len() > before, "{kind} ended, and nothing that was asked ends it alone:\n{log}");
@@ -304,16 +304,16 @@ pub async fn deadly(kind: Kind) -> anyhow::Result<BTreeSet<String>> {
 }
 
 /// A target and a connection to it.
-struct Scene {
+struct Fixture {
     target: Target,
     channel: Channel,
 }
 
-impl Scene {
-    async fn set(kind: Kind) -> anyhow::Result<Scene> {
+impl Fixture {
+    async fn set(kind: Kind) -> anyhow::Result<Fixture> {
         let target = Target::start(kind, &[]).await?;
         let channel = session::connect(&target).await?;
-        Ok(Scene { target, channel })
+        Ok(Fixture { target, channel })
     }
 
     /// Creates the user, role, lease and key that the requests use, if they do not exist.

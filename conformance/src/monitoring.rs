@@ -68,7 +68,7 @@ spec:
 
 /// All processes. They end when the value is dropped.
 #[derive(Debug)]
-pub struct Monitored {
+pub struct MonitoringStack {
     cluster: Cluster,
     _gateway: Process,
     _prometheus: Process,
@@ -77,10 +77,10 @@ pub struct Monitored {
     _dir: TempDir,
 }
 
-impl Monitored {
+impl MonitoringStack {
     /// Starts three members, a gateway with a policy, and a Prometheus. Prometheus scrapes them every second, and
     /// evaluates `rules`.
-    pub async fn start(rules: &[PathBuf]) -> anyhow::Result<Monitored> {
+    pub async fn start(rules: &[PathBuf]) -> anyhow::Result<MonitoringStack> {
         let cluster = Cluster::start(&[Kind::Server; 3], &[]).await?;
         let dir = TempDir::with_prefix("conformance-monitoring-")?;
         let [gateway_at, prometheus_at] = free_addresses()?;
@@ -101,7 +101,14 @@ impl Monitored {
         command.arg(format!("--web.listen-address={prometheus_at}"));
         let mut prometheus = Process::spawn(command, prometheus_at, dir.path().join("prometheus.log"))?;
         prometheus.answering("/-/ready").await?;
-        Ok(Monitored { cluster, _gateway: gateway, _prometheus: prometheus, gateway_at, prometheus_at, _dir: dir })
+        Ok(MonitoringStack {
+            cluster,
+            _gateway: gateway,
+            _prometheus: prometheus,
+            gateway_at,
+            prometheus_at,
+            _dir: dir,
+        })
     }
 
     /// Returns the metrics pages of the gateway and of a member.

@@ -33,7 +33,7 @@ const AT_ONCE: usize = 32;
 
 /// Numbers of compared ranges, watches and events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Compared {
+pub struct ComparisonCounts {
     /// Ranges.
     pub ranges: usize,
     /// Watches.
@@ -43,13 +43,13 @@ pub struct Compared {
 }
 
 /// Writes the history of a seed, with a fault in the middle. Then compares this many ranges and watches.
-pub async fn check(store: &mut Store, seed: u64, ranges: usize, watches: usize) -> anyhow::Result<Compared> {
+pub async fn check(store: &mut Store, seed: u64, ranges: usize, watches: usize) -> anyhow::Result<ComparisonCounts> {
     // Add the members' log. If a member ends by itself, it looks like a fault of the gateway.
     let compared = compare(store, seed, ranges, watches).await;
     compared.with_context(|| format!("seed {seed}; the members' log: {}", store.log()))
 }
 
-async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) -> anyhow::Result<Compared> {
+async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) -> anyhow::Result<ComparisonCounts> {
     let mut generator = Generator::new(seed);
     store.write(&mut generator, WRITES).await?;
     let fault = store.next_fault(seed).await?;
@@ -74,7 +74,7 @@ async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) ->
         same?;
     }
 
-    let mut found = Compared { ranges, watches, events: 0 };
+    let mut found = ComparisonCounts { ranges, watches, events: 0 };
     // No watch has a future start, because etcd sends no progress on a stream with such a watcher.
     let creates: Vec<WatchCreateRequest> = (0..watches).map(|_| generator.watch_from(compacted - 3, last)).collect();
     for creates in creates.chunks(PER_STREAM) {
@@ -111,14 +111,14 @@ fn settled(
 
 /// The events of one watch, and how it ended.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Told {
+struct WatchTranscript {
     events: Vec<Event>,
     /// The compact revision and the reason, if the watch was cancelled.
     ended: Option<(i64, String)>,
 }
 
 /// Creates watches on one stream. Returns what each received up to revision `last`.
-async fn watched(channel: &Channel, creates: &[WatchCreateRequest], last: i64) -> anyhow::Result<Vec<Told>> {
+async fn watched(channel: &Channel, creates: &[WatchCreateRequest], last: i64) -> anyhow::Result<Vec<WatchTranscript>> {
     let (requests, receiver) = tokio::sync::mpsc::channel(creates.len() + 64);
     for (id, create) in creates.iter().enumerate() {
         let watch_id = i64::try_from(id).expect("an id fits");
@@ -128,7 +128,7 @@ async fn watched(channel: &Channel, creates: &[WatchCreateRequest], last: i64) -
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut messages: Streaming<_> =
         WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX).watch(receiver).await?.into_inner();
-    let mut told: BTreeMap<i64, Told> = BTreeMap::new();
+    let mut told: BTreeMap<i64, WatchTranscript> = BTreeMap::new();
     let mut asked_at = 0;
     loop {
         let wait = tokio::time::timeout(std::time::Duration::from_millis(200), messages.message());

@@ -112,9 +112,9 @@ const SLOW_LINES: Quota = Quota::per_second(NonZeroU32::new(10).unwrap()).allow_
 
 /// The state that the layers of admission share. Cheap to clone.
 #[derive(Clone)]
-pub struct Admission(pub(crate) Arc<Shared>);
+pub struct Admission(pub(crate) Arc<AdmissionState>);
 
-pub(crate) struct Shared {
+pub(crate) struct AdmissionState {
     /// The active policy.
     pub(crate) active_policy: ArcSwap<ActivePolicy>,
     /// The usage of every flow. It is kept when the policy changes.
@@ -133,7 +133,7 @@ pub(crate) struct Shared {
     budgets: Budgets,
     byte_quotas: ByteQuotas,
     /// Quotas that the upstream enforces.
-    held: UpstreamQuotas,
+    upstream_quotas: UpstreamQuotas,
     /// The client for the gateway's own calls to the upstream.
     pub(crate) gateway_client: OnceLock<Arc<GatewayClient>>,
     /// Notified when another policy becomes active.
@@ -185,7 +185,7 @@ impl Admission {
     pub(crate) fn new(config: AdmissionConfig, metrics: Metrics) -> Admission {
         let memory = MemoryLimiter::new(config.memory_bytes);
         metrics.memory_limit.set(i64::try_from(memory.total()).unwrap_or(i64::MAX));
-        Admission(Arc::new(Shared {
+        Admission(Arc::new(AdmissionState {
             active_policy: ArcSwap::from_pointee(ActivePolicy::new(config.policy, &metrics, None)),
             accounts: Mutex::new(Accounts::new()),
             identities: Identities::new(),
@@ -197,7 +197,7 @@ impl Admission {
             memory,
             budgets: Budgets::default(),
             byte_quotas: ByteQuotas::default(),
-            held: UpstreamQuotas::default(),
+            upstream_quotas: UpstreamQuotas::default(),
             gateway_client: OnceLock::new(),
             policy_changed: Notify::new(),
             ended: Notify::new(),
@@ -238,7 +238,7 @@ impl Admission {
     }
 }
 
-impl Shared {
+impl AdmissionState {
     /// Updates the gauges.
     fn observe(&self) {
         let active_policy = self.active_policy.load();
@@ -406,7 +406,7 @@ impl Shared {
 }
 
 /// How long a request may wait for its admission: a quarter of its remaining time, and at most [`WAIT_MAX`].
-fn patience(now: Instant, deadline: Option<Instant>) -> Duration {
+fn wait_limit(now: Instant, deadline: Option<Instant>) -> Duration {
     let quarter = deadline.map(|deadline| deadline.saturating_duration_since(now) / 4);
     quarter.map_or(WAIT_MAX, |quarter| quarter.min(WAIT_MAX))
 }

@@ -64,7 +64,7 @@ impl Default for Setup {
 
 /// State that all clients and watchers share.
 #[derive(Debug)]
-struct Shared {
+struct Recorder {
     setup: Setup,
     began: Instant,
     is_over: AtomicBool,
@@ -78,7 +78,7 @@ struct Shared {
     watches: Mutex<Vec<Watch>>,
 }
 
-impl Shared {
+impl Recorder {
     fn now(&self) -> Time {
         u64::try_from(self.began.elapsed().as_nanos()).expect("nobody records for centuries")
     }
@@ -104,7 +104,7 @@ impl Shared {
 #[derive(Debug)]
 pub struct Recording {
     base: Base,
-    shared: Arc<Shared>,
+    shared: Arc<Recorder>,
     clients: JoinSet<()>,
     watchers: JoinSet<()>,
 }
@@ -120,7 +120,7 @@ impl Recording {
         let answer = client.range(RangeRequest { key, range_end, ..Default::default() }).await;
         let answer = answer.context("what there is cannot be read")?.into_inner();
         let revision = answer.header.context("an answer has a header")?.revision;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(Recorder {
             setup,
             began: Instant::now(),
             is_over: AtomicBool::new(false),

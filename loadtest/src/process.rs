@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, bail};
 pub use forebay_etcd_binaries::{etcd_binary, free_address};
 
-use crate::elsewhere;
+use crate::separate_cores;
 
 /// A running server. It is killed on drop.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Process {
         let output = File::create(&log)?;
         let mut command = Command::new(program);
         command.args(args).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let child = elsewhere::as_server(|| command.spawn())
+        let child = separate_cores::as_server(|| command.spawn())
             .flatten()
             .with_context(|| format!("cannot start {}", program.display()))?;
         let mut process = Process { child, address, log };

@@ -35,7 +35,7 @@ impl WatchCounts {
     }
 
     /// The number of watches that receive a write to these keys.
-    pub fn hear<'k>(&self, keys: impl Iterator<Item = &'k KeyRange>) -> u32 {
+    pub fn receivers<'k>(&self, keys: impl Iterator<Item = &'k KeyRange>) -> u32 {
         if self.folders.is_empty() && self.keys.is_empty() {
             return 0;
         }
@@ -87,11 +87,15 @@ mod tests {
             KeyRange::Range(Bytes::from_static(b"/registry/pods/default/a"), Bytes::from_static(b"/registry/pods/x")),
         ];
         ranges.iter().for_each(|range| watched.open(range));
-        assert_eq!(watched.hear([key("/registry/pods/default/web")].iter()), 5);
-        assert_eq!(watched.hear([key("/registry/pods/default/db")].iter()), 4);
-        assert_eq!(watched.hear([key("/registry/jobs/one"), key("/registry/nodes/n")].iter()), 3, "each for itself");
+        assert_eq!(watched.receivers([key("/registry/pods/default/web")].iter()), 5);
+        assert_eq!(watched.receivers([key("/registry/pods/default/db")].iter()), 4);
+        assert_eq!(
+            watched.receivers([key("/registry/jobs/one"), key("/registry/nodes/n")].iter()),
+            3,
+            "each for itself"
+        );
         ranges.iter().for_each(|range| watched.close(range));
-        assert_eq!(watched.hear([key("/registry/pods/default/web")].iter()), 0);
+        assert_eq!(watched.receivers([key("/registry/pods/default/web")].iter()), 0);
         assert!(watched.folders.is_empty() && watched.keys.is_empty());
     }
 
@@ -99,7 +103,7 @@ mod tests {
     fn a_part_of_a_folder_counts_for_all_of_it() {
         let mut watched = WatchCounts::default();
         watched.open(&prefix::range(b"/registry/pods/default/web-"));
-        assert_eq!(watched.hear([key("/registry/pods/default/db")].iter()), 1);
-        assert_eq!(watched.hear([key("/registry/pods/other/db")].iter()), 0);
+        assert_eq!(watched.receivers([key("/registry/pods/default/db")].iter()), 1);
+        assert_eq!(watched.receivers([key("/registry/pods/other/db")].iter()), 0);
     }
 }

@@ -15,7 +15,7 @@ pub(super) struct Row {
 }
 
 pub(super) struct Panel {
-    pub(super) look: Look,
+    pub(super) look: PanelKind,
     pub(super) title: &'static str,
     /// The content of the panel, and the meaning of unusual values.
     pub(super) description: &'static str,
@@ -49,7 +49,7 @@ impl Panel {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum PanelKind {
     /// One number.
     Stat,
     Lines,
@@ -67,15 +67,15 @@ const fn q(expr: &'static str, legend: &'static str) -> Query {
 }
 
 const fn stat(title: &'static str, unit: &'static str, queries: &'static [Query], description: &'static str) -> Panel {
-    Panel { look: Look::Stat, title, description, unit, queries, thresholds: Thresholds::None }
+    Panel { look: PanelKind::Stat, title, description, unit, queries, thresholds: Thresholds::None }
 }
 
 const fn lines(title: &'static str, unit: &'static str, queries: &'static [Query], description: &'static str) -> Panel {
-    Panel { look: Look::Lines, title, description, unit, queries, thresholds: Thresholds::None }
+    Panel { look: PanelKind::Lines, title, description, unit, queries, thresholds: Thresholds::None }
 }
 
 const fn stack(title: &'static str, unit: &'static str, queries: &'static [Query], description: &'static str) -> Panel {
-    Panel { look: Look::Stack, title, description, unit, queries, thresholds: Thresholds::None }
+    Panel { look: PanelKind::Stack, title, description, unit, queries, thresholds: Thresholds::None }
 }
 
 /// Every board, in the order in which an operator reads them.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::boards::{Board, Look, Panel, Query, Row, Thresholds};
+use super::boards::{Board, Panel, PanelKind, Query, Row, Thresholds};
 
 /// The width of a board, in Grafana's grid columns.
 const COLUMNS: u64 = 24;
@@ -75,7 +75,7 @@ fn place(row: &Row, panels: &mut Vec<Value>, top: &mut u64) {
         "gridPos": at(0, *top, COLUMNS, ROW_HEIGHT),
     }));
     *top += ROW_HEIGHT;
-    let height = if row.panels.iter().all(|panel| panel.look == Look::Stat) { STAT_HEIGHT } else { GRAPH_HEIGHT };
+    let height = if row.panels.iter().all(|panel| panel.look == PanelKind::Stat) { STAT_HEIGHT } else { GRAPH_HEIGHT };
     let across = match row.panels.len() as u64 {
         count if height == STAT_HEIGHT => count,
         2 | 4 => 2,
@@ -103,10 +103,12 @@ fn panel_json(panel: &Panel, id: usize, place: &Value) -> Value {
     });
     let mut defaults = json!({"unit": panel.unit, "min": 0});
     let (kind, options) = match panel.look {
-        Look::Stat => ("stat", json!({"reduceOptions": {"calcs": ["lastNotNull"], "fields": ""}, "graphMode": "area"})),
-        Look::Lines | Look::Stack => {
-            let mode = if panel.look == Look::Stack { "normal" } else { "none" };
-            let fill = if panel.look == Look::Stack { 30 } else { 8 };
+        PanelKind::Stat => {
+            ("stat", json!({"reduceOptions": {"calcs": ["lastNotNull"], "fields": ""}, "graphMode": "area"}))
+        }
+        PanelKind::Lines | PanelKind::Stack => {
+            let mode = if panel.look == PanelKind::Stack { "normal" } else { "none" };
+            let fill = if panel.look == PanelKind::Stack { 30 } else { 8 };
             defaults["custom"] = json!({"stacking": {"mode": mode}, "fillOpacity": fill, "showPoints": "never"});
             let legend = json!({"displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull", "max"]});
             ("timeseries", json!({"legend": legend, "tooltip": {"mode": "multi", "sort": "desc"}}))
@@ -114,7 +116,7 @@ fn panel_json(panel: &Panel, id: usize, place: &Value) -> Value {
     };
     let steps = steps(panel.thresholds);
     if panel.thresholds != Thresholds::None {
-        if panel.look == Look::Stat {
+        if panel.look == PanelKind::Stat {
             defaults["color"] = json!({"mode": "thresholds"});
         } else {
             defaults["custom"]["thresholdsStyle"] = json!({"mode": "dashed"});

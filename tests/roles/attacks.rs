@@ -15,8 +15,8 @@ use bytes::Bytes;
 use forebay_loadtest::{
     abuse::{self, Abuse, Plan},
     client::{Connection, Target},
-    elsewhere::Elsewhere,
     process::{Process, etcd_flags, free_address, own_certificate},
+    separate_cores::SeparateRuntime,
 };
 use forebay_proto::{
     Error,
@@ -208,7 +208,8 @@ async fn h10_who_guesses_passwords_is_held_back_and_a_client_beside_him_is_serve
         let mut normal = KvClient::new(normal.connect(1).await.unwrap().remove(0));
         let alone = p99_of_puts(&mut normal).await;
         let there = Target { source: Some(Ipv4Addr::new(127, 0, 0, 7)), ..Target::at(front.address) };
-        let (elsewhere, guesses, began) = (Elsewhere::new().unwrap(), Arc::new(Guesses::default()), Instant::now());
+        let (elsewhere, guesses, began) =
+            (SeparateRuntime::new().unwrap(), Arc::new(Guesses::default()), Instant::now());
         elsewhere.handle().spawn(guess(there, CALLERS, Arc::clone(&guesses)));
         let beside = p99_of_puts(&mut normal).await;
         drop(elsewhere);

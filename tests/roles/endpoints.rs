@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     faulty::{Fault, Faulty},
-    pki::{Authority, Wanted},
+    pki::{Authority, CertificateSpec},
     role::{Role, request},
 };
 
@@ -49,7 +49,7 @@ const READ: (&str, &str) = ("/v3/kv/range", r#"{"key":"aw=="}"#);
 
 async fn is_read(gateway: &Role) -> bool {
     let answer = timeout(Duration::from_secs(8), gateway.ask_in_clear(READ.0, READ.1)).await;
-    let answer = answer.unwrap_or_else(|_| panic!("neither answered nor refused\n{}", gateway.said()));
+    let answer = answer.unwrap_or_else(|_| panic!("neither answered nor refused\n{}", gateway.log_text()));
     assert!(answer.starts_with("HTTP/1.1 200 ") || answer.starts_with("HTTP/1.1 503 "), "{answer}");
     answer.starts_with("HTTP/1.1 200 ")
 }
@@ -61,7 +61,7 @@ async fn unlike(gateway: &Role, reason: &str) -> Option<String> {
 }
 
 /// Tests one gateway from start to end.
-async fn stands(fault: Fault, serves: bool, reason: &str, beside: bool, mirror: &str, member: u16, tls: Acceptor) {
+async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirror: &str, member: u16, tls: Acceptor) {
     let case = format!("{fault:?}, {}, mirror {mirror}", if beside { "beside a good one" } else { "alone" });
     let dir = tempfile::tempdir().unwrap();
     let faulty = Faulty::start(fault, member, tls).await;
@@ -72,26 +72,26 @@ async fn stands(fault: Fault, serves: bool, reason: &str, beside: bool, mirror: 
     let serves = serves || beside;
     let began = Instant::now();
     while is_read(&gateway).await != serves {
-        assert!(serves && began.elapsed() < RECOVERY, "{case}\n{}", gateway.said());
+        assert!(serves && began.elapsed() < RECOVERY, "{case}\n{}", gateway.log_text());
     }
     let before = gateway.cpu_time();
     sleep(IDLE).await;
     let used = (gateway.cpu_time() - before).as_secs_f64() / IDLE.as_secs_f64();
-    assert!(used < IDLE_MAX, "{case}: it uses {used} of a core\n{}", gateway.said());
+    assert!(used < IDLE_MAX, "{case}: it uses {used} of a core\n{}", gateway.log_text());
     // On a busy machine, an attempt may time out, and the reason is different for a moment.
     while let Some(health) = unlike(&gateway, reason).await.filter(|_| !serves) {
         assert!(began.elapsed() < IDLE + 2 * RECOVERY, "{case}: {health}");
         sleep(Duration::from_millis(100)).await;
     }
-    let said = gateway.said();
-    assert!(said.matches(reason).count() <= 3 || reason.is_empty(), "{case}: the log repeats itself\n{said}");
-    assert!(said.contains(reason), "{case}\n{said}");
+    let log_text = gateway.log_text();
+    assert!(log_text.matches(reason).count() <= 3 || reason.is_empty(), "{case}: the log repeats itself\n{log_text}");
+    assert!(log_text.contains(reason), "{case}\n{log_text}");
     assert!(!faulty.has_exceeded.load(Ordering::Relaxed), "{case}: more streams than are allowed");
 
     faulty.turn(None);
     let healed = Instant::now();
     while !is_read(&gateway).await {
-        assert!(healed.elapsed() < RECOVERY, "{case}: it does not recover\n{}", gateway.said());
+        assert!(healed.elapsed() < RECOVERY, "{case}: it does not recover\n{}", gateway.log_text());
     }
 
     // A call must be in progress when the gateway is told to stop.
@@ -109,7 +109,7 @@ async fn a_gateway_stands_in_front_of_endpoints_that_fail_in_any_way() {
     let dir = tempfile::tempdir().unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let authority = Authority::new(dir.path(), "authority");
-    let tls = Acceptor::new(ServerOptions::new(authority.sign("endpoint", &Wanted::good("")))).unwrap();
+    let tls = Acceptor::new(ServerOptions::new(authority.sign("endpoint", &CertificateSpec::good("")))).unwrap();
     let at_a_time = Arc::new(Semaphore::new(16));
     let mut cases = JoinSet::new();
     for (fault, serves, reason) in FAULTS {
@@ -117,7 +117,7 @@ async fn a_gateway_stands_in_front_of_endpoints_that_fail_in_any_way() {
             let (port, tls, at_a_time) = (member.port, tls.clone(), Arc::clone(&at_a_time));
             cases.spawn(async move {
                 let _turn = at_a_time.acquire_owned().await;
-                stands(fault, serves, reason, beside, mirror, port, tls).await;
+                check_case(fault, serves, reason, beside, mirror, port, tls).await;
             });
         }
     }

@@ -152,7 +152,7 @@ async fn g11_who_opens_more_connections_gets_no_more_than_others() {
     let (many, few) = tokio::join!(read_until(many, end), read_until(few, end));
     let (less, more) = (many.min(few) as f64, many.max(few) as f64);
     assert!(less >= 0.9 * more, "{many} by twelve connections, {few} by two");
-    let log = setup.gateway.said();
+    let log = setup.gateway.log_text();
     let refused: Vec<_> = log.lines().filter(|line| line.contains("refused a request")).collect();
     let tells_of = |client: &str| refused.iter().any(|line| line.contains(client) && line.contains("\"reads\""));
     assert!(refused.len() == 2 && tells_of("ip=127.0.2.1") && tells_of("ip=127.0.2.2"), "{refused:?}");

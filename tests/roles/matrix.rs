@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use crate::{
-    pki::{Authority, Wanted},
+    pki::{Authority, CertificateSpec},
     role::{Role, free_port, request},
 };
 
@@ -24,21 +24,21 @@ const GOOD: u64 = 7;
 
 /// Returns the client certificates, each with true if it must be accepted.
 fn shown(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Option<KeyPair>, bool)> {
-    let good = Wanted { serial: GOOD, ..Wanted::good("member") };
+    let good = CertificateSpec { serial: GOOD, ..CertificateSpec::good("member") };
     let client = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let server = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let signed = |name: &str, wanted: Wanted| Some(ours.sign(name, &wanted));
+    let signed = |name: &str, wanted: CertificateSpec| Some(ours.sign(name, &wanted));
     vec![
         ("no certificate", None, false),
         ("a good one", signed("good", good.clone()), true),
-        ("one for clients alone", signed("client", Wanted { usages: client, ..good.clone() }), true),
+        ("one for clients alone", signed("client", CertificateSpec { usages: client, ..good.clone() }), true),
         ("one of another authority", Some(theirs.sign("other", &good)), false),
-        ("an expired one", signed("late", Wanted { expired: true, ..good.clone() }), false),
-        ("a revoked one", signed("revoked", Wanted { serial: REVOKED, ..good.clone() }), false),
-        ("one for servers alone", signed("server-only", Wanted { usages: server, ..good.clone() }), false),
+        ("an expired one", signed("late", CertificateSpec { expired: true, ..good.clone() }), false),
+        ("a revoked one", signed("revoked", CertificateSpec { serial: REVOKED, ..good.clone() }), false),
+        ("one for servers alone", signed("server-only", CertificateSpec { usages: server, ..good.clone() }), false),
         (
             "one of another name",
-            signed("stranger", Wanted { common_name: "x", names: vec!["x.example"], ..good }),
+            signed("stranger", CertificateSpec { common_name: "x", names: vec!["x.example"], ..good }),
             false,
         ),
     ]
@@ -51,9 +51,9 @@ struct Ports {
 }
 
 fn start(dir: &Path, ours: &Authority) -> Ports {
-    let identity = ours.sign("identity", &Wanted::good("member"));
+    let identity = ours.sign("identity", &CertificateSpec::good("member"));
     // The gateway's certificate has no common name, because with auth the common name is a user name.
-    let nameless = ours.sign("nameless", &Wanted { common_name: "", ..Wanted::good("") });
+    let nameless = ours.sign("nameless", &CertificateSpec { common_name: "", ..CertificateSpec::good("") });
     let side = |prefix: &str, crl: &str| {
         vec![
             format!("--{prefix}cert-file={}", identity.certificate.display()),

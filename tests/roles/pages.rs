@@ -79,7 +79,7 @@ async fn no_secret_is_on_any_page_or_in_any_log() {
     }
     let secrets = [&[PASSWORD, NEW_PASSWORD, TOKEN, COOKIE, UPSTREAM_PASSWORD][..], &VALUES].concat();
     for role in &roles {
-        let mut shown = vec![("the log", role.said())];
+        let mut shown = vec![("the log", role.log_text())];
         assert!(shown[0].1.contains("\"level\":\"debug\"") || shown[0].1.len() > 1000, "the log tells everything");
         for page in PAGES {
             shown.push((page, role.ask_in_clear(page, "").await));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    pki::{Authority, Wanted},
+    pki::{Authority, CertificateSpec},
     role::{Role, free_port},
 };
 
@@ -19,7 +19,7 @@ async fn eventually(what: &str, role: &Role, path: &str, body: &str, wanted: imp
         if wanted(&answer) {
             return;
         }
-        assert!(Instant::now() < deadline, "{what}: {answer}\n{}", role.said());
+        assert!(Instant::now() < deadline, "{what}: {answer}\n{}", role.log_text());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -50,10 +50,10 @@ async fn members_are_a_cluster_with_those_alone_whom_their_authority_signed() {
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     let cluster: Vec<(String, u16)> = (1..=3).map(|n| (format!("m{n}"), free_port())).collect();
     for (name, _) in &cluster[..2] {
-        ours.sign(name, &Wanted::good(""));
+        ours.sign(name, &CertificateSpec::good(""));
     }
     // The third member has a certificate from another CA.
-    let wrong = theirs.sign("m3", &Wanted::good(""));
+    let wrong = theirs.sign("m3", &CertificateSpec::good(""));
     let place = |file: &str| dir.path().join("ours").join(file);
     fs::copy(&wrong.key, place("m3.key")).unwrap();
     fs::copy(&wrong.certificate, place("m3.pem")).unwrap();
@@ -64,12 +64,13 @@ async fn members_are_a_cluster_with_those_alone_whom_their_authority_signed() {
     let put = r#"{"key":"Zm9v","value":"YmFy"}"#;
     eventually("a write of two", &members[0], "/v3/kv/put", put, |a| a.starts_with("HTTP/1.1 200")).await;
     eventually("a read of the other", &members[1], "/v3/kv/range", READ, |a| a.contains("YmFy")).await;
-    assert!(!members[2].said().contains("ready to serve"), "a stranger takes no part");
-    let refused = |role: &Role| role.said().contains("rejected connection") && role.said().contains("UnknownIssuer");
-    assert!(members[..2].iter().any(refused), "{}", members[0].said());
+    assert!(!members[2].log_text().contains("ready to serve"), "a stranger takes no part");
+    let refused =
+        |role: &Role| role.log_text().contains("rejected connection") && role.log_text().contains("UnknownIssuer");
+    assert!(members[..2].iter().any(refused), "{}", members[0].log_text());
 
     // With a valid certificate in the same files it can join, without a restart.
-    ours.sign("m3", &Wanted::good(""));
+    ours.sign("m3", &CertificateSpec::good(""));
     members[2].ready();
     eventually("a read of the third", &members[2], "/v3/kv/range", READ, |a| a.contains("YmFy")).await;
 }

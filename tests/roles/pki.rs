@@ -19,7 +19,7 @@ pub struct Authority {
 
 /// The content of a certificate.
 #[derive(Clone)]
-pub struct Wanted {
+pub struct CertificateSpec {
     pub common_name: &'static str,
     pub names: Vec<&'static str>,
     pub usages: Vec<ExtendedKeyUsagePurpose>,
@@ -27,10 +27,10 @@ pub struct Wanted {
     pub serial: u64,
 }
 
-impl Wanted {
+impl CertificateSpec {
     /// A certificate that is valid for clients and servers on this machine.
-    pub fn good(common_name: &'static str) -> Wanted {
-        Wanted {
+    pub fn good(common_name: &'static str) -> CertificateSpec {
+        CertificateSpec {
             common_name,
             names: vec!["localhost", "127.0.0.1"],
             usages: vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
@@ -61,7 +61,7 @@ impl Authority {
         self.dir.join("crl.pem")
     }
 
-    pub fn sign(&self, file: &str, wanted: &Wanted) -> KeyPair {
+    pub fn sign(&self, file: &str, wanted: &CertificateSpec) -> KeyPair {
         let names: Vec<String> = wanted.names.iter().map(|&name| name.to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params.distinguished_name.remove(DnType::CommonName);

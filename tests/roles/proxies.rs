@@ -34,11 +34,11 @@ impl Proxy {
             .stderr(fs::File::create(&log).unwrap())
             .spawn()
             .expect("the binary runs");
-        let said = || fs::read_to_string(&log).unwrap_or_default();
+        let log_text = || fs::read_to_string(&log).unwrap_or_default();
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !said().contains(awaited) {
+        while !log_text().contains(awaited) {
             let ended = child.try_wait().unwrap();
-            assert!(ended.is_none() && Instant::now() < deadline, "{ended:?}\n{}", said());
+            assert!(ended.is_none() && Instant::now() < deadline, "{ended:?}\n{}", log_text());
             std::thread::sleep(Duration::from_millis(20));
         }
         Proxy { child, port }

@@ -38,13 +38,13 @@ const TTL: u64 = 20;
 const LATER: char = '?';
 
 /// A port and a protocol.
-struct Way {
+struct Access {
     name: &'static str,
     port: u16,
     grpc: Option<Client<HttpConnector, Body>>,
 }
 
-impl Way {
+impl Access {
     /// Returns what the first response says about the caller's permissions.
     async fn verdict(&self, row: &Row, token: Option<&str>, expected: char) -> Option<char> {
         let patience = row.patience(expected);
@@ -152,7 +152,7 @@ async fn start(dir: &Path) -> [Role; 2] {
     gateway.ready();
     let deadline = Instant::now() + LIMIT;
     while !gateway.ask_in_clear("/metrics", "").await.contains("\nforebay_mirror_serving 1") {
-        assert!(Instant::now() < deadline, "the mirror does not serve:\n{}", gateway.said());
+        assert!(Instant::now() < deadline, "the mirror does not serve:\n{}", gateway.log_text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     [server, gateway]
@@ -186,13 +186,13 @@ async fn each_method_lets_in_whom_it_should_whichever_way_they_come() {
 
     let client = || Some(Client::builder(TokioExecutor::new()).http2_only(true).build_http());
     let ways = [
-        Way { name: "gRPC", port: server.port, grpc: client() },
-        Way { name: "JSON", port: server.port, grpc: None },
-        Way { name: "gRPC through the gateway", port: gateway.port, grpc: client() },
-        Way { name: "JSON through the gateway", port: gateway.port, grpc: None },
+        Access { name: "gRPC", port: server.port, grpc: client() },
+        Access { name: "JSON", port: server.port, grpc: None },
+        Access { name: "gRPC through the gateway", port: gateway.port, grpc: client() },
+        Access { name: "JSON through the gateway", port: gateway.port, grpc: None },
     ];
     let (mut asked, mut wrong) = (0, Vec::new());
-    let mut ask = async |way: &Way, row: &Row, place: usize| {
+    let mut ask = async |way: &Access, row: &Row, place: usize| {
         let Some(expected) = row.expected(place) else { return };
         let deadline = Instant::now() + LIMIT;
         let found = loop {
@@ -223,7 +223,7 @@ async fn each_method_lets_in_whom_it_should_whichever_way_they_come() {
     }
     println!("{asked} calls were judged");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let log = server.said();
+    let log = server.log_text();
     for line in [
         r#""method":"/etcdserverpb.Auth/UserDelete","user":"root","shown":"token""#,
         r#""method":"/etcdserverpb.Maintenance/Snapshot","user":"eve","shown":"token""#,

@@ -58,19 +58,19 @@ impl Role {
     /// Waits until the role serves clients.
     pub fn ready(&mut self) {
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !self.said().contains("ready to serve client requests") {
+        while !self.log_text().contains("ready to serve client requests") {
             let ended = self.child.try_wait().unwrap();
-            if ended.is_some() && self.tries < TRIES && self.said().contains("is in use") {
+            if ended.is_some() && self.tries < TRIES && self.log_text().contains("is in use") {
                 (self.child, self.port) = run(&self.log, &self.told);
                 self.tries += 1;
                 continue;
             }
-            assert!(ended.is_none() && Instant::now() < deadline, "{ended:?}\n{}", self.said());
+            assert!(ended.is_none() && Instant::now() < deadline, "{ended:?}\n{}", self.log_text());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    pub fn said(&self) -> String {
+    pub fn log_text(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
@@ -94,7 +94,7 @@ impl Role {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         while self.stat()[0] != "Z" {
-            assert!(began.elapsed() < Duration::from_secs(60), "it does not end\n{}", self.said());
+            assert!(began.elapsed() < Duration::from_secs(60), "it does not end\n{}", self.log_text());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         began.elapsed()
@@ -103,7 +103,8 @@ impl Role {
     /// Sends a request with TLS and returns the whole response.
     pub async fn ask(&self, tls: &Connector, path: &str, body: &str) -> String {
         let stream = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
-        let stream = tls.connect(stream, "127.0.0.1").await.unwrap_or_else(|error| panic!("{error}\n{}", self.said()));
+        let stream =
+            tls.connect(stream, "127.0.0.1").await.unwrap_or_else(|error| panic!("{error}\n{}", self.log_text()));
         exchange(stream, &request(path, body)).await
     }
 

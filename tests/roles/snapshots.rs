@@ -73,8 +73,8 @@ async fn a_snapshot_is_taken_by_root_alone_and_what_is_restored_has_the_same_use
     ] {
         let args: Vec<&str> = ["save", path, &endpoint].into_iter().chain(who).collect();
         let ran = utl(&args);
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert!(!ran.status.success() && said.contains(refused) && !file.exists(), "{who:?}: {said}");
+        let log_text = String::from_utf8_lossy(&ran.stderr).into_owned();
+        assert!(!ran.status.success() && log_text.contains(refused) && !file.exists(), "{who:?}: {log_text}");
     }
     let ran = utl(&["save", path, &endpoint, "--user=root:root"]);
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));

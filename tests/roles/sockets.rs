@@ -24,10 +24,10 @@ async fn members_reach_each_other_by_sockets_on_disk() {
     let mut members: Vec<Role> = urls.iter().enumerate().map(start).collect();
     members.iter_mut().for_each(Role::ready);
     let put = members[0].ask_in_clear("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
-    assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", members[0].said());
+    assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", members[0].log_text());
     for member in &members {
         let got = member.ask_in_clear("/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
-        assert!(got.contains(r#""value":"YmFy""#), "{got}\n{}", member.said());
+        assert!(got.contains(r#""value":"YmFy""#), "{got}\n{}", member.log_text());
     }
 }
 
@@ -39,7 +39,7 @@ async fn a_server_is_reached_by_sockets_on_disk_as_by_any_port() {
     let server = Role::member(dir.path(), &socket("data"), "https", &["--auto-tls", &clients]);
     let stream = UnixStream::connect(socket("clear")).await.unwrap();
     let put = exchange(stream, &request("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#)).await;
-    assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", server.said());
+    assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", server.log_text());
 
     let made = socket("data").join("fixtures").join("client").join("cert.pem");
     let options = ClientOptions {

@@ -42,7 +42,7 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
     );
     let tls = trusting(&fixtures.join("cert.pem"));
     let put = gateway.ask(&tls, "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
-    assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", gateway.said());
+    assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", gateway.log_text());
     let got = server.ask(&tls, "/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
     assert!(got.contains(r#""value":"YmFy""#), "{got}");
     let members = gateway.ask(&tls, "/v3/cluster/member/list", "{}").await;
@@ -64,7 +64,7 @@ async fn a_gateway_makes_a_certificate_of_its_own_and_keeps_it() {
     for _ in 0..2 {
         let gateway = Role::start(dir.path(), "gateway", &args);
         let answer = gateway.ask(&trusting(&certificate), "/version", "").await;
-        assert!(answer.starts_with("HTTP/1.1 "), "{answer}\n{}", gateway.said());
+        assert!(answer.starts_with("HTTP/1.1 "), "{answer}\n{}", gateway.log_text());
         shown.push(std::fs::read(&certificate).unwrap());
     }
     assert_eq!(shown[0], shown[1], "clients that trust it go on to");

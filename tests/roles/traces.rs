@@ -20,7 +20,7 @@ const CLIENT: &str = "b7ad6b7169203331";
 
 /// The parts of a span that the tests compare.
 #[derive(Clone, Debug, PartialEq)]
-struct Seen {
+struct ExportedSpan {
     service: String,
     scope: String,
     name: String,
@@ -31,7 +31,7 @@ struct Seen {
 
 /// A collector that keeps all received spans.
 #[derive(Clone)]
-struct Collector(Arc<watch::Sender<Vec<Seen>>>);
+struct Collector(Arc<watch::Sender<Vec<ExportedSpan>>>);
 
 #[tonic::async_trait]
 impl TraceService for Collector {
@@ -49,7 +49,7 @@ impl TraceService for Collector {
             };
             for of_scope in of_resource.scope_spans {
                 let scope = of_scope.scope.unwrap_or_default().name;
-                seen.extend(of_scope.spans.into_iter().map(|span| Seen {
+                seen.extend(of_scope.spans.into_iter().map(|span| ExportedSpan {
                     service: service.clone(),
                     scope: scope.clone(),
                     name: span.name,
@@ -69,7 +69,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Starts a collector. Returns its address and the received spans.
-async fn collector() -> (String, watch::Receiver<Vec<Seen>>) {
+async fn collector() -> (String, watch::Receiver<Vec<ExportedSpan>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (sender, seen) = watch::channel(Vec::new());
@@ -91,12 +91,12 @@ async fn call(role: &Role, path: &str, flags: &str) {
     let traceparent = format!("00-{TRACE}-{CLIENT}-{flags}");
     let body = r#"{"key":"a2V5"}"#;
     let answer = role.ask_with(path, &[("traceparent", &traceparent)], body).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}\n{}", role.said());
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}\n{}", role.log_text());
 }
 
 /// Returns the path from the first span with this name up to the client: service, scope and name of each span.
-async fn way_out(seen: &mut watch::Receiver<Vec<Seen>>, name: &str) -> Vec<(String, String, String)> {
-    let whole = |spans: &Vec<Seen>| {
+async fn way_out(seen: &mut watch::Receiver<Vec<ExportedSpan>>, name: &str) -> Vec<(String, String, String)> {
+    let whole = |spans: &Vec<ExportedSpan>| {
         let mut way = vec![spans.iter().find(|span| span.name == name)?.clone()];
         while way.last()?.parent != CLIENT {
             let parent = &way.last()?.parent;

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use crate::{
-    pki::{Authority, Wanted},
+    pki::{Authority, CertificateSpec},
     role::Role,
 };
 
@@ -29,12 +29,12 @@ async fn endpoint(identity: KeyPair, what: &'static str, told: mpsc::UnboundedSe
             let (acceptor, told) = (acceptor.clone(), told.clone());
             // A task for each connection, so that a silent one does not block the others.
             tokio::spawn(async move {
-                let said = async {
+                let log_text = async {
                     let (mut stream, _) = acceptor.accept(stream, from).await.ok()?;
                     stream.read_u8().await.ok()
                 };
-                let said = said.await.is_some();
-                let _ = told.send((what, said));
+                let log_text = log_text.await.is_some();
+                let _ = told.send((what, log_text));
             });
         }
     });
@@ -45,15 +45,15 @@ async fn endpoint(identity: KeyPair, what: &'static str, told: mpsc::UnboundedSe
 async fn a_gateway_says_nothing_to_an_endpoint_that_is_not_who_it_should_be() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
-    let good = Wanted::good("");
-    let elsewhere = Wanted { names: vec!["other.example", "127.0.0.2"], ..good.clone() };
+    let good = CertificateSpec::good("");
+    let elsewhere = CertificateSpec { names: vec!["other.example", "127.0.0.2"], ..good.clone() };
     let client = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let served = [
         ("a good one", ours.sign("good", &good), true),
         ("one of another authority", theirs.sign("other", &good), false),
-        ("an expired one", ours.sign("late", &Wanted { expired: true, ..good.clone() }), false),
+        ("an expired one", ours.sign("late", &CertificateSpec { expired: true, ..good.clone() }), false),
         ("one for another host", ours.sign("elsewhere", &elsewhere), false),
-        ("one for clients", ours.sign("client", &Wanted { usages: client, ..good }), false),
+        ("one for clients", ours.sign("client", &CertificateSpec { usages: client, ..good }), false),
     ];
     let (told, mut heard) = mpsc::unbounded_channel();
     let mut endpoints = Vec::new();
@@ -70,9 +70,10 @@ async fn a_gateway_says_nothing_to_an_endpoint_that_is_not_who_it_should_be() {
     let mut waiting: Vec<&str> = served.iter().map(|(what, ..)| *what).collect();
     while !waiting.is_empty() {
         let next = tokio::time::timeout(Duration::from_secs(30), heard.recv()).await;
-        let (what, said) = next.unwrap_or_else(|_| panic!("never tried: {waiting:?}\n{}", gateway.said())).unwrap();
+        let (what, log_text) =
+            next.unwrap_or_else(|_| panic!("never tried: {waiting:?}\n{}", gateway.log_text())).unwrap();
         let (.., expected) = served.iter().find(|(own, ..)| *own == what).unwrap();
-        assert_eq!(said, *expected, "{what}");
+        assert_eq!(log_text, *expected, "{what}");
         waiting.retain(|own| *own != what);
     }
 }
@@ -83,7 +84,7 @@ async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     let plain = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let (sender, _received) = mpsc::unbounded_channel();
-    let foreign = endpoint(theirs.sign("other", &Wanted::good("")), "foreign", sender).await;
+    let foreign = endpoint(theirs.sign("other", &CertificateSpec::good("")), "foreign", sender).await;
     // etcd's port without TLS closes the connection after a handshake, and answers HTTP.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let closing = listener.local_addr().unwrap().port();
@@ -95,7 +96,7 @@ async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
             }
         }
     });
-    let pair = ours.sign("client", &Wanted::good(""));
+    let pair = ours.sign("client", &CertificateSpec::good(""));
     let swapped = [format!("--cert={}", pair.key.display()), format!("--key={}", pair.certificate.display())];
     let cases: [(u16, &[String], &str); 4] = [
         (plain.port, &[], "the endpoint does not speak TLS: use http://"),
@@ -107,8 +108,8 @@ async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
         let args = [format!("--endpoints=https://localhost:{port}"), format!("--cacert={}", ours.ca().display())];
         let gateway = Role::spawn(dir.path(), &format!("gateway-{number}"), "gateway", "http", &[&args, more].concat());
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !gateway.said().contains(expected) {
-            assert!(Instant::now() < deadline, "{expected}\n{}", gateway.said());
+        while !gateway.log_text().contains(expected) {
+            assert!(Instant::now() < deadline, "{expected}\n{}", gateway.log_text());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

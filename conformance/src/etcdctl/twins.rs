@@ -24,7 +24,7 @@ use crate::{
 pub const RELEASES: [&str; 3] = ["3.5.33", "3.6.14", "3.7"];
 
 /// An expected difference.
-pub struct Allowed {
+pub struct ExpectedDifference {
     /// The last of the [`RELEASES`] that has this difference.
     pub until: &'static str,
     /// The line. A `*` matches any text.
@@ -34,12 +34,17 @@ pub struct Allowed {
     pub reason: &'static str,
 }
 
-const fn allowed(until: &'static str, line: &'static str, path: &'static str, reason: &'static str) -> Allowed {
-    Allowed { until, line, path, reason }
+const fn allowed(
+    until: &'static str,
+    line: &'static str,
+    path: &'static str,
+    reason: &'static str,
+) -> ExpectedDifference {
+    ExpectedDifference { until, line, path, reason }
 }
 
 /// All expected differences, except for [`USAGE`].
-pub const ALLOWED: &[Allowed] = &[
+pub const ALLOWED: &[ExpectedDifference] = &[
     allowed("3.7", "user", "stdout.*", "help is in words of our own"),
     allowed("3.7", "* -w protobuf", "stdout.*", "ids that the run chose are no text there"),
     allowed("3.7", "endpoint hashkv --cluster", "stdout.0", "keys of locks are named after leases, which are others"),
@@ -75,7 +80,7 @@ const USAGE: [&str; 6] = [
     "Error: unknown shorthand flag",
 ];
 
-impl Allowed {
+impl ExpectedDifference {
     fn covers(&self, release: &str, line: &str, difference: &Difference) -> bool {
         let position = |name: &str| RELEASES.iter().position(|known| *known == name);
         position(release) <= position(self.until) && matches(self.line, line) && matches(self.path, &difference.path)

@@ -11,7 +11,7 @@ use crate::{peers::Release, programs::Op};
 
 /// The state of the cluster that a request meets.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Circumstances {
+pub struct ClusterCondition {
     /// Auth is on.
     pub auth: bool,
     /// An alarm is raised.
@@ -21,7 +21,7 @@ pub struct Circumstances {
 }
 
 /// Why a request may go to ours alone.
-pub fn reason(release: Release, action: &Action, at: Circumstances) -> Option<&'static str> {
+pub fn reason(release: Release, action: &Action, at: ClusterCondition) -> Option<&'static str> {
     let is_first_of_series = release <= Release::V3_5;
     let txn = match action {
         Action::Keys(Op::Txn(txn)) => Some(txn),

@@ -14,7 +14,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use super::{
     actions::{Action, Actions},
     end,
-    held::Held,
+    member_state::MemberState,
     same, send,
     sender::Senders,
 };
@@ -155,7 +155,7 @@ impl History {
         self.still_hold(&had).await
     }
 
-    async fn still_hold(&mut self, had: &Held) -> anyhow::Result<()> {
+    async fn still_hold(&mut self, had: &MemberState) -> anyhow::Result<()> {
         let has = same(&mut self.senders).await?;
         let differences = had.differences(&has);
         ensure!(differences.is_empty(), "{} holds something else than before:\n{}", self.kind, differences.join("\n"));

@@ -7,8 +7,8 @@
 
 mod actions;
 mod faults;
-mod held;
 pub mod history;
+mod member_state;
 mod sender;
 
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use self::{
     actions::{Action, Actions},
-    held::Held,
+    member_state::MemberState,
     sender::Senders,
 };
 use crate::{
@@ -99,13 +99,13 @@ async fn send(senders: &mut Senders, actions: &mut Actions, random: &mut StdRng,
 }
 
 /// Waits until all members hold the same, and returns it.
-async fn same(senders: &mut Senders) -> anyhow::Result<Held> {
+async fn same(senders: &mut Senders) -> anyhow::Result<MemberState> {
     let began = Instant::now();
     loop {
         let mut held = Vec::new();
         for member in 0..senders.kinds().len() {
             let root = senders.root(member).await;
-            held.push(Held::by(root, senders.has_ordered_permissions()).await);
+            held.push(MemberState::by(root, senders.has_ordered_permissions()).await);
         }
         let held = held.into_iter().collect::<anyhow::Result<Vec<_>>>();
         match held {

@@ -16,7 +16,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     actions::Action,
-    faults::{Circumstances, reason},
+    faults::{ClusterCondition, reason},
 };
 use crate::{cluster::Node, peers::Release, programs::Op, target::Kind};
 
@@ -269,7 +269,7 @@ impl Senders {
     pub async fn send_together(&mut self, actions: Vec<Action>, random: &mut StdRng) -> Vec<String> {
         let mut sending = Vec::new();
         for action in actions {
-            let at = Circumstances {
+            let at = ClusterCondition {
                 auth: self.is_auth_on,
                 alarm: !self.alarms.is_empty(),
                 hidden_alarm: self.has_hidden_alarm,

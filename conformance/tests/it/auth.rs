@@ -24,30 +24,30 @@ use tonic::{Request, Status, transport::Channel};
 const ETCD: Kind = Kind::Etcd(Release::V3_7);
 
 /// Somebody at a member.
-struct Person {
+struct UserSession {
     channel: Channel,
     token: String,
 }
 
-impl Person {
-    fn nobody(channel: &Channel) -> Person {
-        Person { channel: channel.clone(), token: String::new() }
+impl UserSession {
+    fn nobody(channel: &Channel) -> UserSession {
+        UserSession { channel: channel.clone(), token: String::new() }
     }
 
     /// Logs in.
-    async fn at(channel: &Channel, name: &str, password: &str) -> Result<Person, Status> {
+    async fn at(channel: &Channel, name: &str, password: &str) -> Result<UserSession, Status> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         let token = AuthClient::new(channel.clone()).authenticate(request).await?.into_inner().token;
-        Ok(Person { channel: channel.clone(), token })
+        Ok(UserSession { channel: channel.clone(), token })
     }
 
     /// The same, asking another member.
-    fn moved(&self, channel: &Channel) -> Person {
-        Person { channel: channel.clone(), token: self.token.clone() }
+    fn moved(&self, channel: &Channel) -> UserSession {
+        UserSession { channel: channel.clone(), token: self.token.clone() }
     }
 
     /// Until these know its token: etcd refuses it meanwhile for everything but linearizable reads.
-    async fn known_at(self, channels: &[Channel]) -> Result<Person, Status> {
+    async fn known_at(self, channels: &[Channel]) -> Result<UserSession, Status> {
         for channel in channels {
             self.moved(channel).get("a").await?;
         }
@@ -125,12 +125,12 @@ fn is(answer: Result<i64, Status>, error: Error) -> bool {
 async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(kinds, &[]).await?;
     let channels: Vec<Channel> = cluster.members.iter().map(|node| node.channel.clone()).collect();
-    Person::nobody(&channels[0]).make_people().await?;
+    UserSession::nobody(&channels[0]).make_people().await?;
 
     // Who logs in at one member is known at all of them.
     for from in &channels {
-        let root = Person::at(from, "root", "toor").await?.known_at(&channels).await?;
-        let alice = Person::at(from, "alice", "secret").await?.known_at(&channels).await?;
+        let root = UserSession::at(from, "root", "toor").await?.known_at(&channels).await?;
+        let alice = UserSession::at(from, "alice", "secret").await?.known_at(&channels).await?;
         for (to, kind) in channels.iter().zip(kinds) {
             let (root, alice) = (root.moved(to), alice.moved(to));
             root.put("a").await.with_context(|| format!("root at {kind}"))?;
@@ -140,7 +140,7 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
         }
     }
     // What one changes, all know; and they tell it alike.
-    let root = Person::at(&channels[1], "root", "toor").await?.known_at(&channels).await?;
+    let root = UserSession::at(&channels[1], "root", "toor").await?.known_at(&channels).await?;
     for (n, at) in channels.iter().enumerate() {
         let root = root.moved(at);
         root.add_user(&format!("user{n}"), "x").await?;
@@ -155,7 +155,7 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
     }
     ensure!(told.iter().all(|one| *one == told[0]), "{told:#?}");
     // A password that is changed at one ends the tokens at all.
-    let alice = Person::at(&channels[0], "alice", "secret").await?.known_at(&channels).await?;
+    let alice = UserSession::at(&channels[0], "alice", "secret").await?.known_at(&channels).await?;
     let change = AuthUserChangePasswordRequest {
         name: "alice".to_owned(),
         password: "changed".to_owned(),
@@ -166,14 +166,14 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
         // A linearizable question, so that the member has heard of it.
         root.moved(at).get("a").await?;
         ensure!(is(alice.moved(at).get("a").await, Error::InvalidAuthToken));
-        Person::at(at, "alice", "changed").await?;
+        UserSession::at(at, "alice", "changed").await?;
     }
     // A member that comes late, by a snapshot or the log, judges like the others.
     cluster.kill(2);
     // It may have led.
     cluster.wait("a grant", async |_| Ok(root.permit("some", 1, "A", "").await.is_ok())).await?;
     cluster.restart_as(2, kinds[2]).await?;
-    let late = Person::at(&channels[2], "alice", "changed").await?;
+    let late = UserSession::at(&channels[2], "alice", "changed").await?;
     late.put("A").await?;
     ensure!(is(late.get("A").await, Error::PermissionDenied));
 
@@ -195,10 +195,10 @@ async fn refused_far_away(kind: Kind) -> anyhow::Result<usize> {
     let cluster = Cluster::start_apart(Duration::from_millis(20), &[kind; 3], &[]).await?;
     let leader = cluster.leader().await?;
     let channels: Vec<Channel> = cluster.members.iter().map(|node| node.channel.clone()).collect();
-    Person::nobody(&channels[leader]).make_people().await?;
+    UserSession::nobody(&channels[leader]).make_people().await?;
     let mut refused = 0;
     for _ in 0..10 {
-        let root = Person::at(&channels[leader], "root", "toor").await?;
+        let root = UserSession::at(&channels[leader], "root", "toor").await?;
         for (n, channel) in channels.iter().enumerate() {
             if n == leader {
                 continue;
@@ -223,21 +223,21 @@ async fn a_token_is_good_at_every_member_as_soon_as_it_is_given() {
 }
 
 /// What a member knows of users and keys.
-async fn content(root: &Person) -> anyhow::Result<(String, u32)> {
+async fn content(root: &UserSession) -> anyhow::Result<(String, u32)> {
     let hash = MaintenanceClient::new(root.channel.clone()).hash_kv(root.sign(HashKvRequest::default())).await?;
     Ok((root.everything().await?, hash.into_inner().hash))
 }
 
 async fn takes_turns(args: &[&str]) -> anyhow::Result<()> {
     let mut target = Target::start(ETCD, args).await?;
-    Person::nobody(&session::connect(&target).await?).make_people().await?;
-    let mut last: Option<(Person, (String, u32))> = None;
+    UserSession::nobody(&session::connect(&target).await?).make_people().await?;
+    let mut last: Option<(UserSession, (String, u32))> = None;
     for (n, kind) in [ETCD, Kind::Server, ETCD, Kind::Server].into_iter().enumerate() {
         if n > 0 {
             target.restart_as(kind, args).await?;
         }
         let channel = session::connect(&target).await?;
-        let root = Person::at(&channel, "root", "toor").await?;
+        let root = UserSession::at(&channel, "root", "toor").await?;
         if let Some((before, told)) = &last {
             ensure!(content(&root).await? == *told, "{kind} knows what the one before knew");
             // Signed tokens are good wherever the key is. The others may be known, if their entries were applied again.
@@ -246,11 +246,11 @@ async fn takes_turns(args: &[&str]) -> anyhow::Result<()> {
                 ensure!(read.is_ok(), "{kind} takes the token of the other kind: {read:?}");
             }
         }
-        let alice = Person::at(&channel, "alice", "secret").await?;
+        let alice = UserSession::at(&channel, "alice", "secret").await?;
         root.put("a").await?;
         ensure!(alice.get("a").await? == 1 && is(alice.get("c").await, Error::PermissionDenied), "{kind}");
         root.add_user(&format!("by {kind} in round {n}"), "x").await?;
-        let root = Person::at(&channel, "root", "toor").await?;
+        let root = UserSession::at(&channel, "root", "toor").await?;
         last = Some((root.moved(&channel), content(&root).await?));
     }
     Ok(())

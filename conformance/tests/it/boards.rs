@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
-    monitoring::{LIMIT, Monitored, compared, folder, queries},
+    monitoring::{LIMIT, MonitoringStack, compared, folder, queries},
     peers,
     target::Kind,
 };
@@ -48,7 +48,7 @@ fn run(command: &mut Command, input: &str) -> anyhow::Result<(bool, String)> {
 async fn everything_has_data() -> anyhow::Result<()> {
     let mixin = |name| peers::monitoring(name).context(peers::INSTALL_MONITORING);
     let rules = [folder().join("rules.yaml").canonicalize()?, mixin("mixin-alerts.json")?];
-    let monitored = Monitored::start(&rules).await?;
+    let monitored = MonitoringStack::start(&rules).await?;
     let mut open = queries(&[boards()?, vec![mixin("mixin-board.json")?]].concat())?;
     let panels = open.len();
     for (name, query) in monitored.rules().await? {

@@ -23,17 +23,17 @@ use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
 
 /// The verdict, the evidence and the next command of each check, and the exit status.
-struct Examined {
+struct DoctorReport {
     findings: Vec<Value>,
     status: i32,
 }
 
-fn examine(args: &[&str]) -> anyhow::Result<Examined> {
+fn examine(args: &[&str]) -> anyhow::Result<DoctorReport> {
     examine_as(args, "")
 }
 
 /// The same with an admin token.
-fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<Examined> {
+fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<DoctorReport> {
     let output = Command::new(peers::forebay().context(peers::BUILD)?)
         .env("FOREBAY_ADMIN_TOKEN", admin_token)
         .arg("doctor")
@@ -43,10 +43,10 @@ fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<Examined> {
         .output()?;
     let page: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
     let findings = page["findings"].as_array().context("findings")?.clone();
-    Ok(Examined { findings, status: output.status.code().context("it was not killed")? })
+    Ok(DoctorReport { findings, status: output.status.code().context("it was not killed")? })
 }
 
-impl Examined {
+impl DoctorReport {
     /// Checks one verdict; what is not well has a next command.
     fn expect(&self, check: &str, verdict: &str, evidence: &str) -> anyhow::Result<()> {
         let finding = self.findings.iter().find(|finding| finding["check"] == check);

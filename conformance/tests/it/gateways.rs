@@ -97,15 +97,19 @@ async fn watch(channel: Channel, create: pb::WatchCreateRequest, token: Option<&
 
 /// What a watcher saw that resumes as etcd's client does.
 #[derive(Debug, Default)]
-struct Seen {
+struct ReceivedEvents {
     values: BTreeMap<i64, String>,
     /// Compactions that it was told of.
     compacted: Vec<i64>,
 }
 
 /// Watches `w` from a revision until it has seen the last one, which is known some day.
-async fn follow(channel: Channel, mut next: i64, mut last: watch::Receiver<Option<i64>>) -> anyhow::Result<Seen> {
-    let mut seen = Seen::default();
+async fn follow(
+    channel: Channel,
+    mut next: i64,
+    mut last: watch::Receiver<Option<i64>>,
+) -> anyhow::Result<ReceivedEvents> {
+    let mut seen = ReceivedEvents::default();
     let is_done = |next: i64, last: &watch::Receiver<Option<i64>>| last.borrow().is_some_and(|last| next > last);
     while !is_done(next, &last) {
         let create = pb::WatchCreateRequest { key: "w".into(), start_revision: next, ..Default::default() };

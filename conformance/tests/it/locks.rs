@@ -88,14 +88,14 @@ fn commands(target: &Target) -> anyhow::Result<Vec<(Vec<String>, bool)>> {
 }
 
 /// Runs a program for as long as it takes, but not for long: one that waits for a lock waits for ever.
-struct Bounded(Child);
+struct TimeLimitedChild(Child);
 
-impl Bounded {
-    fn start(program: &Path, words: &[String], log: &Path) -> anyhow::Result<Bounded> {
+impl TimeLimitedChild {
+    fn start(program: &Path, words: &[String], log: &Path) -> anyhow::Result<TimeLimitedChild> {
         let log = fs::File::create(log)?;
         let mut command = Command::new(program);
         command.args(words).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        Ok(Bounded(command.spawn().with_context(|| format!("cannot run {command:?}"))?))
+        Ok(TimeLimitedChild(command.spawn().with_context(|| format!("cannot run {command:?}"))?))
     }
 
     /// Whether it ended well within the time; `None` if it goes on.
@@ -111,7 +111,7 @@ impl Bounded {
     }
 }
 
-impl Drop for Bounded {
+impl Drop for TimeLimitedChild {
     fn drop(&mut self) {
         // Either fails only for a process that has ended.
         let _ = self.0.kill();
@@ -139,7 +139,7 @@ async fn is_left_alone(test: &str, kind: Kind) -> anyhow::Result<()> {
     let before = state(&target.data_dir())?;
     let log = target.scratch().join("command.log");
     for (words, changes) in commands(&target)? {
-        let mut command = Bounded::start(&forebay, &words, &log)?;
+        let mut command = TimeLimitedChild::start(&forebay, &words, &log)?;
         let succeeded = command.succeeded(Duration::from_secs(30)).await?;
         drop(command);
         let said = fs::read_to_string(&log)?;
@@ -187,7 +187,7 @@ async fn keeps_etcd_out(test: &str) -> anyhow::Result<()> {
             peers::skip(test, peers::INSTALL);
             continue;
         };
-        let mut command = Bounded::start(&path, &words, &log)?;
+        let mut command = TimeLimitedChild::start(&path, &words, &log)?;
         let succeeded = command.succeeded(Duration::from_secs(2)).await?;
         drop(command);
         ensure!(succeeded != Some(true), "{program} {words:?} had its way:\n{}", fs::read_to_string(&log)?);

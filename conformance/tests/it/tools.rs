@@ -216,10 +216,10 @@ fn kept(content: Content) -> Content {
 }
 
 /// Who restores a snapshot (0 for etcdutl, 1 for ours), who serves it then, and with which flag.
-type Way = (usize, Kind, &'static str);
+type FaultyProxy = (usize, Kind, &'static str);
 
 /// A snapshot of `from`, restored by either side's tool, and served by either side.
-async fn snapshots_of(test: &str, from: Kind, ways: &[Way]) -> anyhow::Result<()> {
+async fn snapshots_of(test: &str, from: Kind, ways: &[FaultyProxy]) -> anyhow::Result<()> {
     let Some(tools) = tools() else {
         peers::skip(test, peers::INSTALL);
         return Ok(());
@@ -272,7 +272,7 @@ async fn snapshots_of(test: &str, from: Kind, ways: &[Way]) -> anyhow::Result<()
 }
 
 /// etcd 3.5 does not start on what 3.7 has written; ours writes as 3.7.
-const BOTH_WAYS: [Way; 5] = [
+const BOTH_WAYS: [FaultyProxy; 5] = [
     (0, Kind::Server, ""),
     (1, Kind::Etcd(Release::V3_7), ""),
     (1, Kind::Server, "--bump-revision=1000"),

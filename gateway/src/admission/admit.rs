@@ -20,7 +20,7 @@ use tokio::time::{self, Instant};
 use tonic::Status;
 
 use super::{
-    Admission, Shared,
+    Admission, AdmissionState,
     memory::{self, MemoryLimiter, MemoryReservation, OutOfMemory},
     namespace::{ClientNamespace, each_message, rewrite_response_body},
     refusal::{Refusal, RefusalKind, RefusalReport},
@@ -130,7 +130,7 @@ type FirstMessage = (Option<Bytes>, Option<MemoryReservation>);
 
 impl<S> AdmitLayer<S> {
     /// Reads the call, and waits until its rule admits it.
-    async fn admit(&self, call: &mut Call) -> Result<AdmittedCall<&Shared>, AdmissionError> {
+    async fn admit(&self, call: &mut Call) -> Result<AdmittedCall<&AdmissionState>, AdmissionError> {
         let shared = &self.admission.0;
         let short = (memory::SMALL - PREFIX).min(self.message_bytes_max);
         let (message, reserved) = match call.request.body().message(short) {
@@ -151,7 +151,7 @@ impl<S> AdmitLayer<S> {
             None => None,
         };
         let AdmittedRequest { class, cost, policy: active_policy, .. } = &*admitted;
-        let wait_max = super::patience(began, call.deadline);
+        let wait_max = super::wait_limit(began, call.deadline);
         let charge = match Charge::free(&active_policy.policy, class) {
             Some(free) => free,
             None => shared.charge(began, &admitted, wait_max).boxed().await,
@@ -221,7 +221,7 @@ impl<S> AdmitLayer<S> {
             watchers,
             class,
             waits: WaitTimes::default(),
-            wait_max: super::patience(call.arrived_at, call.deadline),
+            wait_max: super::wait_limit(call.arrived_at, call.deadline),
             expected,
             cost,
             policy,
@@ -288,7 +288,7 @@ async fn receive(
     *call.request.body_mut() = body;
     let mut reserved = None;
     if bytes > memory::SMALL {
-        let wait_max = super::patience(Instant::now(), call.deadline);
+        let wait_max = super::wait_limit(Instant::now(), call.deadline);
         let grown = reserved.insert(memory.none()).grow(bytes, wait_max).await;
         grown.map_err(|OutOfMemory| AdmissionError::from(Refusal::no_memory()))?;
     }

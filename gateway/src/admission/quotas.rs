@@ -177,7 +177,7 @@ impl<S> QuotaLayer<S> {
         for quota in &admitted.policy.policy.quotas {
             for put in &summary.puts {
                 let KeyRange::Key(key) = &summary.keys[put.key] else { continue };
-                if !key.starts_with(&quota.prefix) || self.admission.0.held.holds(quota) {
+                if !key.starts_with(&quota.prefix) || self.admission.0.upstream_quotas.holds(quota) {
                     continue;
                 }
                 let bytes = (key.len() + put.value_bytes) as u64;
@@ -228,7 +228,7 @@ impl<S: Handler> Handler for QuotaLayer<S> {
             Ok(demands) => demands,
             Err(refusal) => return Ok(refusal.response()),
         };
-        let pending_write = match self.let_in(&admitted, call.request.headers(), call.deadline).boxed().await {
+        let pending_write = match self.reserve_bytes(&admitted, call.request.headers(), call.deadline).boxed().await {
             Ok(pending_write) => pending_write,
             Err(refusal) => return Ok(refusal.response()),
         };
@@ -258,7 +258,7 @@ impl<S: Handler> QuotaLayer<S> {
             deadline: call.deadline,
         };
         let arrived_at = Instant::now();
-        let until = arrived_at + super::patience(arrived_at, call.deadline);
+        let until = arrived_at + super::wait_limit(arrived_at, call.deadline);
         let mut near = Vec::new();
         let mut pending = Vec::new();
         for demand in demands {

@@ -13,7 +13,7 @@ use tokio::{
     time::{self, MissedTickBehavior},
 };
 
-use super::{Admission, Shared, WINDOW};
+use super::{Admission, AdmissionState, WINDOW};
 use crate::operator::recent::ClientLoads;
 
 /// The time between two reads of the file. The gateway compares content, not file metadata: a Kubernetes mount swaps
@@ -131,7 +131,7 @@ impl Admission {
     }
 }
 
-impl Shared {
+impl AdmissionState {
     /// Ends a part of the accounting's window. Requests are counted in between.
     async fn end_window_part(&self) {
         let is_window_over = self.accounting.lock().begin_rotation();

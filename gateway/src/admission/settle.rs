@@ -20,7 +20,7 @@ use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tonic::Code;
 
 use super::{
-    Admission, AdmittedRequest, Shared,
+    Admission, AdmissionState, AdmittedRequest,
     admit::login,
     flowcontrol::seats::now,
     memory::MemoryReservation,
@@ -38,7 +38,7 @@ use crate::{
 ///
 /// Most calls are settled before they leave the stack, so they borrow the shared state. For the others, see
 /// [`AdmittedCall::into_owned`].
-pub(super) struct AdmittedCall<S: Deref<Target = Shared> = Arc<Shared>> {
+pub(super) struct AdmittedCall<S: Deref<Target = AdmissionState> = Arc<AdmissionState>> {
     shared: S,
     admitted: Arc<AdmittedRequest>,
     receipt: Option<Receipt>,
@@ -59,15 +59,15 @@ pub(super) struct AdmittedCall<S: Deref<Target = Shared> = Arc<Shared>> {
     code: Code,
 }
 
-impl<'s> AdmittedCall<&'s Shared> {
+impl<'s> AdmittedCall<&'s AdmissionState> {
     pub(super) fn new(
-        shared: &'s Shared,
+        shared: &'s AdmissionState,
         admitted: Arc<AdmittedRequest>,
         began: Instant,
         receipt: Receipt,
         _reserved: (Option<MemoryReservation>, Option<OwnedSemaphorePermit>),
         namespace: Option<ClientNamespace>,
-    ) -> AdmittedCall<&'s Shared> {
+    ) -> AdmittedCall<&'s AdmissionState> {
         let fields = match admitted.rpc {
             Rpc::Range => response_counter::RANGE,
             Rpc::RangeStream => response_counter::RANGE_STREAM,
@@ -176,7 +176,7 @@ impl AdmittedCall {
     }
 }
 
-impl<S: Deref<Target = Shared>> AdmittedCall<S> {
+impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
     /// Records if the upstream or the gateway responded.
     fn record_responder(&mut self, response: &Response) {
         self.report = RefusalReport::from_headers(response.headers());
@@ -234,7 +234,7 @@ impl<S: Deref<Target = Shared>> AdmittedCall<S> {
     }
 }
 
-impl<S: Deref<Target = Shared>> Drop for AdmittedCall<S> {
+impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
     fn drop(&mut self) {
         let Some(receipt) = self.receipt.take() else { return };
         let shared = &*self.shared;

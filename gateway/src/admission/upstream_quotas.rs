@@ -99,14 +99,14 @@ impl Admission {
                 .await
                 {
                     Ok(response) => {
-                        self.0.held.record_response(&active_policy.policy, &response);
+                        self.0.upstream_quotas.record_response(&active_policy.policy, &response);
                         if response.held {
                             last_sent = Some(json);
                         }
                     }
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
-                    Err(status) if status.code() != Code::Unavailable => self.0.held.clear(),
+                    Err(status) if status.code() != Code::Unavailable => self.0.upstream_quotas.clear(),
                     Err(_) => {}
                 }
             }

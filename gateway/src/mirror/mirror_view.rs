@@ -36,7 +36,7 @@ impl MirrorView {
     }
 
     /// Waits for the mirror for at most `at_most`. Returns `None` if it is not filled by then, or will not be filled.
-    pub(crate) async fn seen(&self, at_most: Duration) -> Option<FilledMirror> {
+    pub(crate) async fn filled_within(&self, at_most: Duration) -> Option<FilledMirror> {
         match self.now() {
             Some(mirror) => Some(mirror),
             None => self.0.wait_until_serving(at_most).await.map(FilledMirror),

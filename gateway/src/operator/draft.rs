@@ -13,7 +13,7 @@ use forebay_proto::KeyRange;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::admission::{Shared, WINDOW};
+use crate::admission::{AdmissionState, WINDOW};
 
 /// Traffic as the accounting knows it.
 struct Traffic {
@@ -34,7 +34,7 @@ pub(crate) struct DraftQuery {
     rpc: String,
 }
 
-impl Shared {
+impl AdmissionState {
     /// Drafts a rule for the traffic of a row.
     pub(crate) fn draft(&self, DraftQuery { client, prefix, rpc }: DraftQuery) -> Result<Value, String> {
         let traffic = {

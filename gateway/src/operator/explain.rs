@@ -9,12 +9,12 @@ use forebay_policies::{
 };
 use forebay_proto::KeyRange;
 
-use crate::admission::Shared;
+use crate::admission::AdmissionState;
 
 /// The size of the request, which a query cannot set.
 const REQUEST_BYTES: u64 = 256;
 
-impl Shared {
+impl AdmissionState {
     /// The explanation as text. The error names the part of the query that is not valid.
     pub(crate) fn explain(&self, query: &[(String, String)]) -> Result<String, String> {
         let mut summary = ExplainQuery::default();
@@ -28,7 +28,7 @@ impl Shared {
         };
         let rpc = summary.rpc.unwrap_or(Rpc::Range);
         let writes = u32::from(rpc.work() == forebay_policies::Work::Write);
-        let watchers = if writes > 0 { self.watched.lock().hear(keys.iter()) } else { 0 };
+        let watchers = if writes > 0 { self.watched.lock().receivers(keys.iter()) } else { 0 };
         let request =
             Request { keys: &keys, bytes: REQUEST_BYTES, writes, watchers, ..Request::new(&summary.client, rpc) };
         let known = KnownSizes { measured: self.sizes.lock().expected(&request), ..summary.sizes };
@@ -78,8 +78,7 @@ mod tests {
         let metrics = Metrics::new(&Registry::new()).expect("fresh names");
         let config = AdmissionConfig { policy: Policy::builtin(), ..AdmissionConfig::default() };
         let admission = Admission::new(config, metrics.admission.clone());
-        let explain =
-            |query: &str| admission.0.explain(&StrictQuery::<Vec<_>>::parse(&format!("/?{query}").parse().unwrap())?);
+        let explain = |query: &str| admission.0.explain(&StrictQuery::parse(&format!("/?{query}").parse().unwrap())?.0);
         let text =
             explain("client=ip%3D10.0.0.1&rpc=Range&key=%2Fregistry%2Fpods%2F&prefix=true&objects=5000").unwrap();
         assert!(text.contains("rule"), "{text}");

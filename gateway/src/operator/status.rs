@@ -5,9 +5,9 @@ use std::time::Duration;
 use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
-use crate::admission::{Shared, WINDOW, now, quotas::Usage};
+use crate::admission::{AdmissionState, WINDOW, now, quotas::Usage};
 
-impl Shared {
+impl AdmissionState {
     /// The load by client, prefix and method in the last complete window.
     pub(super) fn top(&self) -> Value {
         let seconds = WINDOW.as_secs_f64();

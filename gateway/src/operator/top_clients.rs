@@ -13,7 +13,7 @@ use prometheus::{
     proto::MetricFamily,
 };
 
-use crate::admission::{Admission, Shared, WINDOW, quotas::Usage};
+use crate::admission::{Admission, AdmissionState, WINDOW, quotas::Usage};
 
 /// Clients, and also prefixes, that get a label of their own.
 const SHOWN: usize = 20;
@@ -30,7 +30,7 @@ impl Admission {
 }
 
 struct TopClientsCollector {
-    shared: Arc<Shared>,
+    shared: Arc<AdmissionState>,
     client_load: GaugeVec,
     client_requests: GaugeVec,
     client_refused: GaugeVec,
@@ -43,7 +43,7 @@ struct TopClientsCollector {
 }
 
 impl TopClientsCollector {
-    fn new(shared: Arc<Shared>) -> prometheus::Result<TopClientsCollector> {
+    fn new(shared: Arc<AdmissionState>) -> prometheus::Result<TopClientsCollector> {
         let gauges = |name: &str, help: &str, labels: &[&str]| GaugeVec::new(Opts::new(name, help), labels);
         Ok(TopClientsCollector {
             shared,

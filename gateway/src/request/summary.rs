@@ -87,8 +87,8 @@ impl RequestSummary {
         match &self.puts[..] {
             _ if self.writes_max() == 0 => 0,
             // The request deletes keys or takes a lock. Its first key stands for all that it writes.
-            [] => watched.lock().hear(self.keys.iter().take(1)),
-            puts => watched.lock().hear(puts.iter().map(|put| &self.keys[put.key])),
+            [] => watched.lock().receivers(self.keys.iter().take(1)),
+            puts => watched.lock().receivers(puts.iter().map(|put| &self.keys[put.key])),
         }
     }
 

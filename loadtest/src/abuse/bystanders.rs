@@ -37,7 +37,7 @@ fn source(client: usize) -> Ipv4Addr {
 /// and a request without a response with its age.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Felt {
+pub struct BystanderFigures {
     pub answered: u64,
     /// Refused or timed out.
     pub failed: u64,
@@ -93,10 +93,10 @@ impl Window {
         }
     }
 
-    fn felt(&self, now: Instant) -> Felt {
+    fn felt(&self, now: Instant) -> BystanderFigures {
         let mut latencies = self.latencies.clone();
         self.open.values().for_each(|due| latencies.saturating_record((now - *due).as_micros() as u64));
-        Felt {
+        BystanderFigures {
             answered: self.answered.iter().sum(),
             failed: self.failed,
             outstanding: self.open.len() as u64,
@@ -161,7 +161,7 @@ impl Bystanders {
     }
 
     /// Returns the measurements of each span.
-    pub(super) fn felt(&self) -> Vec<Felt> {
+    pub(super) fn felt(&self) -> Vec<BystanderFigures> {
         let now = Instant::now();
         self.windows.lock().expect("nobody panics with it").0.iter().map(|window| window.felt(now)).collect()
     }
@@ -246,7 +246,7 @@ mod tests {
             windows.0[place].close(number, &outcome, at(ends));
         }
         windows.open(4, at(19));
-        let felt: Vec<Felt> = windows.0.iter().map(|window| window.felt(at(30))).collect();
+        let felt: Vec<BystanderFigures> = windows.0.iter().map(|window| window.felt(at(30))).collect();
         let counts = felt.iter().map(|felt| (felt.answered, felt.failed, felt.outstanding));
         assert_eq!(counts.collect::<Vec<_>>(), [(2, 0, 0), (0, 2, 1), (0, 0, 0)]);
         assert_eq!(felt[0].fairness, 0.5, "two of four clients got one answer each");

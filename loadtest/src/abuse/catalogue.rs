@@ -32,7 +32,7 @@ const KIB: usize = 1 << 10;
 
 /// The responses that the abusive client got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Did {
+pub struct AbuserResponses {
     /// Successful calls, opened watches and connections, and sent frames.
     pub done: u64,
     /// Calls refused as too many or too large, and connections that the server closed because of their content.
@@ -59,9 +59,9 @@ impl Counts {
         answer.is_ok()
     }
 
-    fn did(&self) -> Did {
+    fn did(&self) -> AbuserResponses {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Did { done: read(&self.done), refused: read(&self.refused), failed: read(&self.failed) }
+        AbuserResponses { done: read(&self.done), refused: read(&self.refused), failed: read(&self.failed) }
     }
 }
 
@@ -87,7 +87,7 @@ pub async fn abuse(
     target: &Target,
     size: f64,
     mut stopped: watch::Receiver<bool>,
-) -> anyhow::Result<Did> {
+) -> anyhow::Result<AbuserResponses> {
     let target = &Target { source: Some(SOURCE), ..target.clone() };
     let counts = Arc::new(Counts::default());
     let mut tasks = JoinSet::new();

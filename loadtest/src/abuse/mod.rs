@@ -25,12 +25,12 @@ use tokio::{runtime::Handle, sync::watch, time};
 
 use self::bystanders::Bystanders;
 pub use self::{
-    bystanders::Felt,
-    catalogue::{Did, abuse, preload},
+    bystanders::BystanderFigures,
+    catalogue::{AbuserResponses, abuse, preload},
     floods::{Flood, is_borne},
     unread::unread,
 };
-use crate::{client::Target, elsewhere::Elsewhere};
+use crate::{client::Target, separate_cores::SeparateRuntime};
 
 /// One entry of the catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -127,14 +127,14 @@ impl Default for Plan {
 pub struct Report {
     pub abuse: Abuse,
     /// The bystanders' measurements before the abuse.
-    pub alone: Felt,
+    pub alone: BystanderFigures,
     /// The bystanders' measurements during the abuse.
-    pub beside: Felt,
+    pub beside: BystanderFigures,
     /// The bystanders' measurements after the abuse.
-    pub after: Felt,
+    pub after: BystanderFigures,
     /// The number of leases that the bystanders lost.
     pub leases_lost: u64,
-    pub did: Did,
+    pub did: AbuserResponses,
     /// The server's resident memory before the abuse, and its maximum during the abuse, in bytes.
     pub rss_before: u64,
     pub rss_max: u64,
@@ -166,7 +166,7 @@ pub async fn run(
         }
     });
     let (stop, stopped) = watch::channel(false);
-    let elsewhere = plan.gives_way.then(Elsewhere::new).transpose()?;
+    let elsewhere = plan.gives_way.then(SeparateRuntime::new).transpose()?;
     let begin = elsewhere.as_ref().map_or_else(Handle::current, |elsewhere| elsewhere.handle().clone());
     let abusing = begin.spawn(async move { self::abuse(abuse, &Target::at(address), plan.size, stopped).await });
     time::sleep(plan.lasts).await;
@@ -175,7 +175,7 @@ pub async fn run(
     let did = match time::timeout(Duration::from_secs(10), abusing).await {
         Ok(did) => did.context("the abuse panicked")?.unwrap_or_default(),
         // The abusive client's calls never end.
-        Err(_elapsed) => Did::default(),
+        Err(_elapsed) => AbuserResponses::default(),
     };
     time::sleep(plan.around).await;
     let [alone, beside, after] = bystanders.felt()[..] else { unreachable!("invariant: two turns make three spans") };

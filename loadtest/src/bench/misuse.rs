@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::meter::{BESIDE, Meter};
 use crate::{
-    abuse::{self, Abuse, Did},
+    abuse::{self, Abuse, AbuserResponses},
     client::Target,
 };
 
@@ -55,7 +55,7 @@ impl Misuse {
             tokio::time::sleep_until((begin + each * (place + 1)).into()).await;
             stop.send_replace(true);
             let Ok(ended) = tokio::time::timeout(ENDS, abusing).await else { continue };
-            let Did { done, refused, failed } = ended.context("the abuse panicked")??;
+            let AbuserResponses { done, refused, failed } = ended.context("the abuse panicked")??;
             for (what, count) in [("done", done), ("refused", refused), ("failed", failed)] {
                 if count == 0 {
                     continue;

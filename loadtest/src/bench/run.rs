@@ -22,7 +22,7 @@ use super::{
 use crate::{
     abuse,
     client::{Connection, Target},
-    elsewhere::Elsewhere,
+    separate_cores::SeparateRuntime,
 };
 
 /// Requests that are sent later than this after their scheduled time count as late.
@@ -177,9 +177,9 @@ impl Plan {
     pub async fn run(&self, target: &Target, mut tick: impl FnMut(&Interval)) -> anyhow::Result<f64> {
         // The clients that list everything run at low priority and on their own connections, as if the bystander had
         // its own machine.
-        let elsewhere = (self.scenario == Scenario::Storm).then(Elsewhere::new).transpose()?;
+        let elsewhere = (self.scenario == Scenario::Storm).then(SeparateRuntime::new).transpose()?;
         let here = Handle::current();
-        let runtime = elsewhere.as_ref().map_or(&here, Elsewhere::handle);
+        let runtime = elsewhere.as_ref().map_or(&here, SeparateRuntime::handle);
         let connections: Arc<[Connection]> = {
             let (target, count) = (target.clone(), self.connections);
             runtime.spawn(async move { target.connect(count).await }).await??.into()

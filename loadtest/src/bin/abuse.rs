@@ -19,10 +19,10 @@ use std::{
 use anyhow::Context as _;
 use clap::Parser;
 use forebay_loadtest::{
-    abuse::{self, Abuse, Felt, Plan, Report},
+    abuse::{self, Abuse, BystanderFigures, Plan, Report},
     client::Target as Behind,
-    elsewhere,
     process::{Process, etcd_flags, free_address},
+    separate_cores,
 };
 use tokio::time;
 
@@ -64,7 +64,7 @@ fn named(name: &str) -> Result<Abuse, String> {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    elsewhere::divide()?;
+    separate_cores::divide()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(run(&options))
 }
@@ -111,11 +111,11 @@ fn print(report: &Report, kind: Kind, json: bool) {
         println!("{row}");
         return;
     }
-    let felt = |felt: &Felt| match felt.answered {
+    let felt = |felt: &BystanderFigures| match felt.answered {
         0 => "-".to_owned(),
         n => format!("{n} {:.1}/{:.1}", felt.p50_micros as f64 / 1000.0, felt.p99_micros as f64 / 1000.0),
     };
-    let unanswered = |felt: &Felt| felt.failed + felt.outstanding;
+    let unanswered = |felt: &BystanderFigures| felt.failed + felt.outstanding;
     println!(
         "{:<17}{:<10}{:>26}{:>26}{:>6.3}{:>26}{:>7}{:>9}{:>12}{:>12}{:>15}{}",
         report.abuse.name(),

@@ -18,9 +18,9 @@
 
 mod answers;
 mod history;
-mod known;
 mod model;
 mod realtime;
+mod revision_facts;
 mod timeline;
 mod watches;
 
@@ -34,7 +34,7 @@ use forebay_proto::etcdserverpb::response_op;
 use self::timeline::Timeline;
 pub use self::{
     history::{Answer, Base, History, Operation, Outcome, Received, Refusal, Request, Time, Watch},
-    model::{Model, Past},
+    model::{Model, Uncomparable},
 };
 
 /// The result of a check.

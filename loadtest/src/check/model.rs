@@ -20,7 +20,7 @@ use forebay_proto::{
 
 /// Why an operation has no response that could be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Past {
+pub enum Uncomparable {
     /// etcd refuses the operation.
     Refused,
     /// The operation reads revisions before the history, or asks for an order that etcd does not guarantee. If a range
@@ -66,7 +66,10 @@ impl Model {
     }
 
     /// Executes an operation. The revision increases only if the operation changes something.
-    pub fn execute(&mut self, request: &request_op::Request) -> Result<(response_op::Response, Vec<Event>), Past> {
+    pub fn execute(
+        &mut self,
+        request: &request_op::Request,
+    ) -> Result<(response_op::Response, Vec<Event>), Uncomparable> {
         let mut events = Vec::new();
         match self.run(request, &mut events) {
             Ok(response) => {
@@ -119,7 +122,11 @@ impl Model {
     }
 
     /// Runs one operation. Its own changes are at the next revision, and later parts of the same operation see them.
-    fn run(&mut self, request: &request_op::Request, events: &mut Vec<Event>) -> Result<response_op::Response, Past> {
+    fn run(
+        &mut self,
+        request: &request_op::Request,
+        events: &mut Vec<Event>,
+    ) -> Result<response_op::Response, Uncomparable> {
         use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
         use response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn};
         Ok(match request {
@@ -134,16 +141,16 @@ impl Model {
         })
     }
 
-    fn range(&self, request: &RangeRequest, after_changes: bool) -> Result<RangeResponse, Past> {
+    fn range(&self, request: &RangeRequest, after_changes: bool) -> Result<RangeResponse, Uncomparable> {
         let current = self.revision + i64::from(after_changes);
         let revision = match request.revision {
-            revision if revision > current => return Err(Past::Refused),
+            revision if revision > current => return Err(Uncomparable::Refused),
             revision if revision > 0 => revision,
             _ => self.revision + 1,
         };
         let is_sorted_by_key = request.sort_target() == SortTarget::Key;
         if revision < self.first || !is_sorted_by_key {
-            return Err(Past::Unknown);
+            return Err(Uncomparable::Unknown);
         }
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let within = |min: i64, value: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
@@ -168,11 +175,11 @@ impl Model {
         Ok(RangeResponse { header: None, kvs, more, count })
     }
 
-    fn put(&mut self, request: &PutRequest, events: &mut Vec<Event>) -> Result<PutResponse, Past> {
+    fn put(&mut self, request: &PutRequest, events: &mut Vec<Event>) -> Result<PutResponse, Uncomparable> {
         let at = self.revision + 1;
         let before = self.get(&request.key, at).cloned();
         if (request.ignore_value || request.ignore_lease) && before.is_none() {
-            return Err(Past::Refused);
+            return Err(Uncomparable::Refused);
         }
         let old = before.clone().unwrap_or_default();
         let kv = KeyValue {
@@ -214,19 +221,19 @@ impl Model {
         request: &TxnRequest,
         branches: &mut std::vec::IntoIter<bool>,
         events: &mut Vec<Event>,
-    ) -> Result<TxnResponse, Past> {
+    ) -> Result<TxnResponse, Uncomparable> {
         let succeeded = branches.next().expect("every txn was decided");
         let mut responses = Vec::new();
         for op in if succeeded { &request.success } else { &request.failure } {
-            let response = match op.request.as_ref().ok_or(Past::Refused)? {
+            let response = match op.request.as_ref().ok_or(Uncomparable::Refused)? {
                 request_op::Request::RequestTxn(inner) => {
                     Ok(response_op::Response::ResponseTxn(self.txn(inner, branches, events)?))
                 }
                 request => self.run(request, events),
             };
             let response = match response {
-                Err(Past::Refused) => return Err(Past::Refused),
-                Err(Past::Unknown) => None,
+                Err(Uncomparable::Refused) => return Err(Uncomparable::Refused),
+                Err(Uncomparable::Unknown) => None,
                 Ok(response) => Some(response),
             };
             responses.push(ResponseOp { response });

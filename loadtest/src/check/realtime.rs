@@ -26,7 +26,7 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
             report.add(Kind::Premature, text);
         }
     }
-    let reached = Reached::of(history);
+    let reached = KnownPositions::of(history);
     let compactions = compactions(history);
     for (index, operation) in history.operations.iter().enumerate() {
         let Request::Kv(request) = &operation.request else { continue };
@@ -81,14 +81,14 @@ pub fn compactions(history: &History) -> Vec<(i64, Time, Time)> {
 }
 
 /// The latest position that any client knew, by time.
-struct Reached {
+struct KnownPositions {
     base: i64,
     /// Times in ascending order, each with the latest known position.
     known: Vec<(Time, i64)>,
 }
 
-impl Reached {
-    fn of(history: &History) -> Reached {
+impl KnownPositions {
+    fn of(history: &History) -> KnownPositions {
         let mut known: Vec<(Time, i64)> = Vec::new();
         for operation in &history.operations {
             if let Outcome::Answered { at, answer: Answer::Kv(response) } = &operation.outcome {
@@ -109,7 +109,7 @@ impl Reached {
             highest = highest.max(*place);
             *place = highest;
         }
-        Reached { base, known }
+        KnownPositions { base, known }
     }
 
     /// Returns the latest position that was known before `time`.

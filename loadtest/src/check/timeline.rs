@@ -11,8 +11,8 @@ use super::{
     Kind, Report,
     answers::{header, is_same},
     history::{Answer, History, Outcome, Request},
-    known::{Known, Seen},
-    model::{Model, Past},
+    model::{Model, Uncomparable},
+    revision_facts::{Observation, RevisionFacts},
 };
 
 /// The search for a matching order gives up after replaying this many revisions, plus four times the length of the
@@ -28,7 +28,7 @@ pub struct Timeline {
     /// The events of each revision, beginning after the base.
     events: Vec<Vec<Event>>,
     /// When a client first saw each revision or a later one, beginning after the base.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<Observation>,
 }
 
 impl Timeline {
@@ -44,7 +44,7 @@ impl Timeline {
 
     /// Replays a history and adds all mismatches to the report.
     pub fn build(history: &History, report: &mut Report) -> Timeline {
-        let known = Known::gather(history, report);
+        let known = RevisionFacts::gather(history, report);
         let mut replay = Replay::new(history, &known, Trust::Watches);
         let mut ended = replay.search();
         if ended != Search::Fits && !history.watches.is_empty() {
@@ -72,7 +72,7 @@ impl Timeline {
 /// One attempt to explain a history.
 struct Replay<'a> {
     history: &'a History,
-    known: &'a Known,
+    known: &'a RevisionFacts,
     model: Model,
     writers: Vec<Option<usize>>,
     /// The same operations as in `writers`, for fast lookup.
@@ -111,7 +111,7 @@ struct Choice {
 }
 
 impl<'a> Replay<'a> {
-    fn new(history: &'a History, known: &'a Known, trust: Trust) -> Replay<'a> {
+    fn new(history: &'a History, known: &'a RevisionFacts, trust: Trust) -> Replay<'a> {
         Replay {
             history,
             known,
@@ -251,7 +251,7 @@ impl<'a> Replay<'a> {
             (None, None) => Vec::new(),
         };
         if self.history.exclusive || !events.is_empty() {
-            let Seen { at, by } = known.seen[self.writers.len()];
+            let Observation { at, by } = known.seen[self.writers.len()];
             let text =
                 format!("revision {revision} is nobody's; first seen, or a later one, by {by:?} at {at}; {events:?}");
             self.found.push((Kind::Unwritten, text));
@@ -283,8 +283,8 @@ impl<'a> Replay<'a> {
                     }
                     self.compare(index, request, &response);
                 }
-                Err(Past::Unknown) => self.uncompared += 1,
-                Err(Past::Refused) => {
+                Err(Uncomparable::Unknown) => self.uncompared += 1,
+                Err(Uncomparable::Refused) => {
                     let text = format!("operation {index} was answered at revision {revision}, where it is refused");
                     self.found.push((Kind::WrongAnswer, text));
                 }

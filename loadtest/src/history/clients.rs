@@ -16,7 +16,7 @@ use forebay_proto::etcdserverpb::{
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Code, Status};
 
-use super::Shared;
+use super::Recorder;
 use crate::{
     bench::scenario::prefix_end,
     check::{Answer, Operation, Outcome, Refusal, Request, revision_of},
@@ -30,7 +30,7 @@ const BACK_OFF: Duration = Duration::from_millis(30);
 const PAST: i64 = 200;
 
 /// Runs one client until the recording ends.
-pub async fn run(shared: Arc<Shared>, connection: Connection, number: usize) {
+pub async fn run(shared: Arc<Recorder>, connection: Connection, number: usize) {
     let mut client = Client {
         rng: SmallRng::seed_from_u64(shared.setup.seed.wrapping_mul(1_000_003).wrapping_add(number as u64)),
         kv: KvClient::new(connection).max_decoding_message_size(MAX_ANSWER),
@@ -47,7 +47,7 @@ pub async fn run(shared: Arc<Shared>, connection: Connection, number: usize) {
 }
 
 struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<Recorder>,
     kv: KvClient<Connection>,
     rng: SmallRng,
     number: usize,

@@ -10,7 +10,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::Shared;
+use super::Recorder;
 use crate::{
     bench::scenario::prefix_end,
     check::{Received, Watch},
@@ -30,7 +30,7 @@ const MESSAGES: usize = 400;
 
 /// Runs one watcher. It resumes broken watches, and sometimes starts a new one at another revision. Returns when the
 /// recording has ended and all events have arrived.
-pub async fn run(shared: Arc<Shared>, connection: Connection, number: usize) {
+pub async fn run(shared: Arc<Recorder>, connection: Connection, number: usize) {
     let mut rng = SmallRng::seed_from_u64(shared.setup.seed ^ 0x7761_7463_6800 ^ number as u64);
     // The request and revision to resume from; `None` starts a new watch.
     let mut resume: Option<(WatchCreateRequest, i64)> = None;
@@ -48,7 +48,7 @@ pub async fn run(shared: Arc<Shared>, connection: Connection, number: usize) {
         }
         let next = next_revision(&watch);
         let was_created = watch.messages.first().is_some_and(|message| message.response.created);
-        if ended == Ended::Settled {
+        if ended == WatchEnd::Settled {
             // Replaced by the last revision at the end of the recording.
             watch.settled = 1;
         }
@@ -56,12 +56,12 @@ pub async fn run(shared: Arc<Shared>, connection: Connection, number: usize) {
             shared.watches.lock().expect("nothing panics under this lock").push(watch);
         }
         match ended {
-            Ended::Settled => return,
-            Ended::Broken if was_created && next > 0 => resume = Some((request, next)),
-            Ended::Broken => resume = Some((request.clone(), request.start_revision)),
-            Ended::Enough | Ended::Cancelled => {}
+            WatchEnd::Settled => return,
+            WatchEnd::Broken if was_created && next > 0 => resume = Some((request, next)),
+            WatchEnd::Broken => resume = Some((request.clone(), request.start_revision)),
+            WatchEnd::Enough | WatchEnd::Cancelled => {}
         }
-        if ended != Ended::Enough {
+        if ended != WatchEnd::Enough {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -69,7 +69,7 @@ pub async fn run(shared: Arc<Shared>, connection: Connection, number: usize) {
 
 /// Why a watch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ended {
+enum WatchEnd {
     /// The stream ended or was silent for too long.
     Broken,
     /// The server cancelled the watch.
@@ -81,7 +81,7 @@ enum Ended {
 }
 
 /// Returns a request that begins now or a little in the past. The first watcher always watches all keys.
-fn fresh(shared: &Shared, rng: &mut SmallRng, number: usize) -> WatchCreateRequest {
+fn fresh(shared: &Recorder, rng: &mut SmallRng, number: usize) -> WatchCreateRequest {
     let setup = &shared.setup;
     let key = match number {
         0 => setup.prefix.clone(),
@@ -115,15 +115,15 @@ fn next_revision(watch: &Watch) -> i64 {
     next
 }
 
-async fn follow(shared: &Shared, connection: &Connection, watch: &mut Watch) -> Ended {
+async fn follow(shared: &Recorder, connection: &Connection, watch: &mut Watch) -> WatchEnd {
     let (requests, receiver) = mpsc::channel(4);
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch.request.clone())) };
     if requests.try_send(create).is_err() {
-        return Ended::Broken;
+        return WatchEnd::Broken;
     }
     let mut client = WatchClient::new(connection.clone()).max_decoding_message_size(MAX_ANSWER);
     let Ok(Ok(opened)) = timeout(OPEN, client.watch(ReceiverStream::new(receiver))).await else {
-        return Ended::Broken;
+        return WatchEnd::Broken;
     };
     let mut stream = opened.into_inner();
     let mut silent = 0;
@@ -133,23 +133,23 @@ async fn follow(shared: &Shared, connection: &Connection, watch: &mut Watch) -> 
             let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
             let is_created = !watch.messages.is_empty();
             if silent > DEAD || (is_created && requests.try_send(progress).is_err()) {
-                return Ended::Broken;
+                return WatchEnd::Broken;
             }
             continue;
         };
-        let Ok(Some(response)) = message else { return Ended::Broken };
+        let Ok(Some(response)) = message else { return WatchEnd::Broken };
         let (at, is_cancelled) = (shared.now(), response.canceled);
         silent = 0;
         watch.messages.push(Received { at, response });
         if is_cancelled {
-            return Ended::Cancelled;
+            return WatchEnd::Cancelled;
         }
         let is_whole = watch.messages.last().is_some_and(|message| !message.response.fragment);
         if shared.is_final() && is_whole && next_revision(watch) > shared.revision() {
-            return Ended::Settled;
+            return WatchEnd::Settled;
         }
         if watch.messages.len() > MESSAGES && is_whole && !shared.is_over() {
-            return Ended::Enough;
+            return WatchEnd::Enough;
         }
     }
 }

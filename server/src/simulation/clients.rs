@@ -41,12 +41,12 @@ pub(super) struct Client {
     /// The number of the current request.
     serial: u64,
     pending: Option<Pending>,
-    lease: Option<Keeper>,
+    lease: Option<RenewedLease>,
     is_keeper: bool,
 }
 
 /// A lease that a client renews.
-struct Keeper {
+struct RenewedLease {
     id: i64,
     ttl: i64,
     /// The number of renewals that are left.
@@ -290,7 +290,7 @@ impl World {
                     if let Some((id, ttl)) = *grants {
                         self.judge.renewed(id, pending.invoked);
                         let renewals = self.rng.random_range(0..12);
-                        self.clients[client].lease = Some(Keeper { id, ttl, renewals, has_key: false });
+                        self.clients[client].lease = Some(RenewedLease { id, ttl, renewals, has_key: false });
                     } else if let Some(keeper) = self.clients[client].lease.as_mut().filter(|_| *attaches) {
                         keeper.has_key = true;
                     }

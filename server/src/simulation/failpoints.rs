@@ -12,14 +12,14 @@ use crate::raft::panic_text;
 
 /// The armed failpoint of one run. Each run has its own, because a run must depend on its seed alone.
 #[derive(Clone, Default)]
-pub(super) struct Trap {
+pub(super) struct ArmedFailpoint {
     armed: Rc<Cell<Option<Set>>>,
-    struck: Rc<Cell<Struck>>,
+    struck: Rc<Cell<HitFailpoints>>,
 }
 
 /// The failpoints at which members have ended, one bit for each.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Struck(u128);
+pub(super) struct HitFailpoints(u128);
 
 const _: () = assert!(Point::ALL.len() <= u128::BITS as usize);
 
@@ -33,10 +33,10 @@ struct Set {
     goal: Point,
 }
 
-impl Trap {
+impl ArmedFailpoint {
     /// Creates a trap for the members that run on this thread.
-    pub(super) fn new() -> Trap {
-        let trap = Trap::default();
+    pub(super) fn new() -> ArmedFailpoint {
+        let trap = ArmedFailpoint::default();
         let watching = trap.clone();
         failpoint::watch(move |point| watching.look(point));
         trap
@@ -68,7 +68,7 @@ impl Trap {
     }
 
     /// The failpoints at which members have ended so far.
-    pub(super) fn struck(&self) -> Struck {
+    pub(super) fn struck(&self) -> HitFailpoints {
         self.struck.get()
     }
 
@@ -78,16 +78,16 @@ impl Trap {
             return self.armed.set(Some(Set { after: set.after - 1, ..set }));
         }
         self.armed.set((set.goal != point).then_some(Set { at: set.goal, ..set }));
-        self.struck.set(self.struck.get().and(Struck(1 << point as u32)));
+        self.struck.set(self.struck.get().and(HitFailpoints(1 << point as u32)));
         // This skips the panic hook, because an injected fault needs no message.
         resume_unwind(Box::new(format!("injected fault at {}", point.name())));
     }
 }
 
-impl Struck {
+impl HitFailpoints {
     /// Combines two sets.
-    pub(super) fn and(self, other: Struck) -> Struck {
-        Struck(self.0 | other.0)
+    pub(super) fn and(self, other: HitFailpoints) -> HitFailpoints {
+        HitFailpoints(self.0 | other.0)
     }
 
     /// The failpoints at which no member has ended yet.

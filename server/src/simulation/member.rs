@@ -102,7 +102,7 @@ pub(super) struct Running {
     pub(super) prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     pub(super) ids: RequestIds,
     pub(super) sent: Arc<Mutex<Sent>>,
-    pub(super) seen: Arc<Mutex<Seen>>,
+    pub(super) seen: Arc<Mutex<AppliedAndDropped>>,
     pub(super) commit_due: bool,
     /// Takes all values out of memory now and then, so that reads get them from the db file.
     pub(super) evictor: Evictor,
@@ -118,7 +118,7 @@ pub(super) struct Sent {
 
 /// The entries that a member has applied, and the proposals that it has dropped.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct AppliedAndDropped {
     pub(super) applied: Vec<Entry>,
     pub(super) dropped: Vec<u64>,
 }
@@ -258,7 +258,7 @@ impl Machine {
             restored: state.applied,
             applying: None,
         };
-        let (seen, sent) = (Arc::<Mutex<Seen>>::default(), Arc::<Mutex<Sent>>::default());
+        let (seen, sent) = (Arc::<Mutex<AppliedAndDropped>>::default(), Arc::<Mutex<Sent>>::default());
         let observed = Observed { replica, seen: seen.clone() };
         let raft = log.handle();
         // Two starts within a millisecond must not use the same IDs.
@@ -332,7 +332,7 @@ impl Running {
 /// The state machine of a member. It also records the calls.
 pub(super) struct Observed {
     replica: Replica,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<AppliedAndDropped>>,
 }
 
 impl StateMachine for Observed {

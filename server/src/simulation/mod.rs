@@ -12,7 +12,7 @@
 //! Then all faults are repaired. The cluster must become idle, and all members must have the same data.
 //!
 //! [`world`] has the queue of future events, and [`member`] is one machine. [`faults`] and [`damage`] inject faults.
-//! [`clients`] and [`watchers`] use the cluster. [`judge`] compares all responses and events with [`model`], a simple
+//! [`clients`] and [`watchers`] use the cluster. [`invariants`] compares all responses and events with [`model`], a simple
 //! model of the log. [`plan`] chooses a different mixture of faults for each seed.
 //!
 //! `SEED=n` runs a test with one seed only. `HOURS=n` runs as many seeds as needed to simulate that time.
@@ -21,7 +21,7 @@ mod clients;
 mod damage;
 mod failpoints;
 mod faults;
-mod judge;
+mod invariants;
 mod member;
 mod model;
 mod plan;
@@ -40,7 +40,7 @@ use parking_lot::Mutex;
 
 use self::{
     damage::Damages,
-    failpoints::Struck,
+    failpoints::HitFailpoints,
     plan::{Bug, Plan},
     world::World,
 };
@@ -58,7 +58,7 @@ struct Report {
     expired: u64,
     events: u64,
     damages: Damages,
-    struck: Struck,
+    struck: HitFailpoints,
     trace: u64,
 }
 

@@ -97,7 +97,7 @@ impl<S> SeatLayer<S> {
         let may_be_refused = !policy.level(level).exempt;
         let seats = seats_of(admitted);
         let arrived_at = Instant::now();
-        let wait_max = crate::admission::patience(arrived_at, deadline);
+        let wait_max = crate::admission::wait_limit(arrived_at, deadline);
         let arrived_at = arrived_at.into_std();
         if may_be_refused && let Some(reason) = shared.pressure.refuses(arrived_at, kind, level, flow, seats.passed()) {
             return Err(self.refused(admitted, reason));

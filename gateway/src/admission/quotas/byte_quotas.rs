@@ -34,7 +34,8 @@ use tonic::Code;
 use super::{QuotaLayer, Usage, superseded::SupersededBytes, undecided};
 use crate::{
     admission::{
-        Admission, AdmittedRequest, Shared, flowcontrol::active_policy::ActivePolicy, patience, refusal::Refusal,
+        Admission, AdmissionState, AdmittedRequest, flowcontrol::active_policy::ActivePolicy, refusal::Refusal,
+        wait_limit,
     },
     mirror::{self, FilledMirror, FilledMirrorId, MirrorView},
     request::call::CallFailure,
@@ -87,12 +88,12 @@ pub(super) struct PendingWrite {
 
 /// The policy's byte quotas in this mode that the gateway enforces, not the upstream.
 fn of_bytes<'p>(
-    shared: &'p Shared,
+    shared: &'p AdmissionState,
     active_policy: &'p ActivePolicy,
     mode: Mode,
 ) -> impl Iterator<Item = &'p Quota> + Clone {
     let quotas = active_policy.policy.quotas.iter().filter(move |quota| quota.mode == mode && counts_bytes(quota));
-    quotas.filter(|quota| !shared.held.holds(quota))
+    quotas.filter(|quota| !shared.upstream_quotas.holds(quota))
 }
 
 fn counts_bytes(quota: &Quota) -> bool {
@@ -109,7 +110,7 @@ pub(super) async fn follow(Admission(shared): Admission) {
 
 impl<S> QuotaLayer<S> {
     /// Admits a write if its bytes fit. Returns `None` if the gateway enforces no byte quota for its keys.
-    pub(super) async fn let_in(
+    pub(super) async fn reserve_bytes(
         &self,
         admitted: &AdmittedRequest,
         headers: &HeaderMap,
@@ -124,7 +125,7 @@ impl<S> QuotaLayer<S> {
         let Admission(shared) = &self.admission;
         let active_policy = shared.active_policy.load_full();
         let mut concerned = active_policy.policy.quotas.iter().filter(|quota| counts_bytes(quota)).filter(concerns);
-        if concerned.all(|quota| shared.held.holds(quota)) {
+        if concerned.all(|quota| shared.upstream_quotas.holds(quota)) {
             return Ok(None);
         }
         let writes = Writes::of_puts(puts.clone());
@@ -136,7 +137,7 @@ impl<S> QuotaLayer<S> {
             self.byte_quota_exceeded(&active_policy, &exceeded)?;
         }
         let now = Instant::now();
-        let until = now + patience(now, deadline);
+        let until = now + wait_limit(now, deadline);
         let mut is_fresh = false;
         loop {
             // Uses the policy that is active now. If writes used different policies, the ledger would have to be
@@ -144,7 +145,7 @@ impl<S> QuotaLayer<S> {
             let active_policy = shared.active_policy.load_full();
             let quotas = of_bytes(shared, &active_policy, Mode::Enforce);
             let Some(quota) = quotas.clone().find(concerns) else { return Ok(None) };
-            let Some((mirror_view, seen)) = self.seen(quota, until).await? else { return Ok(None) };
+            let Some((mirror_view, seen)) = self.counting_mirror(quota, until).await? else { return Ok(None) };
             let verdict = shared.byte_quotas.enforced.lock().admit(&seen, quotas, &writes);
             match verdict {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),
@@ -173,9 +174,13 @@ impl<S> QuotaLayer<S> {
 
     /// The mirror that counts the bytes of a quota. Waits while the mirror is being filled. Returns `None` if there is
     /// no mirror with the quota's keys; the quota is not enforced then.
-    async fn seen(&self, quota: &Quota, until: Instant) -> Result<Option<(&MirrorView, FilledMirror)>, Refusal> {
+    async fn counting_mirror(
+        &self,
+        quota: &Quota,
+        until: Instant,
+    ) -> Result<Option<(&MirrorView, FilledMirror)>, Refusal> {
         if let Some(mirror_view) = &self.mirror_view {
-            match mirror_view.seen(until.saturating_duration_since(Instant::now())).await {
+            match mirror_view.filled_within(until.saturating_duration_since(Instant::now())).await {
                 Some(seen) if seen.reader().ranges().covers(&prefix::range(&quota.prefix)) => {
                     return Ok(Some((mirror_view, seen)));
                 }
@@ -204,7 +209,7 @@ impl ByteQuotas {
     }
 
     /// Counts the changes that the mirror has seen by now, under the active policy.
-    pub(super) fn refresh(&self, shared: &Shared) {
+    pub(super) fn refresh(&self, shared: &AdmissionState) {
         let Some(seen) = self.mirror_view.get().and_then(MirrorView::now) else { return };
         let active_policy = shared.active_policy.load_full();
         for (mode, counted) in [(Mode::Enforce, &self.enforced), (Mode::Shadow, &self.shadowed)] {

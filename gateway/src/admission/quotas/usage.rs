@@ -12,7 +12,7 @@ use tokio::time;
 use tonic::Status;
 
 use super::{Usage, guard};
-use crate::admission::{Admission, GatewayClient, Shared};
+use crate::admission::{Admission, AdmissionState, GatewayClient};
 
 /// How long the upstream may take to count.
 const COUNT_MAX: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ impl Admission {
         let active_policy = shared.active_policy.load_full();
         if let Some(gateway_client) = shared.gateway_client.get() {
             let counting = async {
-                for quota in active_policy.policy.quotas.iter().filter(|quota| !shared.held.holds(quota)) {
+                for quota in active_policy.policy.quotas.iter().filter(|quota| !shared.upstream_quotas.holds(quota)) {
                     // If the gateway may not read the quota's keys, the last known count is shown.
                     let _ = shared.count_objects(gateway_client, quota).await;
                 }
@@ -39,10 +39,15 @@ impl Admission {
     }
 }
 
-impl Shared {
+impl AdmissionState {
     /// The usage of all budgets, as last counted.
     pub(crate) fn known_usage(&self, policy: &Policy) -> Vec<Usage> {
-        self.budgets.usage(policy).into_iter().chain(self.byte_quotas.usage()).chain(self.held.usage()).collect()
+        self.budgets
+            .usage(policy)
+            .into_iter()
+            .chain(self.byte_quotas.usage())
+            .chain(self.upstream_quotas.usage())
+            .collect()
     }
 
     /// Counts the objects in each budget of a quota.

@@ -14,7 +14,7 @@ mod storm;
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, ValueEnum};
-use forebay_loadtest::elsewhere;
+use forebay_loadtest::separate_cores;
 
 use self::limits::Resource;
 
@@ -72,7 +72,7 @@ impl Options {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    elsewhere::divide()?;
+    separate_cores::divide()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(run(&options))
 }

@@ -77,7 +77,7 @@ pub async fn many(options: &Options, name: &str, count: usize, with_others: bool
         let before = fronts.measured(front, hot.run(HOT, options.duration())).await?;
         let rss = front.process.rss()?;
         let (cpu, begin) = (front.process.cpu()?, Instant::now());
-        let watching = Watching::begin(front, &history, count).await?;
+        let watching = OpenWatches::begin(front, &history, count).await?;
         let (took, cpu) = (begin.elapsed(), front.process.cpu()? - cpu);
         let after = fronts.measured(front, hot.run(HOT, options.duration())).await?;
         let resident = front.process.rss_max()?;
@@ -144,14 +144,14 @@ fn cold(number: usize) -> Bytes {
 }
 
 /// Open watches, until dropped.
-struct Watching {
+struct OpenWatches {
     /// The number of past events that they received, which is also the expected number.
     events: u64,
     _streams: JoinSet<anyhow::Result<()>>,
 }
 
-impl Watching {
-    async fn begin(front: &Front, history: &History, count: usize) -> anyhow::Result<Watching> {
+impl OpenWatches {
+    async fn begin(front: &Front, history: &History, count: usize) -> anyhow::Result<OpenWatches> {
         let per_stream = count / (front.channels.len() * STREAMS_PER_CONNECTION);
         let (created, events) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let mut rng = SmallRng::seed_from_u64(count as u64);
@@ -185,7 +185,7 @@ impl Watching {
         }
         let events = events.load(Ordering::Relaxed);
         ensure!(events == due, "{events} events arrived of {due}: some came twice");
-        Ok(Watching { events, _streams: streams })
+        Ok(OpenWatches { events, _streams: streams })
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::{
 
 /// The faults of a simulated network.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct NetworkFaults {
     /// Delay in each direction.
     pub delay: Duration,
     /// Maximum additional delay. It is random for each piece of data.
@@ -33,8 +33,8 @@ pub struct Weather {
 
 /// The faults that several proxies share. Clones share them too.
 #[derive(Clone, Debug)]
-pub struct Sky {
-    weather: Arc<Mutex<(Weather, StdRng)>>,
+pub struct SharedFaults {
+    weather: Arc<Mutex<(NetworkFaults, StdRng)>>,
     /// Counts how often all connections were reset.
     storms: watch::Sender<u64>,
 }
@@ -42,14 +42,17 @@ pub struct Sky {
 /// Minimum time before a lost packet is sent again, as in Linux.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 
-impl Sky {
-    /// Starts with these faults. They stay until [`Sky::set`] changes them.
-    pub fn new(weather: Weather, seed: u64) -> Sky {
-        Sky { weather: Arc::new(Mutex::new((weather, StdRng::seed_from_u64(seed)))), storms: watch::Sender::new(0) }
+impl SharedFaults {
+    /// Starts with these faults. They stay until [`SharedFaults::set`] changes them.
+    pub fn new(weather: NetworkFaults, seed: u64) -> SharedFaults {
+        SharedFaults {
+            weather: Arc::new(Mutex::new((weather, StdRng::seed_from_u64(seed)))),
+            storms: watch::Sender::new(0),
+        }
     }
 
     /// Changes the faults.
-    pub fn set(&self, weather: Weather) {
+    pub fn set(&self, weather: NetworkFaults) {
         self.now().0 = weather;
     }
 
@@ -58,7 +61,7 @@ impl Sky {
         self.storms.send_modify(|storms| *storms += 1);
     }
 
-    fn now(&self) -> MutexGuard<'_, (Weather, StdRng)> {
+    fn now(&self) -> MutexGuard<'_, (NetworkFaults, StdRng)> {
         self.weather.lock().expect("nobody panics about the weather")
     }
 
@@ -76,15 +79,15 @@ impl Sky {
 
 /// A proxy to another address. It ends when the value is dropped.
 #[derive(Debug)]
-pub struct Way {
+pub struct FaultyProxy {
     /// The address where the proxy listens.
     pub address: SocketAddr,
     carrying: JoinHandle<()>,
 }
 
-impl Way {
+impl FaultyProxy {
     /// Starts a proxy to an address, with these faults.
-    pub fn to(far: SocketAddr, sky: Sky) -> anyhow::Result<Way> {
+    pub fn to(far: SocketAddr, sky: SharedFaults) -> anyhow::Result<FaultyProxy> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
@@ -106,18 +109,18 @@ impl Way {
                 });
             }
         });
-        Ok(Way { address, carrying })
+        Ok(FaultyProxy { address, carrying })
     }
 }
 
-impl Drop for Way {
+impl Drop for FaultyProxy {
     fn drop(&mut self) {
         self.carrying.abort();
     }
 }
 
 /// Forwards bytes in one direction. The data is unchanged, only its timing changes.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, sky: Sky) {
+async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, sky: SharedFaults) {
     let (send, mut underway) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let write = async move {
         while let Some((due, bytes)) = underway.recv().await {

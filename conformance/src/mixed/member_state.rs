@@ -12,7 +12,7 @@ type Lease = (i64, i64, Vec<Bytes>);
 
 /// Everything that all members must agree on.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Held {
+pub struct MemberState {
     revision: i64,
     /// Of the whole history, with the revision before which it is compacted.
     history: Option<(u32, i64)>,
@@ -23,12 +23,12 @@ pub struct Held {
     roles: BTreeMap<String, Vec<Permission>>,
 }
 
-impl Held {
+impl MemberState {
     /// Asks a member, as somebody who may know everything.
     ///
     /// An etcd before 3.5.9 sorts permissions of the same key as the version of Go does that it was built with. So their order
     /// counts only where `is_ordered` says so.
-    pub async fn by(root: Caller, is_ordered: bool) -> anyhow::Result<Held> {
+    pub async fn by(root: Caller, is_ordered: bool) -> anyhow::Result<MemberState> {
         let mut maintenance = root.maintenance();
         let range = |revision| RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
         let now = root.kv().range(root.request(range(0))).await?.into_inner();
@@ -77,16 +77,16 @@ impl Held {
                 roles.insert(role, permissions);
             }
         }
-        Ok(Held { revision, history, members, alarms, leases, users, roles })
+        Ok(MemberState { revision, history, members, alarms, leases, users, roles })
     }
 
     /// The same, with the members that another one names.
-    pub fn with_members_of(self, other: Held) -> Held {
-        Held { members: other.members, ..self }
+    pub fn with_members_of(self, other: MemberState) -> MemberState {
+        MemberState { members: other.members, ..self }
     }
 
     /// Where another member differs.
-    pub fn differences(&self, other: &Held) -> Vec<String> {
+    pub fn differences(&self, other: &MemberState) -> Vec<String> {
         fn of<T: PartialEq + Debug>(what: &str, one: &T, other: &T) -> Option<String> {
             (one != other).then(|| format!("{what}: {one:?} and {other:?}"))
         }

@@ -15,7 +15,7 @@ use super::{
 };
 
 /// The facts about the revisions of a history.
-pub struct Known {
+pub struct RevisionFacts {
     /// The last revision that any client saw.
     pub last: i64,
     /// Successful writes by revision.
@@ -27,29 +27,29 @@ pub struct Known {
     /// Key-values that a client saw at a revision for which there is no successful write.
     pub sightings: HashMap<i64, Vec<KeyValue>>,
     /// The observations of each watch, in the history's order.
-    pub watched: Vec<Watched>,
+    pub watched: Vec<WatchObservations>,
     /// For each revision after the base: when a client first saw this revision or a later one.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<Observation>,
 }
 
 /// The time and the source of an observation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
+pub struct Observation {
     pub at: Time,
     /// The source; `Nobody` for a revision that no client saw.
-    pub by: Witness,
+    pub by: Observer,
 }
 
 /// The source of an observation, as an index into the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Witness {
+pub enum Observer {
     Operation(usize),
     Watch(usize),
     Nobody,
 }
 
 /// The observations of one watch.
-pub struct Watched {
+pub struct WatchObservations {
     /// The watched keys.
     pub range: KeyRange,
     /// The first revision that the watch covers.
@@ -59,11 +59,11 @@ pub struct Watched {
     pub events: HashMap<i64, Vec<Event>>,
 }
 
-impl Known {
+impl RevisionFacts {
     /// Collects the facts from a history.
-    pub fn gather(history: &History, report: &mut Report) -> Known {
+    pub fn gather(history: &History, report: &mut Report) -> RevisionFacts {
         let base = history.base.revision;
-        let mut known = Known {
+        let mut known = RevisionFacts {
             last: base,
             written: BTreeMap::new(),
             read: HashMap::new(),
@@ -72,9 +72,9 @@ impl Known {
             watched: Vec::new(),
             seen: Vec::new(),
         };
-        let mut first_seen: HashMap<i64, Seen> = HashMap::new();
-        let mut saw = |revision: i64, at: Time, by: Witness| {
-            let seen = Seen { at, by };
+        let mut first_seen: HashMap<i64, Observation> = HashMap::new();
+        let mut saw = |revision: i64, at: Time, by: Observer| {
+            let seen = Observation { at, by };
             let first = first_seen.entry(revision).or_insert(seen);
             *first = seen.min(*first);
         };
@@ -85,7 +85,7 @@ impl Known {
                         report.add(Kind::NoHeader, format!("operation {index} was answered without a revision"));
                         continue;
                     };
-                    saw(revision, *at, Witness::Operation(index));
+                    saw(revision, *at, Observer::Operation(index));
                     if revision < base {
                         report.uncompared += 1;
                     }
@@ -107,20 +107,20 @@ impl Known {
             for message in &watch.messages {
                 let revision = message.response.header.map_or(0, |header| header.revision);
                 if revision > 0 {
-                    saw(revision, message.at, Witness::Watch(index));
+                    saw(revision, message.at, Observer::Watch(index));
                 }
                 for event in &message.response.events {
                     let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                    saw(revision, message.at, Witness::Watch(index));
+                    saw(revision, message.at, Observer::Watch(index));
                     events.entry(revision).or_default().push(event.clone());
                 }
             }
             let range = KeyRange::new(watch.request.key.clone(), watch.request.range_end.clone());
             let (first, last) = reach(watch).unwrap_or((1, 0));
-            known.watched.push(Watched { range, first, last, events });
+            known.watched.push(WatchObservations { range, first, last, events });
         }
         known.last = first_seen.keys().copied().fold(base, i64::max);
-        let mut earliest = Seen { at: Time::MAX, by: Witness::Nobody };
+        let mut earliest = Observation { at: Time::MAX, by: Observer::Nobody };
         known.seen = (base + 1..=known.last)
             .rev()
             .map(|revision| {

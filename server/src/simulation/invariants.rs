@@ -21,7 +21,7 @@ use prost::Message as _;
 use super::model::{Model, Verdict};
 use crate::apply::{Applied, Outcome};
 
-pub(super) struct Judge {
+pub(super) struct InvariantChecker {
     pub(super) model: Model,
     /// The hash of each entry in the log, from index 1.
     log: Vec<u64>,
@@ -40,7 +40,7 @@ pub(super) struct Judge {
 /// The tolerance for lease times. Simulated clocks are wrong by at most half a percent in either direction.
 const DRIFT: f64 = 0.99;
 
-impl Judge {
+impl InvariantChecker {
     pub(super) fn new() -> Self {
         Self {
             model: Model::new(),
@@ -112,7 +112,7 @@ impl Judge {
         self.dropped.insert(request);
     }
 
-    /// Checks the response to a write. `floor` is the value of [`Judge::floor`] when the request was sent.
+    /// Checks the response to a write. `floor` is the value of [`InvariantChecker::floor`] when the request was sent.
     pub(super) fn wrote(&mut self, request: u64, answer: &Applied, floor: i64) {
         if let Err(Error::LeaderChanged | Error::Timeout | Error::Stopped) = answer {
             return;

@@ -45,11 +45,11 @@ pub(crate) fn as_server<T>(work: impl FnOnce() -> T) -> io::Result<T> {
 /// A runtime for clients that create load beside the measured ones. Its threads run only when no other thread needs the
 /// processor. Dropping it ends its tasks.
 #[derive(Debug)]
-pub struct Elsewhere(Option<Runtime>);
+pub struct SeparateRuntime(Option<Runtime>);
 
-impl Elsewhere {
+impl SeparateRuntime {
     /// Creates the runtime with two threads.
-    pub fn new() -> io::Result<Elsewhere> {
+    pub fn new() -> io::Result<SeparateRuntime> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("elsewhere")
@@ -60,7 +60,7 @@ impl Elsewhere {
             })
             .enable_all()
             .build()?;
-        Ok(Elsewhere(Some(runtime)))
+        Ok(SeparateRuntime(Some(runtime)))
     }
 
     /// Returns the handle to spawn tasks on.
@@ -69,7 +69,7 @@ impl Elsewhere {
     }
 }
 
-impl Drop for Elsewhere {
+impl Drop for SeparateRuntime {
     fn drop(&mut self) {
         // A task may drop the runtime, and a task must not block.
         if let Some(runtime) = self.0.take() {
