@@ -7,13 +7,10 @@ use forebay_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, cluster_client::ClusterClient,
 };
 use forebay_utl::heal::{Files, Identity};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
 
-use super::{
-    Done, Failure, Out,
-    arguments::read,
-    live::{self, Session},
-};
+use super::{Done, Failure, Out, arguments::read, live};
 use crate::flags::{
     Problem, go,
     table::{Flag, Slot},
@@ -143,7 +140,8 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
             for url in &member.client_ur_ls {
                 ensure!(settings.live.at(url).await.is_err(), "member {old:x} is still running: it answers at {url}");
             }
-            cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await.context("member remove")?;
+            let remove = async || cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await;
+            once_healthy(remove).await.context("member remove")?;
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
             MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner }
         }
@@ -162,31 +160,44 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
             MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false }
         }
     };
-    let member_id = added(&mut cluster, &session, add).await?;
+    let added = once_healthy(async || cluster.member_add(session.request(add.clone())).await).await;
+    let added = added.with_context(|| {
+        format!("member add; run this command again, with --initial-advertise-peer-urls={}", add.peer_ur_ls.join(","))
+    })?;
+    let member_id = added.into_inner().member.context("the response contains no member")?.id;
     Ok((old, Identity { member_id, cluster_id }))
 }
 
-/// How long adding the member is retried. The cluster refuses to grow until it knows that all other members are
-/// healthy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
-async fn added(
-    cluster: &mut ClusterClient<tonic::transport::Channel>,
-    session: &Session,
-    add: MemberAddRequest,
-) -> anyhow::Result<u64> {
+/// Repeats a change of the members while the cluster is unavailable. A cluster refuses changes until its members have
+/// been connected for five seconds, and it takes a moment to notice that the damaged member has stopped.
+async fn once_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let began = Instant::now();
     loop {
-        match cluster.member_add(session.request(add.clone())).await {
-            Ok(answer) => return Ok(answer.into_inner().member.context("the response contains no member")?.id),
-            Err(status) if status.code() == tonic::Code::Unavailable && began.elapsed() < RETRY_TIMEOUT => {
-                tokio::time::sleep(PAUSE).await;
-            }
-            Err(status) => {
-                let again = "member add; run this command again, with --initial-advertise-peer-urls";
-                return Err(status).context(format!("{again}={}", add.peer_ur_ls.join(",")));
-            }
+        match change().await {
+            Err(status) if status.code() == Code::Unavailable && began.elapsed() < RETRY_TIMEOUT => sleep(PAUSE).await,
+            result => return result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_is_repeated_only_while_the_cluster_is_unavailable() {
+        let unhealthy = || Status::from(forebay_proto::Error::Unhealthy);
+        let healthy_at = Instant::now() + Duration::from_secs(5);
+        once_healthy(async || if Instant::now() < healthy_at { Err(unhealthy()) } else { Ok(()) }).await.unwrap();
+
+        let began = Instant::now();
+        once_healthy::<()>(async || Err(Status::permission_denied("not root"))).await.unwrap_err();
+        assert_eq!(began.elapsed(), Duration::ZERO);
+
+        let refusal = once_healthy::<()>(async || Err(unhealthy())).await.unwrap_err();
+        assert_eq!((refusal.message(), began.elapsed()), (unhealthy().message(), RETRY_TIMEOUT));
     }
 }
