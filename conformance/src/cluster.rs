@@ -8,10 +8,13 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use forebay_proto::etcdserverpb::{
-    HashKvRequest, HashKvResponse, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
-    PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse, cluster_client::ClusterClient,
-    kv_client::KvClient, maintenance_client::MaintenanceClient,
+use forebay_proto::{
+    Error,
+    etcdserverpb::{
+        HashKvRequest, HashKvResponse, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
+        PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse, cluster_client::ClusterClient,
+        kv_client::KvClient, maintenance_client::MaintenanceClient,
+    },
 };
 use tempfile::TempDir;
 use tonic::{
@@ -403,7 +406,8 @@ impl Cluster {
 
     /// Removes a member, by way of another one. Its place in the list stays.
     pub async fn remove(&self, by: usize, id: u64) -> Result<(), Status> {
-        self.members[by].cluster().member_remove(MemberRemoveRequest { id }).await.map(drop)
+        let mut members = self.members[by].cluster();
+        once_healthy(async || members.member_remove(MemberRemoveRequest { id }).await).await.map(drop)
     }
 
     /// Removes a member that has ended for good, by way of another one. Its place in the list stays.
@@ -508,5 +512,19 @@ impl Cluster {
         }
         ensure!(hashes.iter().all(|(_, _, hash)| *hash == hashes[0].2), "the members differ: {hashes:?}");
         Ok(revision.get())
+    }
+}
+
+/// Repeats a change of the members while the cluster calls itself unhealthy. It does so until its members have been
+/// connected for five seconds, and until it has noticed that a member has stopped.
+pub async fn once_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+    let began = Instant::now();
+    loop {
+        match change().await {
+            Err(status) if status.message() == Error::Unhealthy.message() && began.elapsed() < LIMIT => {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            result => return result,
+        }
     }
 }

@@ -10,7 +10,6 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use forebay_proto::{
-    Error,
     etcdserverpb::{
         AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
         LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
@@ -31,12 +30,11 @@ use tokio::{
 use tonic::{
     Code, IntoStreamingRequest, Request, Status, Streaming,
     metadata::{Ascii, MetadataValue},
-    service::interceptor::InterceptedService,
     transport::Channel,
 };
 
 use crate::{
-    cluster::{Cluster, LIMIT},
+    cluster::{Cluster, LIMIT, once_healthy},
     gateways::Gateway,
     network::Network,
     target::Kind,
@@ -413,32 +411,19 @@ pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(&[kind; 3], CALM).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;
+    let id = cluster.members[follower].id().await?;
     let gateway = Gateway::start(&[cluster.members[follower].url()], &[]).await?;
-    let channel = connect(&gateway)?;
-    let client = async |key: &str| -> anyhow::Result<()> {
-        let mut kv = KvClient::new(channel.clone());
-        loop {
-            kv.put(put(key)).await?;
-            kv.range(get(key, false)).await?;
-        }
-    };
+    let client = Client { channel: connect(&gateway)?, token: None };
     let changing = async {
-        let id = cluster.members[follower].id().await?;
         cluster.join(leader, kind, false).await?;
-        // The gateway reads the member list every five seconds, and etcd removes no member for as long after a change.
+        // The gateway reads the member list every five seconds.
         sleep(Duration::from_secs(8)).await;
-        let mut members = ClusterClient::new(channel.clone());
-        while let Err(status) = members.member_remove(MemberRemoveRequest { id }).await {
-            ensure!(status.message() == Error::Unhealthy.message(), "the removal failed: {status}");
-        }
+        client.remove(id).await?;
         cluster.ended(follower).await?;
         sleep(Duration::from_secs(1)).await;
         Ok(())
     };
-    tokio::select! {
-        failed = try_join_all(["a", "b", "c", "d"].map(client)) => failed.map(drop),
-        changed = changing => changed,
-    }
+    client.write_and_read_during(changing).await
 }
 
 /// Removes the running leader of a cluster with auth enabled, while clients write and read through a gateway. No call
@@ -448,33 +433,54 @@ pub async fn remove_the_leader(kind: Kind) -> anyhow::Result<()> {
     let leader = cluster.leader().await?;
     let id = cluster.members[leader].id().await?;
     let gateway = gateway(&cluster, &[]).await?;
-    let token = enable_auth(cluster.members[leader].channel.clone()).await?.parse::<MetadataValue<Ascii>>()?;
-    let channel = InterceptedService::new(connect(&gateway)?, move |mut request: Request<()>| {
-        request.metadata_mut().insert("token", token.clone());
-        Ok(request)
-    });
-    let client = async |key: &str| -> anyhow::Result<()> {
-        let mut kv = KvClient::new(channel.clone());
-        loop {
-            kv.put(put(key)).await?;
-            kv.range(get(key, false)).await?;
-        }
-    };
+    let token = enable_auth(cluster.members[leader].channel.clone()).await?.parse()?;
+    let client = Client { channel: connect(&gateway)?, token: Some(token) };
     let removing = async {
         // etcd removes no member until the others have been connected for five seconds.
         sleep(Duration::from_secs(6)).await;
-        let mut members = ClusterClient::new(channel.clone());
-        while let Err(status) = members.member_remove(MemberRemoveRequest { id }).await {
-            ensure!(status.message() == Error::Unhealthy.message(), "the removal failed: {status}");
-        }
+        client.remove(id).await?;
         cluster.ended(leader).await?;
         // A lost write would time out within this time.
         sleep(Duration::from_secs(12)).await;
         Ok(())
     };
-    tokio::select! {
-        failed = try_join_all(["a", "b", "c", "d"].map(client)) => failed.map(drop),
-        removed = removing => removed,
+    client.write_and_read_during(removing).await
+}
+
+/// A client of a gateway whose cluster changes its members.
+struct Client {
+    channel: Channel,
+    token: Option<MetadataValue<Ascii>>,
+}
+
+impl Client {
+    fn request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+
+    async fn remove(&self, id: u64) -> anyhow::Result<()> {
+        let mut members = ClusterClient::new(self.channel.clone());
+        let remove = async || members.member_remove(self.request(MemberRemoveRequest { id })).await;
+        once_healthy(remove).await.map(drop).context("the removal failed")
+    }
+
+    /// Writes and reads four keys in a loop until `change` is done. Returns the first failure of either.
+    async fn write_and_read_during(&self, change: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+        let write_and_read = async |key: &str| -> anyhow::Result<()> {
+            let mut kv = KvClient::new(self.channel.clone());
+            loop {
+                kv.put(self.request(put(key))).await?;
+                kv.range(self.request(get(key, false))).await?;
+            }
+        };
+        tokio::select! {
+            failed = try_join_all(["a", "b", "c", "d"].map(write_and_read)) => failed.map(drop),
+            changed = change => changed,
+        }
     }
 }
 

@@ -123,8 +123,6 @@ cluster_test!(a_learner_is_promoted_and_a_removed_member_ends_by_itself(Kind::Se
     cluster.put(third, "a", "1").await?;
     cluster.agree().await?;
 
-    // Strict checks count on members that have been well for five seconds.
-    tokio::time::sleep(Duration::from_secs(6)).await;
     cluster.remove(0, id).await?;
     assert!(cluster.ended(second).await?, "a removed member ends well");
     cluster.put(third, "b", "2").await?;
