@@ -31,7 +31,10 @@ use forebay_keyspace::{
 use forebay_proto::Error;
 use parking_lot::Mutex;
 
-use self::{reclaimer::Reclaimer, system::resident};
+use self::{
+    reclaimer::{KEYS_HIGH_PERCENT, Reclaimer},
+    system::resident,
+};
 use crate::{
     backend::{Backend, load::LoadedValues},
     quotas,
@@ -150,7 +153,8 @@ impl MemoryLimit {
             backend.throttle(room == 0);
             drop(backend);
             self.is_exhausted.store(used >= self.part(REFUSE_PERCENT), Ordering::Relaxed);
-            if used >= self.part(EVICT_PERCENT) {
+            // Before anything is evicted, the keys must be measured often enough for a warning to come in time.
+            if used >= self.part(KEYS_HIGH_PERCENT) {
                 reclaimer.unpark();
             }
             thread::sleep(Duration::from_millis((room / GROWTH_MAX).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX)));

@@ -16,7 +16,7 @@ use crate::backend::Backend;
 /// visits all keys.
 const TARGET_PERCENT: u64 = 70;
 /// The parts of the limit that keys may take before the member warns, and before it refuses new data.
-const KEYS_HIGH_PERCENT: u64 = 55;
+pub(super) const KEYS_HIGH_PERCENT: u64 = 55;
 const KEYS_FULL_PERCENT: u64 = 70;
 /// The longest time between two steps.
 const INTERVAL: Duration = Duration::from_secs(1);
