@@ -35,11 +35,6 @@ impl ReadTxn {
         self.meta.txid
     }
 
-    #[must_use]
-    pub fn path(&self) -> &std::path::Path {
-        &self.store.path
-    }
-
     /// The size of the database at this state. A snapshot of it has the same length.
     #[must_use]
     pub fn size(&self) -> u64 {
