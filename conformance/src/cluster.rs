@@ -388,6 +388,12 @@ impl Cluster {
             ensure!(began.elapsed() < LIMIT, "no member can be added: {status}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+        // A new etcd takes the member list from any member, and ends if it is not in it.
+        let added_at = self.members[by].status().await?.raft_index;
+        for member in self.running() {
+            let has_applied = async |_: &Cluster| Ok(member.status().await?.raft_applied_index >= added_at);
+            self.wait("all members to know the new one", has_applied).await?;
+        }
         node.is_joining = true;
         self.members.push(node);
         let member = self.members.len() - 1;

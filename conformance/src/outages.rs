@@ -413,7 +413,7 @@ pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
     let follower = (leader + 1) % 3;
     let id = cluster.members[follower].id().await?;
     let gateway = Gateway::start(&[cluster.members[follower].url()], &[]).await?;
-    let client = Client { channel: connect(&gateway)?, token: None };
+    let client = GatewayClient { channel: connect(&gateway)?, token: None };
     let changing = async {
         cluster.join(leader, kind, false).await?;
         // The gateway reads the member list every five seconds.
@@ -434,7 +434,9 @@ pub async fn remove_the_leader(kind: Kind) -> anyhow::Result<()> {
     let id = cluster.members[leader].id().await?;
     let gateway = gateway(&cluster, &[]).await?;
     let token = enable_auth(cluster.members[leader].channel.clone()).await?.parse()?;
-    let client = Client { channel: connect(&gateway)?, token: Some(token) };
+    // A follower ignores tokens until it has enabled auth. A linearizable read waits for that, and is then refused.
+    join_all(cluster.running().map(|member| member.get("k", false))).await;
+    let client = GatewayClient { channel: connect(&gateway)?, token: Some(token) };
     let removing = async {
         // etcd removes no member until the others have been connected for five seconds.
         sleep(Duration::from_secs(6)).await;
@@ -448,12 +450,12 @@ pub async fn remove_the_leader(kind: Kind) -> anyhow::Result<()> {
 }
 
 /// A client of a gateway whose cluster changes its members.
-struct Client {
+struct GatewayClient {
     channel: Channel,
     token: Option<MetadataValue<Ascii>>,
 }
 
-impl Client {
+impl GatewayClient {
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {

@@ -126,9 +126,10 @@ async fn a_silent_endpoint_is_given_up_after_the_stated_time() {
     let dir = tempfile::tempdir().unwrap();
     let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let upstream = format!("--endpoints={}", endpoint.local_addr().unwrap());
+    let limit = go::Duration::parse(&default("dial-timeout")).unwrap().to_std();
+    let began = Instant::now();
     let _gateway = Role::spawn(dir.path(), "gateway", "gateway", "http", &[upstream]);
     let (mut connection, _) = endpoint.accept().await.unwrap();
-    let (began, limit) = (Instant::now(), go::Duration::parse(&default("dial-timeout")).unwrap().to_std());
     timeout(limit + SLACK, connection.read_to_end(&mut Vec::new())).await.expect("the gateway gives up").unwrap();
-    assert!(began.elapsed() > limit - SLACK, "{:?}", began.elapsed());
+    assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
 }

@@ -233,6 +233,8 @@ async fn a_damaged_page_fails_only_the_reads_that_need_it() {
         target.stop().await?;
         target.restart_as(Kind::Server, &[LIMIT]).await?;
         let path = target.data_dir().join("member/snap/db");
+        // A running member could reuse a free page before it is damaged.
+        target.signal("STOP")?;
         let content = std::fs::read(&path)?;
         let file = std::fs::File::options().write(true).open(&path)?;
         // Free pages may hold older copies of a record, so all copies are damaged.
@@ -251,8 +253,13 @@ async fn a_damaged_page_fails_only_the_reads_that_need_it() {
         for record in records(700) {
             let has_header = |page: &usize| content[page * PAGE..].starts_with(&(*page as u64).to_le_bytes());
             let page = (0..=record / PAGE).rfind(has_header).expect("a record is in a page");
-            file.write_all_at(&[0xff; 8], (page * PAGE) as u64)?;
+            let overflow = u32::from_le_bytes(content[page * PAGE + 12..][..4].try_into()?) as usize;
+            // The first page of an older copy may belong to another node by now.
+            if page + overflow >= record / PAGE {
+                file.write_all_at(&[0xff; 8], (page * PAGE) as u64)?;
+            }
         }
+        target.signal("CONT")?;
 
         let mut kv = KvClient::new(session::connect(&target).await?);
         let mut failed = Vec::new();

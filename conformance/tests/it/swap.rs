@@ -12,8 +12,8 @@ use forebay_conformance::{
     target::{Kind, Target},
 };
 use forebay_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, PutRequest, StatusRequest,
-    auth_client::AuthClient, downgrade_request::DowngradeAction, kv_client::KvClient,
+    AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, PutRequest,
+    StatusRequest, auth_client::AuthClient, downgrade_request::DowngradeAction, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
 
@@ -114,6 +114,8 @@ async fn storage_becomes(target: &Target, version: &str) -> anyhow::Result<()> {
     while maintenance.status(StatusRequest {}).await?.into_inner().storage_version != version {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    // etcd's status shows the version before it is committed. A hash commits first.
+    maintenance.hash(HashRequest {}).await?;
     Ok(())
 }
 
