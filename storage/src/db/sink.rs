@@ -6,7 +6,7 @@ use super::error::{Error, Result};
 use super::{freelist::PageRun, write::Writer};
 
 /// Bytes of page images to collect before writing them.
-const BUFFER: usize = 4 << 20;
+const BUFFER: usize = 512 << 10;
 
 /// The pages that a transaction has written and freed so far.
 ///
@@ -73,6 +73,10 @@ impl<'w> Sink<'w> {
         assert_eq!(self.buffer.len() - before, count * page_size, "a page image fills its pages");
         if self.buffer.len() >= BUFFER {
             self.flush()?;
+            // If the commit's sync wrote all pages at once, the log's syncs would wait behind it, and so would clients.
+            if self.writer.sync {
+                self.writer.store.file.begin_writeback();
+            }
         }
         Ok(run.page)
     }

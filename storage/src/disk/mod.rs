@@ -9,7 +9,10 @@ use std::{
     fs::{self, File, OpenOptions},
     io,
     num::NonZeroU64,
-    os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, chown},
+    os::{
+        fd::AsRawFd as _,
+        unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, chown},
+    },
     path::Path,
 };
 
@@ -86,6 +89,9 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes all of `data` at `offset`.
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
+    /// Asks the system to begin passing the written bytes to the disk, and does not wait. This makes nothing durable.
+    /// An error shows in the next [`DiskFile::sync_data`].
+    fn begin_writeback(&self) {}
     /// Makes the written bytes durable, and the metadata that is needed to read them.
     ///
     /// After an error, all bytes written since the last successful sync may be lost. The caller must not retry.
@@ -253,6 +259,13 @@ impl DiskFile for OsFile {
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.0.write_all_at(data, offset)
+    }
+
+    #[expect(unsafe_code, reason = "neither rustix nor nix has this call")]
+    fn begin_writeback(&self) {
+        // A length of zero means the whole file.
+        // SAFETY: the call takes only numbers, and the descriptor is open for as long as `self` lives.
+        unsafe { libc::sync_file_range(self.0.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     }
 
     fn sync_data(&self) -> io::Result<()> {
