@@ -1,7 +1,5 @@
 //! Clusters of real processes: members are killed, replaced, moved between etcd and Forebay, and lose nothing.
 
-use std::time::Duration;
-
 use forebay_conformance::{
     cluster::Cluster,
     peers::{self, Release},
