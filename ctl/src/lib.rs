@@ -145,7 +145,9 @@ fn complain(text: &str) {
 fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], means: HostFunctions) -> Done {
     let (path, rest) = Path::root(&ROOT).find(words);
     let mut given = ParsedArguments::read(path, &rest)?;
-    if given.is("help") {
+    // As in etcdctl, an unknown first word is an error even with --help. Scripts ask in this way whether a command exists.
+    let is_unknown = given.path.name == ROOT.name && !given.words.is_empty();
+    if given.is("help") && !is_unknown {
         return Ok(screen::say(help::page(&means.program, &given.path).trim_end())?);
     }
     let Some(run) = given.path.run else {

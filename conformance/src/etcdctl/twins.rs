@@ -134,6 +134,7 @@ const MORE: &[&str] = &[
     "lease timetolive 1234567890",
     "lease timetolive 1234567890 -w json",
     "lease keep-alive --once 1234567890",
+    "nosuch --help",
     "member add",
     "member add a http://127.0.0.1:1",
     "member add a",

@@ -81,7 +81,10 @@ async fn examine(endpoint: String, settings: Settings, patience: Duration) -> He
     let took = took(began.elapsed());
     let error = match answered {
         // A refused permission also proves that the cluster has a quorum.
-        Err(error) if !error.is(Known::PermissionDenied) => error.to_string(),
+        Err(error) if !error.is(Known::PermissionDenied) => {
+            error.hint().inspect(|hint| screen::remark(hint));
+            error.to_string()
+        }
         _ => match cluster::alarm(&client, until, AlarmAction::Get, 0, 0).await {
             Err(_) => "Unable to fetch the alarm list".to_owned(),
             Ok(answer) if answer.alarms.is_empty() => String::new(),

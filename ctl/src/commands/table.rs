@@ -169,6 +169,7 @@ const SNAPSHOT: &[Command] = &[
         "Creates a data directory from a snapshot",
         run!(snapshot::offline),
     )
+    .more("The options, such as --data-dir, are those of `etcdutl snapshot restore`. `etcdutl --help` lists them.")
     .passing_flags()
     .hidden(),
 ];
