@@ -3,8 +3,9 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
-use forebay_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, cluster_client::ClusterClient,
+use forebay_proto::{
+    Error,
+    etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, cluster_client::ClusterClient},
 };
 use forebay_utl::heal::{Files, Identity};
 use tokio::time::{Instant, sleep};
@@ -141,7 +142,11 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
                 ensure!(settings.live.at(url).await.is_err(), "member {old:x} is still running: it answers at {url}");
             }
             let remove = async || cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await;
-            once_healthy(remove).await.context("member remove")?;
+            match once_healthy(remove).await {
+                // An attempt that timed out may have removed it.
+                Err(status) if status.message() == Error::MemberNotFound.message() => {}
+                removed => drop(removed.context("member remove")?),
+            }
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
             MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner }
         }
@@ -189,7 +194,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_change_is_repeated_only_while_the_cluster_is_unavailable() {
-        let unhealthy = || Status::from(forebay_proto::Error::Unhealthy);
+        let unhealthy = || Status::from(Error::Unhealthy);
         let healthy_at = Instant::now() + Duration::from_secs(5);
         once_healthy(async || if Instant::now() < healthy_at { Err(unhealthy()) } else { Ok(()) }).await.unwrap();
 
