@@ -94,8 +94,9 @@ def first_start_and_json(reader: Reader) -> None:
     reader.start(first + code(page, "curl -sN"), '"created":true')
     (reader.folder / "script.py").write_text(code(page, "import base64"))
     script = reader.start("python3 -u script.py", "app/color = blue")
-    reader.run(first + code(page, "auth enable"), r'(?s)Enabled.*"Ymx1ZQ==".*Disabled')
+    reader.run(first)
     script("PUT app/color")
+    reader.run(first + code(page, "auth enable"), r'(?s)Enabled.*"Ymx1ZQ==".*Disabled')
 
 
 def a_storm_is_refused_and_the_policy_undone(reader: Reader) -> None:

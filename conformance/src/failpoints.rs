@@ -282,7 +282,8 @@ async fn does(cluster: &mut Cluster, work: Work, round: usize) -> anyhow::Result
         Work::Laggard => {
             lead(cluster, ENDING).await?;
             cluster.kill(OTHER);
-            puts(cluster, BASE, 30).await;
+            // Without a quorum each put waits, and the other member must come back in any case.
+            let _ = timeout(LIMIT / 3, puts(cluster, BASE, 30)).await;
             cluster.spawn(OTHER)?;
             cluster
                 .wait("the other member", async |cluster| {

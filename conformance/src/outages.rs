@@ -361,9 +361,15 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
     ensure!(events.message().await?.is_some_and(|created| created.created), "a watch begins");
     sleep(Duration::from_secs(2)).await;
 
+    let victim_id = cluster.members[victim].id().await?;
     fail(&mut cluster, &[victim], outage)?;
     if is_leader {
         let began = Instant::now();
+        // A leader that stops accepts writes until it hands over.
+        while outage == Outage::Stopping && cluster.members[other].status().await?.leader == victim_id {
+            ensure!(began.elapsed() < ELECTION_MAX, "the leader does not hand over");
+            sleep(Duration::from_millis(20)).await;
+        }
         while !matches!(timeout(Duration::from_secs(1), cluster.members[other].put("elected", "")).await, Ok(Ok(_))) {
             ensure!(began.elapsed() < ELECTION_MAX, "nobody takes over");
         }

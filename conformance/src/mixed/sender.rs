@@ -218,6 +218,8 @@ impl Senders {
         let root = self.root(0).await;
         if let Ok(id) = root.learner().await {
             root.cluster().member_remove(root.request(MemberRemoveRequest { id })).await?;
+            // etcd 3.5 answers early, and drops another change of the members that follows at once.
+            self.catch_up().await;
         }
         Ok(())
     }

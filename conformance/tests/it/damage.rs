@@ -160,14 +160,17 @@ async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_the
         for attempt in 0.. {
             let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Nospace as i32);
             maintenance.alarm(AlarmRequest { action, member_id, alarm }).await?;
-            match kv.put(put(0)).await {
-                Ok(_) => break,
+            let refill = async {
+                for n in 0..acknowledged / 2 {
+                    kv.put(put(n)).await?;
+                }
+                Ok::<_, tonic::Status>(())
+            };
+            match refill.await {
+                Ok(()) => break,
                 Err(status) => assert!(attempt < 100, "{status}: {}", target.log()),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        for n in 0..acknowledged / 2 {
-            kv.put(put(n)).await?;
         }
         assert_eq!(kv.range(count).await?.into_inner().count, acknowledged as i64);
         Ok(())
