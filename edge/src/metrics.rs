@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::{Buf as _, Bytes};
 use foldhash::HashMap;
+use forebay_proto::methods::{METHODS, RequiredRights, Shape};
 use futures::{FutureExt as _, future::BoxFuture};
 use http::HeaderMap;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry};
-use prost::Message as _;
 use tonic::Code;
 
 use crate::{Api, Meter, Request, Response, Service, grpc};
@@ -93,8 +93,8 @@ impl MeteredApi {
 
         let mut methods = HashMap::default();
         for (kind, service, method) in known_methods() {
-            let labels = [kind, &service, &method];
-            let of = |code: &&str| handled.with_label_values(&[kind, &service, &method, code]);
+            let labels = [kind, service, method];
+            let of = |code: &&str| handled.with_label_values(&[kind, service, method, code]);
             let handles = MethodMetrics {
                 started: started.with_label_values(&labels),
                 handled: CODES.iter().map(of).collect(),
@@ -111,27 +111,16 @@ impl MeteredApi {
 }
 
 /// The gRPC type, service and name of every method of etcd's services.
-fn known_methods() -> Vec<(&'static str, String, String)> {
-    let files = prost_types::FileDescriptorSet::decode(forebay_proto::DESCRIPTORS).expect("our own descriptors decode");
-    let mut methods = vec![
-        ("unary", "grpc.health.v1.Health".to_owned(), "Check".to_owned()),
-        ("server_stream", "grpc.health.v1.Health".to_owned(), "Watch".to_owned()),
-    ];
-    for file in &files.file {
-        for service in &file.service {
-            for method in &service.method {
-                let kind = match (method.client_streaming(), method.server_streaming()) {
-                    (false, false) => "unary",
-                    (false, true) => "server_stream",
-                    (true, false) => "client_stream",
-                    (true, true) => "bidi_stream",
-                };
-                let service = format!("{}.{}", file.package(), service.name());
-                methods.push((kind, service, method.name().to_owned()));
-            }
-        }
-    }
-    methods
+fn known_methods() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    METHODS.iter().filter(|method| method.rights != RequiredRights::Unserved).map(|method| {
+        let kind = match method.shape {
+            Shape::Unary => "unary",
+            Shape::Responses => "server_stream",
+            Shape::Duplex => "bidi_stream",
+        };
+        let (service, name) = method.label().split_once('/').expect("a path names a service and a method");
+        (kind, service, name)
+    })
 }
 
 impl Service for MeteredApi {

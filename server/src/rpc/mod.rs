@@ -13,6 +13,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod quotas;
+mod reflection;
 mod rights;
 mod watch;
 
@@ -28,30 +29,20 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use http::HeaderMap;
-use tonic::{Status, service::Routes};
+use tonic::Status;
 
 use crate::member::Member;
 
 /// The API of the member.
 pub(crate) struct Rpc {
     member: Member,
-    /// Server reflection, which a library implements.
-    reflection: Routes,
 }
 
 impl Member {
     /// The API that listeners serve.
     pub fn api(&self) -> Api {
-        Api::new(Rpc { member: self.clone(), reflection: reflection() })
+        Api::new(Rpc { member: self.clone() })
     }
-}
-
-fn reflection() -> Routes {
-    let builder = || {
-        tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(forebay_proto::DESCRIPTORS)
-    };
-    let expected = "our own descriptors are valid";
-    Routes::new(builder().build_v1().expect(expected)).add_service(builder().build_v1alpha().expect(expected))
 }
 
 impl Service for Rpc {
@@ -69,7 +60,7 @@ impl Service for Rpc {
         let requires_leader = is_stream && grpc::requires_leader(request.headers()) && request.uri().path() != SNAPSHOT;
         let lost_leader = requires_leader.then(|| member.lost_leader());
         let answer = match request.uri().path().starts_with("/grpc.reflection.") {
-            true => self.reflect(request),
+            true => reflection::reflect(request).boxed(),
             false => dispatch(member, request),
         };
         match lost_leader {
@@ -178,19 +169,6 @@ fn serve(member: &Member, request: Request) -> BoxFuture<'_, Response> {
         "/grpc.health.v1.Health/Check" => call.answer(health::check(member, request)),
         "/grpc.health.v1.Health/Watch" => answer(health::watch(member, request)),
         path => ready(grpc::refuse(grpc::unknown_method(path))).boxed(),
-    }
-}
-
-impl Rpc {
-    fn reflect(&self, request: Request) -> BoxFuture<'static, Response> {
-        use tower_service::Service as _;
-        let mut routes = self.reflection.clone();
-        async move {
-            let answered = routes.call(request.map(tonic::body::Body::new)).await;
-            let Ok(response) = answered;
-            response.map(forebay_edge::Body::new)
-        }
-        .boxed()
     }
 }
 

@@ -6,6 +6,10 @@ use http::HeaderMap;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
+use tonic_reflection::pb::v1::{
+    ServerReflectionRequest, ServerReflectionResponse, server_reflection_request::MessageRequest,
+    server_reflection_response::MessageResponse,
+};
 
 use crate::support::{Node, metadata, refusal, watch_create};
 
@@ -71,4 +75,20 @@ async fn the_standard_health_service_says_that_the_member_serves() {
     };
     assert_eq!(&check(b"").await.unwrap()[..], b"\x08\x01");
     assert_eq!(refusal(check(b"etcdserverpb.KV").await), (Code::NotFound, "unknown service".to_owned()));
+}
+
+#[tokio::test]
+async fn reflection_lists_the_services_in_both_versions() {
+    let node = Node::start().await;
+    for version in ["v1", "v1alpha"] {
+        // Both versions have the same messages.
+        let mut call = node.open(&format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo")).await;
+        let message_request = Some(MessageRequest::ListServices(String::new()));
+        call.send(&ServerReflectionRequest { host: String::new(), message_request });
+        let response: ServerReflectionResponse = call.next().await.unwrap();
+        let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
+            panic!("{version} lists nothing");
+        };
+        assert!(list.service.iter().any(|service| service.name == "etcdserverpb.KV"), "{list:?}");
+    }
 }
