@@ -4,15 +4,16 @@
 //! small ones. Among equals, the earliest revision goes first: values that were written together share pages of memory,
 //! and only whole pages can be returned to the system.
 //!
-//! An eviction visits all versions twice. The first visit adds up the bytes of each rank, which gives the rank from
-//! which values must leave. So reads and writes maintain no list. A value that a client reads comes back into memory,
-//! see [`crate::Reader::keep`].
+//! An eviction visits the keys with values in memory twice. The first visit adds up the bytes of each rank, which gives
+//! the rank from which values must leave. So reads and writes maintain no list. A value that a client reads comes back
+//! into memory, see [`crate::Reader::keep`].
 
 use std::sync::Arc;
 
 use crate::{
     reader::Reader,
     record::{AGE_MAX, Batch, Change, Version},
+    tree::Visited,
 };
 
 /// Shorter values usually stay in memory, because a cold version needs almost as much.
@@ -63,18 +64,21 @@ impl KeyspaceMemory {
     }
 }
 
-/// Evicts values of one keyspace. It may run beside readers and the writer.
+/// Evicts values of a keyspace. It may run beside readers and the writer. All evictors of one keyspace must keep the
+/// same values, because the leaves remember which keys have nothing to evict.
 #[derive(Debug)]
 pub struct Evictor {
     reader: Reader,
     kept: KeptValues,
     memory: KeyspaceMemory,
+    /// The published revision when the last eviction began.
+    last_began_at: i64,
 }
 
 impl Evictor {
     /// Creates an evictor for a keyspace with a [`crate::cold::ValueStore`].
     pub fn new(reader: Reader, kept: KeptValues) -> Evictor {
-        Evictor { reader, kept, memory: KeyspaceMemory::default() }
+        Evictor { reader, kept, memory: KeyspaceMemory::default(), last_began_at: 0 }
     }
 
     /// The memory of the keyspace after the last measurement or eviction.
@@ -82,7 +86,7 @@ impl Evictor {
         self.memory
     }
 
-    /// Measures the memory of the keyspace, by a visit of all versions.
+    /// Measures the memory of the keyspace.
     pub fn measure(&mut self) -> KeyspaceMemory {
         self.survey(&mut |_, _| {});
         self.memory
@@ -99,10 +103,11 @@ impl Evictor {
         });
         let Some((lowest, mut of_lowest)) = cutoff(&by_rank, bytes) else { return 0 };
         let (mut evicted, mut values) = (0, self.memory.values);
+        let (began_at, mut revisions) = (self.reader.revision(), Vec::new());
         self.reader.allow_cold(upto);
-        self.reader.rewrite(&mut |version, is_newest| {
+        let mut evict = |version: &Version, next: Option<&Version>| {
             let freed = Some(self.kept.evictable(version)).filter(|freed| *freed > 0)?;
-            let rank = rank(version, is_newest, upto)?;
+            let rank = rank(version, next.is_none(), upto)?;
             if rank < lowest || rank == lowest && of_lowest == 0 {
                 version.grow_older();
                 return None;
@@ -112,9 +117,14 @@ impl Evictor {
             }
             evicted += version.memory();
             values = values.saturating_sub(freed);
+            if version.is_shared() {
+                revisions.extend([version].into_iter().chain(next).map(Version::mod_revision));
+            }
             Some(version.evict())
-        });
-        self.cool_history();
+        };
+        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(Visited::Evictable, &mut evict));
+        self.cool_history(revisions);
+        self.last_began_at = began_at;
         self.memory.values = values;
         evicted
     }
@@ -124,46 +134,63 @@ impl Evictor {
     /// megabyte, which stays where it is if the answer is no.
     pub fn repack(&self, has_room: &dyn Fn() -> bool) {
         let (mut left, mut may_copy) = (0_u64, false);
-        self.reader.rewrite(&mut |version, _| {
+        let mut copy = |version: &Version, _: Option<&Version>| {
             if left == 0 {
                 (left, may_copy) = (1 << 20, has_room());
             }
             left = left.saturating_sub(version.memory());
             may_copy.then(|| version.relocated()).flatten()
-        });
+        };
+        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(Visited::All, &mut copy));
     }
 
     /// Measures the memory, and calls `visit` for each version that may be evicted.
     fn survey(&mut self, visit: &mut dyn FnMut(&Version, bool)) {
-        let mut memory = KeyspaceMemory::default();
-        self.reader.rewrite(&mut |version, is_newest| {
-            let evictable = self.kept.evictable(version);
-            memory.keys += version.memory() - evictable;
-            memory.values += evictable;
-            if evictable > 0 {
-                visit(version, is_newest);
-            }
-            None
+        let (mut total, mut values) = (0, 0);
+        self.reader.for_each_leaf(&mut |leaf| {
+            total += leaf.survey(&mut |version, next| {
+                let evictable = self.kept.evictable(version);
+                values += evictable;
+                if evictable > 0 {
+                    visit(version, next.is_none());
+                }
+                evictable > 0
+            });
         });
-        self.memory = memory;
+        self.memory = KeyspaceMemory { keys: total - values, values };
     }
 
     /// Replaces the evicted versions in the history by cold ones. Otherwise the history would keep the values in memory.
-    fn cool_history(&self) {
+    ///
+    /// `revisions` are those that wrote or replaced the evicted versions. All changes since the last eviction began are
+    /// searched too, because the writer may have replaced a version just as it was evicted.
+    fn cool_history(&self, mut revisions: Vec<i64>) {
+        revisions.retain(|revision| *revision <= self.last_began_at);
+        revisions.sort_unstable();
+        let mut done = 0;
+        for revision in revisions {
+            if revision > done {
+                done = self.cool_batches(revision, 1).unwrap_or(i64::MAX);
+            }
+        }
+        let (mut done, end) = (self.last_began_at, self.reader.revision());
+        while done < end {
+            done = self.cool_batches(done + 1, REVISIONS_PER_STEP).unwrap_or(end);
+        }
+    }
+
+    /// Replaces the evicted versions in the batches of this many revisions. Returns the last revision of those batches.
+    fn cool_batches(&self, from: i64, revisions: usize) -> Option<i64> {
         let cool =
             |version: &Version| if version.is_evicted() { self.reader.cold_copy(version) } else { version.clone() };
         let cooled = |change: &Change| Change { version: cool(&change.version), prev: change.prev.as_ref().map(cool) };
         let has_evicted =
             |change: &Change| change.version.is_evicted() || change.prev.as_ref().is_some_and(Version::is_evicted);
-        let (mut from, end) = (0, self.reader.revision());
-        while from <= end {
-            let batches = self.reader.history(from, REVISIONS_PER_STEP);
-            let Some(last) = batches.last() else { return };
-            from = last.last() + 1;
-            for batch in batches.iter().filter(|batch| batch.changes.iter().any(has_evicted)) {
-                self.reader.replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(cooled).collect())));
-            }
+        let batches = self.reader.history(from, revisions);
+        for batch in batches.iter().filter(|batch| batch.changes.iter().any(has_evicted)) {
+            self.reader.replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(cooled).collect())));
         }
+        batches.last().map(|batch| batch.last())
     }
 }
 
@@ -195,9 +222,12 @@ fn cutoff(by_rank: &[u64], mut wanted: u64) -> Option<(usize, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+
     use super::*;
     use crate::{
         cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
+        compact::CompactStep,
         record::Revision,
         store::Keyspace,
     };
@@ -264,6 +294,66 @@ mod tests {
         assert_eq!(evictor.measure().values, 7_000);
         evictor.evict(u64::MAX, keyspace.revision() - 2);
         assert_eq!(evictor.memory().values, 2_000, "two values are not on disk yet");
+    }
+
+    /// The number of keys that the next eviction reads.
+    fn visited(keyspace: &Keyspace) -> usize {
+        let mut keys = 0;
+        let mut count = |_: &Version, next: Option<&Version>| {
+            keys += usize::from(next.is_none());
+            None
+        };
+        keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(Visited::Evictable, &mut count));
+        keys
+    }
+
+    #[test]
+    fn an_eviction_skips_cold_keys_until_they_change() {
+        let mut keyspace = Keyspace::new();
+        let mut evictor = evictor(&keyspace);
+        put(&mut keyspace, (0..1000).map(|key| format!("{key:04}")), 100);
+        let read = keyspace.snapshot().get(b"0700", i64::MAX).unwrap().record().to_vec();
+        evictor.evict(u64::MAX, keyspace.revision());
+        evictor.measure();
+        assert_eq!(visited(&keyspace), 0);
+        keyspace.reader().keep(&[Version::restore(Revision { main: 2, sub: 700 }, false, &read).unwrap()]);
+        put(&mut keyspace, ["0100", "0990/new"].into_iter().map(str::to_owned), 100);
+        assert_eq!(visited(&keyspace), 3);
+        assert_eq!(evictor.measure().values, 300);
+    }
+
+    #[test]
+    fn skipping_keys_loses_no_memory_and_leaves_no_value_in_the_history() {
+        let mut keyspace = Keyspace::new();
+        let mut evictor = evictor(&keyspace);
+        let mut random = StdRng::seed_from_u64(1);
+        for round in 0..600 {
+            let key = |random: &mut StdRng| format!("{:04}", random.random_range(0..500));
+            put(&mut keyspace, [key(&mut random)].into_iter(), random.random_range(0..3) * 100);
+            put(&mut keyspace, [key(&mut random)].into_iter(), 100);
+            let mut txn = keyspace.write();
+            txn.delete_range(&forebay_proto::KeyRange::Key(key(&mut random).into()));
+            txn.end();
+            keyspace.publish();
+            if round % 100 == 99 {
+                keyspace.compact(keyspace.revision() - 20).unwrap();
+                keyspace.publish();
+                assert!(matches!(keyspace.compact_step(usize::MAX), CompactStep::Finished(..)));
+            }
+            evictor.evict(random.random_range(0..700), keyspace.revision());
+
+            let mut expected = KeyspaceMemory::default();
+            let mut add = |version: &Version, _: Option<&Version>| {
+                expected.values += evictor.kept.evictable(version);
+                expected.keys += version.memory() - evictor.kept.evictable(version);
+                None
+            };
+            keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(Visited::All, &mut add));
+            assert_eq!(evictor.measure(), expected, "round {round}");
+            for change in keyspace.reader().history(0, usize::MAX).iter().flat_map(|batch| &batch.changes) {
+                assert!(!change.prev.iter().chain([&change.version]).any(Version::is_evicted), "{change:?}");
+            }
+        }
     }
 
     #[test]

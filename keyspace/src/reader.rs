@@ -24,7 +24,7 @@ use crate::{
     cold::{ColdTier, ColdValues, ValueError},
     hash::RevisionHash,
     record::{Batch, RecordForm, Revision, Version},
-    tree::{Direction, Tree},
+    tree::{Direction, Leaf, Tree},
     watch::History,
 };
 
@@ -37,7 +37,8 @@ const NARROW_MAX: usize = 256;
 /// The cost of reading one key, as a number of history revisions that could be read instead.
 const KEY_IN_REVISIONS: usize = 8;
 
-/// Number of leaves that one step of [`Reader::rewrite`] visits. Each step uses a fresh view, so that old nodes are freed soon.
+/// Number of leaves that one step of [`Reader::for_each_leaf`] visits. Each step uses a fresh view, so that old nodes
+/// are freed soon.
 const LEAVES_PER_STEP: usize = 64;
 
 /// A published state.
@@ -215,11 +216,11 @@ impl Reader {
         self.shared.cold.extend_to(upto);
     }
 
-    /// Visits all versions, and replaces those for which `copy` returns a copy. See [`Tree::rewrite_from`].
-    pub(crate) fn rewrite(&self, copy: &mut dyn FnMut(&Version, bool) -> Option<Version>) {
+    /// Visits all leaves of the tree. Keys whose leaves the writer merges meanwhile may be visited twice.
+    pub(crate) fn for_each_leaf(&self, visit: &mut dyn FnMut(&Leaf)) {
         let mut next = Some(Vec::new());
         while let Some(from) = next {
-            next = self.shared.published.load_full().tree.rewrite_from(&from, LEAVES_PER_STEP, copy);
+            next = self.shared.published.load_full().tree.visit_leaves(&from, LEAVES_PER_STEP, visit);
         }
     }
 

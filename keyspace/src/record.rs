@@ -273,11 +273,16 @@ impl Version {
         self.header().age.load(Ordering::Relaxed) == EVICTED
     }
 
+    /// Returns true if the version has another holder, such as the history.
+    pub(crate) fn is_shared(&self) -> bool {
+        ThinArc::strong_count(&self.0) > 1
+    }
+
     /// A copy in another allocation. Returns `None` if the version has another holder, because this allocation would
     /// not be freed then.
     pub(crate) fn relocated(&self) -> Option<Version> {
         let header = Header { age: AtomicU8::new(self.age()), ..*self.header() };
-        (ThinArc::strong_count(&self.0) == 1).then(|| Version(ThinArc::from_header_and_slice(header, &self.0.slice)))
+        (!self.is_shared()).then(|| Version(ThinArc::from_header_and_slice(header, &self.0.slice)))
     }
 
     /// The approximate memory that the version takes in a keyspace, in bytes.

@@ -49,6 +49,16 @@ impl Chain {
         self.older.iter().flat_map(|older| older.iter()).chain([&self.newest])
     }
 
+    /// All versions, oldest first, each with the one that replaced it.
+    pub(super) fn versions_with_next(&self) -> impl Iterator<Item = (&Version, Option<&Version>)> {
+        self.versions().zip(self.versions().skip(1).map(Some).chain([None]))
+    }
+
+    /// The version, if there is only one.
+    pub(super) fn only(&self) -> Option<&Version> {
+        self.older.is_none().then_some(&self.newest)
+    }
+
     /// The newest version at main revision `at`, which may be a tombstone.
     pub(crate) fn at(&self, at: i64) -> Option<&Version> {
         if self.newest.mod_revision() <= at {

@@ -1,19 +1,20 @@
 //! Leaves of the tree: keys with their versions, changed in place.
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockUpgradableReadGuard};
 use smallvec::SmallVec;
 
 use super::{
     NODE_LEN,
     chain::{Chain, RemovedVersion},
     heads::Heads,
+    skipped::SkippedKeys,
 };
 use crate::record::{Revision, Version};
 
 /// A leaf with its lock. Readers share the lock while they clone versions, at most those of one leaf. The single writer
 /// holds it for one change. No other lock is taken while this one is held.
 #[derive(Debug, Default)]
-pub(super) struct Leaf(RwLock<Entries>);
+pub(crate) struct Leaf(RwLock<Entries>);
 
 /// The keys of a leaf with their versions.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +22,15 @@ pub(super) struct Entries {
     heads: Heads,
     /// Invariant: ascending by key, with one chain for each head.
     chains: SmallVec<[Chain; NODE_LEN]>,
+    skipped: SkippedKeys,
+}
+
+/// The keys that [`Leaf::rewrite`] visits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Visited {
+    All,
+    /// Not those in which [`Leaf::survey`] has found nothing to evict.
+    Evictable,
 }
 
 /// The result of an update.
@@ -52,7 +62,7 @@ impl Leaf {
         drop(entries);
         let version = make(before.as_ref());
         match position {
-            Ok(index) => self.0.write().chains[index].push(version.clone()),
+            Ok(index) => self.0.write().chain_mut(index).push(version.clone()),
             Err(_) if is_full => return UpdateOutcome::Full(version),
             Err(index) => self.0.write().insert(index, version.clone()),
         }
@@ -63,21 +73,44 @@ impl Leaf {
     pub(super) fn take(&self, key: &[u8], revision: Revision) -> RemovedVersion {
         let mut entries = self.0.write();
         let Ok(index) = entries.search(key) else { return RemovedVersion::Nothing };
-        let taken = entries.chains[index].take(revision);
+        let taken = entries.chain_mut(index).take(revision);
         if taken == RemovedVersion::Last {
             entries.chains.remove(index);
             entries.heads.remove(index);
+            entries.skipped = SkippedKeys::default();
         }
         taken
     }
 
-    /// Replaces versions of the keys from `lower` on, see [`super::Tree::rewrite_from`].
-    pub(super) fn rewrite(&self, lower: Option<&[u8]>, copy: &mut dyn FnMut(&Version, bool) -> Option<Version>) {
-        let entries = self.read();
-        let mut copies = Vec::new();
-        for chain in entries.between(lower, None) {
-            copies.extend(chain.versions().filter_map(|version| copy(version, std::ptr::eq(version, chain.newest()))));
+    /// Returns the memory of all versions. `visit` gets each version and the one that replaced it, and returns true if
+    /// its value may be evicted. A key without such a version is not visited again until it changes.
+    pub(crate) fn survey(&self, visit: &mut dyn FnMut(&Version, Option<&Version>) -> bool) -> u64 {
+        let entries = self.0.upgradable_read();
+        let (mut skipped, mut others) = (entries.skipped, 0);
+        for (index, chain) in entries.visited(Visited::Evictable) {
+            let (mut memory, mut is_evictable) = (0, false);
+            for (version, next) in chain.versions_with_next() {
+                memory += version.memory();
+                is_evictable |= visit(version, next);
+            }
+            match is_evictable {
+                true => others += memory,
+                false => skipped.add(index, memory),
+            }
         }
+        if skipped != entries.skipped {
+            RwLockUpgradableReadGuard::upgrade(entries).skipped = skipped;
+        }
+        skipped.memory() + others
+    }
+
+    /// Replaces the versions for which `copy` returns a copy. It gets each version and the one that replaced it.
+    ///
+    /// It may run beside the writer. Versions that the writer moves to a new leaf at the same time stay as they are.
+    pub(crate) fn rewrite(&self, keys: Visited, copy: &mut dyn FnMut(&Version, Option<&Version>) -> Option<Version>) {
+        let entries = self.read();
+        let versions = entries.visited(keys).flat_map(|(_, chain)| chain.versions_with_next());
+        let copies: Vec<Version> = versions.filter_map(|(version, next)| copy(version, next)).collect();
         drop(entries);
         if !copies.is_empty() {
             self.replace(copies);
@@ -89,7 +122,7 @@ impl Leaf {
         let mut entries = self.0.write();
         for version in &mut versions {
             if let Ok(index) = entries.search(version.key()) {
-                entries.chains[index].swap(version);
+                entries.chain_mut(index).swap(version);
             }
         }
         drop(entries);
@@ -139,7 +172,7 @@ pub(super) struct Split {
 
 impl Entries {
     pub(super) fn of(chains: SmallVec<[Chain; NODE_LEN]>) -> Entries {
-        Entries { heads: Heads::of(chains.iter().map(Chain::key)), chains }
+        Entries { heads: Heads::of(chains.iter().map(Chain::key)), chains, skipped: SkippedKeys::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -171,7 +204,18 @@ impl Entries {
         self.chains[index].key()
     }
 
+    fn visited(&self, keys: Visited) -> impl Iterator<Item = (usize, &Chain)> {
+        self.chains.iter().enumerate().filter(move |(index, _)| keys == Visited::All || !self.skipped.contains(*index))
+    }
+
+    fn chain_mut(&mut self, index: usize) -> &mut Chain {
+        let chain = &mut self.chains[index];
+        self.skipped.remove(index, chain);
+        chain
+    }
+
     fn insert(&mut self, index: usize, version: Version) {
+        self.skipped.make_room(index);
         self.chains.insert(index, Chain::new(version));
         if !self.heads.insert(index, self.chains[index].key()) {
             self.heads = Heads::of(self.chains.iter().map(Chain::key));

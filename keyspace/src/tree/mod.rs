@@ -21,6 +21,7 @@ mod build;
 mod chain;
 mod heads;
 mod leaf;
+mod skipped;
 #[cfg(test)]
 mod tests;
 
@@ -30,11 +31,14 @@ use forebay_proto::KeyRange;
 use smallvec::SmallVec;
 use triomphe::Arc;
 
-pub(crate) use self::chain::Chain;
 use self::{
     branch::{Branch, Children},
     chain::RemovedVersion,
-    leaf::{Leaf, UpdateOutcome},
+    leaf::UpdateOutcome,
+};
+pub(crate) use self::{
+    chain::Chain,
+    leaf::{Leaf, Visited},
 };
 use crate::record::{Change, Revision, Version};
 
@@ -213,18 +217,11 @@ impl Tree {
         }
     }
 
-    /// Replaces versions by copies, in at most `leaves` leaves from the key `from` on. `copy` gets each version, and true
-    /// for the newest one of a key. Returns the key to go on with, or `None` at the end.
-    ///
-    /// It may run beside the writer. Versions that the writer moves to a new leaf at the same time stay as they are.
-    pub(crate) fn rewrite_from(
-        &self,
-        from: &[u8],
-        mut leaves: usize,
-        copy: &mut dyn FnMut(&Version, bool) -> Option<Version>,
-    ) -> Option<Vec<u8>> {
+    /// Visits at most `leaves` leaves, beginning with the one of the key `from`. Returns the key to go on with, or
+    /// `None` at the end.
+    pub(crate) fn visit_leaves(&self, from: &[u8], mut leaves: usize, visit: &mut dyn FnMut(&Leaf)) -> Option<Vec<u8>> {
         let bounds = Bounds { lower: Some(from), upper: None };
-        let stopped = for_each_leaf(&self.root, bounds, &mut |leaf, bounds| {
+        let stopped = for_each_leaf(&self.root, bounds, &mut |leaf, _| {
             if leaves == 0 {
                 return leaf
                     .read()
@@ -233,7 +230,7 @@ impl Tree {
                     .map_or(ControlFlow::Continue(()), |next| ControlFlow::Break(next.key().to_vec()));
             }
             leaves -= 1;
-            leaf.rewrite(bounds.lower, copy);
+            visit(leaf);
             ControlFlow::Continue(())
         });
         stopped.break_value()

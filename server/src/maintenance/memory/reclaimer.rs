@@ -13,7 +13,7 @@ use super::{EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PE
 use crate::backend::Backend;
 
 /// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each
-/// visits all keys.
+/// visits all values in memory.
 const TARGET_PERCENT: u64 = 70;
 /// The parts of the limit that keys may take before the member warns, and before it refuses new data.
 pub(super) const KEYS_HIGH_PERCENT: u64 = 55;
