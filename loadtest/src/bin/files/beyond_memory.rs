@@ -25,8 +25,6 @@ use crate::{Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, pri
 
 /// The length of each measurement of reads.
 const MEASURED: Duration = Duration::from_secs(10);
-/// The longest wait for a start. With much less memory than data, etcd reads its file again and again.
-const START_MAX: Duration = Duration::from_secs(600);
 /// Keys in a list, and clients that list at the same time.
 const LIST_KEYS: u64 = 500;
 const LISTERS: usize = 4;
@@ -109,7 +107,8 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
     }
     let mut peak = process.rss_max()?;
     drop(process);
-    match timeout(START_MAX, timed(server.start(Some(&cgroup)))).await {
+    let start_max = Duration::from_secs(options.start_seconds);
+    match timeout(start_max, timed(server.start(Some(&cgroup)))).await {
         Ok(started) => {
             let ((process, channel), seconds) = started?;
             note("start after kill -9, s", seconds);
@@ -120,7 +119,7 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
         }
         Err(_) => {
             eprintln!("{}: has not started in time; its real time is longer than the one shown", server.name);
-            note("start after kill -9, s", START_MAX.as_secs_f64());
+            note("start after kill -9, s", start_max.as_secs_f64());
         }
     }
     note("peak resident memory, MiB", (peak >> 20) as f64);

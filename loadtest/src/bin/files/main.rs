@@ -77,6 +77,10 @@ struct Options {
     /// With --memory-mib: also compare the memory for this many keys with values of 100 bytes.
     #[arg(long, requires = "memory_mib")]
     small_keys: Option<u64>,
+    /// With --memory-mib: the longest wait for a start. With much less memory than data, etcd reads its file again and
+    /// again.
+    #[arg(long, default_value_t = 600, requires = "memory_mib")]
+    start_seconds: u64,
     /// Number of revisions to compact.
     #[arg(long, default_value_t = 20_000)]
     revisions: u64,

@@ -146,11 +146,15 @@ async fn compare(options: Options) -> anyhow::Result<()> {
             }
         }
         let mut rounds: Vec<Vec<Option<Figures>>> = Vec::new();
-        for _ in 0..options.rounds {
-            let mut round = Vec::new();
-            for target in &targets {
-                let figures = if takes_part(&target) { Some(run(&load, target, &options).await?) } else { None };
-                round.push(figures);
+        for number in 0..options.rounds {
+            let mut order: Vec<_> = targets.iter().enumerate().filter(|(_, target)| takes_part(target)).collect();
+            // Every other round runs backwards, because a target's speed also depends on the one before it.
+            if number % 2 == 1 {
+                order.reverse();
+            }
+            let mut round = vec![None; targets.len()];
+            for (index, target) in order {
+                round[index] = Some(run(&load, target, &options).await?);
             }
             rounds.push(round);
         }
