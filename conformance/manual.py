@@ -129,7 +129,8 @@ def a_gateway_with_tls(reader: Reader) -> None:
     reader.start(code(page, "policy check") + code(page, "--cacert etcd-ca.crt"), "the mirror is filled")
     client = "--endpoints https://127.0.0.1:23790 --cacert etcd-ca.crt --cert client.crt --key client.key"
     reader.until(f"forebay ctl {client} put /registry/pods/default/a x")
-    reader.run("sleep 2\n" + code(page, "policy status"), "SHADOW REFUSED", "CN=kube-apiserver-etcd-client")
+    reader.until("forebay top --endpoint 127.0.0.1:23811 | grep CN=kube-apiserver-etcd-client")
+    reader.run(code(page, "policy status"), "SHADOW REFUSED", "CN=kube-apiserver-etcd-client")
 
 
 def a_gateway_in_front_of_etcd(reader: Reader) -> None:

@@ -168,7 +168,8 @@ async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_the
             };
             match refill.await {
                 Ok(()) => break,
-                Err(status) => assert!(attempt < 100, "{status}: {}", target.log()),
+                Err(status) if status.message() == refusal.message() && attempt < 100 => {}
+                Err(status) => panic!("{status}: {}", target.log()),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
