@@ -64,8 +64,8 @@ impl KeyspaceMemory {
     }
 }
 
-/// Evicts values of a keyspace. It may run beside readers and the writer. All evictors of one keyspace must keep the
-/// same values, because the leaves remember which keys have nothing to evict.
+/// Evicts values of a keyspace. It may run beside readers and the writer. A keyspace has only one, because the leaves
+/// remember in which keys it has found nothing to evict.
 #[derive(Debug)]
 pub struct Evictor {
     reader: Reader,
@@ -118,7 +118,8 @@ impl Evictor {
             evicted += version.memory();
             values = values.saturating_sub(freed);
             if version.is_shared() {
-                revisions.extend([version].into_iter().chain(next).map(Version::mod_revision));
+                let changes = [version].into_iter().chain(next).map(Version::mod_revision);
+                revisions.extend(changes.filter(|revision| *revision <= self.last_began_at));
             }
             Some(version.evict())
         };
@@ -162,10 +163,9 @@ impl Evictor {
 
     /// Replaces the evicted versions in the history by cold ones. Otherwise the history would keep the values in memory.
     ///
-    /// `revisions` are those that wrote or replaced the evicted versions. All changes since the last eviction began are
-    /// searched too, because the writer may have replaced a version just as it was evicted.
+    /// All changes since the last eviction began are searched, because one that was not published then may hold a
+    /// version that it evicted. Of the older ones, only `revisions` are: those that wrote or replaced an evicted version.
     fn cool_history(&self, mut revisions: Vec<i64>) {
-        revisions.retain(|revision| *revision <= self.last_began_at);
         revisions.sort_unstable();
         let mut done = 0;
         for revision in revisions {
@@ -350,10 +350,43 @@ mod tests {
             };
             keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(Visited::All, &mut add));
             assert_eq!(evictor.measure(), expected, "round {round}");
-            for change in keyspace.reader().history(0, usize::MAX).iter().flat_map(|batch| &batch.changes) {
-                assert!(!change.prev.iter().chain([&change.version]).any(Version::is_evicted), "{change:?}");
-            }
+            assert_eq!(evicted_in_history(&keyspace), 0, "round {round}");
         }
+    }
+
+    fn evicted_in_history(keyspace: &Keyspace) -> usize {
+        let history = keyspace.reader().history(0, usize::MAX);
+        let changes = history.iter().flat_map(|batch| &batch.changes);
+        changes.flat_map(|change| change.prev.iter().chain([&change.version])).filter(|held| held.is_evicted()).count()
+    }
+
+    #[test]
+    fn a_replaced_value_leaves_the_change_that_replaced_it_long_ago() {
+        let mut keyspace = Keyspace::new();
+        let mut evictor = evictor(&keyspace);
+        for key in ["a", "b", "a", "b"] {
+            put(&mut keyspace, [key.to_owned()].into_iter(), 100);
+        }
+        for left in [300, 200] {
+            evictor.evict(1, keyspace.revision());
+            assert_eq!((evictor.measure().values, evicted_in_history(&keyspace)), (left, 0));
+        }
+    }
+
+    #[test]
+    fn the_next_eviction_finds_a_value_that_an_unpublished_change_held() {
+        let mut keyspace = Keyspace::new();
+        let mut evictor = evictor(&keyspace);
+        put(&mut keyspace, ["a".to_owned()].into_iter(), 100);
+        let mut txn = keyspace.write();
+        txn.put(b"a", b"new", 0);
+        txn.end();
+        evictor.evict(u64::MAX, keyspace.reader().revision());
+        keyspace.publish();
+        assert_eq!(evicted_in_history(&keyspace), 1);
+        put(&mut keyspace, ["b".to_owned()].into_iter(), 100);
+        evictor.evict(1, keyspace.revision());
+        assert_eq!(evicted_in_history(&keyspace), 0);
     }
 
     #[test]

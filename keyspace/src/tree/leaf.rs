@@ -12,7 +12,7 @@ use super::{
 use crate::record::{Revision, Version};
 
 /// A leaf with its lock. Readers share the lock while they clone versions, at most those of one leaf. The single writer
-/// holds it for one change. No other lock is taken while this one is held.
+/// holds it for one change, and so does an eviction. No other lock is taken while this one is held.
 #[derive(Debug, Default)]
 pub(crate) struct Leaf(RwLock<Entries>);
 
@@ -29,7 +29,7 @@ pub(super) struct Entries {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Visited {
     All,
-    /// Not those in which [`Leaf::survey`] has found nothing to evict.
+    /// All except those that [`Leaf::survey`] has marked as skipped.
     Evictable,
 }
 
@@ -77,6 +77,7 @@ impl Leaf {
         if taken == RemovedVersion::Last {
             entries.chains.remove(index);
             entries.heads.remove(index);
+            // The positions of the keys have moved.
             entries.skipped = SkippedKeys::default();
         }
         taken
@@ -208,6 +209,7 @@ impl Entries {
         self.chains.iter().enumerate().filter(move |(index, _)| keys == Visited::All || !self.skipped.contains(*index))
     }
 
+    /// Every change of a chain goes through this function, which keeps `skipped` right.
     fn chain_mut(&mut self, index: usize) -> &mut Chain {
         let chain = &mut self.chains[index];
         self.skipped.remove(index, chain);

@@ -1,7 +1,7 @@
 //! The keys of a leaf that evictions skip.
 //!
 //! With much more data than memory, nearly all values are cold. Without this set, each eviction would read every
-//! version to find that out again, and a load would take quadratic time.
+//! version to find that out again, at the cost of a cache miss for each.
 
 use super::{NODE_LEN, chain::Chain};
 

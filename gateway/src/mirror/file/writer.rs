@@ -180,7 +180,7 @@ impl HotBudget {
     fn enforce(&mut self, added: u64, stored: i64) -> u64 {
         self.growth += added + self.keyspace.allow_keeping(0);
         let step = self.limit / 16;
-        // Each measurement visits all keys, so it waits for some growth even if the keys alone are near the limit.
+        // Each measurement walks the whole tree, so it waits for some growth even if the keys alone are near the limit.
         if self.used() > self.limit - step && self.growth >= step {
             let excess = self.evictor.measure().total().saturating_sub(self.limit - 3 * step);
             self.evictor.evict(excess, stored);
