@@ -10,6 +10,7 @@ mod handshake_failure;
 mod identity;
 mod protocol;
 mod reload;
+mod revocation;
 mod self_signed;
 mod server;
 mod trust;

@@ -19,6 +19,7 @@ use super::{
     Error, KeyPair, Protocol, TlsPeer, certificates,
     identity::{self, AllowedCertificates},
     reload::ReloadedFromFiles,
+    revocation::RevokedCertificates,
     trust::TrustedCertificates,
     verify::ClientVerifier,
 };
@@ -30,8 +31,8 @@ pub struct ServerOptions {
     pub identity: KeyPair,
     /// The authorities that must have signed the clients' certificates. With `None`, clients need no certificate.
     pub client_authorities: Option<PathBuf>,
-    /// The revocation lists of these authorities. Lists of other authorities are ignored. If a client's authority has
-    /// no list, the client is accepted.
+    /// Revocation lists. A client is refused if its certificate, or an intermediate one that it sends, is in a list of
+    /// that certificate's issuer.
     pub revoked: Option<PathBuf>,
     /// The certificates that are accepted, among the signed ones.
     pub allowed: AllowedCertificates,
@@ -83,23 +84,15 @@ impl ServerOptions {
     }
 
     fn client_verifier(&self, authorities: &Path, provider: &Arc<CryptoProvider>) -> Result<ClientVerifier, Error> {
-        let mut trusted = TrustedCertificates::read(authorities, provider)?;
-        if let Some(revoked) = &self.revoked {
-            trusted = trusted.with_revoked(revoked)?;
-        }
+        let trusted = TrustedCertificates::read(authorities, provider)?;
+        let revoked = self.revoked.as_deref().map(RevokedCertificates::read).transpose()?.unwrap_or_default();
         let mut signed = None;
         if let Some(roots) = trusted.authorities() {
-            let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-            if let Some(revoked) = &self.revoked {
-                verifier = verifier
-                    .with_crls(certificates::revocation_lists(revoked)?)
-                    .only_check_end_entity_revocation()
-                    .allow_unknown_revocation_status();
-            }
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
             let unusable = |reason| certificates::unusable(authorities, "the CA certificates", reason);
             signed = Some(verifier.build().map_err(unusable)?);
         }
-        Ok(ClientVerifier { hints: trusted.subjects(), trusted, signed, allowed: self.allowed.clone() })
+        Ok(ClientVerifier { hints: trusted.subjects(), trusted, signed, revoked, allowed: self.allowed.clone() })
     }
 }
 

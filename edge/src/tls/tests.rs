@@ -10,7 +10,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 use super::*;
 
+mod revocation;
 mod trust;
+
+/// The serial number of every [`Authority::below`].
+const INTERMEDIATE_SERIAL: u64 = 1000;
 
 /// A certificate authority that writes the certificates that it signs to files.
 struct Authority {
@@ -57,6 +61,7 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.serial_number = Some(SerialNumber::from(INTERMEDIATE_SERIAL));
         let issuer: &Issuer<'_, _> = &other.issuer;
         let issuer = CertifiedIssuer::signed_by(params, rcgen::KeyPair::generate().unwrap(), issuer).unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -116,6 +121,32 @@ impl Authority {
         let issuer: &Issuer<'_, _> = &self.issuer;
         params.signed_by(issuer).unwrap().der().to_vec()
     }
+}
+
+fn append(files: &[&Path], to: &Path) -> PathBuf {
+    fs::write(to, files.iter().flat_map(|file| fs::read(file).unwrap()).collect::<Vec<_>>()).unwrap();
+    to.to_owned()
+}
+
+/// Encodes a DER element of less than 64 KiB.
+fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+    let [high, low] = u16::try_from(content.len()).unwrap().to_be_bytes();
+    let head = match (high, low) {
+        (0, ..0x80) => vec![tag, low],
+        (0, _) => vec![tag, 0x81, low],
+        _ => vec![tag, 0x82, high, low],
+    };
+    [&head, content].concat()
+}
+
+/// Splits DER data after its first element.
+fn split(der: &[u8]) -> (&[u8], &[u8]) {
+    let (head, len) = match der[1] {
+        0x82 => (4, usize::from(u16::from_be_bytes([der[2], der[3]]))),
+        0x81 => (3, usize::from(der[2])),
+        short => (2, usize::from(short)),
+    };
+    der.split_at(head + len)
 }
 
 fn client(verify: ServerVerification, identity: Option<KeyPair>) -> ClientOptions {

@@ -17,7 +17,7 @@ use rustls::{
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key},
     pki_types::{CertificateDer, UnixTime},
 };
-use webpki::{CertRevocationList, OwnedCertRevocationList, RawPublicKeyEntity};
+use webpki::RawPublicKeyEntity;
 
 use super::{
     Error, certificates,
@@ -27,11 +27,10 @@ use super::{
 /// Signatures that are verified for one certificate at most. The other side chooses how many there are to try.
 const SIGNATURES_MAX: usize = 32;
 
-/// The certificates in a file, and the revocation lists of their owners.
+/// The certificates in a file.
 #[derive(Debug)]
 pub(super) struct TrustedCertificates {
     certificates: Vec<CertificateDer<'static>>,
-    revoked: Vec<CertRevocationList<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -48,21 +47,11 @@ impl TrustedCertificates {
 
     fn new(certificates: Vec<CertificateDer<'static>>, provider: &CryptoProvider) -> TrustedCertificates {
         let algorithms = provider.signature_verification_algorithms;
-        TrustedCertificates { certificates, revoked: Vec::new(), algorithms }
+        TrustedCertificates { certificates, algorithms }
     }
 
     pub(super) fn algorithms(&self) -> WebPkiSupportedAlgorithms {
         self.algorithms
-    }
-
-    /// Adds the revocation lists in a file.
-    pub(super) fn with_revoked(mut self, path: &Path) -> Result<TrustedCertificates, Error> {
-        for list in certificates::revocation_lists(path)? {
-            let list = OwnedCertRevocationList::from_der(&list);
-            let list = list.map_err(|error| certificates::unusable(path, "a revocation list", error))?;
-            self.revoked.push(list.into());
-        }
-        Ok(self)
     }
 
     /// The certificates that may sign others, for the TLS library; `None` if there are none.
@@ -110,22 +99,10 @@ impl TrustedCertificates {
             let is_told = matches!(refused, rustls::Error::InvalidCertificate(E::InvalidPurposeContext { .. }));
             return Err(if is_told { refused } else { E::InvalidPurpose.into() });
         }
-        if self.is_revoked(&certificate)? {
-            return Err(E::Revoked.into());
-        }
         let intermediates: Vec<Certificate<'_>> = intermediates.iter().filter_map(Certificate::read).collect();
         let mut search = PathSearch { trusted: self, intermediates, usage, now, signatures: SIGNATURES_MAX };
         let is_trusted = self.certificates.contains(leaf) || search.leads_to_trusted(&certificate, 0);
         if certificate.is_understood() && is_trusted { Ok(()) } else { Err(E::UnknownIssuer.into()) }
-    }
-
-    fn is_revoked(&self, certificate: &Certificate<'_>) -> Result<bool, rustls::Error> {
-        for list in self.revoked.iter().filter(|list| list.issuer() == certificate.issuer) {
-            if list.find_serial(certificate.serial).map_err(|_| CertificateError::BadEncoding)?.is_some() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 }
 

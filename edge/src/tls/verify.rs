@@ -17,6 +17,7 @@ use webpki::EndEntityCert;
 
 use super::{
     identity::AllowedCertificates,
+    revocation::RevokedCertificates,
     trust::{TrustedCertificates, verify_handshake},
     x509::Usage,
 };
@@ -48,12 +49,13 @@ macro_rules! handshake_signatures {
     };
 }
 
-/// Accepts clients with a trusted certificate that `allowed` accepts.
+/// Accepts clients with a trusted certificate that is not revoked, and that `allowed` accepts.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub(super) trusted: TrustedCertificates,
     /// The TLS library's verifier; `None` if no trusted certificate may sign others.
     pub(super) signed: Option<Arc<dyn ClientCertVerifier>>,
+    pub(super) revoked: RevokedCertificates,
     pub(super) allowed: AllowedCertificates,
     /// The subjects of the trusted certificates.
     pub(super) hints: Vec<DistinguishedName>,
@@ -75,6 +77,9 @@ impl ClientCertVerifier for ClientVerifier {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         verified.or_else(|refused| self.trusted.reconsider(refused, leaf, intermediates, Usage::Client, now))?;
+        if intermediates.iter().chain([leaf]).any(|certificate| self.revoked.contains(certificate)) {
+            return Err(CertificateError::Revoked.into());
+        }
         if self.allowed.allows(leaf) {
             Ok(ClientCertVerified::assertion())
         } else {

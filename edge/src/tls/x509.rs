@@ -1,4 +1,4 @@
-//! Reads the fields of a certificate.
+//! Reads the fields of certificates and revocation lists.
 //!
 //! The TLS library reads only version 3. `openssl x509 -req` makes version 1 unless told otherwise, and Go, and
 //! therefore etcd, accepts it.
@@ -31,9 +31,12 @@ const BOOLEAN: u8 = 1;
 const INTEGER: u8 = 2;
 const BIT_STRING: u8 = 3;
 const OCTET_STRING: u8 = 4;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
+const LIST_EXTENSIONS: u8 = 0xa0;
 
 /// The fields that decide what a certificate may be used for. Names have no outer sequence, as in the TLS library.
 #[derive(Debug)]
@@ -161,6 +164,21 @@ impl<'a> Certificate<'a> {
     }
 }
 
+/// The issuer and the serial numbers of a revocation list of version 1 or 2; `None` if any part is malformed.
+pub(super) fn revocation_list(der: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
+    let mut fields = Elements(Elements(Elements(der).content(SEQUENCE)?).content(SEQUENCE)?);
+    let (_version, _algorithm) = (fields.optional(INTEGER), fields.content(SEQUENCE)?);
+    let issuer = fields.content(SEQUENCE)?;
+    let mut time = || fields.optional(UTC_TIME).or_else(|| fields.optional(GENERALIZED_TIME));
+    let (_this_update, _next_update) = (time()?, time());
+    let (mut entries, mut serials) = (Elements(fields.optional(SEQUENCE).unwrap_or_default()), Vec::new());
+    while !entries.0.is_empty() {
+        serials.push(Elements(entries.content(SEQUENCE)?).content(INTEGER)?);
+    }
+    fields.optional(LIST_EXTENSIONS);
+    fields.0.is_empty().then_some((issuer, serials))
+}
+
 /// The last common name in a distinguished name.
 pub(super) fn common_name(name: &[u8]) -> Option<String> {
     // Name ::= SEQUENCE OF SET OF SEQUENCE { type, value }
@@ -187,7 +205,6 @@ impl<'a> Extensions<'a> {
                 [0x55, 0x1d, 19] => {
                     let mut parts = Elements(Elements(value).content(SEQUENCE)?);
                     read.is_authority = parts.optional(BOOLEAN).is_some_and(|flag| flag != [0]);
-                    let number = |bytes: &[u8]| bytes.iter().fold(0usize, |sum, byte| (sum << 8) | usize::from(*byte));
                     read.path_len = parts.optional(INTEGER).map(number);
                 }
                 [0x55, 0x1d, 37] => {
@@ -240,8 +257,10 @@ impl<'a> Iterator for Elements<'a> {
         let [tag, short, rest @ ..] = self.0 else { return None };
         let (len, rest) = match *short {
             short @ ..=0x7f => (usize::from(short), rest),
-            0x81 => (usize::from(*rest.first()?), &rest[1..]),
-            0x82 => (usize::from(u16::from_be_bytes([*rest.first()?, *rest.get(1)?])), &rest[2..]),
+            long @ 0x81..=0x84 => {
+                let (digits, rest) = rest.split_at_checked(usize::from(long - 0x80))?;
+                (number(digits), rest)
+            }
             _ => return None,
         };
         let (content, rest) = rest.split_at_checked(len)?;
@@ -249,6 +268,11 @@ impl<'a> Iterator for Elements<'a> {
         self.0 = rest;
         Some(Element { tag: *tag, content, whole })
     }
+}
+
+/// Reads a big-endian number.
+fn number(bytes: &[u8]) -> usize {
+    bytes.iter().fold(0, |sum, byte| (sum << 8) | usize::from(*byte))
 }
 
 /// Reads `YYMMDDhhmmssZ` or, from 2050 on, `YYYYMMDDhhmmssZ`.

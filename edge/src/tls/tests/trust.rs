@@ -6,31 +6,8 @@ use rcgen::SigningKey as _;
 
 use super::*;
 
-fn append(files: &[&Path], to: &Path) -> PathBuf {
-    fs::write(to, files.iter().flat_map(|file| fs::read(file).unwrap()).collect::<Vec<_>>()).unwrap();
-    to.to_owned()
-}
-
 /// Converts a certificate to version 1: without the version field and extensions, and with a new signature.
 fn as_version_1(authority: &Authority, pair: &KeyPair) {
-    let element = |tag: u8, content: &[u8]| {
-        let [high, low] = u16::try_from(content.len()).unwrap().to_be_bytes();
-        let head = match (high, low) {
-            (0, ..0x80) => vec![tag, low],
-            (0, _) => vec![tag, 0x81, low],
-            _ => vec![tag, 0x82, high, low],
-        };
-        [&head, content].concat()
-    };
-    /// Splits DER data after its first element.
-    fn split(der: &[u8]) -> (&[u8], &[u8]) {
-        let (head, len) = match der[1] {
-            0x82 => (4, usize::from(u16::from_be_bytes([der[2], der[3]]))),
-            0x81 => (3, usize::from(der[2])),
-            short => (2, usize::from(short)),
-        };
-        der.split_at(head + len)
-    }
     let der = certificates::certificates(&pair.certificate).unwrap().remove(0);
     let (signed, rest) = split(&der[4..]);
     let (algorithm, _) = split(rest);
