@@ -6,6 +6,7 @@ use super::{
     Environment, Failure, FailureKind, Invocation, Problem, Ready,
     go::{self, Duration},
     layered::{self, Layered, Sources},
+    syntax,
     table::{Flag, Kind, Slot},
     url::{Address, Url},
 };
@@ -90,7 +91,8 @@ fn endpoints(s: &mut Settings, text: &str) -> Result<(), String> {
 /// read the requests that it forwards.
 pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
     let mut settings = Settings::default();
-    let given = super::syntax::parse(&flags(), &mut settings, args);
+    let (args, _) = syntax::without_words(&flags(), args);
+    let given = syntax::parse(&flags(), &mut settings, &args);
     let is_clear = |endpoint: &String| endpoint.starts_with("http://");
     let is_proxy = given.errors.is_empty()
         && !given.help
@@ -109,7 +111,9 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<ForwardConfig>, Box<Failure>> {
-    let Layered { settings, given, notices, .. } = layered::load(&flags(), &SOURCES, args, env)?;
+    let (args, ignored) = syntax::without_words(&flags(), args);
+    let Layered { settings, given, mut notices, .. } = layered::load(&flags(), &SOURCES, &args, env)?;
+    notices.extend(ignored);
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -184,6 +188,14 @@ mod tests {
         assert_eq!((ready.config.retry_delay.as_secs(), ready.config.listen.port()), (5, Some(23790)));
         let Ok(Invocation::Run(ready)) = load(&[], &[]) else { panic!("accepted") };
         assert_eq!(ready.config.endpoints, ["127.0.0.1:2379"]);
+    }
+
+    #[test]
+    fn flags_after_a_word_count() {
+        let args = words(&["--insecure-discovery", "true", "--endpoints=http://a:1"]);
+        let Ok(Invocation::Run(ready)) = load(&args, &[]) else { panic!("accepted") };
+        assert_eq!((ready.config.endpoints, ready.notices.len()), (words(&["a:1"]), 1));
+        assert!(as_proxy(&args).is_some_and(|args| args.contains(&"--endpoints=http://a:1".to_owned())));
     }
 
     #[test]

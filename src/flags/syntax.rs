@@ -2,10 +2,10 @@
 //! or the first word that is not a flag ends the flags.
 
 use super::{
-    Problem, go,
+    Notice, Problem, go,
     table::{Flag, Kind, Slot},
 };
-use crate::suggest;
+use crate::{logging::Level, suggest};
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -91,6 +91,18 @@ pub fn parse<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> Given {
     }
     given.rest = args.cloned().collect();
     given
+}
+
+/// Removes the arguments that are neither flags nor their values, because etcd's proxies ignore them. Returns the
+/// others, and a warning for each removed one.
+pub fn without_words<S: Default>(flags: &[Flag<S>], args: &[String]) -> (Vec<String>, Vec<Notice>) {
+    let (mut args, mut notices) = (args.to_vec(), Vec::new());
+    while let rest @ 1.. = parse(flags, &mut S::default(), &args).rest.len() {
+        let notice =
+            Notice::new(Level::Warn, "ignoring an argument that is not a flag; write switches as --name=false");
+        notices.push(notice.with("argument", args.remove(args.len() - rest)));
+    }
+    (args, notices)
 }
 
 /// Replaces other names of flags by those in a table, so that every command accepts what people know from another one.

@@ -10,6 +10,7 @@ use crate::{
         gateway::GatewayConfig,
         go::{self, Duration},
         layered::{self, Layered, Origin, Sources},
+        syntax,
         table::{Flag, Kind, Slot},
         url::Url,
     },
@@ -48,13 +49,14 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag("listen-cipher-suites", List(|s| &mut s.tls.cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
         flag("debug", Other(Kind::Bool, debug), "Same as --log-level=debug."),
         unused("max-recv-bytes", Kind::Int, "responses of any size are forwarded"),
+        unused("max-concurrent-streams", Kind::Uint, "etcd's proxy does not apply it to gRPC either"),
         unused("permit-without-stream", Kind::Bool, "idle connections are pinged anyway"),
         unused("enable-pprof", Kind::Bool, "there is no Go runtime to profile"),
         unused("experimental-leasing-prefix", Kind::Text, "the mirror answers linearizable reads"),
         unused("experimental-serializable-ordering", Kind::Bool, "clients never see an older revision anyway"),
         unused("experimental-enable-grpc-logging", Kind::Bool, "`forebay tap` shows every request"),
     ];
-    flags.extend(super::flags().into_iter().filter(|own| own.name != "endpoints"));
+    flags.extend(super::flags().into_iter().filter(|own| !["endpoints", "max-concurrent-streams"].contains(&own.name)));
     flags
 }
 
@@ -98,7 +100,9 @@ fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
 /// Reads the configuration. `args` are the arguments after `grpc-proxy start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
-    let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
+    let (args, ignored) = syntax::without_words(&flags, args);
+    let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, &args, env)?;
+    notices.extend(ignored);
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -127,6 +131,12 @@ fn complete(s: &mut Settings, has_urls: bool, notices: &mut Vec<Notice>) -> Resu
     let is_clear = |endpoint: &String| endpoint.trim().starts_with("http://");
     if !s.endpoints.is_empty() && s.endpoints.iter().all(is_clear) && s.tls.forget_upstream() {
         notices.push(Notice::new(Level::Warn, "the endpoints are http://: ignoring --cacert, --cert and --key"));
+    }
+    if s.tls.forget_unused_revocations() {
+        notices.push(Notice::new(
+            Level::Warn,
+            "without --trusted-ca-file no client is verified: ignoring --client-crl-file",
+        ));
     }
     let scheme = if s.tls.is_about_clients() { "https" } else { "http" };
     let address = match s.proxy.listen_addr.as_str() {
@@ -193,7 +203,7 @@ mod tests {
         let flags = flags();
         let args: Vec<String> = EVERY_FLAG.split(' ').map(str::to_owned).collect();
         let mut settings = Settings::default();
-        let given = crate::flags::syntax::parse(&flags, &mut settings, &args);
+        let given = syntax::parse(&flags, &mut settings, &args);
         assert_eq!((given.errors, given.set.len()), (Vec::new(), args.len()));
     }
 
@@ -204,6 +214,17 @@ mod tests {
         assert_eq!(config.listen_client_urls[0].as_str(), "http://127.0.0.1:23790");
         assert_eq!(config.advertise_client_urls[0].as_str(), "http://127.0.0.1:23790");
         assert_eq!(notices, []);
+    }
+
+    #[test]
+    fn what_has_no_effect_in_etcds_proxy_only_causes_a_warning() {
+        let (plain, _) = load(&["--debug", "--endpoints", "a:1"]).expect("accepted");
+        for ignored in [&["false"][..], &["--max-concurrent-streams=1"], &["--client-crl-file=x"]] {
+            let (config, notices) = load(&[&["--debug"], ignored, &["--endpoints", "a:1"]].concat()).expect("accepted");
+            assert_eq!((format!("{config:?}"), notices.len()), (format!("{plain:?}"), 1), "{ignored:?}");
+        }
+        let (config, notices) = load(&["--", "--endpoints=a:1"]).expect("accepted");
+        assert_eq!((&config.endpoints[0][..], notices.len()), ("http://127.0.0.1:2379", 1));
     }
 
     #[test]

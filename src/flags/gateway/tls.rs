@@ -131,6 +131,11 @@ impl TlsSettings {
         given
     }
 
+    /// Clears `--client-crl-file` if clients are not asked for certificates. Returns true if that removed a file.
+    pub(super) fn forget_unused_revocations(&mut self) -> bool {
+        self.trusted_ca_file.is_empty() && !std::mem::take(&mut self.crl_file).is_empty()
+    }
+
     /// `uses_tls` is true if at least one endpoint uses TLS.
     pub(super) fn validate(self, listening: &[Url], uses_tls: bool, problems: &mut Vec<Problem>) -> GatewayTls {
         let has_files = !self.cert_file.is_empty() || !self.key_file.is_empty();
