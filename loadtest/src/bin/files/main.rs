@@ -27,6 +27,7 @@ use clap::{Parser, ValueEnum};
 use forebay_loadtest::{
     client::{Connection, Target},
     process::{Process, etcd_flags, free_address},
+    raw,
 };
 use forebay_proto::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest, kv_client::KvClient,
@@ -124,12 +125,14 @@ fn main() -> anyhow::Result<()> {
         scratch = tempfile::Builder::new().prefix("files-").tempdir_in(&options.dir)?;
         options.dir = scratch.path().to_owned();
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let names: String = options.targets().iter().map(|(name, _)| format!("{name:>12}")).collect();
     println!("{:36}{names}{:>12}", "", "ratio");
     if let Some(mib) = options.memory_mib {
+        // With several threads, the client takes as much CPU time for a put as Forebay, mostly to wake them.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         return runtime.block_on(beyond_memory::compare(&options, mib << 20));
     }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     for phase in &options.phases {
         let measured = match phase {
             Phase::Open | Phase::Save => rounds(&runtime, &options, *phase)?,
@@ -390,11 +393,11 @@ async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_b
     let put = |n: u64| {
         let request =
             PutRequest { key: format!("{prefix}{:012}", n % keys).into(), value: value.clone(), ..Default::default() };
-        let mut client = KvClient::new(channel.clone());
-        async move { client.put(request).await.map(|answer| answer.into_inner().header.unwrap_or_default().revision) }
+        async move { raw::call(channel, raw::PUT, &request).await }
     };
-    let last = stream::iter(0..count).map(put).buffer_unordered(IN_FLIGHT);
-    Ok(last.try_fold(0, |last, revision| async move { Ok(last.max(revision)) }).await?)
+    stream::iter(0..count).map(put).buffer_unordered(IN_FLIGHT).try_collect::<()>().await?;
+    let read = KvClient::new(channel.clone()).range(RangeRequest { key: "x".into(), ..Default::default() }).await?;
+    Ok(read.into_inner().header.unwrap_or_default().revision)
 }
 
 /// Puts at a steady rate while `work` runs. Latencies count from the scheduled time, and no put waits for an earlier
