@@ -8,14 +8,16 @@ use std::{
     path::Path,
 };
 
-use rustls::pki_types::CertificateDer;
+use rustls::{CertificateError, pki_types::CertificateDer};
 
 use super::{
     Error, certificates,
-    x509::{Certificate, revocation_list},
+    x509::{Certificate, common_name, revocation_list},
 };
 
-/// The revoked serial numbers of each issuer.
+const REQUIREMENT: &str = "it is malformed or indirect, or other bytes follow it; to join lists, convert them to PEM";
+
+/// The revoked serial numbers for each [`issuer_key`].
 #[derive(Debug, Default)]
 pub(super) struct RevokedCertificates(HashMap<Vec<u8>, HashSet<Vec<u8>>>);
 
@@ -24,16 +26,28 @@ impl RevokedCertificates {
     pub(super) fn read(path: &Path) -> Result<RevokedCertificates, Error> {
         let mut revoked = RevokedCertificates::default();
         for list in certificates::revocation_lists(path)? {
-            let malformed = || certificates::unusable(path, "a revocation list", "it is malformed");
+            let malformed = || certificates::unusable(path, "a revocation list", REQUIREMENT);
             let (issuer, serials) = revocation_list(&list).ok_or_else(malformed)?;
-            revoked.0.entry(issuer.to_vec()).or_default().extend(serials.into_iter().map(<[u8]>::to_vec));
+            revoked.0.entry(issuer_key(issuer)).or_default().extend(serials.into_iter().map(<[u8]>::to_vec));
         }
         Ok(revoked)
     }
 
-    /// Returns true if the certificate is revoked. One that cannot be read counts as revoked if there is any list.
-    pub(super) fn contains(&self, der: &CertificateDer<'_>) -> bool {
-        let is_listed = |read: Certificate<'_>| self.0.get(read.issuer).is_some_and(|list| list.contains(read.serial));
-        !self.0.is_empty() && Certificate::read(der).is_none_or(is_listed)
+    /// Fails if the certificate is revoked.
+    pub(super) fn check(&self, der: &CertificateDer<'_>) -> Result<(), CertificateError> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let certificate = Certificate::read(der).ok_or(CertificateError::BadEncoding)?;
+        match self.0.get(&issuer_key(certificate.issuer)) {
+            Some(serials) if serials.contains(certificate.serial) => Err(CertificateError::Revoked),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Identifies an issuer by its common name if it has one, because a list and a certificate may encode the same name
+/// with different string types.
+fn issuer_key(name: &[u8]) -> Vec<u8> {
+    common_name(name).map_or_else(|| name.to_vec(), String::into_bytes)
 }

@@ -77,9 +77,7 @@ impl ClientCertVerifier for ClientVerifier {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         verified.or_else(|refused| self.trusted.reconsider(refused, leaf, intermediates, Usage::Client, now))?;
-        if intermediates.iter().chain([leaf]).any(|certificate| self.revoked.contains(certificate)) {
-            return Err(CertificateError::Revoked.into());
-        }
+        intermediates.iter().chain([leaf]).try_for_each(|certificate| self.revoked.check(certificate))?;
         if self.allowed.allows(leaf) {
             Ok(ClientCertVerified::assertion())
         } else {

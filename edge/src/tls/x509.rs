@@ -26,6 +26,8 @@ impl Usage {
 
 const ANY_USAGE: &[u8] = &[0x55, 0x1d, 0x25, 0];
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
+/// The extension that names another issuer for entries of a revocation list.
+const ENTRY_ISSUER: &[u8] = &[0x55, 0x1d, 29];
 
 const BOOLEAN: u8 = 1;
 const INTEGER: u8 = 2;
@@ -164,16 +166,23 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// The issuer and the serial numbers of a revocation list of version 1 or 2; `None` if any part is malformed.
+/// The issuer and the serial numbers of a revocation list of version 1 or 2. Returns `None` if it is malformed, if
+/// other bytes follow it, or if it is indirect: has entries for other issuers.
 pub(super) fn revocation_list(der: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
-    let mut fields = Elements(Elements(Elements(der).content(SEQUENCE)?).content(SEQUENCE)?);
+    let list = Elements(der).next().filter(|list| list.tag == SEQUENCE && list.whole == der)?;
+    let mut fields = Elements(Elements(list.content).content(SEQUENCE)?);
     let (_version, _algorithm) = (fields.optional(INTEGER), fields.content(SEQUENCE)?);
     let issuer = fields.content(SEQUENCE)?;
     let mut time = || fields.optional(UTC_TIME).or_else(|| fields.optional(GENERALIZED_TIME));
     let (_this_update, _next_update) = (time()?, time());
     let (mut entries, mut serials) = (Elements(fields.optional(SEQUENCE).unwrap_or_default()), Vec::new());
     while !entries.0.is_empty() {
-        serials.push(Elements(entries.content(SEQUENCE)?).content(INTEGER)?);
+        let mut entry = Elements(entries.content(SEQUENCE)?);
+        serials.push(entry.content(INTEGER)?);
+        let extensions = Elements(entry.nth(1).map_or(&[], |extensions| extensions.content));
+        if extensions.filter_map(|extension| Elements(extension.content).next()).any(|id| id.content == ENTRY_ISSUER) {
+            return None;
+        }
     }
     fields.optional(LIST_EXTENSIONS);
     fields.0.is_empty().then_some((issuer, serials))

@@ -50,6 +50,30 @@ async fn lists_of_version_1_and_long_lists_are_obeyed() {
     }
 }
 
+#[tokio::test]
+async fn a_list_may_encode_its_issuer_with_another_string_type() {
+    const UTF8_STRING: u8 = 12;
+    const PRINTABLE_STRING: u8 = 19;
+    let ours = Authority::new("ours");
+    let mut list = ours.revoke(&[66]);
+    let name = element(UTF8_STRING, b"ours");
+    let tag = list.windows(name.len()).position(|bytes| bytes == name).unwrap();
+    list[tag] = PRINTABLE_STRING;
+    assert!(is_revoked(&ours, &list, with_serial(&ours, 66)).await);
+}
+
+#[test]
+fn an_indirect_list_is_refused() {
+    let sequence = |parts: &[&[u8]]| element(0x30, &parts.concat());
+    let (empty, time) = (sequence(&[]), element(0x17, b"200101000000Z"));
+    for (id, is_read) in [(21, true), (29, false)] {
+        let extensions = sequence(&[&sequence(&[&element(6, &[0x55, 0x1d, id]), &element(4, &[])])]);
+        let entries = sequence(&[&sequence(&[&element(2, &[66]), &time, &extensions])]);
+        let list = sequence(&[&sequence(&[&empty, &empty, &time, &entries])]);
+        assert_eq!(x509::revocation_list(&list).is_some(), is_read, "extension {id}");
+    }
+}
+
 #[test]
 fn a_damaged_list_is_refused_instead_of_read_in_part() {
     let ours = Authority::new("ours");
@@ -58,7 +82,8 @@ fn a_damaged_list_is_refused_instead_of_read_in_part() {
     let entry = list.windows(3).position(|bytes| bytes == [2, 1, 66]).unwrap() - 2;
     let changed = |at: usize| [&list[..at], &[0x7f], &list[at + 1..]].concat();
     let certificate = certificates::certificates(&ours.ca()).unwrap()[0].to_vec();
-    for damaged in [list[..list.len() - 1].to_vec(), changed(entry), changed(entry + 1), certificate] {
+    let (cut, joined) = (list[..list.len() - 1].to_vec(), list.repeat(2));
+    for damaged in [cut, joined, changed(entry), changed(entry + 1), certificate] {
         fs::write(ours.path("crl"), damaged).unwrap();
         let error = Acceptor::new(ServerOptions { revoked: Some(ours.path("crl")), ..asking(&ours) }).err().unwrap();
         assert!(error.to_string().contains("malformed"), "{error}");
