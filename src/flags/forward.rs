@@ -62,6 +62,7 @@ impl Default for Settings {
 
 /// etcd's gateway reads neither environment variables nor a file.
 const SOURCES: Sources<'static> = Sources { prefixes: &[], borrowed: &[], file_flag: "" };
+const ETCD_SWITCHES: &[&str] = &["insecure-discovery"];
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// The flags of `forebay gateway start`.
@@ -91,7 +92,7 @@ fn endpoints(s: &mut Settings, text: &str) -> Result<(), String> {
 /// read the requests that it forwards.
 pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
     let mut settings = Settings::default();
-    let (args, _) = syntax::without_words(&flags(), args);
+    let (args, words) = syntax::split_words(&flags(), ETCD_SWITCHES, args);
     let given = syntax::parse(&flags(), &mut settings, &args);
     let is_clear = |endpoint: &String| endpoint.starts_with("http://");
     let is_proxy = given.errors.is_empty()
@@ -106,14 +107,16 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
         ("member-list", settings.member_list),
     ];
     let given = passed.iter().filter(|(_, value)| !value.is_empty());
-    is_proxy.then(|| given.map(|(flag, value)| format!("--{flag}={value}")).collect())
+    // The proxy warns about the words.
+    let words = (!words.is_empty()).then(|| "--".to_owned()).into_iter().chain(words);
+    is_proxy.then(|| given.map(|(flag, value)| format!("--{flag}={value}")).chain(words).collect())
 }
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<ForwardConfig>, Box<Failure>> {
-    let (args, ignored) = syntax::without_words(&flags(), args);
+    let (args, words) = syntax::split_words(&flags(), ETCD_SWITCHES, args);
     let Layered { settings, given, mut notices, .. } = layered::load(&flags(), &SOURCES, &args, env)?;
-    notices.extend(ignored);
+    notices.extend(words.into_iter().map(syntax::ignored_word));
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -195,7 +198,10 @@ mod tests {
         let args = words(&["--insecure-discovery", "true", "--endpoints=http://a:1"]);
         let Ok(Invocation::Run(ready)) = load(&args, &[]) else { panic!("accepted") };
         assert_eq!((ready.config.endpoints, ready.notices.len()), (words(&["a:1"]), 1));
-        assert!(as_proxy(&args).is_some_and(|args| args.contains(&"--endpoints=http://a:1".to_owned())));
+        let args = as_proxy(&args).expect("the endpoint has no TLS");
+        let Ok(Invocation::Run(ready)) = crate::flags::gateway::proxy::load(&args, &[]) else { panic!("accepted") };
+        assert_eq!(ready.config.endpoints, ["http://a:1"]);
+        assert_eq!(ready.notices, [syntax::ignored_word("true".to_owned())]);
     }
 
     #[test]

@@ -93,16 +93,28 @@ pub fn parse<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> Given {
     given
 }
 
-/// Removes the arguments that are neither flags nor their values, because etcd's proxies ignore them. Returns the
-/// others, and a warning for each removed one.
-pub fn without_words<S: Default>(flags: &[Flag<S>], args: &[String]) -> (Vec<String>, Vec<Notice>) {
-    let (mut args, mut notices) = (args.to_vec(), Vec::new());
-    while let rest @ 1.. = parse(flags, &mut S::default(), &args).rest.len() {
-        let notice =
-            Notice::new(Level::Warn, "ignoring an argument that is not a flag; write switches as --name=false");
-        notices.push(notice.with("argument", args.remove(args.len() - rest)));
+/// Splits a command line into flags and other words, which etcd's proxies ignore. A word after a switch counts only if
+/// the switch is one of `etcd_switches`. So `--shadow false` stays an error, instead of turning the switch on.
+pub fn split_words<S: Default>(
+    flags: &[Flag<S>],
+    etcd_switches: &[&str],
+    args: &[String],
+) -> (Vec<String>, Vec<String>) {
+    let is_own_switch = |index: &usize| flags[*index].slot.is_switch() && !etcd_switches.contains(&flags[*index].name);
+    let (mut args, mut words) = (args.to_vec(), Vec::new());
+    loop {
+        let Given { set, rest, .. } = parse(flags, &mut S::default(), &args);
+        if rest.is_empty() || set.last().is_some_and(is_own_switch) {
+            return (args, words);
+        }
+        words.push(args.remove(args.len() - rest.len()));
     }
-    (args, notices)
+}
+
+/// The warning about a word of [`split_words`].
+pub fn ignored_word(word: String) -> Notice {
+    Notice::new(Level::Warn, "ignoring an argument that is not a flag; write values as --name=value")
+        .with("argument", word)
 }
 
 /// Replaces other names of flags by those in a table, so that every command accepts what people know from another one.

@@ -21,6 +21,18 @@ const PROXY: &str = "Of etcd's grpc-proxy";
 const DEFAULT_ADDRESS: &str = "127.0.0.1:23790";
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
+/// The flags of etcd's proxy that take no value.
+const ETCD_SWITCHES: &[&str] = &[
+    "auto-tls",
+    "debug",
+    "enable-pprof",
+    "experimental-enable-grpc-logging",
+    "experimental-serializable-ordering",
+    "insecure-discovery",
+    "insecure-skip-tls-verify",
+    "permit-without-stream",
+];
+
 /// Flags that only `grpc-proxy` has.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProxySettings {
@@ -100,9 +112,9 @@ fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
 /// Reads the configuration. `args` are the arguments after `grpc-proxy start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
-    let (args, ignored) = syntax::without_words(&flags, args);
+    let (args, words) = syntax::split_words(&flags, ETCD_SWITCHES, args);
     let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, &args, env)?;
-    notices.extend(ignored);
+    notices.extend(words.into_iter().map(syntax::ignored_word));
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -225,6 +237,7 @@ mod tests {
         }
         let (config, notices) = load(&["--", "--endpoints=a:1"]).expect("accepted");
         assert_eq!((&config.endpoints[0][..], notices.len()), ("http://127.0.0.1:2379", 1));
+        assert_eq!(load(&["--shadow", "false"]).map(drop), Err(vec!["\"false\" is not a flag".to_owned()]));
     }
 
     #[test]

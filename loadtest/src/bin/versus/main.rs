@@ -58,7 +58,8 @@ struct Options {
     /// Duration of each measurement in each round.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    #[arg(long, default_value_t = 3)]
+    /// Number of rounds. With an even number, the order of the targets favours none of them.
+    #[arg(long, default_value_t = 4)]
     rounds: usize,
     /// Rows to run [default: all].
     #[arg(long, value_delimiter = ',')]
