@@ -114,7 +114,7 @@ pub fn grpc_proxy() -> String {
     let usage = "Usage: forebay grpc-proxy start [flags]
        etcd grpc-proxy start [flags]
 
-The gateway with the flags of etcd's gRPC proxy, 3.4 to 3.7. The flags of `forebay gateway` work too.
+The gateway with the flags of etcd's gRPC proxy, 3.4 to 3.7. The other flags of `forebay gateway` work too.
 TLS files are ignored for a side, clients or endpoints, that does not use TLS.
 ";
     page(usage, &gateway_flags::proxy::flags(), gateway_flags::Settings::default())
