@@ -136,25 +136,39 @@ async fn bind(url: &Url, shares_port: bool) -> anyhow::Result<Listener> {
 
 /// Listens with SO_REUSEADDR, as every Go program does. Sets SO_REUSEPORT if the port is shared.
 async fn listen(host: &str, port: u16, shares_port: bool) -> io::Result<TcpListener> {
-    if host.is_empty() {
-        // As in Go, an empty host means all interfaces. IPv4 is tried second, because a machine may have no IPv6.
-        let everywhere = [SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), (Ipv4Addr::UNSPECIFIED, port).into()];
-        return TcpListener::bind(&everywhere[..]).await;
-    }
-    if !shares_port {
-        return TcpListener::bind((host, port)).await;
-    }
-    let mut last = io::Error::new(io::ErrorKind::AddrNotAvailable, "the host has no address");
-    for address in tokio::net::lookup_host((host, port)).await? {
+    let listen = |address: SocketAddr| {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.set_reuseaddr(true)?;
-        socket.set_reuseport(true)?;
-        match socket.bind(address).and_then(|()| socket.listen(BACKLOG)) {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last = error,
+        if shares_port {
+            socket.set_reuseport(true)?;
+        }
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    let mut last = io::Error::new(io::ErrorKind::AddrNotAvailable, "the host has no address");
+    for address in addresses(host, port).await? {
+        match listen(address) {
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => last = error,
+            result => return result,
         }
     }
     Err(last)
+}
+
+/// The addresses to listen on, in the order in which they are tried. As in Go, a name means its IPv4 address if it has
+/// one.
+async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    Ok(match host {
+        // All interfaces. IPv4 is tried second, because a machine may have no IPv6.
+        "" => vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()],
+        // The default, which must also work in a container without /etc/hosts.
+        "localhost" => vec![(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()],
+        _ => {
+            let mut found: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
+            found.sort_by_key(SocketAddr::is_ipv6);
+            found
+        }
+    })
 }
 
 /// Listens on a Unix socket. Replaces a socket file whose process has ended. etcd replaces any socket file.
@@ -257,6 +271,14 @@ impl Service for PortService {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn localhost_is_127_0_0_1_and_a_port_in_use_there_is_an_error() {
+        let first = listen("localhost", 0, false).await.unwrap();
+        let address = first.local_addr().unwrap();
+        assert_eq!(address.ip(), Ipv4Addr::LOCALHOST);
+        assert_eq!(listen("localhost", address.port(), false).await.unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
 
     #[tokio::test]
     async fn a_socket_on_disk_is_taken_over_from_the_dead_and_never_from_the_living() {
