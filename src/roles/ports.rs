@@ -37,7 +37,7 @@ use crate::{
     openapi,
 };
 
-/// The length of the accept queue, as in the standard library.
+/// The length of the accept queue. It holds the clients that reconnect at the same moment after a restart.
 const BACKLOG: u32 = 1024;
 
 /// The services of a port.
