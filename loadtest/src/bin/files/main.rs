@@ -128,7 +128,7 @@ fn main() -> anyhow::Result<()> {
     let names: String = options.targets().iter().map(|(name, _)| format!("{name:>12}")).collect();
     println!("{:36}{names}{:>12}", "", "ratio");
     if let Some(mib) = options.memory_mib {
-        // With several threads, the client takes as much CPU time for a put as Forebay, mostly to wake them.
+        // One thread, because waking others takes CPU time from the server.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         return runtime.block_on(beyond_memory::compare(&options, mib << 20));
     }
