@@ -61,7 +61,8 @@ impl Default for Settings {
 }
 
 /// etcd's gateway reads neither environment variables nor a file.
-const SOURCES: Sources<'static> = Sources { prefixes: &[], borrowed: &[], file_flag: "" };
+const SOURCES: Sources<'static> =
+    Sources { prefixes: &[], borrowed: &[], file_flag: "", etcd_switches: Some(ETCD_SWITCHES) };
 const ETCD_SWITCHES: &[&str] = &["insecure-discovery"];
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
@@ -114,9 +115,7 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<ForwardConfig>, Box<Failure>> {
-    let (args, words) = syntax::split_words(&flags(), ETCD_SWITCHES, args);
-    let Layered { settings, given, mut notices, .. } = layered::load(&flags(), &SOURCES, &args, env)?;
-    notices.extend(words.into_iter().map(syntax::ignored_word));
+    let Layered { settings, given, notices, .. } = layered::load(&flags(), &SOURCES, args, env)?;
     if given.help {
         return Ok(Invocation::Help);
     }

@@ -240,6 +240,7 @@ const SOURCES: Sources<'static> = Sources {
         BORROWED[3],
     ],
     file_flag: "config-file",
+    etcd_switches: None,
 };
 
 /// The flags of `forebay gateway`.

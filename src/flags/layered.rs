@@ -43,6 +43,8 @@ pub struct Sources<'a> {
     pub borrowed: &'a [(&'a str, &'a str)],
     /// The flag with the path of the configuration file.
     pub file_flag: &'a str,
+    /// For etcd's proxies, which ignore words that are not flags: their switches. See [`syntax::split_words`].
+    pub etcd_switches: Option<&'a [&'a str]>,
 }
 
 /// The settings of a role, and the source of each, by index into the flag table.
@@ -63,8 +65,13 @@ pub fn load<S: Default>(
     env: &Environment,
 ) -> Result<Layered<S>, Box<Failure>> {
     let mut origins = vec![Origin::Default; flags.len()];
-    let mut notices = Vec::new();
     let mut problems = Vec::new();
+    let (args, words) = match sources.etcd_switches {
+        Some(switches) => syntax::split_words(flags, switches, args),
+        None => (args.to_vec(), Vec::new()),
+    };
+    let args = &args[..];
+    let mut notices: Vec<Notice> = words.into_iter().map(syntax::ignored_word).collect();
 
     // The first pass only finds errors in the command line.
     let mut settings = S::default();

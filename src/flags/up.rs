@@ -9,7 +9,8 @@ use super::{
     url::Url,
 };
 
-const SOURCES: Sources<'static> = Sources { prefixes: &["FOREBAY_", "ETCD_"], borrowed: &[], file_flag: "config-file" };
+const SOURCES: Sources<'static> =
+    Sources { prefixes: &["FOREBAY_", "ETCD_"], borrowed: &[], file_flag: "config-file", etcd_switches: None };
 
 /// The flags of `forebay up`.
 pub fn flags() -> Vec<Flag<Settings>> {

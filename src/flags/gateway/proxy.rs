@@ -10,7 +10,6 @@ use crate::{
         gateway::GatewayConfig,
         go::{self, Duration},
         layered::{self, Layered, Origin, Sources},
-        syntax,
         table::{Flag, Kind, Slot},
         url::Url,
     },
@@ -42,7 +41,8 @@ pub(super) struct ProxySettings {
 }
 
 /// etcdctl's environment variables are not used, because etcd's proxy reads none.
-const SOURCES: Sources<'static> = Sources { prefixes: &["FOREBAY_"], borrowed: &[], file_flag: "config-file" };
+const SOURCES: Sources<'static> =
+    Sources { prefixes: &["FOREBAY_"], borrowed: &[], file_flag: "config-file", etcd_switches: Some(ETCD_SWITCHES) };
 
 /// The flags of `forebay grpc-proxy start`.
 #[rustfmt::skip] // keeps one flag per row
@@ -112,9 +112,7 @@ fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
 /// Reads the configuration. `args` are the arguments after `grpc-proxy start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
-    let (args, words) = syntax::split_words(&flags, ETCD_SWITCHES, args);
-    let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, &args, env)?;
-    notices.extend(words.into_iter().map(syntax::ignored_word));
+    let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -215,7 +213,7 @@ mod tests {
         let flags = flags();
         let args: Vec<String> = EVERY_FLAG.split(' ').map(str::to_owned).collect();
         let mut settings = Settings::default();
-        let given = syntax::parse(&flags, &mut settings, &args);
+        let given = crate::flags::syntax::parse(&flags, &mut settings, &args);
         assert_eq!((given.errors, given.set.len()), (Vec::new(), args.len()));
     }
 
