@@ -21,7 +21,9 @@ use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::timeout;
 
-use crate::{Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, print, puts_during, ready, receive};
+use crate::{
+    Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, print, puts_during, ready, receive, revision,
+};
 
 /// The length of each measurement of reads.
 const MEASURED: Duration = Duration::from_secs(10);
@@ -82,8 +84,9 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
     let cgroup = MemoryCgroup::new(server.memory)?;
     let (process, channel) = server.start(Some(&cgroup)).await?;
     let keys = ((options.mib << 20) / options.value_bytes).max(2 * LIST_KEYS);
-    let (revision, seconds) = timed(fill(&channel, "large/", keys, keys, options.value_bytes as usize)).await?;
+    let ((), seconds) = timed(fill(&channel, "large/", keys, keys, options.value_bytes as usize)).await?;
     note("puts/s", keys as f64 / seconds);
+    let revision = revision(&channel).await?;
 
     let get = |key: u64| RangeRequest { key: format!("large/{key:012}").into(), ..Default::default() };
     let any = |random: &mut StdRng| random.random_range(0..keys);

@@ -346,8 +346,7 @@ fn fresh_memory(bytes: u64) -> Duration {
 async fn compact_beside_puts(channel: &Connection) -> anyhow::Result<Figures> {
     rest().await;
     let idle_p99 = puts_during(channel, tokio::time::sleep(IDLE)).await?.0;
-    let status = async || MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await;
-    let revision = status().await?.into_inner().header.context("no header")?.revision;
+    let revision = revision(channel).await?;
     let compact = async {
         let began = Instant::now();
         KvClient::new(channel.clone()).compact(CompactionRequest { revision, physical: true }).await?;
@@ -356,7 +355,7 @@ async fn compact_beside_puts(channel: &Connection) -> anyhow::Result<Figures> {
         anyhow::Ok(took)
     };
     let (p99, took) = puts_during(channel, compact).await?;
-    let status = status().await?.into_inner();
+    let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await?.into_inner();
     Ok(vec![
         ("put p99 before compacting, ms", millis(idle_p99)),
         ("put p99 while compacting, ms", millis(p99)),
@@ -376,8 +375,7 @@ async fn ready(server: &Process) -> anyhow::Result<Connection> {
     let deadline = Instant::now() + Duration::from_secs(1800);
     loop {
         let channel = Target::at(server.address).connect(1).await?.remove(0);
-        let answer = KvClient::new(channel.clone()).range(RangeRequest { key: "x".into(), ..Default::default() }).await;
-        match answer {
+        match revision(&channel).await {
             Ok(_) => return Ok(channel),
             Err(status) => anyhow::ensure!(Instant::now() < deadline, "the server is not ready: {status}"),
         }
@@ -385,8 +383,8 @@ async fn ready(server: &Process) -> anyhow::Result<Connection> {
     }
 }
 
-/// Puts `count` incompressible values to `keys` keys in turn. Returns the last revision.
-async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_bytes: usize) -> anyhow::Result<i64> {
+/// Puts `count` incompressible values to `keys` keys in turn.
+async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_bytes: usize) -> anyhow::Result<()> {
     let mut value = vec![0; value_bytes];
     StdRng::seed_from_u64(1).fill_bytes(&mut value);
     let value = Bytes::from(value);
@@ -395,7 +393,11 @@ async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_b
             PutRequest { key: format!("{prefix}{:012}", n % keys).into(), value: value.clone(), ..Default::default() };
         async move { raw::call(channel, raw::PUT, &request).await }
     };
-    stream::iter(0..count).map(put).buffer_unordered(IN_FLIGHT).try_collect::<()>().await?;
+    Ok(stream::iter(0..count).map(put).buffer_unordered(IN_FLIGHT).try_collect().await?)
+}
+
+/// The current revision, by a linearizable read.
+async fn revision(channel: &Connection) -> Result<i64, tonic::Status> {
     let read = KvClient::new(channel.clone()).range(RangeRequest { key: "x".into(), ..Default::default() }).await?;
     Ok(read.into_inner().header.unwrap_or_default().revision)
 }
