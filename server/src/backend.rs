@@ -20,6 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use forebay_keyspace::{Batch, Revision, Version};
 use forebay_storage::{
     db::{self, BucketMut, Db},
@@ -506,9 +507,23 @@ fn revision_key(version: &Version) -> schema::RevisionKey {
     schema::RevisionKey::new(revision.main, revision.sub, version.is_tombstone())
 }
 
+/// The bytes of a version, as the db file stores them.
+struct Record(Version);
+
+impl AsRef<[u8]> for Record {
+    fn as_ref(&self) -> &[u8] {
+        self.0.record()
+    }
+}
+
 fn put_versions(keys: &mut BucketMut<'_>, batch: &Batch) -> Result<(), db::Error> {
-    for change in &batch.changes {
-        keys.put(&revision_key(&change.version), change.version.record())?;
+    /// Sharing takes an allocation, which costs more than copying a shorter record.
+    const SHARED_BYTES_MIN: usize = 2 << 10;
+    for version in batch.changes.iter().map(|change| &change.version) {
+        match version.record() {
+            record if record.len() < SHARED_BYTES_MIN => keys.put(&revision_key(version), record)?,
+            _ => keys.put_shared(&revision_key(version), Bytes::from_owner(Record(version.clone())))?,
+        }
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{
     error::{Error, Result},
     freelist::PageRun,
-    node::Leaf,
+    node::{Leaf, Value},
     page::{self, BUCKET_HEADER, BucketValue},
     sink::{Sink, StagedPages},
     store::Pages,
@@ -108,7 +108,7 @@ impl OpenBucket {
         for bucket in self.nested.iter_mut().filter(|bucket| bucket.is_changed()) {
             bucket.write_nested(pages, sink)?;
             let value = bucket.write(pages, sink)?;
-            self.tree.put(pages, &bucket.name, &value, page::BUCKET)?;
+            self.tree.put(pages, &bucket.name, Value::Borrowed(&value), page::BUCKET)?;
         }
         Ok(())
     }
@@ -175,14 +175,25 @@ impl<'t> BucketMut<'t> {
     }
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.bucket.weight += value.len();
+        self.put_value(key, Value::Borrowed(value))
+    }
+
+    /// Like [`BucketMut::put`], but refers to the value until it is written. This saves a copy of a long value that the
+    /// caller keeps in memory anyway.
+    pub fn put_shared(&mut self, key: &[u8], value: Bytes) -> Result<()> {
+        self.put_value(key, Value::Shared(value))
+    }
+
+    fn put_value(&mut self, key: &[u8], value: Value<'_>) -> Result<()> {
         check_key(key)?;
         if value.len() > VALUE_MAX {
             return Err(Error::ValueSize(value.len()));
         }
+        self.bucket.longest_value = self.bucket.longest_value.max(value.len());
         let mut pages = Pages::new(&self.writer.store, self.staged.high_water);
         self.bucket.tree.put(&mut pages, key, value, 0)?;
-        self.bucket.weight += pages.bytes_read() + key.len() + value.len();
-        self.bucket.longest_value = self.bucket.longest_value.max(value.len());
+        self.bucket.weight += pages.bytes_read() + key.len();
         self.bucket.changed = true;
         self.relieve()
     }
@@ -232,7 +243,7 @@ impl<'t> BucketMut<'t> {
         let mut value = vec![0; BUCKET_HEADER];
         Leaf::empty().write_inline(&mut value);
         let mut pages = Pages::new(&self.writer.store, self.staged.high_water);
-        self.bucket.tree.put(&mut pages, name, &value, page::BUCKET)?;
+        self.bucket.tree.put(&mut pages, name, Value::Borrowed(&value), page::BUCKET)?;
         let mut created = OpenBucket::new(name.to_vec(), 0, Tree::empty());
         (self.bucket.changed, created.changed) = (true, true);
         self.bucket.nested.push(created);

@@ -2,9 +2,11 @@
 //!
 //! A node keeps the bytes of its page and appends new keys and values to them. Its items point into those bytes. So a
 //! put allocates no memory of its own, and a batch of appended revisions is copied only twice: into the node, and from
-//! the node to pages.
+//! the node to pages. A [shared](Value::Shared) value is copied only to pages.
 
-use std::ops::Range;
+use std::{num::NonZeroU32, ops::Range};
+
+use bytes::Bytes;
 
 use super::{
     freelist::PageRun,
@@ -27,9 +29,28 @@ pub(super) enum Child {
     Node(Box<Node>),
 }
 
+/// A value to store.
+#[derive(Debug)]
+pub(super) enum Value<'v> {
+    /// It is copied into the leaf.
+    Borrowed(&'v [u8]),
+    /// The leaf refers to it.
+    Shared(Bytes),
+}
+
+impl Value<'_> {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Value::Borrowed(value) => value.len(),
+            Value::Shared(value) => value.len(),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Leaf {
     bytes: Vec<u8>,
+    shared_values: Vec<Bytes>,
     items: Vec<Item>,
     /// The size of the items in a page, including the page header.
     size: usize,
@@ -47,6 +68,8 @@ struct Item {
     key_size: u32,
     value_size: u32,
     flags: u32,
+    /// The position of the value among the leaf's shared values, counted from 1. `None` if it follows the key.
+    shared: Option<NonZeroU32>,
 }
 
 impl Item {
@@ -54,9 +77,11 @@ impl Item {
         &bytes[self.at..self.at + self.key_size as usize]
     }
 
-    fn value(self, bytes: &[u8]) -> &[u8] {
-        let at = self.at + self.key_size as usize;
-        &bytes[at..at + self.value_size as usize]
+    fn value(self, leaf: &Leaf) -> &[u8] {
+        match self.shared {
+            Some(position) => &leaf.shared_values[position.get() as usize - 1],
+            None => &leaf.bytes[self.at + self.key_size as usize..][..self.value_size as usize],
+        }
     }
 
     fn size(self) -> usize {
@@ -136,11 +161,12 @@ impl Leaf {
                     key_size: position.key_size,
                     value_size: position.value_size,
                     flags: position.flags,
+                    shared: None,
                 }
             })
             .collect();
         let size = page::HEADER + items.iter().map(|item| item.size()).sum::<usize>();
-        Self { bytes: page.into_vec(), items, size, origin, dirty: false, shrunk: false }
+        Self { bytes: page.into_vec(), items, size, origin, ..Self::default() }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -154,13 +180,13 @@ impl Leaf {
     /// The root pages of the nested buckets in this leaf, except inline ones.
     pub(super) fn bucket_roots(&self) -> impl Iterator<Item = u64> + '_ {
         let buckets = self.items.iter().filter(|item| item.flags & page::BUCKET != 0);
-        let roots = buckets.filter_map(|item| item.value(&self.bytes).first_chunk().copied().map(u64::from_le_bytes));
+        let roots = buckets.filter_map(|item| item.value(self).first_chunk().copied().map(u64::from_le_bytes));
         roots.filter(|root| *root != 0)
     }
 
     pub(super) fn item(&self, index: usize) -> (&[u8], &[u8], u32) {
         let item = self.items[index];
-        (item.key(&self.bytes), item.value(&self.bytes), item.flags)
+        (item.key(&self.bytes), item.value(self), item.flags)
     }
 
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
@@ -171,10 +197,17 @@ impl Leaf {
         }
     }
 
-    pub(super) fn put(&mut self, position: Result<usize, usize>, key: &[u8], value: &[u8], flags: u32) {
-        let item = Item { at: self.bytes.len(), key_size: key.len() as u32, value_size: value.len() as u32, flags };
+    pub(super) fn put(&mut self, position: Result<usize, usize>, key: &[u8], value: Value<'_>, flags: u32) {
+        let (key_size, value_size) = (key.len() as u32, value.len() as u32);
+        let mut item = Item { at: self.bytes.len(), key_size, value_size, flags, shared: None };
         self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(value);
+        match value {
+            Value::Borrowed(value) => self.bytes.extend_from_slice(value),
+            Value::Shared(value) => {
+                self.shared_values.push(value);
+                item.shared = NonZeroU32::new(self.shared_values.len() as u32);
+            }
+        }
         self.size += item.size();
         self.dirty = true;
         match position {
@@ -193,9 +226,14 @@ impl Leaf {
     }
 
     fn absorb(&mut self, right: &Self) {
-        let shift = self.bytes.len();
+        let (shift, shared_shift) = (self.bytes.len(), self.shared_values.len() as u32);
         self.bytes.extend_from_slice(&right.bytes);
-        self.items.extend(right.items.iter().map(|item| Item { at: item.at + shift, ..*item }));
+        self.shared_values.extend_from_slice(&right.shared_values);
+        self.items.extend(right.items.iter().map(|item| Item {
+            at: item.at + shift,
+            shared: item.shared.map(|position| position.saturating_add(shared_shift)),
+            ..*item
+        }));
         self.size += right.size - page::HEADER;
         self.dirty = true;
     }
@@ -229,7 +267,8 @@ impl Leaf {
             position = next_position(position, item.key_size, item.value_size);
         }
         for item in items {
-            out.extend_from_slice(&self.bytes[item.at..item.at + item.key_size as usize + item.value_size as usize]);
+            out.extend_from_slice(item.key(&self.bytes));
+            out.extend_from_slice(item.value(self));
         }
     }
 
@@ -409,9 +448,9 @@ mod tests {
     fn a_leaf_written_to_a_page_reads_back() {
         let mut leaf = Leaf::empty();
         for key in [b"b", b"a", b"c", b"d"] {
-            leaf.put(leaf.search(key), key, &[key[0]; 1500], 0);
+            leaf.put(leaf.search(key), key, Value::Shared(vec![key[0]; 1500].into()), 0);
         }
-        leaf.put(leaf.search(b"b"), b"b", b"short", 0);
+        leaf.put(leaf.search(b"b"), b"b", Value::Borrowed(b"short"), 0);
         leaf.remove(3);
         let mut out = Vec::new();
         leaf.write(0..3, 9, 1, 4096, &mut out);

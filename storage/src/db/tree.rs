@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{
     error::{Error, PageDefect, Result},
     freelist::PageRun,
-    node::{Branch, Child, Leaf, Node},
+    node::{Branch, Child, Leaf, Node, Value},
     page::{self, Kind, Page},
     sink::Sink,
     store::{DEPTH_LIMIT, Pages},
@@ -55,7 +55,7 @@ impl Tree {
     }
 
     /// Stores a value, or a bucket if `flags` has [`page::BUCKET`]. Fails if the key exists and is of the other kind.
-    pub(super) fn put(&mut self, pages: &mut Pages<'_>, key: &[u8], value: &[u8], flags: u32) -> Result<()> {
+    pub(super) fn put(&mut self, pages: &mut Pages<'_>, key: &[u8], value: Value<'_>, flags: u32) -> Result<()> {
         let leaf = leaf_mut(&mut self.root, pages, key)?;
         let position = leaf.search(key);
         if let Ok(index) = position {

@@ -88,7 +88,10 @@ pub(crate) fn change(rng: &mut StdRng, txn: &mut WriteTxn<'_>, model: &Model, ne
                     let key = key(rng, entries);
                     if rng.random_bool(0.6) {
                         let value = value(rng);
-                        bucket.put(&key, &value).unwrap();
+                        match value.len() % 2 {
+                            0 => bucket.put(&key, &value).unwrap(),
+                            _ => bucket.put_shared(&key, value.clone().into()).unwrap(),
+                        }
                         entries.insert(key, value);
                     } else {
                         assert_eq!(bucket.delete(&key).unwrap(), entries.remove(&key).is_some());
