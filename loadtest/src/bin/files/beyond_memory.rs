@@ -22,11 +22,14 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::timeout;
 
 use crate::{
-    Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, print, puts_during, ready, receive, revision,
+    Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, print, puts_during, random_value, ready, receive,
+    revision,
 };
 
 /// The length of each measurement of reads.
 const MEASURED: Duration = Duration::from_secs(10);
+/// Puts are measured for longer, so that several snapshots and removals of log segments fall into the time.
+const PUTS_MEASURED: Duration = Duration::from_secs(60);
 /// Keys in a list, and clients that list at the same time.
 const LIST_KEYS: u64 = 500;
 const LISTERS: usize = 4;
@@ -85,8 +88,7 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
     let (process, channel) = server.start(Some(&cgroup)).await?;
     let keys = ((options.mib << 20) / options.value_bytes).max(2 * LIST_KEYS);
     let ((), seconds) = timed(fill(&channel, "large/", keys, keys, options.value_bytes as usize)).await?;
-    note("puts/s", keys as f64 / seconds);
-    let revision = revision(&channel).await?;
+    note("puts/s while filling", keys as f64 / seconds);
 
     let get = |key: u64| RangeRequest { key: format!("large/{key:012}").into(), ..Default::default() };
     let any = |random: &mut StdRng| random.random_range(0..keys);
@@ -103,7 +105,13 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
     note("cold lists of 500/s", lists?);
     note("put p99 beside cold lists, ms", millis(p99));
 
+    let value = random_value(options.value_bytes as usize);
+    let put =
+        |random: &mut StdRng| PutRequest { key: get(any(random)).key, value: value.clone(), ..Default::default() };
+    note("puts/s to the full store", rate(&channel, raw::PUT, IN_FLIGHT, 5, PUTS_MEASURED, put).await?);
+
     // Snapshot and compaction are here for our peak of memory. They would take etcd many minutes.
+    let revision = revision(&channel).await?;
     let is_ours = server.name == "forebay";
     if is_ours {
         receive(apart).await?;
@@ -150,18 +158,29 @@ async fn small_keys(server: &Server<'_>, keys: u64) -> anyhow::Result<Figures> {
     Ok(vec![("small keys: anonymous memory, MiB", (anonymous >> 20) as f64)])
 }
 
-/// Lets each client send the next range as soon as it has a response. Returns the responses per second.
 async fn reads(
     channel: &Connection,
     clients: usize,
     seed: u64,
     next: impl Fn(&mut StdRng) -> RangeRequest,
 ) -> anyhow::Result<f64> {
+    rate(channel, raw::RANGE, clients, seed, MEASURED, next).await
+}
+
+/// Lets each client send the next request as soon as it has a response. Returns the responses per second.
+async fn rate<R: prost::Message>(
+    channel: &Connection,
+    path: &'static str,
+    clients: usize,
+    seed: u64,
+    duration: Duration,
+    next: impl Fn(&mut StdRng) -> R,
+) -> anyhow::Result<f64> {
     let began = Instant::now();
     let client = async |number: usize| {
         let (mut random, mut answered) = (StdRng::seed_from_u64(seed << 32 | number as u64), 0);
-        while began.elapsed() < MEASURED {
-            raw::call(channel, "/etcdserverpb.KV/Range", &next(&mut random)).await?;
+        while began.elapsed() < duration {
+            raw::call(channel, path, &next(&mut random)).await?;
             answered += 1;
         }
         anyhow::Ok(answered)

@@ -41,6 +41,10 @@ use hdrhistogram::Histogram;
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use rustix::fs::OFlags;
 
+/// The client shares the processors with the server, and the system's allocator is slow with large requests.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The number of keys whose revisions are compacted.
 const CHURNED_KEYS: u64 = 10_000;
 /// Concurrent requests while filling.
@@ -383,11 +387,16 @@ async fn ready(server: &Process) -> anyhow::Result<Connection> {
     }
 }
 
-/// Puts `count` incompressible values to `keys` keys in turn.
-async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_bytes: usize) -> anyhow::Result<()> {
-    let mut value = vec![0; value_bytes];
+/// A value that cannot be compressed.
+fn random_value(bytes: usize) -> Bytes {
+    let mut value = vec![0; bytes];
     StdRng::seed_from_u64(1).fill_bytes(&mut value);
-    let value = Bytes::from(value);
+    value.into()
+}
+
+/// Puts `count` values to `keys` keys in turn.
+async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_bytes: usize) -> anyhow::Result<()> {
+    let value = random_value(value_bytes);
     let put = |n: u64| {
         let request =
             PutRequest { key: format!("{prefix}{:012}", n % keys).into(), value: value.clone(), ..Default::default() };
