@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use forebay_loadtest::process::{anonymous_of, cpu_of, free_address, rss_of};
+use forebay_loadtest::process::{anonymous_of, cpu_of, free_address, peak_anonymous_of, rss_of};
 use forebay_proto::etcdserverpb::{
     MemberListRequest, SnapshotRequest, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
 };
@@ -309,6 +309,11 @@ impl Target {
     /// The part of that memory that the system cannot take back, in bytes.
     pub fn anonymous_memory(&self) -> anyhow::Result<u64> {
         self.processes().map(|process| anonymous_of(process.child.id())).sum()
+    }
+
+    /// The most of that memory that the member has had since its start.
+    pub fn peak_anonymous_memory(&self) -> anyhow::Result<u64> {
+        peak_anonymous_of(self.member_process.child.id())
     }
 
     /// The CPU time that member and gateway took so far.

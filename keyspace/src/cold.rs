@@ -11,10 +11,11 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicI64, AtomicUsize, Ordering},
     },
 };
 
+use forebay_proto::Error;
 use parking_lot::Mutex;
 
 use crate::record::{Revision, Version};
@@ -50,6 +51,28 @@ pub enum ValueError {
     /// Sorting by value would need too much memory.
     #[error("values of more than {0} bytes cannot be sorted; sort by another field, or set a limit")]
     TooLarge(usize),
+    /// A response, or the values for it, would not fit into memory.
+    #[error(
+        "the response needs {} MiB of memory at once, but the memory limit leaves {} MiB; ask for fewer keys",
+        .needed.div_ceil(1 << 20), .limit >> 20
+    )]
+    NoMemory {
+        /// In bytes.
+        needed: usize,
+        /// The most that one response may take now, in bytes.
+        limit: usize,
+    },
+}
+
+/// The reason why a read that depends on values has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// The request is refused, as by etcd.
+    #[error(transparent)]
+    Refused(#[from] Error),
+    /// A value cannot be loaded.
+    #[error(transparent)]
+    Value(#[from] ValueError),
 }
 
 /// The part of a keyspace that is on disk.
@@ -63,6 +86,27 @@ pub(crate) struct ColdTier {
     held: Mutex<Option<ColdValues>>,
     /// The bytes of loaded values that were kept in memory, and their limit.
     kept: Mutex<(u64, Option<u64>)>,
+    pub(crate) load_max: LoadLimit,
+}
+
+/// The most bytes that one call may load, see [`crate::Reader::limit_loads`]. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct LoadLimit(Arc<AtomicUsize>);
+
+impl Default for LoadLimit {
+    fn default() -> LoadLimit {
+        LoadLimit(Arc::new(AtomicUsize::new(usize::MAX)))
+    }
+}
+
+impl LoadLimit {
+    pub(crate) fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, bytes: usize) {
+        self.0.store(bytes, Ordering::Relaxed);
+    }
 }
 
 impl ColdTier {
@@ -90,7 +134,7 @@ impl ColdTier {
     }
 
     fn pin(&self) -> Option<ColdValues> {
-        self.store.lock().as_ref().map(ColdValues::new)
+        self.store.lock().as_ref().map(|store| ColdValues::new(store, self.load_max.clone()))
     }
 
     /// Keeps the present values readable until [`ColdTier::release`].
@@ -133,17 +177,23 @@ struct Pin {
     store: Arc<dyn ValueStore>,
     /// `None` after [`ColdValues::unpin`], until the next load.
     records: Mutex<Option<Arc<dyn PinnedRecords>>>,
+    load_max: LoadLimit,
 }
 
 impl ColdValues {
-    fn new(store: &Arc<dyn ValueStore>) -> ColdValues {
-        ColdValues(Arc::new(Pin { store: store.clone(), records: Mutex::new(Some(store.pin())) }))
+    fn new(store: &Arc<dyn ValueStore>, load_max: LoadLimit) -> ColdValues {
+        ColdValues(Arc::new(Pin { store: store.clone(), records: Mutex::new(Some(store.pin())), load_max }))
     }
 
     /// Lets the db file reuse the space of removed records. Later loads read its state at that time, in which records may
     /// be missing.
     pub fn unpin(&self) {
         *self.0.records.lock() = None;
+    }
+
+    /// See [`crate::Reader::limit_loads`].
+    pub(crate) fn load_max(&self) -> usize {
+        self.0.load_max.get()
     }
 
     /// Loads the value of every cold version. Waits for the disk.
@@ -156,6 +206,13 @@ impl ColdValues {
 
     /// Loads the values of these cold versions. A version that was removed from the file stays cold.
     pub(crate) fn load_existing(&self, cold: &mut [&mut Version]) -> Result<(), ValueError> {
+        let lens = cold.iter().map(|version| version.value_len());
+        let (needed, longest): (usize, _) = (lens.clone().sum(), lens.max().unwrap_or(0));
+        let limit = self.load_max();
+        // The longest value does not count, so that a caller who loads in small pieces never fails.
+        if needed - longest > limit {
+            return Err(ValueError::NoMemory { needed, limit });
+        }
         cold.sort_unstable_by_key(|version| version.revision());
         let revisions: Vec<Revision> = cold.iter().map(|version| version.revision()).collect();
         let records = self.0.records.lock().get_or_insert_with(|| self.0.store.pin()).clone();

@@ -7,7 +7,7 @@
 //! reports its revision as compacted.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, OnceCell},
     collections::VecDeque,
     ops::ControlFlow,
     sync::{
@@ -21,7 +21,7 @@ use forebay_proto::{Error, KeyRange};
 use parking_lot::Mutex;
 
 use crate::{
-    cold::{ColdTier, ColdValues, ValueError},
+    cold::{ColdTier, ColdValues, ReadError, ValueError},
     hash::RevisionHash,
     record::{Batch, RecordForm, Revision, Version},
     tree::{Direction, Leaf, Tree},
@@ -167,6 +167,16 @@ impl Reader {
         }
     }
 
+    /// Like [`Reader::evaluate`], for an evaluation that may load values. If that fails, the error says why.
+    pub fn evaluate_loading<T>(&self, evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>) -> Result<T, ReadError> {
+        self.evaluate(|snapshot| Ok(snapshot.explain(evaluation(snapshot))))?
+    }
+
+    /// Returns true if some values may be only in the db file.
+    pub fn has_cold_values(&self) -> bool {
+        self.shared.cold.is_used()
+    }
+
     /// The batches from revision `from` on, in ascending order, until they contain `max_revisions`. The first batch may
     /// begin before `from`. If `from` is at or below [`Reader::compacted_revision`] after the call, changes may be
     /// missing.
@@ -211,6 +221,11 @@ impl Reader {
         self.shared.cold.allow_keeping(bytes)
     }
 
+    /// Limits the bytes of values that one response or one revision of a watch may load at once.
+    pub fn limit_loads(&self, bytes: usize) {
+        self.shared.cold.load_max.set(bytes);
+    }
+
     /// Announces that versions up to this revision may be cold.
     pub(crate) fn allow_cold(&self, upto: i64) {
         self.shared.cold.extend_to(upto);
@@ -243,7 +258,7 @@ impl Reader {
     /// HashKV up to `revision`, or up to the current revision if it is 0. Also returns the current revision.
     ///
     /// If the hash of a compaction at revision 0 is stored, it is returned for `revision` 0, as in etcd.
-    pub fn hash(&self, revision: i64) -> Result<(RevisionHash, i64), Error> {
+    pub fn hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
         if let Some(kept) = self.shared.hashes.lock().iter().find(|hash| hash.revision == revision) {
             return Ok((*kept, self.revision()));
         }
@@ -251,19 +266,19 @@ impl Reader {
     }
 
     /// Computes the same hash as [`Reader::hash`], but never returns a stored compaction hash.
-    pub fn fresh_hash(&self, revision: i64) -> Result<(RevisionHash, i64), Error> {
+    pub fn fresh_hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
         loop {
             let (published, compacted) = (self.shared.published.load_full(), self.shared.compacted());
             if revision > 0 && revision < compacted {
-                return Err(Error::Compacted);
+                return Err(Error::Compacted.into());
             }
             if revision > published.revision {
-                return Err(Error::FutureRev);
+                return Err(Error::FutureRev.into());
             }
             let upto = if revision == 0 { published.revision } else { revision };
             let hash = RevisionHash::of(&published, compacted, upto, &self.shared);
             if self.shared.compacted() == compacted {
-                return Ok((hash.map_err(|_| Error::Corrupt)?, published.revision));
+                return Ok((hash?, published.revision));
             }
         }
     }
@@ -289,6 +304,11 @@ impl History for Reader {
 
     fn changes_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
         self.history_of(range, from)
+    }
+
+    fn slice_bytes_max(&self) -> usize {
+        // As JSON, a message takes three times its size.
+        self.shared.cold.load_max.get() / 3
     }
 
     fn cold_values(&self) -> Option<ColdValues> {
@@ -341,6 +361,8 @@ pub struct Snapshot<'s> {
     kind: SnapshotKind,
     /// The lowest revision that was read at, for the check after the read.
     lowest: Cell<i64>,
+    /// The reason why [`Snapshot::load`] has failed. The wire errors of an evaluation have no room for it.
+    load_error: OnceCell<ValueError>,
 }
 
 impl<'s> Snapshot<'s> {
@@ -351,7 +373,7 @@ impl<'s> Snapshot<'s> {
         shared: &'s SharedKeyspace,
         kind: SnapshotKind,
     ) -> Snapshot<'s> {
-        Snapshot { tree, revision, compacted, shared, kind, lowest: Cell::new(i64::MAX) }
+        Snapshot { tree, revision, compacted, shared, kind, lowest: Cell::new(i64::MAX), load_error: OnceCell::new() }
     }
 
     /// Access to the values of these versions, if some are cold and the response contains values.
@@ -374,8 +396,16 @@ impl<'s> Snapshot<'s> {
             (Ok(()), _) => Ok(()),
             (Err(error), SnapshotKind::Writing) => panic!("a txn needs a value that cannot be read: {error}"),
             (Err(ValueError::Compacted(_)), SnapshotKind::PublishedState) => Err(Error::Compacted),
-            (Err(_), SnapshotKind::PublishedState) => Err(Error::Corrupt),
+            (Err(error), SnapshotKind::PublishedState) => {
+                self.load_error.get_or_init(|| error);
+                Err(Error::Corrupt)
+            }
         }
+    }
+
+    /// Replaces the error of an evaluation by its reason, if [`Snapshot::load`] has failed.
+    pub(crate) fn explain<T>(&self, result: Result<T, Error>) -> Result<T, ReadError> {
+        result.map_err(|error| self.load_error.get().cloned().map_or(error.into(), ReadError::Value))
     }
 
     /// The current revision of the snapshot.

@@ -93,6 +93,11 @@ pub fn anonymous_of(process: u32) -> anyhow::Result<u64> {
     memory(process, "RssAnon:")
 }
 
+/// The highest value of [`anonymous_of`] so far. It assumes that the resident pages of files have not changed since.
+pub fn peak_anonymous_of(process: u32) -> anyhow::Result<u64> {
+    Ok(memory(process, "VmHWM:")?.saturating_sub(memory(process, "RssFile:")?))
+}
+
 fn memory(process: u32, of: &str) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(of)).context("no such line in status")?;

@@ -573,6 +573,11 @@ impl Member {
         Err(failed)
     }
 
+    /// The memory limit of this member.
+    pub(crate) fn memory(&self) -> &MemoryLimit {
+        &self.0.memory
+    }
+
     /// Fails if this member knows no leader.
     pub(crate) fn check_leader(&self) -> Result<(), Error> {
         if self.has_leader() { Ok(()) } else { Err(Error::NoLeader) }
@@ -581,7 +586,7 @@ impl Member {
     /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
     /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
     pub(crate) async fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        self.0.memory.check_room()?;
+        self.memory().check_room()?;
         let fits = |quota| self.0.backend.size() + cost < quota;
         if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.try_reserve(cost) {
             return Ok(());
@@ -609,9 +614,9 @@ impl Member {
     }
 
     /// Returns the hash of the keyspace at a revision; 0 stands for the current one.
-    pub(crate) fn hash_kv(&self, revision: i64) -> Result<(RevisionHash, i64), Error> {
+    pub(crate) fn hash_kv(&self, revision: i64) -> Result<(RevisionHash, i64), Status> {
         let _timer = self.0.metrics.hash_revision_seconds.start_timer();
-        self.0.reader.hash(revision)
+        self.0.reader.hash(revision).map_err(forebay_services::range::failed)
     }
 
     /// Runs work that scans the whole db file or keyspace, like [`Member::blocking`], but only a few at a time. So a

@@ -14,7 +14,7 @@ use std::{
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_keyspace::{
     Reader, RecordForm, Version, check,
-    cold::{ColdValues, ValueError},
+    cold::{ColdValues, ReadError, ValueError},
     eval::{RangeChunk, RangeResult, Response as _},
 };
 use forebay_proto::{
@@ -223,7 +223,15 @@ pub fn unreadable(error: ValueError) -> Status {
         ValueError::Unreadable(_) => Status::data_loss(text),
         // The client's next request gets a newer state.
         ValueError::Compacted(_) | ValueError::Unavailable(_) => Status::unavailable(text),
-        ValueError::TooLarge(_) => Status::resource_exhausted(text),
+        ValueError::TooLarge(_) | ValueError::NoMemory { .. } => Status::resource_exhausted(text),
+    }
+}
+
+/// The status for a read that has failed.
+pub fn failed(error: ReadError) -> Status {
+    match error {
+        ReadError::Refused(error) => error.into(),
+        ReadError::Value(error) => unreadable(error),
     }
 }
 
@@ -274,7 +282,7 @@ impl http_body::Body for RangeBody {
 /// whole stream needs at any time, if it is known. It is reserved at the start, so that no stream waits for memory
 /// while it holds some. Without `at_once`, each chunk waits for its own memory.
 pub fn respond_stream(
-    chunks: impl Iterator<Item = Result<RangeChunk, Error>> + Send + 'static,
+    chunks: impl Iterator<Item = Result<RangeChunk, ReadError>> + Send + 'static,
     header: impl Fn() -> ResponseHeader + Send + 'static,
     at_once: Option<usize>,
     memory: RequestMemory,
@@ -286,25 +294,30 @@ pub fn respond_stream(
     let frames = stream::unfold(Some((chunks, header, memory, room)), |state| async {
         let (mut chunks, header, memory, room) = state?;
         // A chunk has a few megabytes at most. After each one, the task yields to others.
-        let chunk = match chunks.next()? {
-            Ok(chunk) if chunk.is_cold() => load(chunk).await,
-            Ok(chunk) => Ok(chunk),
-            Err(error) => Err(error.into()),
+        let (chunk, base) = (chunks.next()?, header());
+        let frame = async {
+            let mut chunk = chunk.map_err(failed)?;
+            if matches!(&chunk, RangeChunk::Last(result) if result.is_unsorted()) {
+                // Its length is known only when it is sorted. It has few keys.
+                chunk = load(chunk).await?;
+            }
+            let len = chunk.encoded_len(&base);
+            // The memory is reserved first, so that waiting streams hold no loaded values.
+            let permit = match &room {
+                Some(room) => room.clone(),
+                None => memory.hold(if chunk.is_cold() { 2 * len } else { len }).await,
+            };
+            if chunk.is_cold() {
+                chunk = load(chunk).await?;
+            }
+            let mut out = grpc::frame(len);
+            chunk.encode(&base, &mut out);
+            Ok::<_, Status>(permit.with(out.freeze()))
         };
-        let chunk = match chunk {
-            Ok(chunk) => chunk,
-            Err(status) => return Some((Err(status), None)),
-        };
-        let base = header();
-        let len = chunk.encoded_len(&base);
-        let permit = match &room {
-            Some(room) => room.clone(),
-            None => memory.hold(len).await,
-        };
-        let mut out = grpc::frame(len);
-        chunk.encode(&base, &mut out);
+        let frame = frame.await;
         tokio::task::yield_now().await;
-        Some((Ok(permit.with(out.freeze())), Some((chunks, header, memory, room))))
+        let state = frame.is_ok().then_some((chunks, header, memory, room));
+        Some((frame, state))
     });
     grpc::respond(Body::grpc_stream(frames))
 }

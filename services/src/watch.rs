@@ -18,7 +18,10 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use forebay_keyspace::watch::{FeedItem, FeedRequest, HeaderBase, HistoryAccess, Hub, StreamPoll, WatchStream};
+use forebay_keyspace::{
+    cold::ValueError,
+    watch::{FeedItem, FeedRequest, HeaderBase, HistoryAccess, Hub, StreamPoll, WatchStream},
+};
 use forebay_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::BoxStream, task::AtomicWaker};
 use http::HeaderMap;
@@ -66,6 +69,11 @@ pub trait WatchSource: Send + Sync + 'static {
     /// wait for the decision, but events do not.
     fn admit(&self, _request: &WatchCreateRequest) -> Option<BoxFuture<'static, CreateDecision>> {
         None
+    }
+
+    /// Decides whether a long message of this size may be written. An error cancels its watcher.
+    fn check_memory(&self, _bytes: usize) -> Result<(), ValueError> {
+        Ok(())
     }
 
     /// Waits until the hub's history shows everything that was committed before this call. The result tells if it does;
@@ -261,7 +269,13 @@ impl WatchBody {
                         std::task::ready!(reserving.poll_unpin(cx))
                     };
                     self.reserving = None;
-                    stream.allow_long();
+                    match self.source.check_memory(self.memory.needed_for(bytes)) {
+                        Ok(()) => stream.allow_long(),
+                        Err(error) => {
+                            self.long_message_permit = MemoryPermit::default();
+                            stream.refuse_long(&error);
+                        }
+                    }
                 }
                 StreamPoll::Over => {
                     return Poll::Ready(Err(Status::unavailable(

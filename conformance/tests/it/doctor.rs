@@ -23,12 +23,12 @@ use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
 
 /// The verdict, the evidence and the next command of each check, and the exit status.
-struct DoctorReport {
+pub(crate) struct DoctorReport {
     findings: Vec<Value>,
     status: i32,
 }
 
-fn examine(args: &[&str]) -> anyhow::Result<DoctorReport> {
+pub(crate) fn examine(args: &[&str]) -> anyhow::Result<DoctorReport> {
     examine_as(args, "")
 }
 
@@ -48,7 +48,7 @@ fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<DoctorReport> 
 
 impl DoctorReport {
     /// Checks one verdict; what is not well has a next command.
-    fn expect(&self, check: &str, verdict: &str, evidence: &str) -> anyhow::Result<()> {
+    pub(crate) fn expect(&self, check: &str, verdict: &str, evidence: &str) -> anyhow::Result<()> {
         let finding = self.findings.iter().find(|finding| finding["check"] == check);
         let finding = finding.with_context(|| format!("nothing on {check}: {:#?}", self.findings))?;
         ensure!(finding["verdict"] == verdict, "{check}: {finding:#}");

@@ -1,23 +1,25 @@
 //! A member that stores more than it may keep in memory.
 
-use std::{
-    os::unix::fs::FileExt as _,
-    time::{Duration, Instant},
-};
+mod damage;
+mod hostile;
+
+use std::time::{Duration, Instant};
 
 use forebay_conformance::{
     peers, session,
     target::{Kind, Target},
+    tools::Tool,
 };
 use forebay_proto::Error;
 use forebay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
-    kv_client::KvClient, maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
+    WatchResponse, kv_client::KvClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Code, Status, Streaming, transport::Channel};
 
-use crate::within;
+use crate::{doctor::examine, within};
 
 const KEYS: usize = 250;
 const VERSIONS: usize = 24;
@@ -25,8 +27,6 @@ const VALUE_BYTES: usize = 64 << 10;
 /// Less than half of the 375 MiB of all values.
 const LIMIT: &str = "--memory-limit=160MiB";
 const LIMIT_BYTES: u64 = 160 << 20;
-/// The page size of a db file.
-const PAGE: usize = 4096;
 
 fn value(key: usize, version: usize) -> Vec<u8> {
     format!("{key}/{version} ").into_bytes().into_iter().cycle().take(VALUE_BYTES).collect()
@@ -70,6 +70,12 @@ async fn check_reads(channel: &Channel) -> anyhow::Result<()> {
     Ok(())
 }
 
+async fn open_watch(channel: &Channel, create: WatchCreateRequest) -> Result<Streaming<WatchResponse>, Status> {
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    Ok(client.watch(stream::iter([request]).chain(stream::pending())).await?.into_inner())
+}
+
 /// Watches from the first revision on, and compares every event.
 async fn check_watch(channel: &Channel) -> anyhow::Result<()> {
     let create = WatchCreateRequest {
@@ -79,12 +85,7 @@ async fn check_watch(channel: &Channel) -> anyhow::Result<()> {
         prev_kv: true,
         ..Default::default()
     };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut events = WatchClient::new(channel.clone())
-        .max_decoding_message_size(usize::MAX)
-        .watch(stream::iter([request]).chain(stream::pending()))
-        .await?
-        .into_inner();
+    let mut events = open_watch(channel, create).await?;
     let mut seen = 0;
     while seen < KEYS * VERSIONS {
         for event in events.message().await?.expect("the watch goes on").events {
@@ -132,6 +133,11 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() {
         check_watch(&channel).await?;
         let used = target.anonymous_memory()?;
         assert!(used <= LIMIT_BYTES, "{used} bytes after everything was read");
+
+        let snapshot = target.dir().join("snapshot");
+        target.save(&snapshot).await?;
+        let saved = Tool::ours(&["hashkv"]).expect("the member runs").run(&[snapshot])?;
+        assert!(saved.starts_with(&format!("{before},")), "a snapshot has the evicted values: {saved}");
 
         let mut kv = KvClient::new(channel.clone());
         kv.compact(CompactionRequest { revision: revision(KEYS - 1, VERSIONS - 1), physical: true }).await?;
@@ -204,6 +210,7 @@ async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() {
         assert_eq!(refusal.message(), Error::NoSpace.message());
         assert!(target.anonymous_memory()? <= 200 << 20);
         assert!(target.logs().contains("keys use most of the memory"), "a warning comes first: {}", target.logs());
+        examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "new data is refused")?;
 
         let refused =
             target.restart_as(Kind::Server, &["--memory-limit=128MiB"]).await.expect_err("the keys need more");
@@ -220,57 +227,6 @@ async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() {
         while put_all(&kv, [key(0)].into_iter(), 1).await.is_err() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Ok(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_page_fails_only_the_reads_that_need_it() {
-    within(async {
-        let Some((mut target, kv)) = member("memory::a_damaged_page", &[LIMIT]).await? else { return Ok(()) };
-        put_all(&kv, (0..1000).map(key), VALUE_BYTES).await?;
-        target.stop().await?;
-        target.restart_as(Kind::Server, &[LIMIT]).await?;
-        let path = target.data_dir().join("member/snap/db");
-        // A running member could reuse a free page before it is damaged.
-        target.signal("STOP")?;
-        let content = std::fs::read(&path)?;
-        let file = std::fs::File::options().write(true).open(&path)?;
-        // Free pages may hold older copies of a record, so all copies are damaged.
-        let records = |at: usize| {
-            let start = format!("\n\t{}", key(at));
-            let found = content.windows(start.len()).enumerate().filter(|(_, bytes)| *bytes == start.as_bytes());
-            found.map(|(offset, _)| offset).collect::<Vec<_>>()
-        };
-        for record in records(300) {
-            // The revision, under which the record is stored, comes before it.
-            file.write_all_at(&[0xff; 17], record as u64 - 17)?;
-        }
-        for record in records(500) {
-            file.write_all_at(b"other", record as u64 + 2)?;
-        }
-        for record in records(700) {
-            let has_header = |page: &usize| content[page * PAGE..].starts_with(&(*page as u64).to_le_bytes());
-            let page = (0..=record / PAGE).rfind(has_header).expect("a record is in a page");
-            let overflow = u32::from_le_bytes(content[page * PAGE + 12..][..4].try_into()?) as usize;
-            // The first page of an older copy may belong to another node by now.
-            if page + overflow >= record / PAGE {
-                file.write_all_at(&[0xff; 8], (page * PAGE) as u64)?;
-            }
-        }
-        target.signal("CONT")?;
-
-        let mut kv = KvClient::new(session::connect(&target).await?);
-        let mut failed = Vec::new();
-        for at in 0..1000 {
-            if let Err(status) = kv.range(RangeRequest { key: key(at).into(), ..Default::default() }).await {
-                assert!(status.code() == Code::DataLoss && status.message().contains("snap/db: page"), "{status}");
-                failed.push(at);
-            }
-        }
-        // Other keys in the same leaves may fail too.
-        assert!([300, 500, 700].iter().all(|at| failed.contains(at)) && failed.len() < 50, "{failed:?}");
         Ok(())
     })
     .await;

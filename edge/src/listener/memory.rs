@@ -3,7 +3,7 @@
 //! A client that requests much data and reads slowly keeps memory in use. So does a client that sends a long request
 //! slowly. All long messages of a listener share one budget; short ones are not counted. The memory for a long
 //! response, or for its next piece, is reserved *before* it is made. If there is none, a read or a long request is
-//! refused with etcd's error for too many requests. A response that cannot be refused waits, because its request has
+//! refused with etcd's error for too many requests. A response that should not be refused waits, because its request has
 //! changed data, or because it belongs to a stream. While any request needs memory, connections that move no data, or
 //! too little for the memory that they hold, are closed.
 //!
@@ -236,6 +236,11 @@ impl RequestMemory {
         self.kept.is_some()
     }
 
+    /// The memory that a message of this size takes, including its JSON if it is converted.
+    pub fn needed_for(&self, bytes: usize) -> usize {
+        bytes.saturating_mul(self.factor)
+    }
+
     /// Records that the client has read or sent this many bytes.
     pub(crate) fn moved(&self, bytes: usize) {
         if let Some(exchange) = &self.exchange {
@@ -293,7 +298,7 @@ impl RequestMemory {
     }
 
     fn counted(&self, bytes: usize) -> Option<(&Arc<ExchangeMemory>, MemoryShare)> {
-        let bytes = bytes.saturating_mul(self.factor);
+        let bytes = self.needed_for(bytes);
         let exchange = self.exchange.as_ref().filter(|_| bytes > SHORT)?;
         Some((exchange, exchange.budget().share_of(bytes)))
     }

@@ -33,7 +33,7 @@ pub fn requests(data: &[u8]) {
             check_range(&request, answered.as_ref());
             if streamable.is_ok() {
                 let chunks: Result<Vec<_>, _> = eval::RangeChunks::new(reader, request, 16).collect();
-                assert_eq!(chunks.err(), answered.err());
+                assert_eq!(chunks.err(), answered.err().map(Into::into));
             }
         }
         1 => {

@@ -15,7 +15,7 @@ use super::{
     response::{RANGE_KVS, Response as _, kvs_len, write_kvs},
 };
 use crate::{
-    cold::{ColdValues, ValueError},
+    cold::{ColdValues, ReadError, ValueError},
     reader::{Reader, View},
     record::{RecordForm, Version},
     varint::{message_field_len, put_message_head},
@@ -23,6 +23,9 @@ use crate::{
 
 /// Maximum number of keys in the first chunk.
 const FIRST_LIMIT: usize = 10;
+
+/// A chunk with cold values ends at this size, however many keys etcd would put into it, so that it fits into memory.
+const COLD_BYTES_MAX: usize = 2 << 20;
 
 /// The field of `RangeStreamResponse` that holds the `RangeResponse`.
 const RANGE_RESPONSE: u8 = 1;
@@ -119,9 +122,9 @@ impl RangeChunks {
         RangeChunks { reader, request, form, pace, state: ChunkState::Begin }
     }
 
-    fn begin(&mut self) -> Result<RangeChunk, Error> {
+    fn begin(&mut self) -> Result<RangeChunk, ReadError> {
         if is_one_chunk(&self.request) {
-            return self.reader.evaluate(|snapshot| range(snapshot, &self.request)).map(RangeChunk::Last);
+            return Ok(RangeChunk::Last(self.reader.evaluate(|snapshot| range(snapshot, &self.request))?));
         }
         loop {
             let view = self.reader.view();
@@ -133,23 +136,36 @@ impl RangeChunks {
             match self.chunk(Cursor { view, at, rest, sent: 0 }) {
                 // A compaction overtook the view before the read. The client asked for the current revision, so try
                 // again.
-                Err(Error::Compacted) if self.request.revision <= 0 => {}
+                Err(ReadError::Refused(Error::Compacted)) if self.request.revision <= 0 => {}
                 result => return result,
             }
         }
     }
 
-    fn chunk(&mut self, cursor: Cursor) -> Result<RangeChunk, Error> {
+    fn chunk(&mut self, cursor: Cursor) -> Result<RangeChunk, ReadError> {
         let Cursor { view, at, rest, sent } = cursor;
         let left = limit(self.request.limit) - sent;
-        let (mut selection, cold) = view.evaluate(|snapshot| {
-            let mut selection = page(snapshot, &rest, at, self.pace.limit.min(left));
-            if self.request.sort_target() == SortTarget::Value {
-                snapshot.load(&mut selection.kvs)?;
-            }
-            let cold = snapshot.cold_values(&selection.kvs, self.form);
+        let (mut selection, mut cold) = view.evaluate(|snapshot| {
+            let selection = page(snapshot, &rest, at, self.pace.limit.min(left));
+            let is_by_value = self.request.sort_target() == SortTarget::Value;
+            let cold = snapshot.cold_values(&selection.kvs, if is_by_value { RecordForm::Full } else { self.form });
             Ok((selection, cold))
         })?;
+        if cold.is_some() {
+            let mut bytes = 0;
+            let is_full = |version: &Version| {
+                bytes += version.record_len();
+                bytes >= COLD_BYTES_MAX
+            };
+            let count = selection.kvs.iter().position(is_full).map_or(usize::MAX, |last| last + 1);
+            if count < selection.kvs.len() {
+                (selection.more, self.pace.limit) = (true, count);
+                selection.kvs.truncate(count);
+            }
+        }
+        if let Some(cold) = cold.take_if(|_| self.request.sort_target() == SortTarget::Value) {
+            cold.load(&mut selection.kvs)?;
+        }
         let sent = sent + selection.kvs.len();
         let rest = selection.kvs.last().filter(|_| selection.more).map(|last| behind(last.key(), rest));
         sort_without_order(&self.request, &mut selection.kvs);
@@ -183,9 +199,9 @@ fn behind(key: &[u8], range: KeyRange) -> KeyRange {
 }
 
 impl Iterator for RangeChunks {
-    type Item = Result<RangeChunk, Error>;
+    type Item = Result<RangeChunk, ReadError>;
 
-    fn next(&mut self) -> Option<Result<RangeChunk, Error>> {
+    fn next(&mut self) -> Option<Self::Item> {
         match std::mem::replace(&mut self.state, ChunkState::Ended) {
             ChunkState::Begin => Some(self.begin()),
             ChunkState::InProgress(cursor) => Some(self.chunk(cursor)),

@@ -114,6 +114,7 @@ impl ValueOrder {
     /// Loads the values, and returns the first versions in this order, up to the limit.
     pub(super) fn apply(self, kvs: Vec<Version>, cold: &ColdValues) -> Result<Vec<Version>, ValueError> {
         let (mut kvs, mut sorted, mut bytes) = (kvs.into_iter(), Vec::new(), 0);
+        let bytes_max = SORTED_BYTES_MAX.min(cold.load_max());
         while kvs.len() > 0 {
             let (start, mut loaded) = (sorted.len(), 0);
             while loaded < LOADED_BYTES
@@ -124,11 +125,11 @@ impl ValueOrder {
             }
             cold.load(&mut sorted[start..])?;
             bytes += loaded;
-            if bytes > SORTED_BYTES_MAX {
+            if bytes > bytes_max {
                 self.cut(&mut sorted);
                 bytes = sorted.iter().map(Version::value_len).sum();
-                if bytes > SORTED_BYTES_MAX / 2 {
-                    return Err(ValueError::TooLarge(SORTED_BYTES_MAX / 2));
+                if bytes > bytes_max / 2 {
+                    return Err(ValueError::TooLarge(bytes_max / 2));
                 }
             }
         }

@@ -7,6 +7,7 @@ use prost::Message as _;
 use super::{DeleteRangeResult, OpResult, PutResult, RangeResult, TxnResult};
 use crate::{
     cold::ValueError,
+    evict::COLD_LEN_MIN,
     record::{RecordForm, Version},
     varint::{int_field_len, message_field_len, put_int_field, put_message_head},
 };
@@ -125,7 +126,14 @@ impl Response for RangeResult {
     fn load(&mut self) -> Result<(), ValueError> {
         let Some(cold) = self.cold.take() else { return Ok(()) };
         match self.unsorted.take() {
-            Some(order) => self.kvs = order.apply(std::mem::take(&mut self.kvs), &cold)?,
+            Some(order) => {
+                self.kvs = order.apply(std::mem::take(&mut self.kvs), &cold)?;
+                if self.form != RecordForm::Full {
+                    // The values were needed only for the order.
+                    let with_value = self.kvs.iter_mut().filter(|version| version.value_len() >= COLD_LEN_MIN);
+                    with_value.for_each(|version| *version = version.without_value());
+                }
+            }
             None => cold.load(&mut self.kvs)?,
         }
         Ok(())

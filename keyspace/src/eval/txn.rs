@@ -2,7 +2,10 @@
 
 use forebay_proto::{
     Error,
-    etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request},
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare::CompareTarget,
+        request_op::Request,
+    },
 };
 
 use super::{
@@ -49,6 +52,21 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// includes a txn without operations, so its compares may be evaluated on an old state.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     ops(request).all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
+}
+
+/// Returns true if the effect of the txn depends on stored values: it compares a value, or has `ignore_value`.
+pub fn depends_on_values(request: &TxnRequest) -> bool {
+    request.compare.iter().any(|compare| compare.target() == CompareTarget::Value)
+        || ops(request).any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => put.ignore_value,
+            Some(Request::RequestTxn(nested)) => depends_on_values(nested),
+            _ => false,
+        })
+}
+
+/// Evaluates the compares and checks of a Txn, and runs no operation. This reads the values on which its effect depends.
+pub fn dry_run(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<(), Error> {
+    Plan::of(snapshot, request)?.check(snapshot, &|_| true)
 }
 
 /// The ranges of both branches, without those of nested txns.

@@ -111,7 +111,8 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
     }
     // Loading values takes time, in which the thread serves no other call.
     let cold = history.cold_values();
-    let bytes_max = if cold.is_some() { bytes_max.min(PACED_BYTES_MAX) } else { bytes_max };
+    let bytes_max =
+        if cold.is_some() { bytes_max.min(PACED_BYTES_MAX) } else { bytes_max.min(history.slice_bytes_max()) };
     let mut slice =
         Slice { current, next: next.max(current + 1), revisions: 0, batches, watched: Vec::new(), compacted };
     let (mut last, mut bytes) = (0, 0);
@@ -129,7 +130,8 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
             }
             if is_watched(batch, at, span, wants) {
                 slice.watched.push((number, at as u32));
-                bytes += change.version.record_len();
+                let prev = change.prev.as_ref().filter(|_| prev_kv);
+                bytes += change.version.record_len() + prev.map_or(0, |prev| prev.record_len());
             }
         }
     }

@@ -59,6 +59,11 @@ pub trait History: Send + Sync + 'static {
         None
     }
 
+    /// The size from which a slice of the history gets no further revision, so that its message fits into memory.
+    fn slice_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Access to the values of cold versions, if there may be any.
     fn cold_values(&self) -> Option<ColdValues> {
         None

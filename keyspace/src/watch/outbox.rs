@@ -132,6 +132,11 @@ impl Outbox {
         self.revision
     }
 
+    /// Drops the long response. Returns the ID of its watcher.
+    pub(super) fn drop_long(&mut self) -> Option<i64> {
+        self.long.take().map(|long| long.id)
+    }
+
     /// The number of messages and events since the last call.
     pub(super) fn take_counts(&mut self) -> (usize, usize) {
         (std::mem::take(&mut self.messages), std::mem::take(&mut self.events))

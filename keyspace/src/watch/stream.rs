@@ -356,6 +356,17 @@ impl WatchStream {
         self.outbox.allow_long();
     }
 
+    /// Call it when the long message that [`StreamPoll::Long`] has announced cannot be written. Its watcher is cancelled.
+    pub fn refuse_long(&mut self, error: &ValueError) {
+        let Some(id) = self.outbox.drop_long() else { return };
+        // The client may have cancelled the watcher meanwhile, and given its ID to a new one.
+        let is_cancel = |reply: &WatcherReply| matches!(reply, WatcherReply::Canceled { id: gone, .. } if *gone == id);
+        if let Some(&handle) = self.ids.get(&id).filter(|_| !self.answers.iter().any(is_cancel)) {
+            self.reading.retain(|reading| *reading != handle);
+            self.fail(handle, error);
+        }
+    }
+
     /// Adds gRPC messages to `out`, until it has grown by `max_bytes` or there are no more messages. Messages are never
     /// cut, so the last one may exceed the limit.
     pub fn poll(&mut self, base: &HeaderBase, out: &mut BytesMut, max_bytes: usize) -> StreamPoll {

@@ -113,7 +113,7 @@ fn a_compaction_ends_the_streams_it_overtakes() {
     keyspace.compact(102).unwrap();
     keyspace.publish();
     assert!(matches!(keyspace.compact_step(1000), CompactStep::Finished(102, _)));
-    assert_eq!(overtaken.next().unwrap().unwrap_err(), Error::Compacted);
+    assert_eq!(overtaken.next().unwrap().unwrap_err(), Error::Compacted.into());
     assert!(overtaken.next().is_none(), "an error is the last thing a stream says");
     assert!(current.all(|chunk| chunk.is_ok()));
 }
@@ -134,6 +134,6 @@ fn a_stream_is_refused_what_needs_all_keys_at_once() {
     assert_eq!(check::range_stream(&RangeRequest::default()), Err(RangeStreamError::Range(Error::EmptyKey)));
     let keyspace = filled(1, 0);
     let at = |revision| stream(&keyspace, &RangeRequest { revision, ..everything() }).next().unwrap();
-    assert_eq!(at(3).unwrap_err(), Error::FutureRev);
+    assert_eq!(at(3).unwrap_err(), Error::FutureRev.into());
     assert!(at(1).is_ok());
 }

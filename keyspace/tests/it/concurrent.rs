@@ -95,7 +95,7 @@ fn read(reader: &Reader, random: &mut StdRng, last: &mut i64) {
                 kvs.append(&mut result.kvs);
                 check(&RangeResult { kvs: std::mem::take(&mut kvs), ..result }, result.revision);
             }
-            Err(error) => assert_eq!(error, Error::Compacted),
+            Err(error) => assert_eq!(error, Error::Compacted.into()),
         }
     }
 }

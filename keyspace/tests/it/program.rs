@@ -324,7 +324,7 @@ impl Pair {
             assert_eq!(current, self.model.revision());
             (hash.hash, hash.compact_revision, hash.revision)
         });
-        assert_eq!(result, self.model.hash(revision), "of {revision}");
+        assert_eq!(result, self.model.hash(revision).map_err(Into::into), "of {revision}");
     }
 
     /// Restores the keyspace from the content of a db file.

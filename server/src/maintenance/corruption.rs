@@ -129,7 +129,7 @@ async fn others(member: &Member, revision: i64) -> Answers {
 }
 
 async fn check_now(member: &Member) -> Result<(), Status> {
-    let own = || member.run_maintenance(|member| Ok(member.hash_kv(0)?));
+    let own = || member.run_maintenance(|member| member.hash_kv(0));
     let (before, _) = own().await?;
     let answers = others(member, before.revision).await;
     member.linearize(member.internal_deadline()).await?;

@@ -6,7 +6,8 @@
 //! |---|---|
 //! | 80 % | values that are in the db file leave memory, see [`reclaimer`] |
 //! | 88 % | values that clients read are not kept, and apply slows down until the eviction has caught up |
-//! | 96 % | writes are refused with "too many requests" |
+//! | 96 % | new calls are refused with "too many requests", and new watchers wait |
+//! | 98 % | new streams that keep leases alive are refused too |
 //!
 //! Keys always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
 
@@ -18,7 +19,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
+        atomic::{AtomicU8, AtomicU64, Ordering},
     },
     thread::{self, Thread},
     time::Duration,
@@ -26,6 +27,7 @@ use std::{
 
 use forebay_keyspace::{
     Keyspace, Reader,
+    cold::ValueError,
     evict::{COLD_LEN_MIN, KeptValues},
 };
 use forebay_proto::Error;
@@ -43,6 +45,9 @@ use crate::{
 const EVICT_PERCENT: u64 = 80;
 const THROTTLE_PERCENT: u64 = 88;
 const REFUSE_PERCENT: u64 = 96;
+const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
+/// The part of the limit that one response may take even if all other memory is in use. Evictions make up for it.
+const RESPONSE_PERCENT: u64 = 8;
 /// The fastest growth that is expected, in bytes per millisecond. It decides how soon the next measurement is due.
 const GROWTH_MAX: u64 = 1 << 20;
 /// The bounds of the interval between two measurements, in milliseconds.
@@ -79,8 +84,8 @@ pub(crate) struct MemoryLimit {
     evicted: AtomicU64,
     /// A [`MemoryPressure`].
     pressure: AtomicU8,
-    /// Set while the process uses [`REFUSE_PERCENT`] of the limit.
-    is_exhausted: AtomicBool,
+    /// The resident memory at the last measurement.
+    used: AtomicU64,
 }
 
 impl MemoryLimit {
@@ -115,10 +120,33 @@ impl MemoryLimit {
 
     /// Fails if there is no memory for new data.
     pub(crate) fn check_room(&self) -> Result<(), Error> {
-        if self.pressure() == MemoryPressure::Full as u8 {
-            return Err(Error::NoSpace);
+        if self.pressure() == MemoryPressure::Full as u8 { Err(Error::NoSpace) } else { Ok(()) }
+    }
+
+    /// Returns true while the process is so close to its limit that it must begin no new work.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.used.load(Ordering::Relaxed) >= self.part(REFUSE_PERCENT)
+    }
+
+    /// Returns true while there is not even memory for new streams that keep leases alive.
+    pub(crate) fn refuses_keep_alives(&self) -> bool {
+        self.used.load(Ordering::Relaxed) >= self.part(REFUSE_KEEP_ALIVES_PERCENT)
+    }
+
+    /// Fails if a response that needs this many bytes at once would exceed the limit.
+    pub(crate) fn check_response(&self, needed: usize) -> Result<(), ValueError> {
+        // Only for a very large response is it worth asking the system.
+        if needed as u64 <= self.part(RESPONSE_PERCENT) {
+            return Ok(());
         }
-        if self.is_exhausted.load(Ordering::Relaxed) { Err(Error::TooManyRequests) } else { Ok(()) }
+        let limit = self.response_max(resident().unwrap_or(0));
+        if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
+    }
+
+    /// The memory that one response may take while the process uses this much.
+    fn response_max(&self, used: u64) -> usize {
+        let bytes = self.part(RESPONSE_PERCENT).max(self.part(THROTTLE_PERCENT).saturating_sub(used));
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// The values to load from a db file. A file that might not fit into memory keeps its large values.
@@ -150,9 +178,11 @@ impl MemoryLimit {
             used = resident().unwrap_or(used);
             let room = self.part(THROTTLE_PERCENT).saturating_sub(used);
             reader.allow_keeping(room / 4);
+            // Loaded values are in memory beside their message.
+            reader.limit_loads(self.response_max(used) / 2);
             backend.throttle(room == 0);
             drop(backend);
-            self.is_exhausted.store(used >= self.part(REFUSE_PERCENT), Ordering::Relaxed);
+            self.used.store(used, Ordering::Relaxed);
             // Before anything is evicted, the keys must be measured often enough for a warning to come in time.
             if used >= self.part(KEYS_HIGH_PERCENT) {
                 reclaimer.unpark();

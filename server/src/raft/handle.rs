@@ -31,8 +31,6 @@ const PROPOSAL_BYTES_WAITING_MAX: usize = 256 << 20;
 const READS_WAITING_MAX: usize = 100_000;
 /// The maximum number of peer messages waiting for the thread. More are dropped, and raft sends them again.
 const MESSAGES_WAITING_MAX: usize = 4096;
-/// The approximate maximum size of the entries in these messages.
-const MESSAGE_BYTES_WAITING_MAX: usize = 256 << 20;
 
 /// A request to append to the log.
 #[derive(Debug, Clone)]
@@ -164,11 +162,11 @@ impl RaftHandle {
     pub fn step(&self, message: Message) -> bool {
         let bytes = message.entries.iter().map(|entry| entry.data().len() + 64).sum::<usize>();
         let pushed = self.shared.mailbox.push(|inbox| {
-            let total = inbox.message_bytes + bytes;
-            if inbox.messages.len() >= MESSAGES_WAITING_MAX || total > MESSAGE_BYTES_WAITING_MAX {
+            let is_too_much = bytes > 0 && inbox.message_bytes >= self.shared.message_bytes_max;
+            if inbox.messages.len() >= MESSAGES_WAITING_MAX || is_too_much {
                 return Err(QueueError::TooManyRequests);
             }
-            inbox.message_bytes = total;
+            inbox.message_bytes += bytes;
             inbox.messages.push(message);
             Ok(())
         });
@@ -281,6 +279,8 @@ impl RaftHandle {
 #[derive(Debug)]
 pub(super) struct SharedRaftState {
     pub(super) id: u64,
+    /// While the entries in waiting messages have this size, further messages with entries are dropped.
+    message_bytes_max: usize,
     pub(super) term: AtomicU64,
     pub(super) leader: AtomicU64,
     pub(super) role: AtomicU8,
@@ -300,9 +300,10 @@ pub(super) struct SharedRaftState {
 }
 
 impl SharedRaftState {
-    pub(super) fn new(id: u64) -> Self {
+    pub(super) fn new(id: u64, message_bytes_max: usize) -> Self {
         Self {
             id,
+            message_bytes_max,
             term: AtomicU64::default(),
             leader: AtomicU64::default(),
             role: AtomicU8::new(Role::Follower as u8),
@@ -482,6 +483,18 @@ pub(super) mod tests {
         Proposal { id, data: vec![0; bytes].into(), term: None }
     }
 
+    #[test]
+    fn messages_are_dropped_while_too_many_bytes_wait() {
+        let handle = RaftHandle::new(Arc::new(SharedRaftState::new(1, 1000)));
+        let entry = forebay_proto::raftpb::Entry { data: Some(vec![0; 2000].into()), ..Default::default() };
+        let large = Message { entries: vec![entry], ..Default::default() };
+        assert!(handle.step(large.clone()), "one message may be larger than the limit");
+        assert!(!handle.step(large.clone()));
+        assert!(handle.step(Message::default()), "heartbeats and votes have no entries");
+        taken(&handle);
+        assert!(handle.step(large));
+    }
+
     fn taken(handle: &RaftHandle) -> Inbox {
         let mut inbox = Inbox::default();
         handle.shared.mailbox.take(&mut inbox, None, 1);
@@ -490,7 +503,7 @@ pub(super) mod tests {
 
     #[test]
     fn everything_that_waits_is_taken_at_once_and_in_order() {
-        let handle = RaftHandle::new(Arc::new(SharedRaftState::new(1)));
+        let handle = RaftHandle::new(Arc::new(SharedRaftState::new(1, usize::MAX)));
         for id in 0..10 {
             handle.propose(proposal(id, 1)).unwrap();
         }
@@ -503,7 +516,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_sleeping_reader_is_woken() {
-        let shared = Arc::new(SharedRaftState::new(1));
+        let shared = Arc::new(SharedRaftState::new(1, usize::MAX));
         let handle = RaftHandle::new(shared.clone());
         let reader = std::thread::spawn(move || {
             shared.mailbox.set_reader(std::thread::current());
@@ -520,7 +533,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_delayed_batch_waits_for_enough_proposals_or_another_request() {
-        let shared = Arc::new(SharedRaftState::new(1));
+        let shared = Arc::new(SharedRaftState::new(1, usize::MAX));
         let handle = RaftHandle::new(shared.clone());
         let reader = std::thread::spawn(move || {
             shared.mailbox.set_reader(std::thread::current());
@@ -556,7 +569,7 @@ pub(super) mod tests {
 
     #[test]
     fn queues_are_bounded() {
-        let shared = Arc::new(SharedRaftState::new(1));
+        let shared = Arc::new(SharedRaftState::new(1, usize::MAX));
         let handle = RaftHandle::new(shared.clone());
         for _ in 0..256 {
             handle.propose(proposal(1, 1 << 20)).unwrap();
@@ -578,7 +591,7 @@ pub(super) mod tests {
 
     #[test]
     fn proposals_are_refused_while_applying_lags() {
-        let shared = Arc::new(SharedRaftState::new(1));
+        let shared = Arc::new(SharedRaftState::new(1, usize::MAX));
         let handle = RaftHandle::new(shared.clone());
         shared.commit.store(5001, Ordering::Relaxed);
         assert_eq!(handle.propose(proposal(1, 1)), Err(QueueError::TooManyRequests));
@@ -592,7 +605,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn a_closed_mailbox_refuses_requests_and_fails_waiting_reads() {
-        let shared = Arc::new(SharedRaftState::new(1));
+        let shared = Arc::new(SharedRaftState::new(1, usize::MAX));
         let handle = RaftHandle::new(shared.clone());
         let waiting = handle.read_index();
         drop(shared.mailbox.close());

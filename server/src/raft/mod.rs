@@ -76,7 +76,8 @@ pub struct RaftConfig {
     /// `--snapshot-catchup-entries`: the number of entries kept in memory behind a snapshot. A follower that lags less
     /// does not need the whole db.
     pub snapshot_catchup_entries: u64,
-    /// The memory limit for these entries, and for those since the last snapshot.
+    /// The memory limit for these entries. It also applies to those since the last snapshot, and to those in messages
+    /// that wait for the raft thread.
     pub catchup_bytes_max: usize,
     /// `--max-snapshots`: the number of `.snap` files to keep; 0 keeps all.
     pub snapshots_max: usize,

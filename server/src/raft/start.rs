@@ -99,7 +99,7 @@ impl OpenedLog {
         if metadata.node_id() == 0 {
             return Err(RaftError::Invariant("the WAL names its member".into()));
         }
-        let shared = Arc::new(SharedRaftState::new(metadata.node_id()));
+        let shared = Arc::new(SharedRaftState::new(metadata.node_id(), config.catchup_bytes_max));
         let mut opened = Self { config, wal, recovered, snapshots, metadata, shared };
         let (member_id, cluster_id) = (opened.member_id(), opened.cluster_id());
         let is_ours = |plan: &&Bootstrap| (plan.member_id, plan.cluster_id) == (member_id, cluster_id);

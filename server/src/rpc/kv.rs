@@ -9,7 +9,8 @@ use forebay_edge::{
 };
 use forebay_keyspace::{
     check::{self, RangeStreamError},
-    eval::{self, RangeChunks, RangeResult, Response as _, TxnResult},
+    cold::{ReadError, ValueError},
+    eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
 };
 use forebay_proto::{Error, NestingError, decode_txn, etcdserverpb::*};
 use forebay_services::range;
@@ -20,6 +21,7 @@ use tonic::Status;
 use super::rights;
 use crate::{
     apply::{self, OperationCounts, Outcome, describe},
+    auth::Caller,
     member::{Deadline, Member, task_failed},
     metrics::Kind,
     propose::release_differences,
@@ -51,7 +53,11 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
     member.auth().confirm(&caller)?;
     let response = format_args!("range_response_count:{}", result.kvs.len());
     read.end("read-only range ", &describe::Range(&range), &response);
-    Ok(range::respond(result, &member.header(), &RequestMemory::of(&parts.extensions)))
+    let (header, memory) = (member.header(), RequestMemory::of(&parts.extensions));
+    if memory.is_collecting() {
+        member.memory().check_response(memory.needed_for(result.encoded_len(&header))).map_err(range::unreadable)?;
+    }
+    Ok(range::respond(result, &header, &memory))
 }
 
 fn is_quick(member: &Member, range: &RangeRequest) -> bool {
@@ -112,23 +118,22 @@ impl Drop for ReadTimer<'_> {
 ///
 /// A long response is written when there is memory for it. Its HTTP header is sent before that, because a gateway in
 /// front of this member treats a call without a header as still in progress.
-async fn reply<R>(member: &Member, parts: &Parts, mut result: R) -> Result<Response, Status>
+async fn reply<R>(member: &Member, parts: &Parts, mut result: R, effect: Effect) -> Result<Response, Status>
 where
     R: eval::Response + Send + 'static,
 {
-    if result.is_unsorted() {
-        let load = move || {
-            result.load().map_err(range::unreadable)?;
-            Ok::<_, Status>(result)
-        };
-        result = range::in_turn(load).await.map_err(task_failed)??;
-    }
     let header = member.header_at(result.revision());
+    if result.is_unsorted() {
+        // All values of its ranges count, because it is not known yet which of them stay.
+        member.memory().check_response(result.encoded_len(&header)).map_err(|error| effect.status(error))?;
+        let load = move || result.load().map(|()| result);
+        result = range::in_turn(load).await.map_err(task_failed)?.map_err(|error| effect.status(error))?;
+    }
     let len = result.encoded_len(&header);
     range::check_len(len)?;
     let is_cold = result.is_cold();
     let mut write = move || {
-        result.load().map_err(range::unreadable)?;
+        result.load().map_err(|error| effect.status(error))?;
         let mut out = grpc::frame(len);
         result.encode(&header, &mut out);
         Ok(out.freeze())
@@ -137,14 +142,36 @@ where
         let written = if is_cold { tokio::task::spawn_blocking(write).await.map_err(task_failed)? } else { write() };
         return written.map(grpc::reply);
     }
-    let memory = RequestMemory::of(&parts.extensions);
+    let (member, memory) = (member.clone(), RequestMemory::of(&parts.extensions));
     let written = stream::once(async move {
         // Loaded values are in memory beside the message.
-        let permit = memory.hold(if is_cold { 2 * len } else { len }).await;
+        let bytes = if is_cold { 2 * len } else { len };
+        let permit = memory.hold(bytes).await;
+        member.memory().check_response(memory.needed_for(bytes)).map_err(|error| effect.status(error))?;
         let written = tokio::task::spawn_blocking(write).await.map_err(task_failed)??;
         Ok(permit.with(written))
     });
     Ok(grpc::respond(Body::grpc_stream(written)))
+}
+
+/// What a request has done before its response is created.
+#[derive(Clone, Copy)]
+enum Effect {
+    Read,
+    Applied,
+}
+
+impl Effect {
+    /// The status for a response that cannot be created. The client must learn if its write counts nevertheless.
+    fn status(self, error: ValueError) -> Status {
+        let status = range::unreadable(error);
+        match self {
+            Effect::Read => status,
+            Effect::Applied => {
+                Status::new(status.code(), format!("the request was applied, but: {}", status.message()))
+            }
+        }
+    }
 }
 
 pub(super) async fn range_stream(member: &Member, request: Request) -> Result<Response, Status> {
@@ -159,10 +186,22 @@ pub(super) async fn range_stream(member: &Member, request: Request) -> Result<Re
     }
     let caller = member.caller(&parts, deadline).await?;
     member.auth().authorize(&caller, |rights| rights.range(&range))?;
-    let (auth_member, header_member) = (member.clone(), member.clone());
-    let chunks = RangeChunks::new(member.reader().clone(), range, member.config().max_request_bytes)
-        .map(move |chunk| chunk.and_then(|chunk| auth_member.auth().confirm(&caller).map(|()| chunk)));
-    Ok(range::respond_stream(chunks, move || header_member.header(), None, RequestMemory::of(&parts.extensions)))
+    let (owner, header_member, memory) = (member.clone(), member.clone(), RequestMemory::of(&parts.extensions));
+    let factor = memory.needed_for(1);
+    let check = move |chunk: Result<RangeChunk, ReadError>| {
+        let chunk = chunk?;
+        owner.auth().confirm(&caller)?;
+        if owner.memory().is_exhausted() {
+            return Err(Error::TooManyRequests.into());
+        }
+        // A chunk with cold values is short, or is cut when it is sorted.
+        if !chunk.is_cold() {
+            owner.memory().check_response(factor * chunk.encoded_len(&ResponseHeader::default()))?;
+        }
+        Ok(chunk)
+    };
+    let chunks = RangeChunks::new(member.reader().clone(), range, member.config().max_request_bytes).map(check);
+    Ok(range::respond_stream(chunks, move || header_member.header(), None, memory))
 }
 
 pub(super) async fn put(member: &Member, request: Request) -> Result<Response, Status> {
@@ -171,11 +210,15 @@ pub(super) async fn put(member: &Member, request: Request) -> Result<Response, S
     check::put(&put)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
+    if put.ignore_value {
+        let op = RequestOp { request: Some(request_op::Request::RequestPut(put.clone())) };
+        read_values_first(member, &caller, &TxnRequest { success: vec![op], ..Default::default() }).await?;
+    }
     let request = InternalRaftRequest { put: Some(put), ..Default::default() };
     let Outcome::Put(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a put was proposed")
     };
-    reply(member, &parts, result).await
+    reply(member, &parts, result, Effect::Applied).await
 }
 
 pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Response, Status> {
@@ -187,7 +230,7 @@ pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Re
     let Outcome::DeleteRange(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a deletion was proposed")
     };
-    reply(member, &parts, result).await
+    reply(member, &parts, result, Effect::Applied).await
 }
 
 pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, Status> {
@@ -206,13 +249,32 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
+    read_values_first(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
     let request = InternalRaftRequest { txn: Some(txn), ..Default::default() };
     let Outcome::Txn(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a txn was proposed")
     };
-    reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }).await
+    reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }, Effect::Applied).await
+}
+
+/// Reads the cold values on which a write depends, before it is proposed.
+///
+/// Apply reads them again, but then from the page cache, so other writes do not wait for the disk. And a value that this
+/// member cannot read fails only the request; in apply, it stops the member.
+async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -> Result<(), Status> {
+    let is_allowed = || member.auth().authorize(caller, |rights| rights.txn(txn, &member.lessor())).is_ok();
+    if !(member.reader().has_cold_values() && eval::depends_on_values(txn) && is_allowed()) {
+        return Ok(());
+    }
+    let (reader, txn) = (member.reader().clone(), txn.clone());
+    let read = tokio::task::spawn_blocking(move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &txn)));
+    match read.await.map_err(task_failed)? {
+        Err(ReadError::Value(error)) => Err(range::unreadable(error)),
+        // Only apply decides about the request, because the state may change until then.
+        Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
+    }
 }
 
 async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadline) -> Result<Response, Status> {
@@ -224,8 +286,8 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
     member.auth().authorize(&caller, |rights| rights.txn(&txn, &member.lessor()))?;
     let txn = Arc::new(txn);
     let (shared_member, shared_txn) = (member.clone(), txn.clone());
-    let evaluate = move || -> Result<TxnResult, Error> {
-        let result = shared_member.reader().evaluate(|snapshot| eval::txn_read(snapshot, &shared_txn))?;
+    let evaluate = move || -> Result<TxnResult, ReadError> {
+        let result = shared_member.reader().evaluate_loading(|snapshot| eval::txn_read(snapshot, &shared_txn))?;
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
@@ -234,11 +296,11 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         true => tokio::task::spawn_blocking(evaluate).await,
         false => range::in_turn(evaluate).await,
     };
-    let result = evaluated.map_err(task_failed)??;
+    let result = evaluated.map_err(task_failed)?.map_err(range::failed)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));
-    reply(member, parts, result).await
+    reply(member, parts, result, Effect::Read).await
 }
 
 pub(super) async fn compact(member: &Member, request: Request) -> Result<Response, Status> {

@@ -124,7 +124,7 @@ pub(super) async fn hash(member: &Member, request: Request) -> Result<Response, 
 
 pub(super) async fn hash_kv(member: &Member, request: Request) -> Result<Response, Status> {
     let (_, query) = rights::unary::<HashKvRequest>(member, request).await?;
-    let (hashed, revision) = member.run_maintenance(move |member| Ok(member.hash_kv(query.revision)?)).await?;
+    let (hashed, revision) = member.run_maintenance(move |member| member.hash_kv(query.revision)).await?;
     Ok(grpc::reply_message(&HashKvResponse {
         header: Some(member.header_at(revision)),
         hash: hashed.hash,

@@ -29,7 +29,7 @@ use futures::{
     future::{BoxFuture, ready},
 };
 use http::HeaderMap;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::member::Member;
 
@@ -57,6 +57,11 @@ impl Service for Rpc {
         if member.is_learner() && !LEARNER.contains(&request.uri().path()) && is_etcd_method(request.uri().path()) {
             return ready(grpc::refuse(Error::NotSupportedForLearner.into())).boxed();
         }
+        if lacks_memory(member, request.uri().path()) {
+            // Clients open a stream again only after UNAVAILABLE.
+            let code = if is_stream { Code::Unavailable } else { Error::TooManyRequests.code() };
+            return ready(grpc::refuse(Status::new(code, Error::TooManyRequests.message()))).boxed();
+        }
         let requires_leader = is_stream && grpc::requires_leader(request.headers()) && request.uri().path() != SNAPSHOT;
         let lost_leader = requires_leader.then(|| member.lost_leader());
         let answer = match request.uri().path().starts_with("/grpc.reflection.") {
@@ -68,6 +73,24 @@ impl Service for Rpc {
             Some(lost) => answer_until(lost, answer).boxed(),
         }
     }
+}
+
+/// Returns true if the member has no memory for another call of this method.
+fn lacks_memory(member: &Member, path: &str) -> bool {
+    /// With these methods, operators examine a member and free memory.
+    const ALWAYS_SERVED: [&str; 7] = [
+        "/etcdserverpb.KV/DeleteRange",
+        "/etcdserverpb.KV/Compact",
+        "/etcdserverpb.Lease/LeaseRevoke",
+        "/etcdserverpb.Auth/Authenticate",
+        "/etcdserverpb.Maintenance/",
+        "/etcdserverpb.Cluster/",
+        "/grpc.health.v1.Health/Check",
+    ];
+    let memory = member.memory();
+    memory.is_exhausted()
+        && !ALWAYS_SERVED.iter().any(|prefix| path.starts_with(prefix))
+        && (path != "/etcdserverpb.Lease/LeaseKeepAlive" || memory.refuses_keep_alives())
 }
 
 /// Responds to a stream that requires a leader. The stream ends when the leader is lost, even if it is still waiting

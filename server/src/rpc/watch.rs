@@ -4,16 +4,19 @@
 //! loses the permission. Here, the stream ends as soon as the user may no longer read the keys of one of its watchers.
 //! The client reconnects, and permission is checked again for each watcher.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use forebay_edge::{Request, Response};
-use forebay_keyspace::watch::HeaderBase;
+use forebay_keyspace::{cold::ValueError, watch::HeaderBase};
 use forebay_proto::{
     Error, KeyRange,
     etcdserverpb::{ResponseHeader, WatchCreateRequest},
 };
 use forebay_services::watch::{CreateDecision, WatchSource};
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, OptionFuture},
+};
 use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
 use tonic::Status;
@@ -37,6 +40,8 @@ pub(super) fn watch(member: &Member, request: Request) -> Response {
     member.watches().serve(request, Arc::new(MemberWatches { member: member.clone(), owner }), ended.boxed())
 }
 
+/// How often a watcher that waits for memory looks again.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The memory limit for the list of keys that a stream's watchers read.
 const LISTED_BYTES_MAX: usize = 1 << 20;
 const UNLISTED: &str =
@@ -117,6 +122,7 @@ async fn revoked(member: Member, owner: Arc<StreamOwner>, mut changes: Receiver<
 
 /// The source of events for watch streams. This member's hub has all events since the last compaction, and each new one
 /// as soon as it is applied.
+#[derive(Clone)]
 struct MemberWatches {
     member: Member,
     owner: Arc<StreamOwner>,
@@ -133,6 +139,28 @@ impl WatchSource for MemberWatches {
         if request.start_revision < 0 {
             return None;
         }
+        if !self.member.memory().is_exhausted() {
+            return self.authorize(request);
+        }
+        // The watcher waits, because clients do not create a refused one again.
+        let (source, request) = (self.clone(), request.clone());
+        let admitted = async move {
+            while source.member.memory().is_exhausted() {
+                tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
+            }
+            OptionFuture::from(source.authorize(&request)).await.unwrap_or(CreateDecision::Serve)
+        };
+        Some(admitted.boxed())
+    }
+
+    fn check_memory(&self, bytes: usize) -> Result<(), ValueError> {
+        self.member.memory().check_response(bytes)
+    }
+}
+
+impl MemberWatches {
+    /// Checks the permission for a watcher. `None` means that it needs none.
+    fn authorize(&self, request: &WatchCreateRequest) -> Option<BoxFuture<'static, CreateDecision>> {
         {
             // Check and record under the same lock. If auth is enabled afterwards, the check of this stream finds the
             // record.

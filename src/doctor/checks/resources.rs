@@ -125,10 +125,10 @@ pub(super) fn space(facts: &Facts) -> Finding {
 pub(super) fn memory(facts: &Facts) -> Option<Finding> {
     let limited = facts.endpoints.iter().filter_map(|endpoint| {
         let page = endpoint.page.as_ref()?;
-        let limit = page.sum("forebay_server_memory_limit_bytes").filter(|limit| *limit > 0.0)?;
+        let limit = page.sum("forebay_server_memory_limit_bytes")?;
         let failures = page.sum("forebay_server_cold_read_failures_total").unwrap_or(0.0);
         let pressure = page.sum("forebay_server_memory_pressure").unwrap_or(0.0);
-        Some((failures, pressure, limit, endpoint))
+        (limit > 0.0 || failures > 0.0).then_some((failures, pressure, limit, endpoint))
     });
     let (failures, pressure, limit, endpoint) =
         limited.max_by(|a, b| (a.0, a.1).partial_cmp(&(b.0, b.1)).expect("no NaN"))?;

@@ -1,9 +1,6 @@
 //! Asks the system how much memory this process uses, and how much it may use.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 /// The most that the program's code counts. A debug build has more, but the system can take such pages back.
 const CODE_BYTES_MAX: u64 = 24 << 20;
@@ -23,21 +20,45 @@ pub(super) fn available() -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let total = total.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits = groups.lines().flat_map(group_limits);
+    let limits = groups.lines().flat_map(|line| group_limits(Path::new("/sys/fs/cgroup"), line));
     limits.chain([total]).min()
 }
 
 /// The limits of a control group, given as a line of `/proc/self/cgroup`, and of all groups around it.
-fn group_limits(line: &str) -> Vec<u64> {
+fn group_limits(mount: &Path, line: &str) -> Vec<u64> {
     let mut parts = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(group)) = (parts.next(), parts.next()) else { return Vec::new() };
     let (root, file) = match controllers {
-        "" => (PathBuf::from("/sys/fs/cgroup"), "memory.max"),
-        "memory" => (PathBuf::from("/sys/fs/cgroup/memory"), "memory.limit_in_bytes"),
+        "" => (mount.to_owned(), "memory.max"),
+        "memory" => (mount.join("memory"), "memory.limit_in_bytes"),
         _ => return Vec::new(),
     };
     let group = root.join(group.trim_start_matches('/'));
     let groups = group.ancestors().take_while(|group| group.starts_with(&root));
     let limit = |group: &Path| fs::read_to_string(group.join(file)).ok()?.trim().parse().ok();
     groups.filter_map(limit).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_has_its_own_limit_and_those_around_it() {
+        let mount = tempfile::tempdir().unwrap();
+        for (file, limit) in [
+            ("pods/memory.max", "3000\n"),
+            ("pods/etcd/memory.max", "max\n"),
+            ("pods/etcd/member/memory.max", "4000\n"),
+            ("memory/memory.limit_in_bytes", "2000\n"),
+        ] {
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, limit).unwrap();
+        }
+        assert_eq!(group_limits(mount.path(), "0::/pods/etcd/member"), [4000, 3000]);
+        // With version 1, a container sees its own group at the mount point, and the host's name for it in /proc.
+        assert_eq!(group_limits(mount.path(), "4:memory:/docker/1f"), [2000]);
+        assert_eq!(group_limits(mount.path(), "3:cpu:/pods"), [0; 0]);
+    }
 }
