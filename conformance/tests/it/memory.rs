@@ -29,7 +29,8 @@ const LIMIT: &str = "--memory-limit=160MiB";
 const LIMIT_BYTES: u64 = 160 << 20;
 
 fn value(key: usize, version: usize) -> Vec<u8> {
-    format!("{key}/{version} ").into_bytes().into_iter().cycle().take(VALUE_BYTES).collect()
+    let word = format!("{key}/{version} ");
+    word.repeat(VALUE_BYTES / word.len() + 1).as_bytes()[..VALUE_BYTES].to_vec()
 }
 
 fn key(key: usize) -> String {
