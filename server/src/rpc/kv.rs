@@ -154,7 +154,7 @@ where
     Ok(grpc::respond(Body::grpc_stream(written)))
 }
 
-/// What a request has done before its response is created.
+/// The effect that a request has had before its response is created.
 #[derive(Clone, Copy)]
 enum Effect {
     Read,
