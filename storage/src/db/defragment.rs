@@ -55,7 +55,12 @@ pub(super) fn switch(from: &Path, old: &Store, writer: Writer, path: &Path, opti
         Ok(())
     });
     match switched {
-        Ok(()) => Ok(writer),
+        Ok(()) => {
+            if options.sync {
+                old.set_replaced();
+            }
+            Ok(writer)
+        }
         Err(error) => {
             old.poison();
             Err(error)

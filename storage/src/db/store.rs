@@ -37,6 +37,7 @@ pub(super) struct Store {
     pub(super) page_size: usize,
     pub(super) read_only: bool,
     poisoned: AtomicBool,
+    replaced: AtomicBool,
     state: Mutex<CommittedState>,
 }
 
@@ -59,6 +60,7 @@ impl Store {
             page_size: meta.page_size,
             read_only,
             poisoned: AtomicBool::new(false),
+            replaced: AtomicBool::new(false),
             state: Mutex::new(state),
         }
     }
@@ -70,6 +72,11 @@ impl Store {
     /// Makes the store refuse all further commits.
     pub(super) fn poison(&self) {
         self.poisoned.store(true, Ordering::Release);
+    }
+
+    /// Records that another file has durably taken this one's name. Its space is freed after the last reader.
+    pub(super) fn set_replaced(&self) {
+        self.replaced.store(true, Ordering::Release);
     }
 
     pub(super) fn check_writable(&self) -> Result<()> {
@@ -107,6 +114,14 @@ impl Store {
             return Err(self.io("read", offset)(io::ErrorKind::UnexpectedEof.into()));
         }
         Ok(())
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        if *self.replaced.get_mut() {
+            self.file.retire();
+        }
     }
 }
 

@@ -23,6 +23,7 @@ use nix::{
 };
 
 mod direct;
+mod retire;
 pub mod sim;
 mod work;
 
@@ -112,6 +113,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
             result => result,
         }
     }
+    /// Frees the space of a file whose removal is durable, in the background. The file must not be used afterwards.
+    fn retire(&self) {}
     /// Takes an exclusive lock, as bbolt does. Returns `false` if another process or handle has a lock.
     fn try_lock(&self) -> io::Result<bool>;
     /// Takes an exclusive lock, as etcd does for segments of its log. Returns `false` if another process or handle has
@@ -289,6 +292,11 @@ impl DiskFile for OsFile {
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => self.0.set_len(len),
             result => Ok(result?),
         }
+    }
+
+    fn retire(&self) {
+        // After an error, closing the file frees its space at once.
+        let _ = retire::free_gradually(&self.0);
     }
 
     fn try_lock(&self) -> io::Result<bool> {

@@ -400,6 +400,26 @@ fn a_defragmentation_that_is_not_wanted_any_more_leaves_everything_as_it_was() {
 }
 
 #[test]
+fn a_replaced_file_keeps_its_content_for_readers_and_under_other_names() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, backup) = (directory.path().join("db"), directory.path().join("backup"));
+    let db = Db::open(&path, Options::default()).unwrap();
+    let value = vec![7; 12 << 20];
+    let mut txn = db.begin_write().unwrap();
+    txn.create_bucket_if_missing(b"key").unwrap().put(b"long", &value).unwrap();
+    txn.commit().unwrap();
+    let reader = db.begin_read();
+    db.defragment().unwrap();
+    std::fs::hard_link(&path, &backup).unwrap();
+    db.defragment().unwrap();
+    // A file that is freed by mistake is empty after this time.
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    for txn in [reader, Db::open(&backup, Options::default()).unwrap().begin_read()] {
+        assert!(txn.bucket(b"key").unwrap().unwrap().get(b"long").unwrap().unwrap() == value);
+    }
+}
+
+#[test]
 fn a_second_opener_is_refused_while_the_first_lives() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
