@@ -1,10 +1,15 @@
 //! Runs cases on the reference and on a target, and reports the differences.
 
-use std::{collections::BTreeSet, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    sync::LazyLock,
+};
 
 use anyhow::Context as _;
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 
 use crate::{
     allowed,
@@ -74,12 +79,12 @@ pub async fn run_all(kind: Kind) -> anyhow::Result<Report> {
 
 /// Runs one case on both and compares the records. Returns an error only if the reference does not run.
 async fn run(kind: Kind, case: &'static Case) -> anyhow::Result<Verdict> {
-    let (reference, target) = tokio::join!(record(Kind::REFERENCE, case), record(kind, case));
+    let (reference, target) = tokio::join!(reference(case), record(kind, case));
     let reference = reference.with_context(|| format!("case {} on {}", case.name, Kind::REFERENCE))?;
     let mut errors = BTreeSet::new();
     reference.iter().for_each(|step| error_texts(&step.outcome, &mut errors));
     let failures = match target {
-        Ok(target) => judge(kind, case.name, &reference, &target),
+        Ok(target) => judge(kind, case.name, reference, &target),
         // If the target does not run at all, this is a difference too, and may be allowed too.
         Err(error) => {
             let target = Some(json!(format!("{error:#}")));
@@ -89,6 +94,13 @@ async fn run(kind: Kind, case: &'static Case) -> anyhow::Result<Verdict> {
         }
     };
     Ok(Verdict { case, failures, errors })
+}
+
+/// The reference's record of a case. It is made once, for all targets.
+async fn reference(case: &'static Case) -> anyhow::Result<&'static Vec<Step>> {
+    static RECORDS: LazyLock<BTreeMap<&str, OnceCell<Vec<Step>>>> =
+        LazyLock::new(|| cases::all().into_iter().map(|case| (case.name, OnceCell::new())).collect());
+    RECORDS[case.name].get_or_try_init(|| record(Kind::REFERENCE, case)).await
 }
 
 async fn record(kind: Kind, case: &Case) -> anyhow::Result<Vec<Step>> {

@@ -369,6 +369,17 @@ impl Session {
         WatchStream::open(self)
     }
 
+    /// Opens a Watch stream when all writes so far are in the history that watchers read.
+    ///
+    /// A gateway's mirror may get a write later than its client gets the response. A watcher from the past then gets
+    /// the same events in more messages.
+    pub async fn watch_history(&self) -> anyhow::Result<WatchStream> {
+        let mut probe = self.watch();
+        probe.create(pb::WatchCreateRequest { key: "\0".into(), ..Default::default() }).await;
+        probe.barrier(self.revision().await?).await;
+        Ok(self.watch())
+    }
+
     /// Opens a LeaseKeepAlive stream.
     pub fn keep_alive(&self) -> KeepAliveStream {
         KeepAliveStream::open(self)

@@ -108,7 +108,7 @@ async fn start_revisions(s: &mut Session) -> anyhow::Result<()> {
     for n in 0..6 {
         s.put(put("a", format!("{n}"))).await;
     }
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     for start_revision in [-1, 0, 1, 2, 4, 7, -9, i64::MIN] {
         stream.create(pb::WatchCreateRequest { start_revision, ..watch("a") }).await;
     }
@@ -148,7 +148,7 @@ async fn compacted_store(s: &mut Session) {
 
 async fn start_compacted(s: &mut Session) -> anyhow::Result<()> {
     compacted_store(s).await;
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     for start_revision in [5, 6, 7] {
         stream.create(pb::WatchCreateRequest { start_revision, ..watch("a") }).await;
     }

@@ -65,7 +65,7 @@ async fn catch_up(s: &mut Session) -> anyhow::Result<()> {
         s.put(put("b", format!("{n}"))).await;
     }
     s.delete(del_range("a", "c")).await;
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     stream.create(pb::WatchCreateRequest { start_revision: 2, ..watch("a") }).await;
     stream.create(pb::WatchCreateRequest { start_revision: 6, ..watch_range("a", "c") }).await;
     stream.create(pb::WatchCreateRequest { start_revision: 3, ..watch("nobody") }).await;
@@ -82,7 +82,7 @@ async fn catch_up_with_many_revisions(s: &mut Session) -> anyhow::Result<()> {
         }))
         .await;
     }
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     stream.create(pb::WatchCreateRequest { start_revision: 2, ..watch_range("k", "l") }).await;
     stream.until_events(0, 2100).await;
     stream.settle().await;
@@ -138,7 +138,7 @@ async fn prev_kv_compacted(s: &mut Session) -> anyhow::Result<()> {
     }
     s.delete(del("a")).await;
     s.compact(pb::CompactionRequest { revision: 5, physical: true }).await;
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     stream.create(pb::WatchCreateRequest { prev_kv: true, start_revision: 5, ..watch("a") }).await;
     stream.until_events(0, 3).await;
     s.record_watch("compacted before", &stream, Shape::Messages);
@@ -166,7 +166,7 @@ async fn filters_on_catch_up(s: &mut Session) -> anyhow::Result<()> {
     s.delete(del("a")).await;
     s.txn(always([put("b", "1").op(), put("c", "1").op()])).await;
     s.txn(always([put("d", "1").op(), del("b").op()])).await;
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     for filters in FILTERS {
         let request = watch_range("a", "z");
         stream.create(pb::WatchCreateRequest { filters: filters.to_vec(), start_revision: 2, ..request }).await;
@@ -289,7 +289,7 @@ async fn fragments(s: &mut Session) -> anyhow::Result<()> {
             s.put(put(key, value.clone())).await;
         }
     }
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     stream.create(pb::WatchCreateRequest { fragment: true, start_revision: 2, ..watch_range("a", "z") }).await;
     stream.until_events(0, 12).await;
     stream.settle().await;
@@ -302,7 +302,7 @@ async fn large_messages_whole(s: &mut Session) -> anyhow::Result<()> {
     for key in ["a", "b", "c", "d"] {
         s.put(put(key, value.clone())).await;
     }
-    let mut stream = s.watch();
+    let mut stream = s.watch_history().await?;
     stream.create(pb::WatchCreateRequest { start_revision: 2, ..watch_range("a", "z") }).await;
     stream.until_events(0, 4).await;
     stream.settle().await;
