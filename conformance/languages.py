@@ -66,8 +66,7 @@ def clients(tonic: Path) -> list[Client]:
         "Jetcd",
     ]
     found.append(Client("Java jetcd", java, has_sockets=False))
-    if tonic.is_file():
-        found.append(Client("Rust tonic", [tonic]))
+    found.append(Client("Rust tonic", [tonic]))
     # etcd-client connects to addresses of machines only.
     found.append(Client("etcd-client", [INSTALLED / "etcd-client"], has_sockets=False))
     found.append(Client("curl", [PROGRAMS / "json.sh"]))
@@ -145,7 +144,7 @@ def run(client: Client, endpoint: str, certificate: Path, turns: threading.Semap
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--forebay", type=Path, default=os.environ.get("FOREBAY_BIN", "target/release/forebay"))
-    parser.add_argument("--tonic", type=Path, default="target/debug/examples/tonic", help="the program for tonic")
+    parser.add_argument("--tonic", type=Path, default="target/debug/examples/tonic", help="`cargo test` builds it")
     parser.add_argument("--only", default="", help="only clients with this in their name")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="languages-"))
