@@ -10,6 +10,7 @@ pub mod http;
 mod http1;
 pub mod listener;
 pub mod metrics;
+pub mod process_memory;
 mod rewind;
 pub mod tls;
 pub mod trace;

@@ -137,6 +137,8 @@ pub struct Limits {
     /// How long a client may stop reading a long response, or sending a long request, while other requests need the
     /// memory. A client must also be fast enough to finish within thirty times this duration.
     pub answer_timeout: Duration,
+    /// Resident memory of the process above which long messages that can wait are slowed down.
+    pub max_resident_bytes: Option<u64>,
 }
 
 impl Default for Limits {
@@ -154,6 +156,7 @@ impl Default for Limits {
             idle_timeout: Duration::from_secs(30 * 60),
             max_answer_bytes: 128 << 20,
             answer_timeout: Duration::from_secs(10),
+            max_resident_bytes: None,
         }
     }
 }

@@ -273,7 +273,7 @@ impl WatchBody {
                         Ok(()) => stream.allow_long(),
                         Err(error) => {
                             self.long_message_permit = MemoryPermit::default();
-                            stream.refuse_long(&error);
+                            stream.refuse_long(error);
                         }
                     }
                 }

@@ -100,7 +100,11 @@ pub(super) fn member_limits(config: &ServerConfig) -> Limits {
     let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
     match forebay_server::memory_limit(config.memory_limit) {
         0 => limits,
-        memory => Limits { max_answer_bytes: limits.max_answer_bytes.min(size(memory / 8)), ..limits },
+        memory => Limits {
+            max_answer_bytes: limits.max_answer_bytes.min(size(memory / 8)),
+            max_resident_bytes: Some(memory / 100 * forebay_server::DELAY_MESSAGES_PERCENT),
+            ..limits
+        },
     }
 }
 

@@ -86,7 +86,7 @@ impl ConnectionActivity {
 
 impl ConnectionLimiter {
     pub(super) fn new(limits: Limits) -> Arc<ConnectionLimiter> {
-        let budget = MemoryBudget::new(limits.max_answer_bytes, limits.answer_timeout);
+        let budget = MemoryBudget::new(&limits);
         Arc::new(ConnectionLimiter { limits, budget, start: Instant::now(), connections: Mutex::default() })
     }
 

@@ -27,7 +27,8 @@ use http::Extensions;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::connection_limiter::ConnectionPermit;
+use super::{Limits, connection_limiter::ConnectionPermit};
+use crate::process_memory::{ResidentGate, resident};
 
 /// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With
 /// a small value, more responses have the cost of being counted.
@@ -56,6 +57,7 @@ pub(super) struct MemoryBudget {
     /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
     refused: AtomicBool,
     open: Mutex<OpenExchanges>,
+    gate: Option<ResidentGate>,
 }
 
 #[derive(Default)]
@@ -115,17 +117,18 @@ impl ExchangeMemory {
 }
 
 impl MemoryBudget {
-    pub(super) fn new(bytes: usize, stall_timeout: Duration) -> MemoryBudget {
-        let half = (bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
+    pub(super) fn new(limits: &Limits) -> MemoryBudget {
+        let half = (limits.max_answer_bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
         let units = [half; 2];
         MemoryBudget {
             free: units.map(Semaphore::new),
             units,
-            stall_timeout,
+            stall_timeout: limits.answer_timeout,
             start: Instant::now(),
             waiting: AtomicUsize::new(0),
             refused: AtomicBool::new(false),
             open: Mutex::default(),
+            gate: limits.max_resident_bytes.map(|limit| ResidentGate::new(limit, resident)),
         }
     }
 
@@ -294,7 +297,12 @@ impl RequestMemory {
             half = take(SMALL), if !share.is_large => half,
             half = take(LARGE) => half,
         };
-        self.keep(MemoryPermit::of(exchange, share.units, half))
+        let permit = MemoryPermit::of(exchange, share.units, half);
+        if let Some(gate) = &budget.gate {
+            let _making = self.making();
+            gate.pass(self.needed_for(bytes) as u64).await;
+        }
+        self.keep(permit)
     }
 
     fn counted(&self, bytes: usize) -> Option<(&Arc<ExchangeMemory>, MemoryShare)> {
@@ -434,7 +442,7 @@ impl RequestBuffer {
 impl RequestMemory {
     /// Memory from a listener with this budget.
     pub fn with_budget(bytes: usize) -> RequestMemory {
-        let limits = super::Limits { max_answer_bytes: bytes, ..super::Limits::default() };
+        let limits = Limits { max_answer_bytes: bytes, ..Limits::default() };
         let connection =
             super::connection_limiter::ConnectionLimiter::new(limits).take(std::net::Ipv4Addr::LOCALHOST.into());
         RequestMemory::new(connection.expect("the first connection gets a permit"))

@@ -22,5 +22,8 @@ pub use self::{
     put::{Leases, PutResult, put},
     range::{RangeResult, range},
     response::Response,
-    txn::{OpResult, TxnResult, depends_on_values, dry_run, is_read_only, is_serializable, ranges, txn, txn_read},
+    txn::{
+        OpResult, TxnResult, compares_value_ranges, depends_on_values, dry_run, is_read_only, is_serializable, ranges,
+        txn, txn_read,
+    },
 };

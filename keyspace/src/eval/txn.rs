@@ -64,9 +64,15 @@ pub fn depends_on_values(request: &TxnRequest) -> bool {
         })
 }
 
+/// Returns true if the txn, or a nested one, compares the values of a range. It may then read any number of values.
+pub fn compares_value_ranges(request: &TxnRequest) -> bool {
+    request.compare.iter().any(|compare| compare.target() == CompareTarget::Value && !compare.range_end.is_empty())
+        || ops(request).any(|op| matches!(&op.request, Some(Request::RequestTxn(txn)) if compares_value_ranges(txn)))
+}
+
 /// Evaluates the compares and checks of a Txn, and runs no operation. This reads the values on which its effect depends.
 pub fn dry_run(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<(), Error> {
-    Plan::of(snapshot, request)?.check(snapshot, &|_| true)
+    Plan::checked(snapshot, &|_| true, request).map(drop)
 }
 
 /// The ranges of both branches, without those of nested txns.
@@ -83,18 +89,14 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 
 /// Evaluates a Txn that may write. After an error, nothing was written.
 pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -> Result<TxnResult, Error> {
-    let before = txn.snapshot();
-    let mut plan = Plan::of(&before, request)?;
-    plan.check(&before, leases)?;
+    let plan = Plan::checked(&txn.snapshot(), leases, request)?;
     let result = plan.execute(&mut TxnAccess::Write(txn))?;
     Ok(TxnResult { revision: txn.revision(), ..result })
 }
 
 /// Evaluates a read-only Txn, see [`is_read_only`].
 pub fn txn_read(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<TxnResult, Error> {
-    let mut plan = Plan::of(snapshot, request)?;
-    plan.check(snapshot, &|_| true)?;
-    let result = plan.execute(&mut TxnAccess::Read(snapshot))?;
+    let result = Plan::checked(snapshot, &|_| true, request)?.execute(&mut TxnAccess::Read(snapshot))?;
     Ok(TxnResult { revision: snapshot.revision(), ..result })
 }
 
@@ -120,6 +122,13 @@ enum TxnAccess<'s, 'k> {
 }
 
 impl<'t> Plan<'t> {
+    /// Chooses the branches, and then checks them.
+    fn checked(snapshot: &Snapshot<'_>, leases: &impl Leases, request: &'t TxnRequest) -> Result<Plan<'t>, Error> {
+        let mut plan = Plan::of(snapshot, request)?;
+        plan.check(snapshot, leases)?;
+        Ok(plan)
+    }
+
     fn of(snapshot: &Snapshot<'_>, request: &'t TxnRequest) -> Result<Plan<'t>, Error> {
         let succeeded = compare::all_hold(snapshot, &request.compare)?;
         let taken = if succeeded { &request.success } else { &request.failure };

@@ -7,12 +7,8 @@ use super::{
     hub::History,
     interval::Span,
     outbox::{event_of, is_watched},
-    values::{self, WatchedChanges},
 };
-use crate::{
-    cold::{ColdValues, ValueError},
-    record::Batch,
-};
+use crate::record::Batch;
 
 /// Maximum number of revisions in one response, as in etcd.
 pub(super) const SLICE_REVISIONS_MAX: usize = 1000;
@@ -35,8 +31,6 @@ pub(super) enum Read {
     Compacted(i64),
     /// The watcher's next revision is before the window.
     Outside,
-    /// The value of an event cannot be read.
-    Failed(ValueError),
 }
 
 /// The part of the history that one watcher has read.
@@ -57,23 +51,6 @@ impl Slice {
     /// The approximate length of the events.
     pub(super) fn bytes(&self, prev_kv: bool) -> usize {
         self.events(prev_kv).map(|event| event.len()).sum()
-    }
-
-    /// Loads the cold values of the events.
-    fn load(&mut self, history: &dyn History, cold: &ColdValues, prev_kv: bool) -> Result<(), ValueError> {
-        let groups = self.watched.chunk_by(|a, b| a.0 == b.0).map(|events| WatchedChanges {
-            batch: self.batches[events[0].0 as usize].clone(),
-            events: events.iter().map(|(_, at)| *at as usize).collect(),
-        });
-        let mut groups: Vec<WatchedChanges> = groups.collect();
-        values::load(history, cold, &mut groups, prev_kv.then_some(self.compacted))?;
-        self.watched.clear();
-        self.batches.clear();
-        for (WatchedChanges { batch, events }, number) in groups.into_iter().zip(0..) {
-            self.batches.push(batch);
-            self.watched.extend(events.into_iter().map(|at| (number, at as u32)));
-        }
-        Ok(())
     }
 
     pub(super) fn events(&self, prev_kv: bool) -> impl Iterator<Item = Event<'_>> + Clone {
@@ -110,9 +87,7 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
         return Read::Outside;
     }
     // Loading values takes time, in which the thread serves no other call.
-    let cold = history.cold_values();
-    let bytes_max =
-        if cold.is_some() { bytes_max.min(PACED_BYTES_MAX) } else { bytes_max.min(history.slice_bytes_max()) };
+    let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
     let mut slice =
         Slice { current, next: next.max(current + 1), revisions: 0, batches, watched: Vec::new(), compacted };
     let (mut last, mut bytes) = (0, 0);
@@ -135,11 +110,5 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
             }
         }
     }
-    match cold.map_or(Ok(()), |cold| slice.load(history, &cold, prev_kv)) {
-        Ok(()) => Read::Slice(slice),
-        // A compaction may have removed the values since the check above.
-        Err(_) if next < history.compacted() => Read::Compacted(history.compacted()),
-        Err(_) if next < history.retained() => Read::Outside,
-        Err(error) => Read::Failed(error),
-    }
+    Read::Slice(slice)
 }

@@ -137,6 +137,16 @@ impl Event<'_> {
         kind + message_field_len(self.version.event_kv_len()) + prev
     }
 
+    /// Returns true if a value must be loaded before the event can be written.
+    pub(super) fn is_cold(&self) -> bool {
+        self.version.is_cold() || self.prev.is_some_and(Version::is_cold)
+    }
+
+    /// The length of the records that must be loaded.
+    pub(super) fn cold_len(&self) -> usize {
+        [self.version].into_iter().chain(self.prev).filter(|version| version.is_cold()).map(Version::record_len).sum()
+    }
+
     /// The length of [`Event::write`].
     pub(super) fn len(&self) -> usize {
         message_field_len(self.body_len())

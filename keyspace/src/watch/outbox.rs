@@ -11,8 +11,9 @@ use super::{
     hub::kind_of,
     interval::Span,
     stream::NO_WATCHER,
+    values::{LoadFailure, OwnedEvent},
 };
-use crate::record::{Batch, Version};
+use crate::record::Batch;
 
 /// A message about a watcher that carries no events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,11 +60,20 @@ pub(super) struct PendingResponse {
     pub(super) revision: i64,
     /// The approximate size of its events.
     pub(super) bytes: usize,
-    /// The feed that delivered the events.
-    pub(super) fed: Option<Ticket>,
+    pub(super) origin: Origin,
 }
 
-/// A response larger than this is written only after the caller has reserved memory for it.
+/// The source of a response's events.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Origin {
+    Hub,
+    /// The history, from this revision on.
+    History(i64),
+    Feed(Ticket),
+}
+
+/// A response larger than this is written only after the caller has reserved memory for it. So is one with cold values,
+/// which are loaded only then: streams that wait for memory must not hold any.
 const LONG: usize = 16 << 10;
 
 /// The result of [`Outbox::continue_long`].
@@ -73,6 +83,8 @@ pub(super) enum ContinueOutcome {
     Wrote,
     /// The caller must first reserve this number of bytes.
     Asks(usize),
+    /// The values of the next piece cannot be loaded. The caller must drop the response.
+    Failed(LoadFailure),
 }
 
 /// The writing side of a stream.
@@ -97,11 +109,12 @@ struct LongResponse {
     revision: i64,
     /// The size at which a piece ends.
     piece_bytes: usize,
-    events: VecDeque<(Version, Option<Version>)>,
+    events: VecDeque<OwnedEvent>,
     /// True if memory is reserved for the next piece.
     is_allowed: bool,
-    /// The feed that delivered the events.
-    fed: Option<Ticket>,
+    origin: Origin,
+    /// True after the first piece.
+    has_begun: bool,
 }
 
 impl LongResponse {
@@ -111,8 +124,8 @@ impl LongResponse {
         // limit.
         let mut size = Head { watch_id: self.id, revision: self.revision, fragment: true, ..Head::default() }.len(base);
         let mut count = 0;
-        for (version, prev) in &self.events {
-            let larger = size + Event { version, prev: prev.as_ref() }.len();
+        for event in &self.events {
+            let larger = size + event.borrowed().len();
             if count > 0 && larger >= self.piece_bytes {
                 break;
             }
@@ -132,9 +145,13 @@ impl Outbox {
         self.revision
     }
 
-    /// Drops the long response. Returns the ID of its watcher.
-    pub(super) fn drop_long(&mut self) -> Option<i64> {
-        self.long.take().map(|long| long.id)
+    /// Drops the long response. Returns the ID of its watcher, and the revision from which the history can deliver the
+    /// response again, if nothing of it was written.
+    pub(super) fn drop_long(&mut self) -> Option<(i64, Option<i64>)> {
+        self.long.take().map(|long| match long.origin {
+            Origin::History(from) if !long.has_begun => (long.id, Some(from)),
+            _ => (long.id, None),
+        })
     }
 
     /// The number of messages and events since the last call.
@@ -184,15 +201,19 @@ impl Outbox {
         base: &HeaderBase,
         out: &mut BytesMut,
     ) -> bool {
-        let PendingResponse { to, revision, bytes, fed } = due;
+        let PendingResponse { to, revision, bytes, origin } = due;
         let revision = (*revision).max(self.revision);
         let head = Head { watch_id: to.id, revision, ..Head::default() };
         if *bytes > LONG {
-            return self.keep(&head, to.fragment, *fed, events, base);
+            return self.keep(&head, to.fragment, *origin, events, base);
         }
         let frame = Frame::begin(&head, base, out);
         let mut count = 0;
-        for event in events {
+        for event in events.clone() {
+            if event.is_cold() {
+                frame.take_back(out);
+                return self.keep(&head, to.fragment, *origin, events, base);
+            }
             event.write(out);
             count += 1;
         }
@@ -211,20 +232,27 @@ impl Outbox {
         &mut self,
         head: &Head<'_>,
         fragment: bool,
-        fed: Option<Ticket>,
+        origin: Origin,
         events: impl Iterator<Item = Event<'a>> + Clone,
         base: &HeaderBase,
     ) -> bool {
         let len = head.len(base) + events.clone().map(|event| event.len()).sum::<usize>();
-        let events: VecDeque<_> = events.map(|event| (event.version.clone(), event.prev.cloned())).collect();
+        let events: VecDeque<_> = events.map(|event| OwnedEvent::of(&event)).collect();
         if events.is_empty() {
             return false;
         }
         self.revision = head.revision;
         let is_split = fragment && events.len() > 1 && len >= self.fragment_bytes;
         let piece_bytes = if is_split { self.fragment_bytes } else { usize::MAX };
-        let long =
-            LongResponse { id: head.watch_id, revision: head.revision, piece_bytes, events, is_allowed: false, fed };
+        let long = LongResponse {
+            id: head.watch_id,
+            revision: head.revision,
+            piece_bytes,
+            events,
+            is_allowed: false,
+            origin,
+            has_begun: false,
+        };
         self.long = Some(Box::new(long));
         true
     }
@@ -236,7 +264,10 @@ impl Outbox {
 
     /// The feed that delivered the current long response.
     pub(super) fn long_fed(&self) -> Option<Ticket> {
-        self.long.as_ref()?.fed
+        match self.long.as_ref()?.origin {
+            Origin::Feed(ticket) => Some(ticket),
+            Origin::Hub | Origin::History(_) => None,
+        }
     }
 
     /// Records that memory is reserved for the next piece of the long response.
@@ -247,19 +278,33 @@ impl Outbox {
     }
 
     /// Writes the next piece of the long response, if there is one. No other message may be written between the pieces,
-    /// because etcd's client joins them without checking the watch ID.
-    pub(super) fn continue_long(&mut self, base: &HeaderBase, out: &mut BytesMut) -> ContinueOutcome {
+    /// because etcd's client joins them without checking the watch ID. `load` gets a piece that has cold values.
+    pub(super) fn continue_long(
+        &mut self,
+        base: &HeaderBase,
+        out: &mut BytesMut,
+        load: impl FnOnce(&mut [OwnedEvent]) -> Result<(), LoadFailure>,
+    ) -> ContinueOutcome {
         let Some(long) = &mut self.long else { return ContinueOutcome::Nothing };
         let (count, size) = long.next(base);
+        let piece = &mut long.events.make_contiguous()[..count];
+        let cold_len: usize = piece.iter().map(|event| event.borrowed().cold_len()).sum();
         if !std::mem::take(&mut long.is_allowed) {
-            return ContinueOutcome::Asks(size);
+            // Loaded values are in memory beside their message.
+            return ContinueOutcome::Asks(size + cold_len);
         }
+        if cold_len > 0
+            && let Err(failure) = load(piece)
+        {
+            return ContinueOutcome::Failed(failure);
+        }
+        long.has_begun = true;
         let fragment = count < long.events.len();
         let head = Head { watch_id: long.id, revision: long.revision, fragment, ..Head::default() };
         out.reserve(size + FRAME_HEAD);
         let frame = Frame::begin(&head, base, out);
-        for (version, prev) in long.events.drain(..count) {
-            Event { version: &version, prev: prev.as_ref() }.write(out);
+        for event in long.events.drain(..count) {
+            event.borrowed().write(out);
         }
         frame.finish(out);
         self.messages += 1;
@@ -297,7 +342,7 @@ pub(super) fn event_of(batch: &Batch, at: usize, prev_since: Option<i64>) -> Eve
 
 /// The index of the change whose `prev` is the version that a read at `mod_revision - 1` would find. There is none if
 /// that revision is compacted, or if the event creates the key.
-pub(super) fn prev_index(batch: &Batch, at: usize, compacted: i64) -> Option<usize> {
+fn prev_index(batch: &Batch, at: usize, compacted: i64) -> Option<usize> {
     let change = &batch.changes[at];
     let main = change.version.mod_revision();
     if main <= compacted || change.version.create_revision() == main {

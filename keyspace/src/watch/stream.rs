@@ -24,6 +24,7 @@ use super::{
     mailbox::{Item, Mailbox, Scope, Waker, deliveries, purge},
     outbox::{ContinueOutcome, Outbox, Target, WatcherReply},
     slab::Slab,
+    values::{self, LoadFailure, OwnedEvent},
 };
 use crate::{cold::ValueError, record::Version};
 
@@ -48,8 +49,8 @@ pub enum StreamPoll {
         /// Number of events in them.
         events: usize,
     },
-    /// The next message needs this many bytes, which is a lot. Reserve memory, call [`WatchStream::allow_long`], then
-    /// poll again.
+    /// The next message is long or has cold values, and needs this many bytes. Reserve memory, call
+    /// [`WatchStream::allow_long`], then poll again.
     Long(usize),
     /// Nothing was written yet, but there is more history to read. Let other tasks run, then poll again.
     Yield,
@@ -357,13 +358,29 @@ impl WatchStream {
     }
 
     /// Call it when the long message that [`StreamPoll::Long`] has announced cannot be written. Its watcher is cancelled.
-    pub fn refuse_long(&mut self, error: &ValueError) {
-        let Some(id) = self.outbox.drop_long() else { return };
+    pub fn refuse_long(&mut self, error: ValueError) {
+        self.drop_long(LoadFailure::Value(error));
+    }
+
+    /// Drops the long message. Its watcher ends, unless it can get the same events in another way.
+    fn drop_long(&mut self, failure: LoadFailure) {
+        let Some((id, from)) = self.outbox.drop_long() else { return };
+        self.note_purge();
         // The client may have cancelled the watcher meanwhile, and given its ID to a new one.
         let is_cancel = |reply: &WatcherReply| matches!(reply, WatcherReply::Canceled { id: gone, .. } if *gone == id);
-        if let Some(&handle) = self.ids.get(&id).filter(|_| !self.answers.iter().any(is_cancel)) {
-            self.reading.retain(|reading| *reading != handle);
-            self.fail(handle, error);
+        let Some(&handle) = self.ids.get(&id).filter(|_| !self.answers.iter().any(is_cancel)) else { return };
+        self.reading.retain(|reading| *reading != handle);
+        self.resting.retain(|resting| *resting != handle);
+        if let Sync::Unsynced { next, .. } = &mut self.watchers[handle].sync
+            && let Some(from) = from.filter(|from| *from < self.shared.history.retained())
+        {
+            // The window has moved on. The next read finds that out, and starts a feed.
+            *next = from;
+            return self.reading.push_back(handle);
+        }
+        match failure {
+            LoadFailure::Compacted(compact_revision) => self.end(handle, compact_revision),
+            LoadFailure::Value(error) => self.fail(handle, &error),
         }
     }
 
@@ -377,9 +394,20 @@ impl WatchStream {
             if out.len() >= limit || budget == 0 {
                 break StreamPoll::Yield;
             }
-            match self.outbox.continue_long(base, out) {
+            let load = |events: &mut [OwnedEvent]| {
+                // After a purge, the values would be those of another history. `note_purge` then ends the watcher.
+                let check_epoch = || match self.epoch == self.shared.epoch() {
+                    true => Ok(()),
+                    false => Err(LoadFailure::Compacted(self.shared.history.compacted())),
+                };
+                check_epoch()?;
+                values::load(&*self.shared.history, events)?;
+                check_epoch()
+            };
+            match self.outbox.continue_long(base, out, load) {
                 ContinueOutcome::Wrote => continue,
                 ContinueOutcome::Asks(bytes) => break StreamPoll::Long(bytes),
+                ContinueOutcome::Failed(failure) => self.drop_long(failure),
                 ContinueOutcome::Nothing => {}
             }
             self.note_purge();

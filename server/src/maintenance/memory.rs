@@ -6,6 +6,7 @@
 //! |---|---|
 //! | 80 % | values that are in the db file leave memory, see [`reclaimer`] |
 //! | 88 % | values that clients read are not kept, and apply slows down until the eviction has caught up |
+//! | 90 % | long messages of streams wait for the eviction |
 //! | 96 % | new calls are refused with "too many requests", and new watchers wait |
 //! | 98 % | new streams that keep leases alive are refused too |
 //!
@@ -25,6 +26,7 @@ use std::{
     time::Duration,
 };
 
+use forebay_edge::process_memory::resident;
 use forebay_keyspace::{
     Keyspace, Reader,
     cold::ValueError,
@@ -33,10 +35,7 @@ use forebay_keyspace::{
 use forebay_proto::Error;
 use parking_lot::Mutex;
 
-use self::{
-    reclaimer::{KEYS_HIGH_PERCENT, Reclaimer},
-    system::resident,
-};
+use self::reclaimer::{KEYS_HIGH_PERCENT, Reclaimer};
 use crate::{
     backend::{Backend, load::LoadedValues},
     quotas,
@@ -44,6 +43,8 @@ use crate::{
 
 const EVICT_PERCENT: u64 = 80;
 const THROTTLE_PERCENT: u64 = 88;
+/// The part of the memory limit above which long messages wait, in percent.
+pub const DELAY_MESSAGES_PERCENT: u64 = 90;
 const REFUSE_PERCENT: u64 = 96;
 const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
 /// The part of the limit that one response may take even if all other memory is in use. Evictions make up for it.

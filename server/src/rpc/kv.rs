@@ -268,13 +268,18 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
     if !(member.reader().has_cold_values() && eval::depends_on_values(txn) && is_allowed()) {
         return Ok(());
     }
-    let (reader, txn) = (member.reader().clone(), txn.clone());
-    let read = tokio::task::spawn_blocking(move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &txn)));
-    match read.await.map_err(task_failed)? {
+    let (reader, is_quick, txn) = (member.reader().clone(), !eval::compares_value_ranges(txn), txn.clone());
+    match off_thread(is_quick, move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &txn))).await? {
         Err(ReadError::Value(error)) => Err(range::unreadable(error)),
         // Only apply decides about the request, because the state may change until then.
         Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
     }
+}
+
+/// Runs an evaluation on a thread for blocking work. One that is not quick waits for its turn.
+async fn off_thread<T: Send + 'static>(is_quick: bool, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+    let done = if is_quick { tokio::task::spawn_blocking(work).await } else { range::in_turn(work).await };
+    done.map_err(task_failed)
 }
 
 async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadline) -> Result<Response, Status> {
@@ -291,12 +296,9 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
-    let evaluated = match eval::ranges(&txn).all(|range| is_quick(member, range)) {
-        // Each range is fast, but many together may not be.
-        true => tokio::task::spawn_blocking(evaluate).await,
-        false => range::in_turn(evaluate).await,
-    };
-    let result = evaluated.map_err(task_failed)?.map_err(range::failed)?;
+    // Each range may be fast, but many together may not be. So even a quick txn leaves this thread.
+    let is_quick = !eval::compares_value_ranges(&txn) && eval::ranges(&txn).all(|range| is_quick(member, range));
+    let result = off_thread(is_quick, evaluate).await?.map_err(range::failed)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));

@@ -114,7 +114,6 @@ async fn responses_that_do_not_fit_into_memory_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "known fault: on a busy machine, a flood of watches from the past can exceed the limit by some percent"]
 async fn floods_do_not_exceed_the_memory_limit() {
     within(async {
         let Some((target, kv)) = filled("memory::floods").await? else { return Ok(()) };

@@ -10,8 +10,7 @@ use crate::watch::{
     encode::{Event, HeaderBase},
     feed::{FeedItem, Ticket},
     mailbox::{Item, Lagging, Scope},
-    outbox::{PendingResponse, WatcherReply, events_of, is_watched},
-    values::{self, WatchedChanges},
+    outbox::{Origin, PendingResponse, WatcherReply, events_of},
 };
 
 /// Maximum capacity of the queue that an idle stream keeps.
@@ -53,20 +52,8 @@ impl WatchStream {
         let prev_since = watcher.target.prev_kv.then(|| self.shared.history.compacted());
         let range = *start as usize..*end as usize;
         let revision = batch.changes[range.end - 1].version.mod_revision();
-        let (mut batch, mut range) = (batch.clone(), range);
-        // The new versions are in memory, but the versions that they replace may be cold.
-        if let Some(cold) = prev_since.and_then(|_| self.shared.history.cold_values()) {
-            let events = range.filter(|at| is_watched(&batch, *at, &watcher.span, watcher.wants)).collect();
-            let mut watched = [WatchedChanges { batch, events }];
-            if let Err(error) = values::load(&*self.shared.history, &cold, &mut watched, prev_since) {
-                return self.fail(*handle, &error);
-            }
-            let [WatchedChanges { batch: loaded, events }] = watched;
-            batch = loaded;
-            range = events.first().map_or(0..0, |first| *first..events[events.len() - 1] + 1);
-        }
-        let events = events_of(&batch, range, &watcher.span, watcher.wants, prev_since);
-        let due = PendingResponse { to: watcher.target, revision, bytes: *bytes as usize, fed: None };
+        let events = events_of(batch, range, &watcher.span, watcher.wants, prev_since);
+        let due = PendingResponse { to: watcher.target, revision, bytes: *bytes as usize, origin: Origin::Hub };
         if self.outbox.respond(&due, events, base, out) {
             watcher.got_events();
         }
@@ -129,10 +116,6 @@ impl WatchStream {
                     self.end(handle, compact_revision);
                     return 1;
                 }
-                Read::Failed(error) => {
-                    self.fail(handle, &error);
-                    return 1;
-                }
                 Read::Outside => {
                     watcher.sync = Sync::Fed { entry, next, lasting: false };
                     self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), false);
@@ -148,7 +131,7 @@ impl WatchStream {
             to: watcher.target,
             revision: slice.current,
             bytes: slice.bytes(watcher.target.prev_kv),
-            fed: None,
+            origin: Origin::History(next),
         };
         if self.outbox.respond(&due, events, base, out) {
             watcher.got_events();
@@ -192,7 +175,8 @@ impl WatchStream {
                 let prev_kv = watcher.target.prev_kv;
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
-                let due = PendingResponse { to: watcher.target, revision: current, bytes, fed: Some(ticket) };
+                let due =
+                    PendingResponse { to: watcher.target, revision: current, bytes, origin: Origin::Feed(ticket) };
                 if self.outbox.respond(&due, shown, base, out) {
                     watcher.got_events();
                 }

@@ -6,7 +6,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use super::{super::mailbox::PENDING_ITEMS_MAX, *};
 use crate::{CompactStep, Keyspace, Restore};
 
-fn write(keyspace: &mut Keyspace, hub: Option<&Hub>, ops: &[Op]) {
+pub(super) fn write(keyspace: &mut Keyspace, hub: Option<&Hub>, ops: &[Op]) {
     let mut txn = keyspace.write();
     for op in ops {
         match op {
@@ -21,7 +21,7 @@ fn write(keyspace: &mut Keyspace, hub: Option<&Hub>, ops: &[Op]) {
     }
 }
 
-fn compact(keyspace: &mut Keyspace, revision: i64) {
+pub(super) fn compact(keyspace: &mut Keyspace, revision: i64) {
     drop(keyspace.compact(revision).unwrap());
     keyspace.publish();
     assert!(matches!(keyspace.compact_step(1000), CompactStep::Finished(..)));

@@ -1,5 +1,6 @@
 //! Tests the hub with a simple store. The clients decode the gRPC messages.
 
+mod cold;
 mod create;
 mod events;
 mod feed;

@@ -6,10 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_edge::process_memory::resident;
 use forebay_keyspace::{Keyspace, evict::Evictor};
 use parking_lot::Mutex;
 
-use super::{EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT, system::resident};
+use super::{EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT};
 use crate::backend::Backend;
 
 /// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each

@@ -1,18 +1,6 @@
-//! Asks the system how much memory this process uses, and how much it may use.
+//! Asks the system how much memory this process may use.
 
 use std::{fs, path::Path};
-
-/// The most that the program's code counts. A debug build has more, but the system can take such pages back.
-const CODE_BYTES_MAX: u64 = 24 << 20;
-
-/// The resident memory of this process, in bytes.
-pub(super) fn resident() -> Option<u64> {
-    let statm = fs::read_to_string("/proc/self/statm").ok()?;
-    let mut pages = statm.split(' ').skip(1).map(|pages| pages.parse::<u64>().ok());
-    let (resident, shared) = (pages.next()??, pages.next()??);
-    let page = rustix::param::page_size() as u64;
-    Some(resident.saturating_sub(shared) * page + CODE_BYTES_MAX.min(shared * page))
-}
 
 /// The memory that the control group, or else the machine, has for this process.
 pub(super) fn available() -> Option<u64> {
