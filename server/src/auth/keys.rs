@@ -7,7 +7,11 @@ use forebay_proto::KeyRange;
 ///
 /// One binary search finds out if a range lies in the set, however many ranges were added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keys(Vec<Span>);
+pub struct Keys {
+    spans: Vec<Span>,
+    /// The memory of all spans.
+    memory: usize,
+}
 
 /// All keys `>= start` and, if there is an end, `< end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,8 +24,8 @@ impl Keys {
     /// Returns true if the set has all keys of `range`. An empty range stands for its first key.
     pub fn cover(&self, range: &KeyRange) -> bool {
         let start = range.start();
-        let behind = self.0.partition_point(|span| &span.start[..] <= start);
-        let Some(span) = behind.checked_sub(1).map(|at| &self.0[at]) else { return false };
+        let behind = self.spans.partition_point(|span| &span.start[..] <= start);
+        let Some(span) = behind.checked_sub(1).map(|at| &self.spans[at]) else { return false };
         let reaches = |to: &[u8]| span.end.as_ref().is_none_or(|end| to <= &end[..]);
         let holds_start = span.end.as_ref().is_none_or(|end| start < &end[..]);
         holds_start
@@ -36,18 +40,21 @@ impl Keys {
     /// they came from can be freed.
     pub fn add(&mut self, range: &KeyRange) {
         let Span { mut start, mut end } = Span::copied(range);
-        let from = self.0.partition_point(|span| span.end.as_ref().is_some_and(|end| *end < start));
-        let to = self.0.partition_point(|span| end.as_ref().is_none_or(|end| span.start <= *end));
-        for span in self.0.drain(from..to) {
+        let from = self.spans.partition_point(|span| span.end.as_ref().is_some_and(|end| *end < start));
+        let to = self.spans.partition_point(|span| end.as_ref().is_none_or(|end| span.start <= *end));
+        for span in self.spans.drain(from..to) {
+            self.memory -= span.memory();
             start = start.min(span.start);
             end = end.zip(span.end).map(|(a, b)| a.max(b));
         }
-        self.0.insert(from, Span { start, end });
+        let span = Span { start, end };
+        self.memory += span.memory();
+        self.spans.insert(from, span);
     }
 
     /// The ranges of the set, merged.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
-        self.0.iter().cloned().map(|Span { start, end }| match end {
+        self.spans.iter().cloned().map(|Span { start, end }| match end {
             Some(end) => KeyRange::Range(start, end),
             None => KeyRange::From(start),
         })
@@ -55,12 +62,15 @@ impl Keys {
 
     /// The memory that the set uses, in bytes.
     pub fn memory(&self) -> usize {
-        let bounds = |span: &Span| span.start.len() + span.end.as_ref().map_or(0, Bytes::len);
-        self.0.iter().map(|span| size_of::<Span>() + bounds(span)).sum()
+        self.memory
     }
 }
 
 impl Span {
+    fn memory(&self) -> usize {
+        size_of::<Span>() + self.start.len() + self.end.as_ref().map_or(0, Bytes::len)
+    }
+
     fn copied(range: &KeyRange) -> Span {
         let start = Bytes::copy_from_slice(range.start());
         let end = match range {
