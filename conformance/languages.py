@@ -5,8 +5,7 @@ Each program writes, reads in pages, renews a lease, watches and locks. It leave
 It must print the same lines for etcd, for `forebay server`, and for `forebay gateway` in front of etcd, over TCP, TLS
 and sockets on disk.
 
-install-peers.sh installs the clients. `cargo test --no-run` builds the one of tonic, which is left out if it is not
-there. Standard library only.
+install-peers.sh installs the clients. `cargo test --no-run` builds the one of tonic. Standard library only.
 """
 
 from __future__ import annotations
