@@ -225,7 +225,7 @@ fn settle(stream: &mut WatchStream, floor: i64, out: &mut BytesMut) -> usize {
         match stream.poll(&BASE, out, 1 << 20) {
             StreamPoll::Wrote { events, .. } => written += events,
             StreamPoll::Yield => {}
-            StreamPoll::Long(_) => stream.allow_long(),
+            StreamPoll::Long(_) => stream.allow_long_blocking(),
             StreamPoll::Idle | StreamPoll::Over => match stream.take_feed_command() {
                 Some(FeedCommand::Open(catch_up)) => stream.feed(catch_up.ticket, FeedItem::Progress(floor)),
                 Some(_) => {}

@@ -3,5 +3,6 @@
 //! A member serves its own keyspace, a gateway its mirror. Both answer with the bytes that the keyspace holds.
 
 pub mod db_values;
+pub mod disk_threads;
 pub mod range;
 pub mod watch;

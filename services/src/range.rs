@@ -39,6 +39,8 @@ use forebay_edge::{
     listener::{MemoryPermit, RequestMemory},
 };
 
+use crate::disk_threads;
+
 /// The field of `RangeResponse` that holds the keys.
 const KVS: u8 = 2;
 /// The largest message that is sent, as in etcd.
@@ -100,7 +102,7 @@ pub async fn load_at_once(reader: &Reader, mut result: RangeResult) -> Result<Ra
     };
     match is_unsorted {
         true => in_turn(load).await.map_err(|_| Error::Stopped)?,
-        false => tokio::task::spawn_blocking(load).await.map_err(|_| Error::Stopped)?,
+        false => disk_threads::spawn(load).await.map_err(|_| Error::Stopped)?,
     }
 }
 
@@ -189,7 +191,7 @@ impl RangeBody {
         if self.loading.is_none() {
             let (_, count) = self.measure();
             let (mut piece, cold): (Vec<Version>, _) = (self.kvs.by_ref().take(count).collect(), cold.clone());
-            self.loading = Some(tokio::task::spawn_blocking(move || cold.load(&mut piece).map(|()| piece)));
+            self.loading = Some(disk_threads::spawn(move || cold.load(&mut piece).map(|()| piece)));
         }
         let loading = self.loading.as_mut().expect("it was set above");
         let loaded = ready!(loading.poll_unpin(cx));
@@ -323,7 +325,7 @@ pub fn respond_stream(
 }
 
 async fn load(mut chunk: RangeChunk) -> Result<RangeChunk, Status> {
-    let loaded = tokio::task::spawn_blocking(move || chunk.load().map(|()| chunk)).await;
+    let loaded = disk_threads::spawn(move || chunk.load().map(|()| chunk)).await;
     loaded.map_err(|_| Error::Stopped)?.map_err(unreadable)
 }
 

@@ -20,16 +20,23 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use forebay_keyspace::{
     cold::ValueError,
-    watch::{FeedItem, FeedRequest, HeaderBase, HistoryAccess, Hub, StreamPoll, WatchStream},
+    watch::{FeedItem, FeedRequest, FinishedLoad, HeaderBase, HistoryAccess, Hub, StreamPoll, WatchStream},
 };
-use forebay_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use forebay_proto::{
+    Error,
+    etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
+};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::BoxStream, task::AtomicWaker};
 use http::HeaderMap;
 use http_body::Frame;
-use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, Interval, MissedTickBehavior, Sleep},
+};
 use tonic::Status;
 
 use self::feeds::Feeds;
+use crate::disk_threads;
 use forebay_edge::{
     Body, BoxError, Request, Response, grpc,
     grpc::Messages,
@@ -138,6 +145,7 @@ impl WatchService {
             history_limiter: parts.extensions.get().cloned(),
             history_pause: None,
             reserving: None,
+            loading: None,
             long_message_permit: MemoryPermit::default(),
         }))
     }
@@ -161,6 +169,8 @@ struct WatchBody {
     history_pause: Option<HistoryPause>,
     /// The pending reservation of memory for a long message.
     reserving: Option<BoxFuture<'static, MemoryPermit>>,
+    /// The load of the cold values for that message.
+    loading: Option<JoinHandle<FinishedLoad>>,
     /// The memory permit of the long message that is written next.
     long_message_permit: MemoryPermit,
 }
@@ -239,6 +249,11 @@ impl WatchBody {
         }
         apply_history_limit(self.history_limiter.as_ref(), &mut self.history_pause, stream, cx);
         loop {
+            if let Some(loading) = &mut self.loading {
+                let loaded = std::task::ready!(loading.poll_unpin(cx));
+                self.loading = None;
+                stream.finish_load(loaded.map_err(|_| Error::Stopped)?);
+            }
             while let Some(command) = stream.take_feed_command() {
                 self.feeds.execute(command, |catch_up| self.source.catch_up(catch_up));
             }
@@ -248,10 +263,11 @@ impl WatchBody {
                 };
                 stream.feed(ticket, fed);
             }
+            // The permit is only for the message of this poll. There is none if its values could not be loaded.
+            let permit = std::mem::take(&mut self.long_message_permit);
             match stream.poll(&self.source.header(), &mut self.out, FRAME_BYTES) {
                 StreamPoll::Wrote { .. } => {
                     apply_history_limit(self.history_limiter.as_ref(), &mut self.history_pause, stream, cx);
-                    let permit = std::mem::take(&mut self.long_message_permit);
                     return Poll::Ready(Ok(permit.with(take(&mut self.out))));
                 }
                 StreamPoll::Long(bytes) => {
@@ -270,7 +286,7 @@ impl WatchBody {
                     };
                     self.reserving = None;
                     match self.source.check_memory(self.memory.needed_for(bytes)) {
-                        Ok(()) => stream.allow_long(),
+                        Ok(()) => self.loading = stream.allow_long().map(|load| disk_threads::spawn(|| load.run())),
                         Err(error) => {
                             self.long_message_permit = MemoryPermit::default();
                             stream.refuse_long(error);

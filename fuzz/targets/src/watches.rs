@@ -168,7 +168,7 @@ impl World {
         let mut out = BytesMut::new();
         let mut polled = self.stream.poll(&BASE, &mut out, max_bytes);
         if let StreamPoll::Long(_) = polled {
-            self.stream.allow_long();
+            self.stream.allow_long_blocking();
             polled = self.stream.poll(&BASE, &mut out, max_bytes);
         }
         let mut responses = Vec::new();

@@ -86,7 +86,7 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
     if next < history.retained() {
         return Read::Outside;
     }
-    // Loading values takes time, in which the thread serves no other call.
+    // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
     let mut slice =
         Slice { current, next: next.max(current + 1), revisions: 0, batches, watched: Vec::new(), compacted };

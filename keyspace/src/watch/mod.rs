@@ -26,3 +26,4 @@ pub use feed::{BadEvent, Events, FeedCommand, FeedItem, FeedRequest, Ticket};
 pub use hub::{History, Hub, HubStats};
 pub use mailbox::Waker;
 pub use stream::{HistoryAccess, StreamPoll, WatchStream};
+pub use values::{FinishedLoad, PendingLoad};

@@ -11,7 +11,7 @@ use super::{
     hub::kind_of,
     interval::Span,
     stream::NO_WATCHER,
-    values::{LoadFailure, OwnedEvent},
+    values::OwnedEvent,
 };
 use crate::record::Batch;
 
@@ -83,8 +83,6 @@ pub(super) enum ContinueOutcome {
     Wrote,
     /// The caller must first reserve this number of bytes.
     Asks(usize),
-    /// The values of the next piece cannot be loaded. The caller must drop the response.
-    Failed(LoadFailure),
 }
 
 /// The writing side of a stream.
@@ -110,7 +108,9 @@ struct LongResponse {
     /// The size at which a piece ends.
     piece_bytes: usize,
     events: VecDeque<OwnedEvent>,
-    /// True if memory is reserved for the next piece.
+    /// The number of events in the piece for which memory was last requested.
+    requested: usize,
+    /// True if memory is reserved for that piece, and its values are loaded.
     is_allowed: bool,
     origin: Origin,
     /// True after the first piece.
@@ -249,6 +249,7 @@ impl Outbox {
             revision: head.revision,
             piece_bytes,
             events,
+            requested: 0,
             is_allowed: false,
             origin,
             has_begun: false,
@@ -270,34 +271,35 @@ impl Outbox {
         }
     }
 
-    /// Records that memory is reserved for the next piece of the long response.
-    pub(super) fn allow_long(&mut self) {
-        if let Some(long) = &mut self.long {
-            long.is_allowed = true;
-        }
+    /// Records that memory is reserved for the next piece of the long response. If the piece has cold values, returns
+    /// its events, and the piece waits for [`Outbox::set_loaded`].
+    pub(super) fn allow_long(&mut self) -> Option<Vec<OwnedEvent>> {
+        let long = self.long.as_mut()?;
+        let piece = long.events.range(..long.requested);
+        long.is_allowed = !piece.clone().any(|event| event.borrowed().is_cold());
+        (!long.is_allowed).then(|| piece.cloned().collect())
+    }
+
+    /// Takes back the events of [`Outbox::allow_long`], with their values.
+    pub(super) fn set_loaded(&mut self, loaded: Vec<OwnedEvent>) {
+        let Some(long) = &mut self.long else { return };
+        (long.requested, long.is_allowed) = (loaded.len(), true);
+        long.events.iter_mut().zip(loaded).for_each(|(event, loaded)| *event = loaded);
     }
 
     /// Writes the next piece of the long response, if there is one. No other message may be written between the pieces,
-    /// because etcd's client joins them without checking the watch ID. `load` gets a piece that has cold values.
-    pub(super) fn continue_long(
-        &mut self,
-        base: &HeaderBase,
-        out: &mut BytesMut,
-        load: impl FnOnce(&mut [OwnedEvent]) -> Result<(), LoadFailure>,
-    ) -> ContinueOutcome {
+    /// because etcd's client joins them without checking the watch ID.
+    pub(super) fn continue_long(&mut self, base: &HeaderBase, out: &mut BytesMut) -> ContinueOutcome {
         let Some(long) = &mut self.long else { return ContinueOutcome::Nothing };
         let (count, size) = long.next(base);
-        let piece = &mut long.events.make_contiguous()[..count];
-        let cold_len: usize = piece.iter().map(|event| event.borrowed().cold_len()).sum();
         if !std::mem::take(&mut long.is_allowed) {
+            long.requested = count;
             // Loaded values are in memory beside their message.
+            let cold_len: usize = long.events.range(..count).map(|event| event.borrowed().cold_len()).sum();
             return ContinueOutcome::Asks(size + cold_len);
         }
-        if cold_len > 0
-            && let Err(failure) = load(piece)
-        {
-            return ContinueOutcome::Failed(failure);
-        }
+        // More events may fit by now, because a load leaves compacted values out. But they are not loaded.
+        let count = std::mem::take(&mut long.requested);
         long.has_begun = true;
         let fragment = count < long.events.len();
         let head = Head { watch_id: long.id, revision: long.revision, fragment, ..Head::default() };

@@ -24,7 +24,7 @@ use super::{
     mailbox::{Item, Mailbox, Scope, Waker, deliveries, purge},
     outbox::{ContinueOutcome, Outbox, Target, WatcherReply},
     slab::Slab,
-    values::{self, LoadFailure, OwnedEvent},
+    values::{FinishedLoad, LoadFailure, PendingLoad},
 };
 use crate::{cold::ValueError, record::Version};
 
@@ -353,8 +353,27 @@ impl WatchStream {
     }
 
     /// Call it when memory is reserved for the long message that [`StreamPoll::Long`] has announced.
-    pub fn allow_long(&mut self) {
-        self.outbox.allow_long();
+    ///
+    /// If the message has cold values, run the result and pass it to [`WatchStream::finish_load`] before the next poll.
+    #[must_use = "a message with cold values waits for them"]
+    pub fn allow_long(&mut self) -> Option<PendingLoad> {
+        let events = self.outbox.allow_long()?;
+        Some(PendingLoad { shared: self.shared.clone(), epoch: self.epoch, events })
+    }
+
+    /// Takes the values of the long message. If they cannot be loaded, its watcher ends.
+    pub fn finish_load(&mut self, load: FinishedLoad) {
+        match load.0 {
+            Ok(events) => self.outbox.set_loaded(events),
+            Err(failure) => self.drop_long(failure),
+        }
+    }
+
+    /// Does the same as [`WatchStream::allow_long`], and loads cold values on this thread.
+    pub fn allow_long_blocking(&mut self) {
+        if let Some(load) = self.allow_long() {
+            self.finish_load(load.run());
+        }
     }
 
     /// Call it when the long message that [`StreamPoll::Long`] has announced cannot be written. Its watcher is cancelled.
@@ -394,20 +413,9 @@ impl WatchStream {
             if out.len() >= limit || budget == 0 {
                 break StreamPoll::Yield;
             }
-            let load = |events: &mut [OwnedEvent]| {
-                // After a purge, the values would be those of another history. `note_purge` then ends the watcher.
-                let check_epoch = || match self.epoch == self.shared.epoch() {
-                    true => Ok(()),
-                    false => Err(LoadFailure::Compacted(self.shared.history.compacted())),
-                };
-                check_epoch()?;
-                values::load(&*self.shared.history, events)?;
-                check_epoch()
-            };
-            match self.outbox.continue_long(base, out, load) {
+            match self.outbox.continue_long(base, out) {
                 ContinueOutcome::Wrote => continue,
                 ContinueOutcome::Asks(bytes) => break StreamPoll::Long(bytes),
-                ContinueOutcome::Failed(failure) => self.drop_long(failure),
                 ContinueOutcome::Nothing => {}
             }
             self.note_purge();

@@ -1,9 +1,15 @@
 //! Loads the cold values that the events of a watcher need.
 
-use super::{encode::Event, hub::History};
+use std::sync::Arc;
+
+use super::{
+    encode::Event,
+    hub::{History, SharedHub},
+};
 use crate::{cold::ValueError, record::Version};
 
 /// An event that holds its own references to its versions.
+#[derive(Clone)]
 pub(super) struct OwnedEvent {
     version: Version,
     prev: Option<Version>,
@@ -26,8 +32,34 @@ pub(super) enum LoadFailure {
     Value(ValueError),
 }
 
+/// The events of a message whose values must be loaded before it can be written.
+#[must_use = "the stream waits for the result"]
+pub struct PendingLoad {
+    pub(super) shared: Arc<SharedHub>,
+    /// The epoch of the hub in which the events were read.
+    pub(super) epoch: u64,
+    pub(super) events: Vec<OwnedEvent>,
+}
+
+/// The result of [`PendingLoad::run`], for [`super::WatchStream::finish_load`].
+pub struct FinishedLoad(pub(super) Result<Vec<OwnedEvent>, LoadFailure>);
+
+impl PendingLoad {
+    /// Loads the values. Waits for the disk.
+    pub fn run(self) -> FinishedLoad {
+        let PendingLoad { shared, epoch, mut events } = self;
+        // After a purge, the values would be those of another history. The stream then ends all its watchers.
+        let check_epoch = || match epoch == shared.epoch() {
+            true => Ok(()),
+            false => Err(LoadFailure::Compacted(shared.history.compacted())),
+        };
+        let loaded = check_epoch().and_then(|()| load(&*shared.history, &mut events)).and_then(|()| check_epoch());
+        FinishedLoad(loaded.map(|()| events))
+    }
+}
+
 /// Loads the values for events, all at once.
-pub(super) fn load(history: &dyn History, events: &mut [OwnedEvent]) -> Result<(), LoadFailure> {
+fn load(history: &dyn History, events: &mut [OwnedEvent]) -> Result<(), LoadFailure> {
     let versions = events.iter_mut().flat_map(|event| [&mut event.version].into_iter().chain(&mut event.prev));
     let mut needed: Vec<&mut Version> = versions.filter(|version| version.is_cold()).collect();
     if let Some(cold) = history.cold_values() {

@@ -13,7 +13,7 @@ use forebay_keyspace::{
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
 };
 use forebay_proto::{Error, NestingError, decode_txn, etcdserverpb::*};
-use forebay_services::range;
+use forebay_services::{disk_threads, range};
 use futures::stream;
 use http::request::Parts;
 use tonic::Status;
@@ -139,7 +139,7 @@ where
         Ok(out.freeze())
     };
     if len <= SHORT {
-        let written = if is_cold { tokio::task::spawn_blocking(write).await.map_err(task_failed)? } else { write() };
+        let written = if is_cold { disk_threads::spawn(write).await.map_err(task_failed)? } else { write() };
         return written.map(grpc::reply);
     }
     let (member, memory) = (member.clone(), RequestMemory::of(&parts.extensions));
@@ -148,7 +148,7 @@ where
         let bytes = if is_cold { 2 * len } else { len };
         let permit = memory.hold(bytes).await;
         member.memory().check_response(memory.needed_for(bytes)).map_err(|error| effect.status(error))?;
-        let written = tokio::task::spawn_blocking(write).await.map_err(task_failed)??;
+        let written = disk_threads::spawn(write).await.map_err(task_failed)??;
         Ok(permit.with(written))
     });
     Ok(grpc::respond(Body::grpc_stream(written)))
@@ -276,9 +276,9 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
     }
 }
 
-/// Runs an evaluation on a thread for blocking work. One that is not quick waits for its turn.
+/// Runs an evaluation on a thread that may wait for the disk. One that is not quick waits for its turn.
 async fn off_thread<T: Send + 'static>(is_quick: bool, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    let done = if is_quick { tokio::task::spawn_blocking(work).await } else { range::in_turn(work).await };
+    let done = if is_quick { disk_threads::spawn(work).await } else { range::in_turn(work).await };
     done.map_err(task_failed)
 }
 

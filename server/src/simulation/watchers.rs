@@ -76,7 +76,7 @@ impl Watcher {
             loop {
                 match connection.stream.poll(&HeaderBase::default(), &mut out, 1 << 20) {
                     StreamPoll::Wrote { .. } | StreamPoll::Yield => {}
-                    StreamPoll::Long(_) => connection.stream.allow_long(),
+                    StreamPoll::Long(_) => connection.stream.allow_long_blocking(),
                     StreamPoll::Idle => break,
                     StreamPoll::Over => {
                         over = true;

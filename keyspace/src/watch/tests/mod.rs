@@ -193,7 +193,7 @@ impl Client {
     pub(crate) fn poll(&mut self, out: &mut BytesMut, max_bytes: usize) -> StreamPoll {
         loop {
             match self.stream.poll(&BASE, out, max_bytes) {
-                StreamPoll::Long(_) => self.stream.allow_long(),
+                StreamPoll::Long(_) => self.stream.allow_long_blocking(),
                 polled => return polled,
             }
         }

@@ -117,7 +117,7 @@ fn a_long_message_is_written_once_there_is_memory_for_it_and_says_how_much() {
     let before = out.len();
     assert_eq!(client.stream.poll(&BASE, &mut out, 1 << 20), StreamPoll::Long(bytes));
     assert_eq!(out.len(), before);
-    client.stream.allow_long();
+    client.stream.allow_long_blocking();
     assert_eq!(client.stream.poll(&BASE, &mut out, 1), StreamPoll::Wrote { messages: 1, events: 2 });
     // A message in pieces has one more field.
     assert_eq!(out.len() - before, bytes + 5 - 2);
