@@ -1,31 +1,72 @@
-//! The threads that read cold values.
+//! The threads that read cold values for responses. Sorts and compares of whole ranges use [`crate::range::in_turn`].
 //!
 //! Their number is fixed, because the allocator keeps about a megabyte for each thread that has loaded values. The
 //! runtime's own pool would start hundreds of threads under a flood of reads, and keep them while a few reads go on.
 
-use std::sync::LazyLock;
+use std::{
+    pin::Pin,
+    sync::LazyLock,
+    task::{Context, Poll},
+};
 
+use forebay_edge::listener::MemoryPermit;
+use futures::FutureExt as _;
 use tokio::{
     runtime::{Builder, Runtime},
-    task::JoinHandle,
+    task::{JoinError, JoinHandle},
 };
 
 /// The number of reads that wait for the disk at a time. Further ones wait for a thread.
 const THREADS_MAX: usize = 32;
 
+/// The result of work on these threads. Dropping it cancels work that has not begun, so that the reads of clients that
+/// gave up do not delay others.
+pub struct DiskWork<T>(JoinHandle<T>);
+
+impl<T> Future for DiskWork<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.poll_unpin(cx)
+    }
+}
+
+impl<T> Drop for DiskWork<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 /// Runs work that waits for the disk. It must wait for nothing else, because all reads share these threads.
-pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> DiskWork<T> {
     // Only its pool for blocking work is used.
     static POOL: LazyLock<Runtime> = LazyLock::new(|| {
         let pool = Builder::new_current_thread().max_blocking_threads(THREADS_MAX).thread_name("cold-read").build();
         pool.expect("a runtime without drivers needs nothing of the system")
     });
-    POOL.spawn_blocking(work)
+    DiskWork(POOL.spawn_blocking(work))
+}
+
+/// Does the same as [`spawn`] for a response that holds a permit. Meanwhile, its client does not count as slow.
+pub fn spawn_for<T: Send + 'static>(permit: &MemoryPermit, work: impl FnOnce() -> T + Send + 'static) -> DiskWork<T> {
+    let making = permit.making();
+    spawn(move || {
+        let _making = making;
+        work()
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::HashSet, thread, time::Duration};
+    use std::{
+        collections::HashSet,
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering},
+        },
+        thread,
+        time::Duration,
+    };
 
     use super::*;
 
@@ -38,5 +79,22 @@ mod tests {
         let threads = futures::future::try_join_all((0..10 * THREADS_MAX).map(|_| spawn(read))).await.unwrap();
         let count = threads.into_iter().collect::<HashSet<_>>().len();
         assert!((2..=THREADS_MAX).contains(&count), "{count} threads");
+    }
+
+    #[tokio::test]
+    async fn reads_that_nobody_waits_for_do_not_begin() {
+        let (disk, begun) = (Arc::new(parking_lot::RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+        {
+            let _stalled = disk.write();
+            for _ in 0..10 * THREADS_MAX {
+                let (disk, begun) = (disk.clone(), begun.clone());
+                drop(spawn(move || {
+                    begun.fetch_add(1, Ordering::Relaxed);
+                    drop(disk.read());
+                }));
+            }
+        }
+        spawn(|| ()).await.unwrap();
+        assert!(begun.load(Ordering::Relaxed) <= THREADS_MAX);
     }
 }

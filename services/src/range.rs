@@ -30,7 +30,7 @@ use http_body::Frame;
 use prost::Message as _;
 use tokio::{
     sync::Semaphore,
-    task::{JoinError, JoinHandle, JoinSet},
+    task::{JoinError, JoinSet},
 };
 use tonic::Status;
 
@@ -39,7 +39,7 @@ use forebay_edge::{
     listener::{MemoryPermit, RequestMemory},
 };
 
-use crate::disk_threads;
+use crate::disk_threads::{self, DiskWork};
 
 /// The field of `RangeResponse` that holds the keys.
 const KVS: u8 = 2;
@@ -155,7 +155,7 @@ struct RangeBody {
     /// The task of [`unpin_regularly`]. It ends with the response.
     _unpinning: Option<JoinSet<()>>,
     /// Loads the values of the next piece on a thread that may wait for the disk.
-    loading: Option<JoinHandle<Result<Vec<Version>, ValueError>>>,
+    loading: Option<DiskWork<Result<Vec<Version>, ValueError>>>,
     /// The bytes after the keys; empty after they were sent.
     tail: Vec<u8>,
     trailers: Option<HeaderMap>,
@@ -191,7 +191,7 @@ impl RangeBody {
         if self.loading.is_none() {
             let (_, count) = self.measure();
             let (mut piece, cold): (Vec<Version>, _) = (self.kvs.by_ref().take(count).collect(), cold.clone());
-            self.loading = Some(disk_threads::spawn(move || cold.load(&mut piece).map(|()| piece)));
+            self.loading = Some(disk_threads::spawn_for(&self.permit, move || cold.load(&mut piece).map(|()| piece)));
         }
         let loading = self.loading.as_mut().expect("it was set above");
         let loaded = ready!(loading.poll_unpin(cx));
@@ -301,7 +301,7 @@ pub fn respond_stream(
             let mut chunk = chunk.map_err(failed)?;
             if matches!(&chunk, RangeChunk::Last(result) if result.is_unsorted()) {
                 // Its length is known only when it is sorted. It has few keys.
-                chunk = load(chunk).await?;
+                chunk = load(chunk, &room.clone().unwrap_or_default()).await?;
             }
             let len = chunk.encoded_len(&base);
             // The memory is reserved first, so that waiting streams hold no loaded values.
@@ -310,7 +310,7 @@ pub fn respond_stream(
                 None => memory.hold(if chunk.is_cold() { 2 * len } else { len }).await,
             };
             if chunk.is_cold() {
-                chunk = load(chunk).await?;
+                chunk = load(chunk, &permit).await?;
             }
             let mut out = grpc::frame(len);
             chunk.encode(&base, &mut out);
@@ -324,8 +324,8 @@ pub fn respond_stream(
     grpc::respond(Body::grpc_stream(frames))
 }
 
-async fn load(mut chunk: RangeChunk) -> Result<RangeChunk, Status> {
-    let loaded = disk_threads::spawn(move || chunk.load().map(|()| chunk)).await;
+async fn load(mut chunk: RangeChunk, permit: &MemoryPermit) -> Result<RangeChunk, Status> {
+    let loaded = disk_threads::spawn_for(permit, move || chunk.load().map(|()| chunk)).await;
     loaded.map_err(|_| Error::Stopped)?.map_err(unreadable)
 }
 

@@ -29,14 +29,11 @@ use forebay_proto::{
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::BoxStream, task::AtomicWaker};
 use http::HeaderMap;
 use http_body::Frame;
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, Interval, MissedTickBehavior, Sleep},
-};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
 use tonic::Status;
 
 use self::feeds::Feeds;
-use crate::disk_threads;
+use crate::disk_threads::{self, DiskWork};
 use forebay_edge::{
     Body, BoxError, Request, Response, grpc,
     grpc::Messages,
@@ -170,7 +167,7 @@ struct WatchBody {
     /// The pending reservation of memory for a long message.
     reserving: Option<BoxFuture<'static, MemoryPermit>>,
     /// The load of the cold values for that message.
-    loading: Option<JoinHandle<FinishedLoad>>,
+    loading: Option<DiskWork<FinishedLoad>>,
     /// The memory permit of the long message that is written next.
     long_message_permit: MemoryPermit,
 }
@@ -286,7 +283,11 @@ impl WatchBody {
                     };
                     self.reserving = None;
                     match self.source.check_memory(self.memory.needed_for(bytes)) {
-                        Ok(()) => self.loading = stream.allow_long().map(|load| disk_threads::spawn(|| load.run())),
+                        Ok(()) => {
+                            let permit = &self.long_message_permit;
+                            self.loading =
+                                stream.allow_long().map(|load| disk_threads::spawn_for(permit, || load.run()));
+                        }
                         Err(error) => {
                             self.long_message_permit = MemoryPermit::default();
                             stream.refuse_long(error);

@@ -383,6 +383,12 @@ impl MemoryPermit {
         if self.is_counted() { keeping(bytes, self) } else { bytes }
     }
 
+    /// Does the same as [`RequestMemory::making`] for the request that holds this permit.
+    pub fn making(&self) -> ResponseInProgress {
+        let exchange = self.0.first().map(|reserved| Arc::clone(&reserved.exchange));
+        RequestMemory { exchange, ..RequestMemory::default() }.making()
+    }
+
     /// Returns true if the permit stands for any memory.
     pub fn is_counted(&self) -> bool {
         !self.0.is_empty()

@@ -49,8 +49,8 @@ pub enum StreamPoll {
         /// Number of events in them.
         events: usize,
     },
-    /// The next message is long or has cold values, and needs this many bytes. Reserve memory, call
-    /// [`WatchStream::allow_long`], then poll again.
+    /// The next message is long or has cold values, and needs this many bytes. Reserve memory, then see
+    /// [`WatchStream::allow_long`].
     Long(usize),
     /// Nothing was written yet, but there is more history to read. Let other tasks run, then poll again.
     Yield,

@@ -148,8 +148,11 @@ where
         let bytes = if is_cold { 2 * len } else { len };
         let permit = memory.hold(bytes).await;
         member.memory().check_response(memory.needed_for(bytes)).map_err(|error| effect.status(error))?;
-        let written = disk_threads::spawn(write).await.map_err(task_failed)??;
-        Ok(permit.with(written))
+        let written = match is_cold {
+            true => disk_threads::spawn_for(&permit, write).await,
+            false => tokio::task::spawn_blocking(write).await,
+        };
+        Ok(permit.with(written.map_err(task_failed)??))
     });
     Ok(grpc::respond(Body::grpc_stream(written)))
 }
@@ -268,18 +271,30 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
     if !(member.reader().has_cold_values() && eval::depends_on_values(txn) && is_allowed()) {
         return Ok(());
     }
-    let (reader, is_quick, txn) = (member.reader().clone(), !eval::compares_value_ranges(txn), txn.clone());
-    match off_thread(is_quick, move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &txn))).await? {
+    let (reader, owned) = (member.reader().clone(), txn.clone());
+    let dry_run = move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &owned));
+    match off_thread(member, txn, true, dry_run).await? {
         Err(ReadError::Value(error)) => Err(range::unreadable(error)),
         // Only apply decides about the request, because the state may change until then.
         Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
     }
 }
 
-/// Runs an evaluation on a thread that may wait for the disk. One that is not quick waits for its turn.
-async fn off_thread<T: Send + 'static>(is_quick: bool, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    let done = if is_quick { disk_threads::spawn(work).await } else { range::in_turn(work).await };
-    done.map_err(task_failed)
+/// Runs the evaluation of a txn on another thread, because its parts together may take long even if each is quick.
+async fn off_thread<T: Send + 'static>(
+    member: &Member,
+    txn: &TxnRequest,
+    are_ranges_quick: bool,
+    evaluate: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let evaluated = if !are_ranges_quick || eval::compares_value_ranges(txn) {
+        range::in_turn(evaluate).await
+    } else if member.reader().has_cold_values() && eval::depends_on_values(txn) {
+        disk_threads::spawn(evaluate).await
+    } else {
+        tokio::task::spawn_blocking(evaluate).await
+    };
+    evaluated.map_err(task_failed)
 }
 
 async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadline) -> Result<Response, Status> {
@@ -296,9 +311,8 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         OperationCounts::txn(&shared_txn, &result).count(&shared_member.metrics().apply);
         Ok(result)
     };
-    // Each range may be fast, but many together may not be. So even a quick txn leaves this thread.
-    let is_quick = !eval::compares_value_ranges(&txn) && eval::ranges(&txn).all(|range| is_quick(member, range));
-    let result = off_thread(is_quick, evaluate).await?.map_err(range::failed)?;
+    let are_ranges_quick = eval::ranges(&txn).all(|range| is_quick(member, range));
+    let result = off_thread(member, &txn, are_ranges_quick, evaluate).await?.map_err(range::failed)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));
