@@ -289,8 +289,9 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
     for notice in &ready.notices {
         logger.notice(notice);
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread().event_interval(EVENT_INTERVAL).enable_all().build()
-    {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.event_interval(EVENT_INTERVAL).enable_all().on_thread_park(|| _ = crate::allocator::follow_release());
+    let runtime = match runtime.build() {
         Ok(runtime) => runtime,
         Err(error) => {
             logger.write(Level::Fatal, "cannot start threads", &[("error", error.to_string())]);

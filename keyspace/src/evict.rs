@@ -130,17 +130,49 @@ impl Evictor {
         evicted
     }
 
+    /// Removes the last versions of a finished compaction from the history. The compaction leaves the whole batch that
+    /// contains its revision, and each of those versions would keep a page of memory in use.
+    pub fn forget_compacted(&self, revision: i64) {
+        let Some(batch) = self.reader.history(revision, 1).pop() else { return };
+        let kept = |change: &Change| {
+            let prev = change.prev.clone().filter(|_| change.version.mod_revision() > revision);
+            Change { version: change.version.clone(), prev }
+        };
+        self.reader.replace_history(&batch, Arc::new(Batch::new(batch.since(revision).iter().map(kept).collect())));
+    }
+
     /// Copies versions to new allocations. After a compaction, each page of memory may hold only a few versions that
     /// remain. The copies lie close together, so those pages become free. `has_room` is asked before each
     /// megabyte, which stays where it is if the answer is no.
     pub fn repack(&self, has_room: &dyn Fn() -> bool) {
+        self.copy_all(has_room, &Version::relocated);
+    }
+
+    /// Does the same as [`Evictor::repack`], and copies values that may be evicted inside `packed`, which can choose
+    /// their allocation. They are also moved if the history holds them, so that none of an earlier call stays behind.
+    /// This needs their memory twice until the end. `upto` is the last revision that the store has on disk.
+    pub fn pack(&self, has_room: &dyn Fn() -> bool, upto: i64, packed: fn(&mut dyn FnMut())) {
+        self.copy_all(has_room, &|version| {
+            // A change that is not published yet keeps the original. The next eviction makes that one cold.
+            if self.kept.evictable(version) == 0 || version.mod_revision() > upto {
+                return version.relocated();
+            }
+            let mut copy = None;
+            packed(&mut || copy = Some(version.evict_to_copy()));
+            copy
+        });
+        self.replace_since(0, &|version| self.reader.copy_in_tree(version).unwrap_or_else(|| version.clone()));
+    }
+
+    /// Replaces each version in the tree for which `copy` returns one, while there is room.
+    fn copy_all(&self, has_room: &dyn Fn() -> bool, copy: &dyn Fn(&Version) -> Option<Version>) {
         let (mut left, mut may_copy) = (0_u64, false);
         let mut copy = |version: &Version, _: Option<&Version>| {
             if left == 0 {
                 (left, may_copy) = (1 << 20, has_room());
             }
             left = left.saturating_sub(version.memory());
-            may_copy.then(|| version.relocated()).flatten()
+            may_copy.then(|| copy(version)).flatten()
         };
         self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(Visited::All, &mut copy));
     }
@@ -166,29 +198,36 @@ impl Evictor {
     /// All changes since the last eviction began are searched, because one that was not published then may hold a
     /// version that it evicted. Of the older ones, only `revisions` are: those that wrote or replaced an evicted version.
     fn cool_history(&self, mut revisions: Vec<i64>) {
+        let cool = |version: &Version| {
+            self.reader.copy_in_tree(version).filter(Version::is_cold).unwrap_or_else(|| version.without_value())
+        };
         revisions.sort_unstable();
         let mut done = 0;
         for revision in revisions {
             if revision > done {
-                done = self.cool_batches(revision, 1).unwrap_or(i64::MAX);
+                done = self.replace_in_batches(revision, 1, &cool).unwrap_or(i64::MAX);
             }
         }
-        let (mut done, end) = (self.last_began_at, self.reader.revision());
+        self.replace_since(self.last_began_at, &cool);
+    }
+
+    /// Replaces the evicted versions in the history after the revision `done`.
+    fn replace_since(&self, mut done: i64, successor: &dyn Fn(&Version) -> Version) {
+        let end = self.reader.revision();
         while done < end {
-            done = self.cool_batches(done + 1, REVISIONS_PER_STEP).unwrap_or(end);
+            done = self.replace_in_batches(done + 1, REVISIONS_PER_STEP, successor).unwrap_or(end);
         }
     }
 
     /// Replaces the evicted versions in the batches of this many revisions. Returns the last revision of those batches.
-    fn cool_batches(&self, from: i64, revisions: usize) -> Option<i64> {
-        let cool =
-            |version: &Version| if version.is_evicted() { self.reader.cold_copy(version) } else { version.clone() };
-        let cooled = |change: &Change| Change { version: cool(&change.version), prev: change.prev.as_ref().map(cool) };
+    fn replace_in_batches(&self, from: i64, revisions: usize, successor: &dyn Fn(&Version) -> Version) -> Option<i64> {
+        let new = |version: &Version| if version.is_evicted() { successor(version) } else { version.clone() };
+        let renewed = |change: &Change| Change { version: new(&change.version), prev: change.prev.as_ref().map(new) };
         let has_evicted =
             |change: &Change| change.version.is_evicted() || change.prev.as_ref().is_some_and(Version::is_evicted);
         let batches = self.reader.history(from, revisions);
         for batch in batches.iter().filter(|batch| batch.changes.iter().any(has_evicted)) {
-            self.reader.replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(cooled).collect())));
+            self.reader.replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(renewed).collect())));
         }
         batches.last().map(|batch| batch.last())
     }
@@ -387,6 +426,53 @@ mod tests {
         put(&mut keyspace, ["b".to_owned()].into_iter(), 100);
         evictor.evict(1, keyspace.revision());
         assert_eq!(evicted_in_history(&keyspace), 0);
+    }
+
+    #[test]
+    fn a_compaction_within_a_batch_leaves_nothing_that_it_removed() {
+        let mut keyspace = Keyspace::new();
+        let evictor = evictor(&keyspace);
+        (0..4).for_each(|_| drop(keyspace.write().put(b"key", b"value", 0)));
+        keyspace.publish();
+        let mut compact = |revision| {
+            keyspace.compact(revision).unwrap();
+            keyspace.publish();
+            let CompactStep::Finished(_, removed) = keyspace.compact_step(usize::MAX) else { panic!("not finished") };
+            evictor.forget_compacted(revision);
+            let revisions =
+                |change: &Change| (change.version.mod_revision(), change.prev.as_ref().map(Version::mod_revision));
+            (removed.len(), keyspace.reader().history(0, usize::MAX)[0].changes.iter().map(revisions).collect())
+        };
+        assert_eq!(compact(4), (2, vec![(4, None), (5, Some(4))]));
+        assert_eq!(compact(5), (1, vec![(5, None)]));
+    }
+
+    #[test]
+    fn packing_moves_values_out_of_the_history_too_and_evictions_still_find_them() {
+        let mut keyspace = Keyspace::new();
+        let mut evictor = evictor(&keyspace);
+        for key in ["a", "b", "a", "b"] {
+            put(&mut keyspace, [key.to_owned()].into_iter(), 100);
+        }
+        let in_history = |keyspace: &Keyspace| {
+            let history = keyspace.reader().history(0, usize::MAX);
+            let changes = history.iter().flat_map(|batch| &batch.changes);
+            changes.flat_map(|change| change.prev.iter().chain([&change.version])).cloned().collect::<Vec<_>>()
+        };
+        let before = in_history(&keyspace);
+        let mut txn = keyspace.write();
+        txn.put(b"a", b"new", 0);
+        txn.end();
+        evictor.pack(&|| true, keyspace.reader().revision() - 1, |work| work());
+        for (old, new) in before.iter().zip(in_history(&keyspace)) {
+            assert_eq!(old.record(), new.record());
+            let is_on_disk = old.mod_revision() < keyspace.reader().revision();
+            assert_eq!(old.record().as_ptr() != new.record().as_ptr(), is_on_disk, "{old:?}");
+        }
+        keyspace.publish();
+        assert_eq!(evicted_in_history(&keyspace), 1);
+        evictor.evict(u64::MAX, keyspace.revision());
+        assert!(in_history(&keyspace).iter().all(Version::is_cold));
     }
 
     #[test]

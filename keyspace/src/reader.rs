@@ -113,6 +113,9 @@ impl SharedKeyspace {
         let mut history = self.history.lock();
         let keep = history.partition_point(|batch| batch.last() < revision);
         let forgotten: Vec<_> = history.drain(..keep).collect();
+        if history.len() < history.capacity() / 8 {
+            history.shrink_to_fit();
+        }
         // Free the versions after unlocking, because it takes time and readers would have to wait.
         drop(history);
         drop(forgotten);
@@ -239,11 +242,10 @@ impl Reader {
         }
     }
 
-    /// A cold copy of an evicted version: the one in the tree, if the tree still has it.
-    pub(crate) fn cold_copy(&self, version: &Version) -> Version {
+    /// The tree's copy of a version, if the tree still has one.
+    pub(crate) fn copy_in_tree(&self, version: &Version) -> Option<Version> {
         let found = self.shared.published.load().tree.get(version.key(), version.mod_revision());
-        let found = found.filter(|found| found.is_cold() && found.revision() == version.revision());
-        found.unwrap_or_else(|| version.without_value())
+        found.filter(|found| found.revision() == version.revision())
     }
 
     /// Replaces a batch of the history by one with the same changes.

@@ -133,7 +133,7 @@ impl Header {
 pub(crate) const AGE_MAX: u8 = 15;
 /// The age of a new value. So a bulk load does not push out the values that clients read.
 const AGE_UNREAD: u8 = 8;
-/// The age of a version that a cold copy has replaced in the tree.
+/// The age of a version that a copy has replaced in the tree.
 const EVICTED: u8 = u8::MAX;
 
 /// The memory for a version beside its record: reference count, length and header, its entries in a leaf and in the
@@ -268,7 +268,14 @@ impl Version {
         self.without_value()
     }
 
-    /// Returns true after [`Version::evict`].
+    /// Does the same as [`Version::evict`], but the copy has the value.
+    pub(crate) fn evict_to_copy(&self) -> Version {
+        let copy = self.copy();
+        self.header().age.store(EVICTED, Ordering::Relaxed);
+        copy
+    }
+
+    /// Returns true after [`Version::evict`] or [`Version::evict_to_copy`].
     pub(crate) fn is_evicted(&self) -> bool {
         self.header().age.load(Ordering::Relaxed) == EVICTED
     }
@@ -281,8 +288,12 @@ impl Version {
     /// A copy in another allocation. Returns `None` if the version has another holder, because this allocation would
     /// not be freed then.
     pub(crate) fn relocated(&self) -> Option<Version> {
+        (!self.is_shared()).then(|| self.copy())
+    }
+
+    fn copy(&self) -> Version {
         let header = Header { age: AtomicU8::new(self.age()), ..*self.header() };
-        (!self.is_shared()).then(|| Version(ThinArc::from_header_and_slice(header, &self.0.slice)))
+        Version(ThinArc::from_header_and_slice(header, &self.0.slice))
     }
 
     /// The approximate memory that the version takes in a keyspace, in bytes.

@@ -30,7 +30,7 @@ use forebay_storage::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tonic::Status;
 
-use crate::{metrics::BackendMetrics, raft::panic_text};
+use crate::{AllocatorControl, metrics::BackendMetrics, raft::panic_text};
 
 /// The maximum number of changes that wait for the file. When it is reached, apply waits. With a large value, apply
 /// rarely waits for a slow disk. With a small value, a restart has less work to repeat.
@@ -130,12 +130,12 @@ impl Backend {
         term: u64,
         commit_interval: CommitInterval,
         metrics: BackendMetrics,
-        release_memory: fn(),
+        allocator: AllocatorControl,
         fail: impl FnOnce(String) + Send + 'static,
     ) -> Backend {
         let backend = Backend::new(db, index, term, commit_interval, metrics, fail);
         let writer = backend.shared.clone();
-        let thread = std::thread::Builder::new().name("backend".into()).spawn(move || writer.run(release_memory));
+        let thread = std::thread::Builder::new().name("backend".into()).spawn(move || writer.run(allocator));
         *backend.thread.lock() = Some(thread.expect("a thread can be started"));
         backend
     }
@@ -383,11 +383,12 @@ impl BackendOp {
 }
 
 impl BackendWriter {
-    fn run(&self, release_memory: fn()) {
-        while self.wait(release_memory) {
+    fn run(&self, allocator: AllocatorControl) {
+        while self.wait(allocator.release) {
             if self.commit().is_err() {
                 return;
             }
+            (allocator.follow_release)();
         }
     }
 

@@ -76,8 +76,8 @@ pub struct Config {
     /// The memory that this process may use, in bytes; 0 for no limit. `None` derives it from the machine. Values beyond
     /// it stay in the db file.
     pub memory_limit: Option<u64>,
-    /// Makes the allocator return free memory to the system at once, including what it keeps for the calling thread.
-    pub release_memory: fn(),
+    /// The controls with which the member returns free memory to the system.
+    pub allocator: crate::AllocatorControl,
     /// The maximum time for which writes are collected before they are committed to the db file.
     pub backend_batch_interval: Duration,
     /// The number of collected writes at which they are committed to the db file before that time is over.
@@ -236,7 +236,7 @@ impl Default for Config {
             max_txn_ops: 128,
             quota_backend_bytes: Some(2 << 30),
             memory_limit: None,
-            release_memory: || (),
+            allocator: crate::AllocatorControl::default(),
             backend_batch_interval: Duration::from_millis(100),
             backend_batch_limit: 10_000,
             compaction_batch_limit: 1000,

@@ -28,7 +28,7 @@ pub mod version;
 pub use self::{config::AutoCompaction, membership::bootstrap::BootstrapError};
 pub use auth::{JwtOptions, TokenKind};
 pub use config::{Config, Feature, GRPC_OVERHEAD_BYTES, InitialState};
-pub use maintenance::memory::{DELAY_MESSAGES_PERCENT, effective_limit as memory_limit};
+pub use maintenance::memory::{AllocatorControl, DELAY_MESSAGES_PERCENT, effective_limit as memory_limit};
 pub use member::{Member, MemberEnd};
 pub use probes::MemberProbes;
 pub use start::{PeerPorts, StartError, start, start_on};

@@ -244,13 +244,13 @@ pub async fn start_on(
         state.term,
         pace,
         metrics.backend.clone(),
-        config.release_memory,
+        config.allocator,
         fail.clone(),
     );
     let backend = Arc::new(backend);
     let reader = state.keyspace.reader();
     let keyspace = Arc::new(Mutex::new(state.keyspace));
-    memory.watch(&keyspace, &backend, config.release_memory);
+    memory.watch(&keyspace, &backend, config.allocator);
     let quotas = Arc::new(Quotas::new(keyspace.clone()));
     let lessor = Arc::new(Mutex::new(state.lessor));
     let passwords = Passwords::new(config.bcrypt_cost);
@@ -266,7 +266,7 @@ pub async fn start_on(
         backend.clone(),
         pace,
         metrics.compaction.clone(),
-        config.release_memory,
+        config.allocator.release,
         fail.clone(),
     );
     if let Some(revision) = state.unfinished {
@@ -485,6 +485,7 @@ pub(crate) fn raft_config(config: &Config, memory: &MemoryLimit) -> raft::RaftCo
         snapshot_count: config.snapshot_count,
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         catchup_bytes_max: memory.share(16),
+        follow_release: config.allocator.follow_release,
         snapshots_max: config.max_snapshots,
         unsafe_no_fsync: config.unsafe_no_fsync,
         wal: wal::Options { segments_max: config.max_wals, ..wal::Options::default() },

@@ -171,27 +171,39 @@ async fn put_all(kv: &KvClient<Channel>, keys: impl Iterator<Item = String>, byt
     stream::iter(keys).map(put).buffer_unordered(16).try_fold(0, async |last, revision| Ok(revision.max(last))).await
 }
 
+/// Writes `versions` times the live data and compacts. The member must then come down to 1.3 times the live data.
+async fn check_compaction(live_keys: usize, bytes: usize, versions: usize) -> anyhow::Result<()> {
+    let Some((target, mut kv)) = member("memory::a_compaction_returns_memory", &[]).await? else { return Ok(()) };
+    let idle = target.anonymous_memory()?;
+    // The versions that stay are spread evenly, so that no page of memory becomes free by itself.
+    let keys = (0..versions * live_keys).map(|n| key(if n % versions == 0 { n } else { 0 }));
+    let revision = put_all(&kv, keys, bytes).await?;
+    let live = (live_keys * bytes) as u64;
+    assert!(target.anonymous_memory()? > versions as u64 * live);
+    kv.compact(CompactionRequest { revision, physical: true }).await?;
+    let began = Instant::now();
+    while let used = target.anonymous_memory()?
+        && used > idle + live * 13 / 10
+    {
+        assert!(began.elapsed() < Duration::from_secs(10), "{used} bytes for {live}; {idle} without data");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for at in (0..versions * live_keys).step_by(7 * versions) {
+        let found = kv.range(RangeRequest { key: key(at).into(), ..Default::default() }).await?.into_inner().kvs;
+        assert!(found[0].value == vec![7; bytes], "{} after a compaction", key(at));
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compaction_returns_memory_within_ten_seconds() {
-    within(async {
-        let Some((target, mut kv)) = member("memory::a_compaction_returns_memory", &[]).await? else { return Ok(()) };
-        let (idle, live_keys, bytes) = (target.anonymous_memory()?, 12_000, 10_000);
-        // Every fourth version stays, so that no page of memory becomes free by itself.
-        let keys = (0..4 * live_keys).map(|n| key(if n % 4 == 0 { n } else { 0 }));
-        let revision = put_all(&kv, keys, bytes).await?;
-        let live = (live_keys * bytes) as u64;
-        assert!(target.anonymous_memory()? > 4 * live);
-        kv.compact(CompactionRequest { revision, physical: true }).await?;
-        let began = Instant::now();
-        while let used = target.anonymous_memory()?
-            && used > idle + live * 13 / 10
-        {
-            assert!(began.elapsed() < Duration::from_secs(10), "{used} bytes for {live}; {idle} without data");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        Ok(())
-    })
-    .await;
+    within(check_compaction(12_000, 10_000, 4)).await;
+}
+
+/// The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 30 MB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compaction_returns_memory_of_a_small_store_too() {
+    within(check_compaction(3_000, 10 << 10, 10)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -259,7 +259,7 @@ mod tests {
         let fail = |message| panic!("{message}");
         let pace = backend::CommitInterval { interval: Duration::from_millis(1), limit: 1, bytes_max: usize::MAX };
         let metrics = Metrics::register(&Registry::new()).unwrap();
-        let backend = Arc::new(Backend::start(db, 0, 0, pace, metrics.backend, || (), fail));
+        let backend = Arc::new(Backend::start(db, 0, 0, pace, metrics.backend, Default::default(), fail));
 
         let mut keyspace = Keyspace::new();
         for _ in 0..100 {

@@ -12,6 +12,7 @@
 //!
 //! Keys always stay in memory. When they alone take too much of it, new data is refused like NOSPACE.
 
+mod allocator;
 mod reclaimer;
 mod system;
 
@@ -35,6 +36,7 @@ use forebay_keyspace::{
 use forebay_proto::Error;
 use parking_lot::Mutex;
 
+pub use self::allocator::AllocatorControl;
 use self::reclaimer::{KEYS_HIGH_PERCENT, Reclaimer};
 use crate::{
     backend::{Backend, load::LoadedValues},
@@ -161,9 +163,14 @@ impl MemoryLimit {
 
     /// Starts the threads that measure and reclaim memory. They end when the backend is dropped. Measuring has a thread
     /// of its own, because an eviction may take a second.
-    pub(crate) fn watch(self: &Arc<Self>, keyspace: &Arc<Mutex<Keyspace>>, backend: &Arc<Backend>, release: fn()) {
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        keyspace: &Arc<Mutex<Keyspace>>,
+        backend: &Arc<Backend>,
+        allocator: AllocatorControl,
+    ) {
         let named = |name: &str| thread::Builder::new().name(name.into());
-        let reclaimer = Reclaimer::new(self.clone(), keyspace, backend, release);
+        let reclaimer = Reclaimer::new(self.clone(), keyspace, backend, allocator);
         let reclaiming = named("reclaimer").spawn(|| reclaimer.run()).expect("a thread can be started");
         if self.limit > 0 {
             let (limit, reader, backend) = (self.clone(), keyspace.lock().reader(), Arc::downgrade(backend));

@@ -149,6 +149,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let mut inbox = Inbox::default();
         loop {
             let sleep_until = self.prepare_to_sleep()?;
+            if (self.config.follow_release)() {
+                self.wal.free_buffer();
+            }
             let missing = self.gathering.map_or(1, |(missing, _)| missing);
             self.shared.mailbox.take(&mut inbox, sleep_until, missing);
             if !self.run_once(&mut inbox)? {

@@ -18,7 +18,8 @@ use raft::{
     util::limit_size,
 };
 
-/// The bytes of entries that the only member of a cluster keeps. It has no follower that could need them.
+/// The bytes of entries that the only member of a new cluster keeps, so that a second one can join without a snapshot.
+/// Once the first entries are gone, it keeps none.
 const ALONE_BYTES_MAX: usize = 1 << 20;
 
 /// The log in memory.
@@ -111,7 +112,11 @@ impl Log {
     /// Does nothing until a limit is exceeded by a tenth, so that the work is not repeated for every entry.
     pub(super) fn compact(&mut self, entries_max: u64, bytes_max: usize) {
         let is_alone = self.conf_state.voters.len() + self.conf_state.learners.len() == 1;
-        let bytes_max = if is_alone { bytes_max.min(ALONE_BYTES_MAX) } else { bytes_max };
+        let bytes_max = match is_alone {
+            true if self.base_index > 0 => 0,
+            true => bytes_max.min(ALONE_BYTES_MAX),
+            false => bytes_max,
+        };
         let applied = self.applied_index - self.base_index;
         let (entries_enough, bytes_enough) =
             (entries_max.saturating_add(entries_max / 10), bytes_max.saturating_add(bytes_max / 10));
@@ -262,6 +267,19 @@ mod tests {
         log.set_applied(15);
         log.compact(1000, 500);
         assert_eq!((log.first_index().unwrap(), log.bytes), (11, 500));
+    }
+
+    #[test]
+    fn the_only_member_keeps_entries_only_while_it_has_all_of_them() {
+        for (base, first) in [(0, 1), (5, 21)] {
+            let mut log = log(base, 30);
+            log.entries.iter_mut().for_each(|entry| entry.data = vec![0; 100].into());
+            log.bytes = log.entries.iter().map(bytes_of).sum();
+            log.set_conf_state(ConfState { voters: vec![1], ..ConfState::default() });
+            log.set_applied(20);
+            log.compact(1000, usize::MAX);
+            assert_eq!(log.first_index().unwrap(), first);
+        }
     }
 
     #[test]

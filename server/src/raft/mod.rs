@@ -79,6 +79,8 @@ pub struct RaftConfig {
     /// The memory limit for these entries. It also applies to those since the last snapshot, and to those in messages
     /// that wait for the raft thread.
     pub catchup_bytes_max: usize,
+    /// See [`crate::AllocatorControl::follow_release`].
+    pub follow_release: fn() -> bool,
     /// `--max-snapshots`: the number of `.snap` files to keep; 0 keeps all.
     pub snapshots_max: usize,
     /// `--max-wals`, and the size of a segment.

@@ -353,6 +353,11 @@ impl Wal {
         result
     }
 
+    /// Frees the buffer for appends, which is as large as the largest recent batch.
+    pub fn free_buffer(&mut self) {
+        self.encoder = Encoder::new(self.encoder.crc());
+    }
+
     fn encode_hard_state(&mut self, hard_state: &HardState) {
         self.hard_state = *hard_state;
         self.encoder.record(Kind::State, &hard_state.encode_to_vec());

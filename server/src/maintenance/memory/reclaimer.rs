@@ -9,8 +9,9 @@ use std::{
 use forebay_edge::process_memory::resident;
 use forebay_keyspace::{Keyspace, evict::Evictor};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
-use super::{EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT};
+use super::{AllocatorControl, EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT};
 use crate::backend::Backend;
 
 /// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each
@@ -19,6 +20,11 @@ const TARGET_PERCENT: u64 = 70;
 /// The parts of the limit that keys may take before the member warns, and before it refuses new data.
 pub(super) const KEYS_HIGH_PERCENT: u64 = 55;
 const KEYS_FULL_PERCENT: u64 = 70;
+/// Values are packed without rounding if the keyspace takes at most this many bytes, and this part of the limit. In a
+/// larger one, the fixed memory of the process hardly counts. Nearer to the limit, evictions would leave gaps between
+/// packed values, which new values cannot fill.
+const PACK_BYTES_MAX: u64 = 512 << 20;
+const PACK_PERCENT: u64 = 25;
 /// The longest time between two steps.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause after an eviction that found little, so that more values reach the db file.
@@ -36,7 +42,8 @@ pub(super) struct Reclaimer {
     keyspace: Weak<Mutex<Keyspace>>,
     backend: Weak<Backend>,
     evictor: Evictor,
-    release: fn(),
+    allocator: AllocatorControl,
+    runtime: Handle,
     /// The revision at the start. Everything up to it is in the db file.
     loaded: i64,
     /// The last compaction whose memory was returned, and when that was.
@@ -52,14 +59,15 @@ impl Reclaimer {
         limit: Arc<MemoryLimit>,
         keyspace: &Arc<Mutex<Keyspace>>,
         backend: &Arc<Backend>,
-        release: fn(),
+        allocator: AllocatorControl,
     ) -> Reclaimer {
         let reader = keyspace.lock().reader();
         Reclaimer {
             limit,
             keyspace: Arc::downgrade(keyspace),
             backend: Arc::downgrade(backend),
-            release,
+            allocator,
+            runtime: Handle::current(),
             loaded: reader.revision(),
             compacted: (reader.compacted_revision(), Instant::now()),
             evictor: Evictor::new(reader, KEPT_VALUES),
@@ -71,9 +79,10 @@ impl Reclaimer {
     /// Works until the member has stopped. Unparking the thread begins the next step at once.
     pub(super) fn run(mut self) {
         while let Some(committed) = self.backend.upgrade().map(|backend| backend.committed_revision()) {
-            self.return_compacted();
+            let stored = committed.max(self.loaded);
+            self.return_compacted(stored);
             if let Some(used) = resident() {
-                self.step(used, committed.max(self.loaded));
+                self.step(used, stored);
             }
             thread::park_timeout(INTERVAL);
         }
@@ -108,25 +117,37 @@ impl Reclaimer {
         let began = Instant::now();
         let evicted = self.evictor.evict(wanted, stored);
         self.limit.evicted.fetch_add(evicted, Ordering::Relaxed);
-        (self.release)();
+        (self.allocator.release)();
         if evicted < wanted / 10 {
             thread::sleep(PAUSE_MIN.max(began.elapsed()));
         }
     }
 
     /// Returns the memory of a compaction to the system, once its last version is removed.
-    fn return_compacted(&mut self) {
+    fn return_compacted(&mut self, stored: i64) {
         if let Some(revision) = self.finished_compaction().filter(|revision| *revision != self.compacted.0) {
-            (self.release)();
+            self.evictor.forget_compacted(revision);
+            (self.allocator.release)();
             let live = self.evictor.measure().total();
             if resident().is_some_and(|used| used > live + live / 4) {
-                // The copies take memory before the old pages are returned.
-                self.evictor.repack(&|| resident().is_some_and(|used| used < self.limit.part(THROTTLE_PERCENT)));
+                self.repack(live, stored);
             }
             self.compacted = (revision, Instant::now());
         }
         if self.compacted.1.elapsed() < RELEASE_FOR {
-            (self.release)();
+            (self.allocator.release)();
+            // Idle workers follow the release only when they are woken. A task for each wakes most of them.
+            (0..self.runtime.metrics().num_workers()).for_each(|_| drop(self.runtime.spawn(async {})));
+        }
+    }
+
+    /// Copies the versions that a compaction has left, so that the pages around them become free.
+    fn repack(&self, live: u64, stored: i64) {
+        // The copies take memory before the old pages are returned.
+        let has_room = || resident().is_some_and(|used| used < self.limit.part(THROTTLE_PERCENT));
+        match live <= PACK_BYTES_MAX.min(self.limit.part(PACK_PERCENT)) {
+            true => self.evictor.pack(&has_room, stored, self.allocator.packed),
+            false => self.evictor.repack(&has_room),
         }
     }
 
