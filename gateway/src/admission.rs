@@ -26,7 +26,6 @@ mod response_counter;
 mod settle;
 mod shares;
 mod upstream_quotas;
-mod watch_responses;
 mod watches;
 
 use std::{

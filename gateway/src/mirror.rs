@@ -77,7 +77,7 @@ const FILL_MAX: Duration = Duration::from_secs(5);
 
 /// Layer that answers from the mirror. Without a mirror, it passes every call on.
 pub(crate) struct MirrorLayer<S> {
-    inner: S,
+    inner: Arc<S>,
     /// `None` if a single member in this process answers all calls.
     bypass: Option<BypassLayer>,
     active: Option<Arc<ActiveMirror>>,
@@ -101,7 +101,7 @@ impl<S> MirrorLayer<S> {
     pub(crate) fn new(inner: S, active: Option<Arc<ActiveMirror>>, is_single_member: bool) -> MirrorLayer<S> {
         let state = active.as_ref().map(|active| Arc::clone(&active.state));
         let bypass = (state.is_some() || !is_single_member).then(|| BypassLayer::new(state));
-        MirrorLayer { inner, bypass, active }
+        MirrorLayer { inner: Arc::new(inner), bypass, active }
     }
 }
 
@@ -132,7 +132,8 @@ impl<S: Handler> Handler for MirrorLayer<S> {
                 Err(call) => call,
             },
             Rpc::LeaseKeepAlive if !has_unusual_metadata(call.request.headers()) => {
-                return Ok(active.renewals.serve(call).into());
+                let bypass = self.bypass.as_ref().expect("invariant: a mirror has a bypass");
+                return Ok(bypass.raise_headers(active.renewals.serve(call)).into());
             }
             _ => call,
         };

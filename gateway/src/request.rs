@@ -5,3 +5,4 @@ pub(crate) mod buffered_request;
 pub(crate) mod call;
 pub(crate) mod response_reader;
 pub(crate) mod summary;
+pub(crate) mod watch_responses;

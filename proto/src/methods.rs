@@ -205,6 +205,8 @@ pub static OTHER: Method = Method {
     rights: RequiredRights::Unserved,
 };
 
+/// The call that reads keys.
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
 /// The stream of watches.
 pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The stream that keeps leases alive.

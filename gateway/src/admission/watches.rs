@@ -39,13 +39,13 @@ use super::{
     },
     refusal::RefusalReport,
     settle::AdmittedCall,
-    watch_responses::{self, ScannedMessage, WatchResponseScanner},
 };
 use crate::{
     operator::traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
     request::{
         call::CallFailure,
         summary::{WatchRequestSummary, scan_watch},
+        watch_responses::{self, ScannedMessage, WatchResponseScanner},
     },
 };
 

@@ -14,6 +14,7 @@ use forebay_keyspace::{
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
+    methods::RANGE,
     mvccpb::KeyValue,
 };
 use tonic::Status;
@@ -27,8 +28,6 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const PAGE_KEYS: i64 = 500;
 /// How long the upstream may take to return the page.
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// The result of comparing one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

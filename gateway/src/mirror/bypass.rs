@@ -9,15 +9,17 @@
 //!   its revision last, so it is sent as a linearizable read at once.
 //! - Other unary calls that any member may answer: the header gets the highest known revision.
 //! - Calls about one member: the header keeps that member's own revision.
-//!
-//! Other streams are not checked here. Streams that the mirror serves take care of their own order, and on all others a
-//! member keeps its responses in order.
+//! - Renewals of leases: as those other unary calls.
+//! - Watches that the mirror does not serve: see [`watch`].
+
+mod message_filter;
+mod watch;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::{
-    Body, Meter, Response,
+    Body, BoxError, Meter, Response,
     grpc::{self, PREFIX},
 };
 use forebay_keyspace::eval;
@@ -27,12 +29,14 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, ResponseHeader, TxnRequest, request_op::Request},
     methods::{Method, Scope, Shape},
 };
-use futures::FutureExt as _;
+use futures::{FutureExt as _, stream};
 use http::{HeaderMap, request::Parts};
-use http_body_util::BodyExt as _;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
 use tokio::time::{self, Instant};
 
+use self::message_filter::{MessageFilter, StreamPart};
 use super::{
     header,
     rollback_detector::{Rollback, RollbackDetector, UpstreamPosition},
@@ -68,6 +72,10 @@ enum ResponseRevision {
     LocalStream(Bytes),
     /// Like `Local`, but the rest of the response does not depend on the revision, so the header can be changed.
     Header,
+    /// Like `Header`, for each message of a stream.
+    Headers,
+    /// The revisions of a watch stream.
+    Watch,
     /// The revision is not checked.
     Any,
 }
@@ -94,6 +102,8 @@ impl ResponseRevision {
                 _ => ResponseRevision::Present,
             },
             (Rpc::Put | Rpc::DeleteRange | Rpc::Compact, _) => ResponseRevision::Present,
+            (Rpc::LeaseKeepAlive, _) => ResponseRevision::Headers,
+            (Rpc::Watch, _) => ResponseRevision::Watch,
             (_, Shape::Unary) if call.method.scope == Scope::Cluster => ResponseRevision::Header,
             _ => ResponseRevision::Any,
         }
@@ -126,10 +136,12 @@ impl BypassLayer {
     }
 
     /// Forwards a call, and checks the revision of its response.
-    pub(super) async fn pass(&self, inner: &impl Handler, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
+    pub(super) async fn pass(&self, inner: &Arc<impl Handler>, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let before = self.rollback_detector.now();
         match ResponseRevision::to(&call) {
             ResponseRevision::Any => inner.handle(call).await,
+            ResponseRevision::Watch => watch::forward(self, inner, call).boxed().await,
+            ResponseRevision::Headers => Ok(self.raise_headers(*inner.handle(call).await?).into()),
             ResponseRevision::Present => {
                 let response = inner.handle(call).await?;
                 Ok(self.record_when_sent(response, before))
@@ -147,13 +159,37 @@ impl BypassLayer {
                 }
             }
             ResponseRevision::Local(linearizable_request) => {
-                self.read(inner, call, linearizable_request, before).boxed().await
+                self.read(&**inner, call, linearizable_request, before).boxed().await
             }
             ResponseRevision::LocalStream(linearizable_request) => {
                 let (head, _) = call.request.into_parts();
                 inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
             }
         }
+    }
+
+    /// Gives each message of a stream at least the highest known revision.
+    pub(super) fn raise_headers(&self, response: Response) -> Response {
+        if grpc::code(response.headers()).is_some() {
+            return response;
+        }
+        let opened = self.rollback_detector.now();
+        let next = move |(mut filter, bypass): (MessageFilter, BypassLayer)| async move {
+            let passes = |head: &Bytes| {
+                let Some(response_header) = header(head) else { return true };
+                bypass.record_member_header(&response_header, &opened);
+                !is_older(&response_header, &bypass.rollback_detector.now())
+            };
+            let frame = filter.next(passes).await?.map(|part| match part {
+                StreamPart::Passed(frame) => frame,
+                StreamPart::Taken(old) => {
+                    Frame::data(with_revision(&old, bypass.rollback_detector.revision()).unwrap_or(old))
+                }
+            });
+            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, bypass))))
+        };
+        response
+            .map(|body| Body::new(StreamBody::new(stream::try_unfold((MessageFilter::new(body), self.clone()), next))))
     }
 
     /// Answers a serializable read. If the response is too old, asks a quorum.
@@ -198,6 +234,12 @@ impl BypassLayer {
         if let Err(rollback) = self.rollback_detector.quorum(response_header, before) {
             self.report_rollback(rollback);
         }
+    }
+
+    /// Notes the revision of a message on a stream that was opened at the position `opened`.
+    fn record_member_header(&self, response_header: &ResponseHeader, opened: &UpstreamPosition) {
+        // A stream of another cluster may be a remnant. Only a quorum read decides that the upstream was replaced.
+        let _ = self.rollback_detector.member(response_header, opened);
     }
 
     fn report_rollback(&self, rollback: Rollback) {
@@ -287,7 +329,7 @@ fn with_revision(data: &Bytes, revision: i64) -> Option<Bytes> {
     let [flag, length @ ..] = *data.first_chunk::<PREFIX>()?;
     // Tag and length take one byte each, because the header is shorter than 128 bytes.
     let header_end = PREFIX + 2 + response_header.encoded_len();
-    let raised = ResponseHeader { revision, ..response_header };
+    let raised = ResponseHeader { revision: revision.max(response_header.revision), ..response_header };
     let grown = raised.encoded_len() - response_header.encoded_len();
     let mut out = BytesMut::with_capacity(data.len() + grown);
     out.put_u8(flag);

@@ -7,6 +7,7 @@ use forebay_keyspace::mirror::{Desync, MirrorLoader, Ranges};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse},
+    methods::RANGE,
     mvccpb::KeyValue,
 };
 use prost::Message as _;
@@ -32,7 +33,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long each message of a stream may take. The first messages are small.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 /// Reason why listing failed.

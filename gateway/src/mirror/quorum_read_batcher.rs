@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_proto::Error;
+use forebay_proto::{Error, methods::RANGE};
 use parking_lot::Mutex;
 use tokio::{
     sync::oneshot,
@@ -33,8 +33,6 @@ use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity, message
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a read waits in total, including the round before its own.
 const WAIT_MAX: Duration = Duration::from_secs(7);
-
-const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// Runs the quorum-read rounds of a mirror. Clones share them.
 #[derive(Clone)]

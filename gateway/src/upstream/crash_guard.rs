@@ -13,7 +13,7 @@ use forebay_proto::{
         AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, RangeRequest, RequestOp, TxnRequest,
         alarm_request::AlarmAction, range_request::SortTarget, request_op,
     },
-    methods::Method,
+    methods::{Method, RANGE},
 };
 use http::Uri;
 use prost::{Message as _, encoding::decode_varint};
@@ -26,7 +26,6 @@ use crate::request::{
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const GRANT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
-const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 

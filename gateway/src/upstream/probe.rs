@@ -10,7 +10,7 @@ use forebay_edge::{Body, grpc};
 use forebay_proto::{
     Error,
     etcdserverpb::{RangeRequest, RangeResponse, StatusRequest, StatusResponse},
-    methods::{HEALTH_CHECK, Method, STATUS},
+    methods::{HEALTH_CHECK, Method, RANGE, STATUS},
 };
 use prost::Message;
 use tokio::time;
@@ -40,7 +40,6 @@ struct HealthCheckResponse {
 
 const SERVING: i32 = 1;
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
 /// Time limit for the read that finds out whether a member has a leader.
 const READ_MAX: Duration = Duration::from_secs(1);
 

@@ -11,28 +11,28 @@ use forebay_proto::{
 };
 use prost::Message as _;
 
-use crate::request::summary::{FieldValue, next_field};
+use super::summary::{FieldValue, next_field};
 
 /// Bytes at the start of a message that are read. The header, the IDs and the flags stand there, before the events.
-const HEAD_BYTES: usize = 160;
+pub(crate) const HEAD_BYTES: usize = 160;
 /// The field `events`. Nothing after it is read.
 const EVENTS: u32 = 11;
 
 /// The fields of one message that has passed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ScannedMessage {
-    pub(super) watch_id: i64,
-    pub(super) created: bool,
-    pub(super) canceled: bool,
+pub(crate) struct ScannedMessage {
+    pub(crate) watch_id: i64,
+    pub(crate) created: bool,
+    pub(crate) canceled: bool,
     /// True if the next message continues the same revision. No other message may come between them.
-    pub(super) fragment: bool,
+    pub(crate) fragment: bool,
     /// The encoded header of the response.
-    pub(super) header: Bytes,
+    pub(crate) header: Bytes,
 }
 
 /// Finds the end of each message in a body.
 #[derive(Debug, Default)]
-pub(super) struct WatchResponseScanner {
+pub(crate) struct WatchResponseScanner {
     prefix: Vec<u8>,
     head: BytesMut,
     /// Bytes of the current message that have not arrived yet.
@@ -42,7 +42,7 @@ pub(super) struct WatchResponseScanner {
 impl WatchResponseScanner {
     /// Reads up to the end of the message or of the piece. Returns the number of bytes read, and the message if it
     /// ended.
-    pub(super) fn read(&mut self, piece: &[u8]) -> (usize, Option<ScannedMessage>) {
+    pub(crate) fn read(&mut self, piece: &[u8]) -> (usize, Option<ScannedMessage>) {
         let mut read = 0;
         if self.prefix.len() < PREFIX {
             read = (PREFIX - self.prefix.len()).min(piece.len());
@@ -63,13 +63,13 @@ impl WatchResponseScanner {
     }
 
     /// Returns true if no message is incomplete.
-    pub(super) fn is_at_message_boundary(&self) -> bool {
+    pub(crate) fn is_at_message_boundary(&self) -> bool {
         self.prefix.is_empty()
     }
 }
 
 /// Reads the fields that lie in the first [`HEAD_BYTES`] of a message.
-fn scan_head(head: &Bytes) -> ScannedMessage {
+pub(crate) fn scan_head(head: &Bytes) -> ScannedMessage {
     let mut scanned = ScannedMessage::default();
     let mut rest = &head[..];
     // The bytes may end inside an event. The fields before it are complete.
@@ -90,7 +90,7 @@ fn scan_head(head: &Bytes) -> ScannedMessage {
 }
 
 /// The response to a create request that is refused for good. It has the form that etcd's server uses.
-pub(super) fn refused(header: &Bytes) -> Bytes {
+pub(crate) fn refused(header: &Bytes) -> Bytes {
     grpc::encode(&WatchResponse {
         header: Some(ResponseHeader::decode(header.clone()).unwrap_or_default()),
         watch_id: -1,
