@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use forebay_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use forebay_proto::{
+    Error,
+    etcdserverpb::{MemberListRequest, MemberListResponse},
+};
 use tonic::Status;
 
 use crate::{
@@ -22,6 +25,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         // The decision needs to know which of the endpoints can be reached.
         tokio::time::sleep(sync.interval).await;
     }
+    let mut has_warned = false;
     loop {
         let health = pool.health();
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
@@ -43,10 +47,19 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
                     pool.replace_endpoints(&wanted);
                 }
             }
+            // An outage is reported elsewhere. A refusal stays until an operator acts.
+            Err(status) if is_refusal(&status) && !std::mem::replace(&mut has_warned, true) => tracing::warn!(
+                reason = status.message(),
+                "cannot read the member list, so the gateway does not follow it; give it a user with --upstream-user"
+            ),
             Err(status) => tracing::debug!(%status, "cannot read the member list; keeping the current endpoints"),
         }
         tokio::time::sleep(sync.interval).await;
     }
+}
+
+fn is_refusal(status: &Status) -> bool {
+    [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.message() == status.message())
 }
 
 /// The client addresses of each voter. One that has never started has none.

@@ -1,7 +1,7 @@
 //! The gateway's flags. Where etcd or etcdctl have the same setting, the name is the same.
 
 mod advertised;
-mod ineffective;
+pub(super) mod ineffective;
 mod kubeadm;
 mod mirror;
 pub mod proxy;
@@ -177,8 +177,8 @@ impl Default for Settings {
             namespace: String::new(),
             auto_sync: "auto".into(),
             grpc_keepalive_min_time: Duration(0),
-            grpc_keepalive_interval: Duration::from_secs(2 * 3600),
-            grpc_keepalive_timeout: Duration::from_secs(20),
+            grpc_keepalive_interval: GRPC_KEEPALIVE_INTERVAL,
+            grpc_keepalive_timeout: GRPC_KEEPALIVE_TIMEOUT,
             serves_as_proxy: false,
             proxy: ProxySettings::default(),
             listen_metrics_urls: Vec::new(),
@@ -226,6 +226,9 @@ const GATEWAY: &str = "gateway";
 
 /// etcd closes connections that ping every 5 s or more often. The additional second allows for clock jitter.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(6);
+/// The defaults for the pings that the gateway sends to clients.
+const GRPC_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 3600);
+const GRPC_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const SOURCES: Sources<'static> = Sources {
     prefixes: &["FOREBAY_"],
@@ -463,6 +466,7 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
     else {
         return Err(problems);
     };
+    let or_default = |given: Duration, default: Duration| if given > Duration(0) { given } else { default }.to_std();
     Ok(GatewayConfig {
         endpoints,
         discovery,
@@ -475,8 +479,8 @@ fn validate(s: Settings) -> Result<GatewayConfig, Vec<Problem>> {
         serves_as_proxy: s.serves_as_proxy,
         grpc_keepalive: GrpcKeepalive {
             min_time: s.grpc_keepalive_min_time.to_std(),
-            interval: s.grpc_keepalive_interval.to_std(),
-            timeout: s.grpc_keepalive_timeout.to_std(),
+            interval: or_default(s.grpc_keepalive_interval, GRPC_KEEPALIVE_INTERVAL),
+            timeout: or_default(s.grpc_keepalive_timeout, GRPC_KEEPALIVE_TIMEOUT),
         },
         listen_metrics_urls: s.listen_metrics_urls,
         connections: usize::try_from(s.connections).expect("invariant: at most 64 were let pass"),

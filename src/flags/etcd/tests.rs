@@ -123,6 +123,33 @@ fn no_settings_give_etcds_defaults() {
     assert!(config.pre_vote && config.strict_reconfig_check && config.initial_election_tick_advance);
 }
 
+#[test]
+fn giving_the_default_of_the_help_changes_nothing() {
+    let usual = config(&[], &[]).0;
+    let help = crate::help::server();
+    let defaults = help.lines().filter_map(|line| line.strip_prefix("  --")?.strip_suffix('\'')?.split_once(" '"));
+    let mut compared = 0;
+    // A member that is told where to listen must also be told what to advertise.
+    for (name, default) in defaults.filter(|(name, default)| !default.is_empty() && *name != "listen-client-urls") {
+        assert_eq!(config(&[&format!("--{name}={default}")], &[]).0, usual, "--{name}");
+        compared += 1;
+    }
+    assert!(compared > 30, "the help has only {compared} defaults");
+}
+
+#[test]
+fn values_that_cannot_be_honoured_are_reported() {
+    let usual = config(&[], &[]).1.len();
+    for flag in [
+        "--max-concurrent-streams=100001",
+        "--grpc-keepalive-interval=0",
+        "--grpc-keepalive-timeout=0",
+        "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA",
+    ] {
+        assert_eq!(config(&[flag], &[]).1.len(), usual + 1, "{flag}");
+    }
+}
+
 /// The arguments of kubeadm's static pod. The files need not exist for the flags to be accepted.
 #[test]
 fn kubeadms_command_line_is_accepted_as_it_is() {

@@ -10,24 +10,31 @@ use crate::{
 /// it.
 pub const STREAMS_MAX: u32 = 100_000;
 
+/// The warning about one such value.
+pub(in crate::flags) fn notice(flag: &str, reason: &str) -> Notice {
+    Notice::new(Level::Warn, "the flag's value cannot be honoured").with("flag-name", flag).with("reason", reason)
+}
+
+/// The warning about a `--max-concurrent-streams` that is too high. The highest number is etcd's way to say "no limit".
+pub(in crate::flags) fn too_many_streams(given: u32) -> Option<Notice> {
+    let reason = format!("a connection has {STREAMS_MAX} streams at most");
+    (STREAMS_MAX + 1..u32::MAX).contains(&given).then(|| notice("max-concurrent-streams", &reason))
+}
+
 pub(super) fn notices(s: &Settings) -> Vec<Notice> {
     let negative = |flag, duration: Duration| (flag, duration < Duration(0), "a negative duration counts as 0");
-    let too_many_streams = format!("a connection has {STREAMS_MAX} streams at most");
     let checks = [
         negative("grpc-keepalive-min-time", s.grpc_keepalive_min_time),
         negative("grpc-keepalive-interval", s.grpc_keepalive_interval),
         negative("grpc-keepalive-timeout", s.grpc_keepalive_timeout),
         negative("watch-progress-notify-interval", s.watch_progress_notify_interval),
         negative("endpoints-auto-sync-interval", Duration::parse(&s.auto_sync).unwrap_or(Duration(0))),
-        ("max-concurrent-streams", (STREAMS_MAX + 1..u32::MAX).contains(&s.max_concurrent_streams), &too_many_streams),
         (
             "discovery-srv-name",
             !s.discovery_srv_name.is_empty() && s.discovery_srv.is_empty(),
             "it needs --discovery-srv",
         ),
     ];
-    let notice = |(flag, _, reason): (&str, bool, &str)| {
-        Notice::new(Level::Warn, "the flag's value cannot be honoured").with("flag-name", flag).with("reason", reason)
-    };
-    checks.into_iter().filter(|(_, is_ineffective, _)| *is_ineffective).map(notice).collect()
+    let failed = checks.into_iter().filter(|(_, is_ineffective, _)| *is_ineffective);
+    failed.map(|(flag, _, reason)| notice(flag, reason)).chain(too_many_streams(s.max_concurrent_streams)).collect()
 }

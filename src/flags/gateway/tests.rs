@@ -152,9 +152,17 @@ fn values_that_cannot_be_honoured_are_reported() {
         "--grpc-keepalive-timeout=-1s",
         "--endpoints-auto-sync-interval=-5s",
         "--discovery-srv-name=blue",
+        "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA",
     ] {
         assert_eq!(notices(flag), usual + 1, "{flag}");
     }
+}
+
+#[test]
+fn a_keepalive_flag_of_zero_does_not_reset_the_other_one() {
+    let flags = ["--endpoints=a:1", "--grpc-keepalive-interval=5s", "--grpc-keepalive-timeout=0"];
+    let keepalive = config(&flags, &[]).grpc_keepalive;
+    assert_eq!((keepalive.interval.as_secs(), keepalive.timeout.as_secs()), (5, 20));
 }
 
 #[test]

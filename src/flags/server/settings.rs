@@ -164,7 +164,7 @@ impl Default for Settings {
             bootstrap_defrag_threshold_megabytes: 0,
             max_txn_ops: 128,
             max_request_bytes: 1_572_864,
-            max_concurrent_streams: u32::MAX,
+            max_concurrent_streams: crate::flags::gateway::STREAMS_MAX,
             grpc_keepalive_min_time: Duration::from_secs(5),
             grpc_keepalive_interval: Duration::from_secs(2 * 3600),
             grpc_keepalive_timeout: Duration::from_secs(20),

@@ -6,6 +6,7 @@ use super::{Findings, MIN_PROGRESS_INTERVAL, MIN_RAFT_TIMEOUT, SourcedSettings};
 use crate::{
     flags::{
         Notice,
+        gateway::ineffective,
         go::Duration,
         server::{self, settings},
         tls,
@@ -51,6 +52,13 @@ pub(super) fn remarks(input: &SourcedSettings, findings: &mut Findings) {
         if timeout < MIN_RAFT_TIMEOUT {
             findings.notice(Notice::new(Level::Info, format!("{flag} increased to minimum value: {MIN_RAFT_TIMEOUT}")));
         }
+    }
+    if let Some(notice) = ineffective::too_many_streams(s.max_concurrent_streams) {
+        findings.notice(notice);
+    }
+    if s.grpc_keepalive_interval <= Duration(0) || s.grpc_keepalive_timeout <= Duration(0) {
+        let reason = "unless it and --grpc-keepalive-timeout are both above 0, they are 2h and 20s";
+        findings.notice(ineffective::notice("grpc-keepalive-interval", reason));
     }
     let weak = Protocol::weak_suites(&s.cipher_suites);
     if !weak.is_empty() {
