@@ -38,6 +38,18 @@ RECOVERY = 5.0
 CYCLE_MIN = 20
 # `forebay bench --check` writes below this prefix.
 CHECKED = "check/"
+# Limits and a quota that apply to all load and are never reached, so that no refusal is expected.
+POLICY = """
+apiVersion: forebay.dev/v1beta1
+kind: TrafficPolicy
+metadata: {name: balancers}
+spec:
+  mode: Enforce
+  flowRules:
+    - {name: everybody, match: {}, limits: {requests: 20000/s, burst: 100000, watches: 10000}}
+  quotas:
+    - {name: everything, prefix: /, hard: {objects: 1000000}}
+"""
 
 # Debian's default configuration has these timeouts for clients and servers. They also end idle streams.
 HAPROXY = """
@@ -160,7 +172,8 @@ def build(options: argparse.Namespace, directory: Path) -> Chain:
     port = next(ports)
     endpoints = ",".join(f"http://127.0.0.1:{server}" for server in servers)
     gateway: list[str | Path] = [options.forebay, "gateway", "--endpoints", endpoints, "--log-level=warn"]
-    gateway += ["--listen-client-urls", f"http://127.0.0.1:{port}"]
+    (directory / "policy.yaml").write_text(POLICY)
+    gateway += ["--listen-client-urls", f"http://127.0.0.1:{port}", "--policy", directory / "policy.yaml"]
     parts.append(Part("gateway", gateway, port, directory / "gateway.log"))
     if options.front != "none":
         parts.append(balancer(options.front, "front", next(ports), [port], directory))

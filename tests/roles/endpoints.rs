@@ -23,12 +23,13 @@ use crate::{
 };
 
 /// Each fault, whether the endpoint still serves calls, and the reason that the log must contain.
-const FAULTS: [(Fault, bool, &str); 12] = [
+const FAULTS: [(Fault, bool, &str); 13] = [
     (Fault::Closes, false, "it closes connections before it answers"),
     (Fault::Silent, false, "it accepts connections and does not answer"),
     (Fault::Resets, false, "it closes connections before it answers"),
     (Fault::SpeaksTls, false, "the endpoint speaks TLS: use https://"),
     (Fault::SpeaksHttp1, false, "the endpoint speaks HTTP/1.1 and not gRPC"),
+    (Fault::GoesAwayAfter(0), false, "it closes connections before it answers"),
     (Fault::GoesAwayAfter(1), false, "it closes connections before it answers"),
     (Fault::GoesAwayAfter(8), true, ""),
     (Fault::GoesAwayAfter(200), true, ""),
@@ -38,11 +39,12 @@ const FAULTS: [(Fault, bool, &str); 12] = [
     (Fault::HalfAnswers, false, "it closes connections before it answers"),
 ];
 
-/// How long a gateway may take to use a recovered endpoint. On an idle machine it takes a second.
-const RECOVERY: Duration = Duration::from_secs(10);
-/// The CPU time of an idle gateway, as a part of one core. A release build takes less than two percent; tests are built
-/// without optimization.
-const IDLE_MAX: f64 = 0.06;
+/// How long a gateway may take to use a recovered endpoint: the promised second, and another one for a busy machine.
+const RECOVERY: Duration = Duration::from_secs(2);
+/// The limit for steps without a promised time, and for the unoptimized binary.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The CPU time of an idle gateway, as a part of one core. The unoptimized binary of the tests may take three times more.
+const IDLE_MAX: f64 = 0.02;
 const IDLE: Duration = Duration::from_secs(5);
 /// A read as JSON. The key is `k`.
 const READ: (&str, &str) = ("/v3/kv/range", r#"{"key":"aw=="}"#);
@@ -72,15 +74,17 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     let serves = serves || beside;
     let began = Instant::now();
     while is_read(&gateway).await != serves {
-        assert!(serves && began.elapsed() < RECOVERY, "{case}\n{}", gateway.log_text());
+        assert!(serves && began.elapsed() < PATIENCE, "{case}\n{}", gateway.log_text());
     }
     let before = gateway.cpu_time();
     sleep(IDLE).await;
     let used = (gateway.cpu_time() - before).as_secs_f64() / IDLE.as_secs_f64();
-    assert!(used < IDLE_MAX, "{case}: it uses {used} of a core\n{}", gateway.log_text());
+    let is_optimized = std::env::var_os("FOREBAY_BIN").is_some();
+    let used_max = if is_optimized { IDLE_MAX } else { 3.0 * IDLE_MAX };
+    assert!(used <= used_max, "{case}: it uses {used} of a core\n{}", gateway.log_text());
     // On a busy machine, an attempt may time out, and the reason is different for a moment.
     while let Some(health) = unlike(&gateway, reason).await.filter(|_| !serves) {
-        assert!(began.elapsed() < IDLE + 2 * RECOVERY, "{case}: {health}");
+        assert!(began.elapsed() < IDLE + 2 * PATIENCE, "{case}: {health}");
         sleep(Duration::from_millis(100)).await;
     }
     let log_text = gateway.log_text();
@@ -89,10 +93,9 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     assert!(!faulty.has_exceeded.load(Ordering::Relaxed), "{case}: more streams than are allowed");
 
     faulty.turn(None);
-    let healed = Instant::now();
-    while !is_read(&gateway).await {
-        assert!(healed.elapsed() < RECOVERY, "{case}: it does not recover\n{}", gateway.log_text());
-    }
+    let (healed, recovery_max) = (Instant::now(), if is_optimized { RECOVERY } else { PATIENCE });
+    while !is_read(&gateway).await && healed.elapsed() < recovery_max {}
+    assert!(healed.elapsed() < recovery_max, "{case}: it does not recover\n{}", gateway.log_text());
 
     // A call must be in progress when the gateway is told to stop.
     faulty.turn(Some(Fault::StallsAfter(2)));
@@ -101,7 +104,8 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
         sleep(Duration::from_millis(200)).await;
         gateway.end(1).await
     });
-    assert!(ended < Duration::from_secs(12), "{case}: it ended after {ended:?}");
+    // The grace period is 5 s. After 8 s, the process would end by force.
+    assert!(ended < Duration::from_millis(7500), "{case}: it ended after {ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -107,6 +107,11 @@ async fn connection(mut stream: TcpStream, fault: Option<Fault>, member: u16, ex
             stream.read_exact(&mut [0; 24]).await?;
             return stream.set_zero_linger();
         }
+        Some(Fault::GoesAwayAfter(0)) => {
+            stream.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await?;
+            stream.write_all(&[&[0, 0, 8, GOAWAY][..], &[0; 13]].concat()).await?;
+            return tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop);
+        }
         Some(Fault::SpeaksHttp1) => {
             let _ = stream.read(&mut [0; 1024]).await?;
             return stream.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;

@@ -1,6 +1,9 @@
 //! Tests the server's self-signed certificate: the gateway trusts it, and also uses it for its own clients.
 
-use std::path::Path;
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
 
@@ -47,6 +50,15 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
     assert!(got.contains(r#""value":"YmFy""#), "{got}");
     let members = gateway.ask(&tls, "/v3/cluster/member/list", "{}").await;
     assert!(members.contains(&format!("https://127.0.0.1:{}", gateway.port)), "{members}");
+    for role in [&server, &gateway] {
+        let refusal = role.ask_in_clear("/version", "").await;
+        assert!(refusal.starts_with("HTTP/1.0 400 ") && refusal.contains("Use https://"), "{refusal}");
+        let began = Instant::now();
+        while !role.log_text().contains("plain HTTP request on a TLS port") {
+            assert!(began.elapsed() < Duration::from_secs(10), "{}", role.log_text());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
 }
 
 #[tokio::test]

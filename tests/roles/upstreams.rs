@@ -29,12 +29,11 @@ async fn endpoint(identity: KeyPair, what: &'static str, told: mpsc::UnboundedSe
             let (acceptor, told) = (acceptor.clone(), told.clone());
             // A task for each connection, so that a silent one does not block the others.
             tokio::spawn(async move {
-                let log_text = async {
+                let first_byte = async {
                     let (mut stream, _) = acceptor.accept(stream, from).await.ok()?;
                     stream.read_u8().await.ok()
                 };
-                let log_text = log_text.await.is_some();
-                let _ = told.send((what, log_text));
+                let _ = told.send((what, first_byte.await.is_some()));
             });
         }
     });
@@ -70,11 +69,12 @@ async fn a_gateway_says_nothing_to_an_endpoint_that_is_not_who_it_should_be() {
     let mut waiting: Vec<&str> = served.iter().map(|(what, ..)| *what).collect();
     while !waiting.is_empty() {
         let next = tokio::time::timeout(Duration::from_secs(30), heard.recv()).await;
-        let (what, log_text) =
+        let (what, has_spoken) =
             next.unwrap_or_else(|_| panic!("never tried: {waiting:?}\n{}", gateway.log_text())).unwrap();
         let (.., expected) = served.iter().find(|(own, ..)| *own == what).unwrap();
-        assert_eq!(log_text, *expected, "{what}");
-        waiting.retain(|own| *own != what);
+        assert!(*expected || !has_spoken, "{what}");
+        // The gateway also opens connections only to find out why the good endpoint closes them.
+        waiting.retain(|own| *own != what || has_spoken != *expected);
     }
 }
 

@@ -14,6 +14,8 @@ use crate::{
 };
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
+const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
+const OBSERVE: &str = "/v3electionpb.Election/Observe";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -62,14 +64,14 @@ async fn streams_without_an_end_leave_room_for_short_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_that_wait_leave_room_for_all_else() {
+async fn locks_and_elections_that_wait_leave_room_for_all_else() {
     for (streams_max, count) in [(1, 90), (3, 250), (STREAMS_MAX, 2_000)] {
         let setup = with_streams_max(streams_max).await;
         let mut waiting = JoinSet::new();
-        for _ in 0..count {
+        for path in [LOCK, CAMPAIGN, OBSERVE].into_iter().cycle().take(count) {
             setup.fakes[0].then(Act::Stall);
             let api = setup.gateway.api();
-            waiting.spawn(async move { call(&api, request(LOCK, "l")).await });
+            waiting.spawn(async move { call(&api, request(path, "l")).await });
         }
         sleep(Duration::from_secs(1)).await;
         assert_eq!(setup.fakes[0].seen().len(), count, "all of them have left");
