@@ -46,7 +46,7 @@ metadata: {name: balancers}
 spec:
   mode: Enforce
   flowRules:
-    - {name: everybody, match: {}, limits: {requests: 20000/s, burst: 100000, watches: 10000}}
+    - {name: everybody, matchingPrecedence: 100, match: {}, limits: {requests: 20000/s, burst: 100000, watches: 10000}}
   quotas:
     - {name: everything, prefix: /, hard: {objects: 1000000}}
 """

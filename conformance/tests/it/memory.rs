@@ -200,10 +200,10 @@ async fn a_compaction_returns_memory_within_ten_seconds() {
     within(check_compaction(12_000, 10_000, 4)).await;
 }
 
-/// The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 30 MB.
+/// The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 40 MB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compaction_returns_memory_of_a_small_store_too() {
-    within(check_compaction(3_000, 10 << 10, 10)).await;
+    within(check_compaction(4_000, 10 << 10, 10)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
