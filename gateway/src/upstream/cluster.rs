@@ -6,10 +6,26 @@
 //!
 //! The last ID of an endpoint still counts while the endpoint cannot be reached. So an outage does not give another
 //! cluster the majority. If a cluster is restored with a new ID, the gateway follows as its members return.
+//!
+//! At the start, the first endpoint that answers waits a moment for the others. Otherwise the fastest cluster would get
+//! the first writes, and would win a tie.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
+
+/// Maximum time that the first endpoint that answers waits for the others.
+const START_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The cluster IDs that the endpoints have reported.
 #[derive(Debug)]
@@ -20,12 +36,32 @@ pub(super) struct ClusterCheck {
     ours: AtomicU64,
     /// Serializes decisions.
     deciding: Mutex<()>,
+    /// Number of endpoints that the gateway was started with.
+    configured: usize,
+    /// Set when so many endpoints have answered that the others cannot change the first decision.
+    has_enough_reports: watch::Sender<bool>,
+    /// When the wait for those endpoints ends. Set by the first report.
+    start_deadline: OnceLock<Instant>,
 }
 
 impl ClusterCheck {
-    pub(super) fn new(endpoints: usize) -> ClusterCheck {
-        let reported = (0..endpoints).map(|_| AtomicU64::new(0)).collect();
-        ClusterCheck { reported, ours: AtomicU64::new(0), deciding: Mutex::new(()) }
+    /// Creates the check for a pool that starts with `configured` endpoints and may grow to `capacity`.
+    pub(super) fn new(configured: usize, capacity: usize) -> ClusterCheck {
+        ClusterCheck {
+            reported: (0..capacity).map(|_| AtomicU64::new(0)).collect(),
+            ours: AtomicU64::new(0),
+            deciding: Mutex::new(()),
+            configured,
+            has_enough_reports: watch::Sender::new(false),
+            start_deadline: OnceLock::new(),
+        }
+    }
+
+    /// Waits for the first decision between clusters. Returns at once if no endpoint has reported an ID.
+    pub(super) async fn first_decision(&self) {
+        if let Some(&deadline) = self.start_deadline.get() {
+            let _ = time::timeout_at(deadline, self.has_enough_reports.subscribe().wait_for(|enough| *enough)).await;
+        }
     }
 
     /// Returns whether an endpoint is known to belong to another cluster.
@@ -47,9 +83,15 @@ impl ClusterCheck {
         let _deciding = self.deciding.lock();
         self.reported[endpoint].store(id, Ordering::Relaxed);
         let reported: Vec<u64> = self.reported.iter().map(|reported| reported.load(Ordering::Relaxed)).collect();
-        let before = self.ours.load(Ordering::Relaxed);
+        let deadline = *self.start_deadline.get_or_init(|| Instant::now() + START_WAIT_MAX);
+        let is_in_use = *self.has_enough_reports.borrow() || Instant::now() >= deadline;
+        let before = if is_in_use { self.ours.load(Ordering::Relaxed) } else { 0 };
         let ours = decide(before, &reported);
         self.ours.store(ours, Ordering::Relaxed);
+        let answered = reported.iter().filter(|id| **id != 0).count();
+        if answered >= self.configured || 2 * votes(ours, &reported) > self.configured {
+            self.has_enough_reports.send_replace(true);
+        }
         if before != 0 && before != ours {
             tracing::warn!(
                 before = format_args!("{before:x}"),
@@ -67,30 +109,50 @@ impl ClusterCheck {
     }
 }
 
+/// Returns how many endpoints belong to a cluster. Endpoints that have not reported an ID do not count.
+fn votes(id: u64, reported: &[u64]) -> usize {
+    reported.iter().filter(|reported| **reported != 0 && **reported == id).count()
+}
+
 /// Returns the cluster to which most endpoints belong. In a tie, the present cluster is kept, or else the earliest in
 /// the list is taken.
 fn decide(present: u64, reported: &[u64]) -> u64 {
-    // Endpoints that have not reported an ID do not count.
-    let votes = |id: u64| reported.iter().filter(|reported| **reported != 0 && **reported == id).count();
-    let mut best = present;
-    for &id in reported.iter().filter(|id| **id != 0) {
-        if votes(id) > votes(best) || votes(best) == 0 {
-            best = id;
-        }
-    }
-    best
+    reported.iter().fold(present, |best, &id| if votes(id, reported) > votes(best, reported) { id } else { best })
 }
 
-/// Returns another cluster that has as many endpoints as ours. In that case, only the order of the responses has
-/// decided between them.
+/// Returns another cluster that has as many endpoints as ours.
 fn tied_cluster(ours: u64, reported: &[u64]) -> Option<u64> {
-    let votes = |id: u64| reported.iter().filter(|reported| **reported == id).count();
-    reported.iter().copied().find(|id| *id != 0 && *id != ours && votes(*id) == votes(ours))
+    reported.iter().copied().find(|id| *id != 0 && *id != ours && votes(*id, reported) == votes(ours, reported))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_order_of_the_first_answers_does_not_decide() {
+        let check = ClusterCheck::new(2, 4);
+        check.record(1, 6);
+        let began = Instant::now();
+        tokio::join!(check.first_decision(), async {
+            time::sleep(START_WAIT_MAX / 2).await;
+            check.record(0, 5);
+        });
+        assert_eq!((began.elapsed(), check.is_foreign(0), check.is_foreign(1)), (START_WAIT_MAX / 2, false, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_majority_does_not_wait_and_a_late_endpoint_wins_no_tie() {
+        let (of_three, of_two, began) = (ClusterCheck::new(3, 4), ClusterCheck::new(2, 4), Instant::now());
+        (1..3).for_each(|endpoint| of_three.record(endpoint, 6));
+        of_three.first_decision().await;
+        assert_eq!(began.elapsed(), Duration::ZERO);
+
+        of_two.record(1, 6);
+        of_two.first_decision().await;
+        of_two.record(0, 5);
+        assert_eq!((began.elapsed(), of_two.is_foreign(0), of_two.is_foreign(1)), (START_WAIT_MAX, true, false));
+    }
 
     #[test]
     fn two_clusters_with_equally_many_endpoints_are_both_named() {

@@ -73,11 +73,13 @@ pub struct EndpointHealth {
     pub rank: EndpointRank,
     /// The member's status, if it returned one.
     pub status: Option<Arc<StatusResponse>>,
+    /// The ID of the member's cluster; 0 if it is unknown.
+    pub(super) cluster_id: u64,
 }
 
 impl EndpointHealth {
     pub(super) fn of(rank: EndpointRank) -> EndpointHealth {
-        EndpointHealth { rank, status: None }
+        EndpointHealth { rank, status: None, cluster_id: 0 }
     }
 }
 
@@ -323,11 +325,15 @@ impl Endpoint {
         connect_error.diagnose(connector, &self.address).await
     }
 
+    /// Records the cluster of a new connection, and waits until it is decided which cluster is used.
+    pub(super) async fn check_cluster(&self, health: &EndpointHealth) {
+        self.cluster.record(self.index, health.cluster_id);
+        self.cluster.first_decision().await;
+    }
+
     /// Records the result of a probe.
     pub(super) fn record_health(&self, health: EndpointHealth) {
-        if let Some(header) = health.status.as_ref().and_then(|status| status.header.as_ref()) {
-            self.cluster.record(self.index, header.cluster_id);
-        }
+        self.cluster.record(self.index, health.cluster_id);
         if health.rank == EndpointRank::Good {
             self.connect_error.store(None);
         }

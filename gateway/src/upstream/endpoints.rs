@@ -63,7 +63,7 @@ impl Endpoints {
         let endpoints = Endpoints {
             list: ArcSwap::default(),
             context,
-            cluster: Arc::new(ClusterCheck::new(Address::MAX)),
+            cluster: Arc::new(ClusterCheck::new(addresses.len(), Address::MAX)),
             keepers: Mutex::default(),
         };
         let mut keepers = endpoints.keepers.lock();

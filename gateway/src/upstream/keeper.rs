@@ -216,6 +216,7 @@ impl ConnectionTask {
         // Only the endpoint's SETTINGS tell whether the connection allows a call.
         connection.sender.begun().await;
         let health = probe(&connection, &self.via).await;
+        self.endpoint.check_cluster(&health).await;
         if connection.sender.is_closed() {
             // The probe failed because the connection ended. The driver knows the reason.
             let error = driving.ended().await.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());

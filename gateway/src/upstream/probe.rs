@@ -1,16 +1,19 @@
 //! Checks the health of an endpoint.
 //!
 //! `grpc.health.v1.Health/Check` tells whether the member serves. `Maintenance/Status` tells whether it knows a leader
-//! and whether it is a learner. Both are cheap in every release from 3.4 on.
+//! and whether it is a learner, and names its cluster. Both are cheap in every release from 3.4 on.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Body, grpc};
+use forebay_edge::{Body, Response, grpc};
 use forebay_proto::{
     Error,
-    etcdserverpb::{RangeRequest, RangeResponse, StatusRequest, StatusResponse},
-    methods::{HEALTH_CHECK, Method, RANGE, STATUS},
+    etcdserverpb::{
+        RangeRequest, RangeResponse, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+        watch_request::RequestUnion,
+    },
+    methods::{HEALTH_CHECK, Method, RANGE, STATUS, WATCH},
 };
 use prost::Message;
 use tokio::time;
@@ -25,7 +28,7 @@ use super::{
 };
 use crate::{
     layers::{LOOP, VIA},
-    request::response_reader,
+    request::response_reader::{self, ResponsePart, ResponseReader},
 };
 
 /// The part of `grpc.health.v1` that a probe needs.
@@ -62,13 +65,15 @@ pub(super) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
                 (false, 0) => EndpointRank::Leaderless,
                 (false, _) => EndpointRank::Good,
             };
-            EndpointHealth { rank, status: Some(Arc::new(status)) }
+            let cluster_id = status.header.as_ref().map_or(0, |header| header.cluster_id);
+            EndpointHealth { rank, status: Some(Arc::new(status)), cluster_id }
         }
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::of(EndpointRank::Doubtful),
         // With auth enabled, a member returns its status only to authenticated users.
         Err(status) if status.message() == Error::UserEmpty.message() => {
-            EndpointHealth::of(rank_by_refusal(connection, via).await)
+            let cluster_id = cluster_by_refusal(connection, via).await.unwrap_or(0);
+            EndpointHealth { rank: rank_by_refusal(connection, via).await, status: None, cluster_id }
         }
         // The member responds. Its refusal to return a status is no reason to avoid it.
         Err(_) => EndpointHealth::of(EndpointRank::Good),
@@ -93,16 +98,25 @@ async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) 
     }
 }
 
+/// Finds the cluster of a member by a watch without a user. Its refusal is the only one that has a response header.
+async fn cluster_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> Option<u64> {
+    let create = WatchCreateRequest { key: "\0".into(), ..Default::default() };
+    let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut responses = ResponseReader::new(call(connection, WATCH, &watch, via).await.ok()?);
+    let ResponsePart::Message(refusal) = responses.next().await.ok()? else { return None };
+    Some(decode::<WatchResponse>(refusal).ok()?.header?.cluster_id)
+}
+
 fn is_loop(status: &Status) -> bool {
     status.message() == LOOP
 }
 
-async fn call_unary<M: Message + Default>(
+async fn call(
     connection: &Arc<Connection>,
     path: &'static str,
     message: &impl Message,
     via: &http::HeaderValue,
-) -> Result<M, Status> {
+) -> Result<Box<Response>, Status> {
     let method = Method::find(path);
     let mut request = http::Request::post(path).body(()).expect("a method's path is a URI");
     let headers = request.headers_mut();
@@ -114,7 +128,16 @@ async fn call_unary<M: Message + Default>(
     let head = outbound(&request.into_parts().0, &connection.endpoint.address, None);
     let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
     let response = exchange(connection, None, method, head, upload).await;
-    let response = response.map_err(|(end, _)| Status::unavailable(format!("{end:?}")))?;
+    response.map_err(|(end, _)| Status::unavailable(format!("{end:?}")))
+}
+
+async fn call_unary<M: Message + Default>(
+    connection: &Arc<Connection>,
+    path: &'static str,
+    message: &impl Message,
+    via: &http::HeaderValue,
+) -> Result<M, Status> {
+    let response = call(connection, path, message, via).await?;
     let answered =
         response_reader::unary(response).await.map_err(|failure| Status::unavailable(failure.to_string()))?;
     match answered {
