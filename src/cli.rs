@@ -290,7 +290,7 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
         logger.notice(notice);
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    runtime.event_interval(EVENT_INTERVAL).enable_all().on_thread_park(|| _ = crate::allocator::follow_release());
+    runtime.event_interval(EVENT_INTERVAL).enable_all().on_thread_park(|| _ = forebay_allocator::follow_release());
     let runtime = match runtime.build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -3,7 +3,6 @@
 //! In reading order: [`cli`] chooses the command, [`flags`] turns the operator's settings into a validated
 //! configuration, [`logging`] is set up from it, and [`roles`] runs it.
 
-pub mod allocator;
 pub mod bench;
 pub mod cli;
 pub mod commands;

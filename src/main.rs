@@ -2,11 +2,6 @@
 
 use std::{env, process::ExitCode};
 
-use forebay::allocator::Allocator;
-
-#[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
-
 fn main() -> ExitCode {
     let arguments: Vec<String> = env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let environment: Vec<(String, String)> = env::vars_os()

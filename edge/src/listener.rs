@@ -24,7 +24,7 @@ use forebay_http2::server::{Connection, ServerSettings};
 use forebay_proto::json::Route;
 use futures::{
     FutureExt as _,
-    future::{self, Either},
+    future::{self, BoxFuture, Either},
 };
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::{
@@ -47,7 +47,7 @@ pub(crate) use self::{
     memory::{RequestBuffer, keeping},
 };
 use crate::{
-    Body, Request, Response, Service, http1,
+    Api, Body, Request, Response, Service, http1,
     rewind::Rewind,
     tls::{Acceptor, TlsPeer},
 };
@@ -210,8 +210,22 @@ pub struct Peer {
 }
 
 /// Serves connections until `drain` starts. Then open requests may finish within `grace`.
-pub async fn serve(port: impl Into<Port>, service: impl Service, limits: Limits, drain: Drain, grace: Duration) {
-    let Port { listener, tls } = port.into();
+pub fn serve(
+    port: impl Into<Port>,
+    service: impl Service,
+    limits: Limits,
+    drain: Drain,
+    grace: Duration,
+) -> BoxFuture<'static, ()> {
+    // Without type parameters and in a box, the protocols are compiled once, in this crate.
+    fn boxed(port: Port, service: Api, limits: Limits, drain: Drain, grace: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(accept_connections(port, service, limits, drain, grace))
+    }
+    boxed(port.into(), Api::new(service), limits, drain, grace)
+}
+
+async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Drain, grace: Duration) {
+    let Port { listener, tls } = port;
     let server =
         ListenerContext { service, http2: http2_of(&limits), header_timeout: limits.header_timeout, tls, drain };
     let server = Arc::new(server);
@@ -278,8 +292,8 @@ fn http2_of(limits: &Limits) -> ServerSettings {
 }
 
 /// The state that all connections of a listener share.
-struct ListenerContext<S> {
-    service: S,
+struct ListenerContext {
+    service: Api,
     http2: ServerSettings,
     /// How long a client may take for the TLS handshake and to show its HTTP version, and for the head of an HTTP/1.1
     /// request.
@@ -288,7 +302,7 @@ struct ListenerContext<S> {
     drain: Drain,
 }
 
-impl<S: Service> ListenerContext<S> {
+impl ListenerContext {
     async fn connection(self: Arc<Self>, stream: Stream, address: SocketAddr, permit: ConnectionPermit) {
         // Without TLS, a client that sends nothing is idle and has no deadline. A TLS handshake has one, because it
         // costs work.
@@ -403,18 +417,18 @@ where
 }
 
 /// The client of one connection.
-struct ConnectionContext<'s, S> {
-    service: &'s S,
+struct ConnectionContext<'s> {
+    service: &'s Api,
     address: SocketAddr,
     tls: Option<TlsPeer>,
     permit: ConnectionPermit,
 }
 
-impl<S: Service> ConnectionContext<'_, S> {
+impl ConnectionContext<'_> {
     fn respond<B: Into<Body>>(
         &self,
         request: http::Request<B>,
-    ) -> impl Future<Output = http::Response<ResponseBody>> + use<'_, S, B> {
+    ) -> impl Future<Output = http::Response<ResponseBody>> + use<'_, B> {
         let mut request = request.map(Into::into);
         let memory = RequestMemory::new(self.permit.clone());
         let extensions = request.extensions_mut();

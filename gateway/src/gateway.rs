@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use forebay_edge::Api;
 use forebay_proto::{etcdserverpb::StatusRequest, methods::STATUS};
+use futures::future::BoxFuture;
 use tokio::time;
 use tonic::Code;
 
@@ -80,7 +81,11 @@ impl Gateway {
     ///
     /// They reload the policy file, announce quotas to the upstream, divide shared limits with other gateways, ask for
     /// the upstream's status, register the gateway, and follow the member list.
-    pub async fn run(&self, file: Option<PolicyFile>) {
+    pub fn run(&self, file: Option<PolicyFile>) -> BoxFuture<'_, ()> {
+        Box::pin(self.run_tasks(file))
+    }
+
+    async fn run_tasks(&self, file: Option<PolicyFile>) {
         let (admission, gateway_client) = (&self.admission, &*self.gateway_client);
         let (announce_quotas, share_limits) =
             (admission.announce_quotas(gateway_client), admission.share_limits(gateway_client, self.id));

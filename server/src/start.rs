@@ -28,6 +28,7 @@ use forebay_storage::{
     snap::MemberRecord,
     wal,
 };
+use futures::future::LocalBoxFuture;
 use governor::clock::DefaultClock;
 use parking_lot::Mutex;
 use prometheus::Registry;
@@ -171,8 +172,12 @@ fn remedy(is_damage: bool) -> &'static str {
 /// Starts a member. Returns when the member serves clients, which needs a leader.
 ///
 /// Metrics are registered in `registry`. Must be called in a tokio runtime.
-pub async fn start(config: Config, peer_ports: PeerPorts, registry: &Registry) -> Result<Member, StartError> {
-    start_on(Arc::new(OsDisk), config, peer_ports, registry).await
+pub fn start(
+    config: Config,
+    peer_ports: PeerPorts,
+    registry: &Registry,
+) -> LocalBoxFuture<'_, Result<Member, StartError>> {
+    Box::pin(start_on(Arc::new(OsDisk), config, peer_ports, registry))
 }
 
 /// Like [`start`](start()), with the files on the given disk.

@@ -45,7 +45,11 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<forebay_server::Co
         max_txn_ops: size(config.max_txn_ops),
         quota_backend_bytes: config.quota_backend_bytes,
         memory_limit: config.memory_limit,
-        allocator: crate::allocator::CONTROL,
+        allocator: forebay_server::AllocatorControl {
+            release: forebay_allocator::release,
+            follow_release: forebay_allocator::follow_release,
+            packed: forebay_allocator::with_packing,
+        },
         backend_batch_interval: config.backend_batch_interval,
         backend_batch_limit: size(config.backend_batch_limit),
         compaction_batch_limit: size(config.compaction_batch_limit),

@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::{meter::Interval, run::Plan};
@@ -75,12 +76,14 @@ enum Line {
 
 impl Share {
     /// Runs this share of the plan, and writes the measurements to stdout.
-    pub async fn run(self, plan: &Plan, target: &crate::client::Target) -> anyhow::Result<()> {
+    pub fn run<'a>(self, plan: &Plan, target: &'a crate::client::Target) -> LocalBoxFuture<'a, anyhow::Result<()>> {
         let write = |line: &Line| println!("{}", serde_json::to_string(line).expect("a line can be written"));
         let plan = Plan { begin: Some(self.begin), ..plan.part(self.index, self.processes) };
-        let seconds = plan.run(target, |interval| write(&Line::Measured(interval.clone()))).await?;
-        write(&Line::Ended { seconds });
-        Ok(())
+        Box::pin(async move {
+            let seconds = plan.run(target, |interval| write(&Line::Measured(interval.clone()))).await?;
+            write(&Line::Ended { seconds });
+            Ok(())
+        })
     }
 }
 

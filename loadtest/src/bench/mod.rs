@@ -21,6 +21,7 @@ mod watchers;
 mod worker;
 
 use anyhow::Context as _;
+use futures::future::LocalBoxFuture;
 
 use self::{
     fleet::Fleet,
@@ -36,7 +37,18 @@ use crate::{
 
 /// Runs a plan against each target, in alternating rounds. With `checked`, a history is also recorded during the load,
 /// and then checked.
-pub async fn compare(
+pub fn compare<'a>(
+    plan: &'a Plan,
+    targets: &'a [Target],
+    rounds: usize,
+    fleet: Option<&'a Fleet>,
+    checked: Option<&'a Setup>,
+    view: &'a mut View,
+) -> LocalBoxFuture<'a, anyhow::Result<Report>> {
+    Box::pin(run_rounds(plan, targets, rounds, fleet, checked, view))
+}
+
+async fn run_rounds(
     plan: &Plan,
     targets: &[Target],
     rounds: usize,

@@ -76,13 +76,17 @@ fn a_token_of_every_method_is_verified_with_the_public_key() {
 #[test]
 fn the_public_key_may_stand_in_a_certificate() {
     let now = SystemTime::now();
-    let dir = tempfile::tempdir().unwrap();
-    let pair = forebay_edge::tls::self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
-    let both = open("ES256", Some(pair.certificate.clone()), Some(pair.key)).unwrap();
-    let reader = open("ES256", Some(pair.certificate.clone()), None).unwrap();
-    let token = both.issue("alice", 7, now).unwrap();
-    assert_eq!(reader.read(&token, now), Some(Caller::new("alice", 7)));
-    assert!(matches!(open("RS256", Some(pair.certificate), None), Err(JwtError::Key { .. })));
+    for (method, other_method) in [("RS256", "ES256"), ("ES256", "RS256")] {
+        let (files, (private, _)) = (Files::new(), new_pair(method));
+        let key = rcgen::KeyPair::from_pem(&private).unwrap();
+        let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+        let certificate = files.write("certificate", &certificate.pem());
+        let both = open(method, certificate.clone(), files.write("private", &private)).unwrap();
+        let reader = open(method, certificate.clone(), None).unwrap();
+        let token = both.issue("alice", 7, now).unwrap();
+        assert_eq!(reader.read(&token, now), Some(Caller::new("alice", 7)), "{method}");
+        assert!(matches!(open(other_method, certificate, None), Err(JwtError::Key { .. })), "{method}");
+    }
 }
 
 #[test]

@@ -1,4 +1,6 @@
 //! The allocator of the binary: mimalloc, and the controls with which a member returns memory to the system.
+//!
+//! A program that uses this crate gets it as its global allocator. The crate is internal, and its API may change.
 
 #![expect(unsafe_code, reason = "an allocator hands out raw memory, and mimalloc's controls have no safe binding")]
 
@@ -10,11 +12,13 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use forebay_server::AllocatorControl;
 use mimalloc::MiMalloc;
 
-/// The controls of [`Allocator`].
-pub(crate) const CONTROL: AllocatorControl = AllocatorControl { release, follow_release, packed: packed::run };
+pub use self::packed::with_packing;
+
+#[cfg(not(test))]
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// The number of calls of [`release`].
 static RELEASES: AtomicU64 = AtomicU64::new(0);
@@ -25,7 +29,7 @@ thread_local! {
 }
 
 /// Returns free memory to the system at once. Otherwise mimalloc does so only when the process allocates again.
-fn release() {
+pub fn release() {
     // SAFETY: `mi_collect` takes no pointer, touches only free memory, and may be called from any thread at any time.
     unsafe { libmimalloc_sys::mi_collect(true) }
     // The other threads follow afterwards, because mimalloc skips the work above while one of them is collecting.
@@ -34,7 +38,7 @@ fn release() {
 
 /// Gives up the empty pages of this thread, if there was a release since the last call. No other thread can do that.
 /// The next release returns them to the system.
-pub(crate) fn follow_release() -> bool {
+pub fn follow_release() -> bool {
     let releases = RELEASES.load(Ordering::Relaxed);
     let is_new = FOLLOWED.replace(releases) != releases;
     if is_new {
@@ -45,8 +49,7 @@ pub(crate) fn follow_release() -> bool {
 }
 
 /// The global allocator. All memory comes from mimalloc; `packed` divides some of its blocks further.
-#[derive(Debug)]
-pub struct Allocator;
+struct Allocator;
 
 // SAFETY: each block is resized and freed by the allocator that made it, which `packed::owns` finds out.
 unsafe impl GlobalAlloc for Allocator {

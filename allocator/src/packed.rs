@@ -44,7 +44,7 @@ thread_local! {
 }
 
 /// Runs `work`, and packs what it allocates. The thread keeps its last chunk for the next call.
-pub(super) fn run(work: &mut dyn FnMut()) {
+pub fn with_packing(work: &mut dyn FnMut()) {
     IS_PACKING.set(true);
     work();
     IS_PACKING.set(false);
@@ -155,7 +155,7 @@ mod tests {
 
         fn packed(size: usize, align: usize, byte: u8) -> Block {
             let mut block = None;
-            run(&mut || block = Some(Block::new(size, align, byte)));
+            with_packing(&mut || block = Some(Block::new(size, align, byte)));
             block.unwrap()
         }
 
