@@ -2,7 +2,7 @@
 """Measures what a gateway spends on 10,000 idle clients that each send a keepalive ping every 10 s.
 
 The pings are spread evenly, so each one wakes the gateway. Run it on a quiet machine. The script fails if a ping stays
-unanswered.
+unanswered, or if the gateway needs 3 % of a core.
 
 Standard library only.
 """
@@ -23,6 +23,7 @@ from processes import Part, free_ports, member_command
 
 CLIENTS = 10_000
 PINGS_PER_SECOND = CLIENTS // 10
+PERCENT_MAX = 3.0
 # The preface, and empty settings.
 GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
 PING = b"\0\0\x08\x06\0\0\0\0\0any data"
@@ -74,7 +75,7 @@ def measure(gateway: Part, seconds: int) -> None:
     time.sleep(1)
     clients.receive()
     print(f"{percent:.2f} % of a core; {clients.answered} of {clients.sent} pings answered")
-    if clients.answered != clients.sent:
+    if clients.answered != clients.sent or percent >= PERCENT_MAX:
         sys.exit(1)
 
 

@@ -143,7 +143,8 @@ def run(client: Client, endpoint: str, certificate: Path, turns: threading.Semap
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--forebay", type=Path, default=os.environ.get("FOREBAY_BIN", "target/release/forebay"))
-    parser.add_argument("--tonic", type=Path, default="target/debug/examples/tonic", help="`cargo test` builds it")
+    tonic = os.environ.get("TONIC_CLIENT", "target/debug/examples/tonic")
+    parser.add_argument("--tonic", type=Path, default=tonic, help="`cargo test` builds it")
     parser.add_argument("--only", default="", help="only clients with this in their name")
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="languages-"))

@@ -23,7 +23,7 @@ Command = Sequence[str | Path]
 
 def free_ports() -> Iterator[int]:
     """Ports that nothing listens on. They are below those of outgoing connections, which could take one meanwhile."""
-    first = 10_000 + os.getpid() * 7919 % 20_000
+    first = int(os.environ.get("FIRST_PORT", 10_000 + os.getpid() * 7919 % 20_000))
     for port in range(first, first + 2000):
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", port)) != 0:

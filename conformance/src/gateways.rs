@@ -21,7 +21,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Starts a gateway for these endpoints, and waits until it answers from its mirror. `args` are additional flags.
+    /// Starts a gateway for these endpoints, and waits until it answers from its mirror, if it has one. `args` are
+    /// additional flags.
     pub async fn start(endpoints: &[String], args: &[&str]) -> anyhow::Result<Gateway> {
         let dir = TempDir::with_prefix("conformance-gateway-")?;
         let [client] = free_addresses()?;
@@ -31,7 +32,9 @@ impl Gateway {
         let mut process = Process::spawn(command, client, dir.path().join("log"))?;
         process.serving().await?;
         let gateway = Gateway { client, process, _dir: dir };
-        gateway.is_mirrored().await?;
+        if !args.contains(&"--mirror=off") {
+            gateway.is_mirrored().await?;
+        }
         Ok(gateway)
     }
 

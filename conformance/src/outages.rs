@@ -12,9 +12,9 @@ use anyhow::{Context as _, ensure};
 use forebay_proto::{
     etcdserverpb::{
         AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
-        LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
-        auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        LeaseKeepAliveRequest, LeaseKeepAliveResponse, MemberRemoveRequest, PutRequest, RangeRequest,
+        WatchCreateRequest, WatchRequest, WatchResponse, auth_client::AuthClient, cluster_client::ClusterClient,
+        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
@@ -24,7 +24,7 @@ use futures::{
     stream,
 };
 use tokio::{
-    sync::watch,
+    sync::{mpsc, watch},
     time::{sleep, timeout},
 };
 use tonic::{
@@ -59,8 +59,11 @@ const LATER_MAX: Duration = Duration::from_millis(500);
 const SLACK: Duration = Duration::from_millis(900);
 /// A call without a response after this time counts as open.
 const OPEN: Duration = Duration::from_secs(13);
-/// A lock that a third client holds.
+/// A lock that another client holds.
 const TAKEN: &str = "taken";
+/// The flags of the two gateways in front of each cluster. Without a mirror, a stream is forwarded to one member and
+/// fails with it, like the stream of that member's own client.
+const MIRRORS: [&str; 2] = ["--mirror=on", "--mirror=off"];
 
 /// The result of a call.
 #[derive(Clone)]
@@ -278,21 +281,22 @@ fn fail(cluster: &mut Cluster, members: &[usize], outage: Outage) -> anyhow::Res
 }
 
 /// Stops two of three members. The remaining member must return the same errors at the same time, to its own client and
-/// to a client of a gateway.
+/// to the clients of gateways.
 pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
     let mut cluster = three(kind, outage).await?;
-    let gateway = gateway(&cluster, &[]).await?;
+    let gateway = gateway(&cluster, &[MIRRORS[0]]).await?;
     // The remaining member is a follower, so it must notice that the leader is gone.
     let left = (cluster.leader().await? + 1) % 3;
     let mut leases = LeaseClient::new(cluster.members[left].channel.clone());
-    for id in 1..=3 {
+    for id in 1..=4 {
         leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
     }
-    LockClient::new(cluster.members[left].channel.clone()).lock(LockRequest { name: TAKEN.into(), lease: 3 }).await?;
+    LockClient::new(cluster.members[left].channel.clone()).lock(LockRequest { name: TAKEN.into(), lease: 4 }).await?;
     let (losing, lost) = watch::channel(None);
-    let pinned = Gateway::start(&[cluster.members[left].url()], &["--endpoints-auto-sync-interval=0"]).await?;
-    let direct = cluster.members[left].channel.clone();
-    let channels = [(direct.clone(), direct), (connect(&gateway)?, connect(&pinned)?)];
+    let pinned =
+        Gateway::start(&[cluster.members[left].url()], &["--endpoints-auto-sync-interval=0", MIRRORS[1]]).await?;
+    let (direct, pinned) = (cluster.members[left].channel.clone(), connect(&pinned)?);
+    let channels = [(direct.clone(), direct), (connect(&gateway)?, pinned.clone()), (pinned.clone(), pinned)];
     let clients = (1..).zip(channels).map(|(lease, (channel, lock_channel))| Client {
         channel,
         lock_channel,
@@ -317,12 +321,15 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
     };
     let calls = async { Ok(calls.await) };
     let (outcome, ()) = timeout(2 * LIMIT, async { tokio::try_join!(calls, failing) }).await??;
-    let [direct, through] = <[_; 2]>::try_from(outcome).expect("there are two clients");
+    let (direct, through) = outcome.split_first().expect("the first client is the member's");
+    let pairs = MIRRORS.iter().zip(through).flat_map(|(mirror, through)| {
+        direct.iter().zip(through).map(move |(direct, through)| (mirror, direct, through))
+    });
     // If several members still run, each notices the missing leader at a different time.
     let earlier_max = Duration::from_secs(if outage == Outage::CutOff { 2 } else { 1 });
     let mut wrong = Vec::new();
-    for (direct, through) in direct.iter().zip(&through) {
-        eprintln!("{kind}, {outage:?}: {direct:?}; {through:?}");
+    for (mirror, direct, through) in pairs {
+        eprintln!("{kind}, {outage:?}, {mirror}: {direct:?}; {through:?}");
         let expected = EXPECTED.iter().find(|(call, _)| *call == direct.call).map(|(_, result)| *result);
         let is_late = through.after > direct.after + LATER_MAX + SLACK;
         let is_early = direct.result() == Some(NO_LEADER) && through.after + earlier_max < direct.after;
@@ -331,7 +338,7 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
             |outcome: &CallOutcome| outcome.result() == expected || (outcome.call == "get" && outcome.status.is_none());
         let is_late = is_late && through.call != "get";
         if !is_expected(direct) || !is_expected(through) || is_late || is_early {
-            wrong.push(format!("{direct:?} from the member, {through:?} through the gateway, expected {expected:?}"));
+            wrong.push(format!("{direct:?} from the member, {through:?} with {mirror}, expected {expected:?}"));
         }
     }
     ensure!(wrong.is_empty(), "{kind}, two members {outage:?}:\n{}", wrong.join("\n"));
@@ -343,22 +350,62 @@ const ELECTION_MAX: Duration = Duration::from_secs(5);
 /// Calls that a member had not answered when it failed are lost. Calls that are sent after this time must succeed.
 const NOTICED: Duration = Duration::from_millis(500);
 
-/// Stops one of three members. Clients of a gateway in front of them must not notice, except during the election of a
+/// A client of a gateway with an open watch and an open keep-alive stream.
+struct StreamingClient {
+    channel: Channel,
+    /// The ID of its lease, and the name of the key that it writes and watches.
+    id: i64,
+    renewing: mpsc::UnboundedSender<LeaseKeepAliveRequest>,
+    renewed: Streaming<LeaseKeepAliveResponse>,
+    events: Streaming<WatchResponse>,
+}
+
+impl StreamingClient {
+    async fn open(gateway: &Gateway, id: i64) -> anyhow::Result<StreamingClient> {
+        let channel = connect(gateway)?;
+        let mut leases = LeaseClient::new(channel.clone());
+        leases.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
+        let (renewing, renewals) = mpsc::unbounded_channel();
+        let renewals = tokio_stream::wrappers::UnboundedReceiverStream::new(renewals);
+        let renewed = leases.lease_keep_alive(requiring_a_leader(renewals)).await?.into_inner();
+        let watching = requiring_a_leader(stream::iter([create(&id.to_string())]).chain(stream::pending()));
+        let mut events = WatchClient::new(channel.clone()).watch(watching).await?.into_inner();
+        ensure!(events.message().await?.is_some_and(|created| created.created), "a watch begins");
+        Ok(StreamingClient { channel, id, renewing, renewed, events })
+    }
+
+    /// Makes a call of each kind. All must succeed without delay.
+    async fn call_everything(&mut self, round: u32) -> anyhow::Result<()> {
+        let StreamingClient { channel, id, renewing, renewed, events } = self;
+        let kv = || KvClient::new(channel.clone());
+        let (mut reading, mut stale, mut writing) = (kv(), kv(), kv());
+        let mut locking = LockClient::new(channel.clone());
+        renewing.send(LeaseKeepAliveRequest { id: *id })?;
+        let event = async {
+            while events.message().await?.context("the watch has ended")?.events.is_empty() {}
+            anyhow::Ok(())
+        };
+        let lock = LockRequest { name: format!("lock-{id}-{round}").into(), lease: *id };
+        tokio::try_join!(
+            soon("get", async { Ok(reading.range(get("a", false)).await?) }),
+            soon("serializable get", async { Ok(stale.range(get("a", true)).await?) }),
+            soon("put", async { Ok(writing.put(put(&id.to_string())).await?) }),
+            soon("lock", async { Ok(locking.lock(lock).await?) }),
+            soon("watch", event),
+            soon("keep-alive", async { renewed.message().await?.context("the stream has ended") }),
+        )?;
+        Ok(())
+    }
+}
+
+/// Stops one of three members. Clients of gateways in front of them must not notice, except during the election of a
 /// new leader. After that, no call may take longer than usual.
 pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow::Result<()> {
     let mut cluster = three(kind, outage).await?;
-    let gateway = gateway(&cluster, &[]).await?;
-    let channel = connect(&gateway)?;
+    let (mirrored, forwarding) = (gateway(&cluster, &[MIRRORS[0]]).await?, gateway(&cluster, &[MIRRORS[1]]).await?);
     let leader = cluster.leader().await?;
     let (victim, other) = if is_leader { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
-    let mut leases = LeaseClient::new(channel.clone());
-    leases.lease_grant(LeaseGrantRequest { id: 1, ttl: 600 }).await?;
-    let (renewing, renewals) = tokio::sync::mpsc::unbounded_channel();
-    let renewals = tokio_stream::wrappers::UnboundedReceiverStream::new(renewals);
-    let mut renewed = leases.lease_keep_alive(requiring_a_leader(renewals)).await?.into_inner();
-    let watching = requiring_a_leader(stream::iter([create("k")]).chain(stream::pending()));
-    let mut events = WatchClient::new(channel.clone()).watch(watching).await?.into_inner();
-    ensure!(events.message().await?.is_some_and(|created| created.created), "a watch begins");
+    let early = StreamingClient::open(&mirrored, 1).await?;
     sleep(Duration::from_secs(2)).await;
 
     let victim_id = cluster.members[victim].id().await?;
@@ -376,25 +423,13 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
     }
     // A disconnected member trusts its leader for up to two election timeouts.
     sleep(if outage == Outage::CutOff { NOTICED + Duration::from_secs(2) } else { NOTICED }).await;
+    let mut clients = [early, soon("new streams", StreamingClient::open(&forwarding, 2)).await?];
     for round in 0..9 {
-        let what = |call: &str| format!("{kind}, {outage:?}, the leader: {is_leader}, round {round}: {call}");
-        let kv = || KvClient::new(channel.clone());
-        let (mut reading, mut stale, mut writing) = (kv(), kv(), kv());
-        let mut locking = LockClient::new(channel.clone());
-        renewing.send(LeaseKeepAliveRequest { id: 1 })?;
-        let event = async {
-            while events.message().await?.context("the watch has ended")?.events.is_empty() {}
-            anyhow::Ok(())
-        };
-        let lock = LockRequest { name: format!("{round}").into(), lease: 1 };
-        tokio::try_join!(
-            soon(what("get"), async { Ok(reading.range(get("a", false)).await?) }),
-            soon(what("serializable get"), async { Ok(stale.range(get("a", true)).await?) }),
-            soon(what("put"), async { Ok(writing.put(put("k")).await?) }),
-            soon(what("lock"), async { Ok(locking.lock(lock).await?) }),
-            soon(what("watch"), event),
-            soon(what("keep-alive"), async { renewed.message().await?.context("the stream has ended") }),
-        )?;
+        let calls = clients.iter_mut().zip(MIRRORS).map(async |(client, mirror)| {
+            let case = format!("{kind}, {outage:?}, the leader: {is_leader}, {mirror}, round {round}");
+            client.call_everything(round).await.context(case)
+        });
+        try_join_all(calls).await?;
         sleep(Duration::from_millis(100)).await;
     }
     if outage == Outage::Stopping {
@@ -455,7 +490,40 @@ pub async fn remove_the_leader(kind: Kind) -> anyhow::Result<()> {
     client.write_and_read_during(removing).await
 }
 
-/// A client of a gateway whose cluster changes its members.
+/// Gives a gateway the member of another cluster as its second endpoint. Every write must reach the first cluster.
+pub async fn beside_another_cluster(kind: Kind) -> anyhow::Result<()> {
+    let kinds = [kind];
+    let (ours, other) = tokio::try_join!(Cluster::start(&kinds, &[]), Cluster::start(&kinds, &[]))?;
+    let urls = [ours.members[0].url(), other.members[0].url()];
+    let write = async |mirror: &str, login: &[&str], token: Option<MetadataValue<Ascii>>| {
+        let gateway = Gateway::start(&urls, &[&[mirror], login].concat()).await?;
+        let client = GatewayClient { channel: connect(&gateway)?, token };
+        let (mut through, mut direct) = (KvClient::new(client.channel.clone()), ours.members[0].kv());
+        for n in 0..20 {
+            let key = format!("{mirror}/{}/{n}", client.token.is_some());
+            through.put(client.request(put(&key))).await.with_context(|| key.clone())?;
+            let found = direct.range(client.request(get(&key, false))).await?.into_inner();
+            ensure!(found.count == 1, "{kind}: {key} was written to the other cluster");
+            sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    };
+    for mirror in MIRRORS {
+        write(mirror, &[], None).await?;
+    }
+    // With auth, members no longer return their status to the gateway's health checks.
+    enable_auth(other.members[0].channel.clone()).await?;
+    let token: MetadataValue<Ascii> = enable_auth(ours.members[0].channel.clone()).await?.parse()?;
+    let password = ours.scratch().join("password");
+    std::fs::write(&password, "root")?;
+    let password = format!("--upstream-password-file={}", password.display());
+    for mirror in MIRRORS {
+        write(mirror, &["--upstream-user=root", &password], Some(token.clone())).await?;
+    }
+    Ok(())
+}
+
+/// A client of a gateway, with its token if auth is enabled.
 struct GatewayClient {
     channel: Channel,
     token: Option<MetadataValue<Ascii>>,
@@ -502,8 +570,8 @@ async fn enable_auth(channel: Channel) -> anyhow::Result<String> {
 }
 
 /// Returns the result of a call, which must not be delayed.
-async fn soon<T>(what: String, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+async fn soon<T>(name: &'static str, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let began = Instant::now();
-    let answered = timeout(LATER_MAX + SLACK, call).await.with_context(|| what.clone())?;
-    answered.with_context(|| format!("{what} after {:?}", began.elapsed()))
+    let answered = timeout(LATER_MAX + SLACK, call).await.context(name)?;
+    answered.with_context(|| format!("{name} after {:?}", began.elapsed()))
 }

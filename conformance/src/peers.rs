@@ -81,10 +81,17 @@ pub fn forebay() -> Option<PathBuf> {
         assert!(named.is_file(), "FOREBAY_BIN names {}, which is no file", named.display());
         return Some(named);
     }
+    built("forebay").or_else(|| built("../release/forebay"))
+}
+
+/// Returns a program that cargo built with the same profile as this test, such as `examples/tonic`.
+pub fn built(name: &str) -> Option<PathBuf> {
     let test = env::current_exe().ok()?;
-    let profile = test.parent()?.parent()?;
-    let release = profile.parent()?.join("release");
-    [profile, &release].into_iter().map(|dir| dir.join("forebay")).find(|path| path.is_file())
+    let beside = test.parent()?.parent()?;
+    // With a separate build directory, tests run from there, and programs are in the target directory.
+    let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(target).join(beside.file_name()?);
+    [beside, &target].into_iter().map(|dir| dir.join(name)).find(|path| path.is_file())
 }
 
 /// Returns the folder of this crate, which contains the scripts of clients in other languages.

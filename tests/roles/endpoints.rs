@@ -142,5 +142,6 @@ async fn a_second_signal_ends_a_gateway_at_once() {
     client.write_all(request(READ.0, &" ".repeat(100)).trim_end().as_bytes()).await.unwrap();
     sleep(Duration::from_millis(200)).await;
     let ended = gateway.end(2).await;
-    assert!(ended < Duration::from_secs(3), "{ended:?}");
+    // This includes a pause of 200 ms after each signal.
+    assert!(ended < Duration::from_secs(1), "{ended:?}");
 }

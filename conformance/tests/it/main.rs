@@ -30,6 +30,7 @@ mod outages;
 mod packaging;
 mod programs;
 mod promises;
+mod scripts;
 mod specs;
 mod swap;
 mod tools;

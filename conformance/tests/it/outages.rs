@@ -2,7 +2,7 @@
 
 use forebay_conformance::{
     network,
-    outages::{Outage, one_of_three, quorum, remove_the_leader, replace_a_follower},
+    outages::{Outage, beside_another_cluster, one_of_three, quorum, remove_the_leader, replace_a_follower},
     peers::{self, Release},
     target::Kind,
 };
@@ -61,5 +61,16 @@ async fn the_leader_is_removed_under_load_without_a_failed_call() {
     match kind.missing().or(Kind::Server.missing()) {
         Some(missing) => peers::skip("outages::the_leader_is_removed_under_load", missing),
         None => within(remove_the_leader(kind)).await,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_of_another_cluster_gets_no_call() {
+    let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(Kind::Etcd);
+    for kind in etcds.into_iter().chain([Kind::Server]) {
+        match kind.missing().or(Kind::Server.missing()) {
+            Some(missing) => peers::skip("outages::a_member_of_another_cluster_gets_no_call", missing),
+            None => within(beside_another_cluster(kind)).await,
+        }
     }
 }
