@@ -30,7 +30,6 @@ mod outages;
 mod packaging;
 mod programs;
 mod promises;
-mod scripts;
 mod specs;
 mod swap;
 mod tools;

@@ -17,7 +17,10 @@ use forebay_gateway::{
     Config, Gateway, Metrics, PoolConfig, Upstream,
     upstream::{Address, Connector, Io, Pool},
 };
-use forebay_proto::{Error, etcdserverpb::StatusResponse};
+use forebay_proto::{
+    Error,
+    etcdserverpb::{StatusResponse, WatchResponse},
+};
 use futures::future::BoxFuture;
 use h2::{Reason, RecvStream, server::SendResponse};
 use parking_lot::Mutex;
@@ -252,6 +255,12 @@ impl Fake {
         }
         let probing = request.headers().get("user-agent").is_none();
         let has_auth = self.0.has_auth.load(Ordering::SeqCst);
+        if probing && has_auth && path == "/etcdserverpb.Watch/Watch" {
+            let header = self.0.status.lock().header;
+            let refusal = WatchResponse { header, watch_id: -1, created: true, canceled: true, ..Default::default() };
+            reply(&mut respond, Some(refusal.encode_to_vec().into()), 0, "");
+            return Some(());
+        }
         let is_read = path == "/etcdserverpb.KV/Range" && has_auth;
         if probing && (is_read || path == "/etcdserverpb.Maintenance/Status") {
             let status = self.0.status.lock().clone();

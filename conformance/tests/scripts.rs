@@ -1,10 +1,15 @@
 //! Runs the scripts that test with other people's programs. Each script says what it checks.
+//!
+//! Their time limits assume that they have the machine. So they are a test program of their own, and take turns.
 
 use std::{
     env,
     path::Path,
     process::{Command, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
+    sync::{
+        PoisonError, RwLock,
+        atomic::{AtomicU16, Ordering},
+    },
 };
 
 use forebay_conformance::{network, peers};
@@ -35,9 +40,22 @@ impl Need {
     }
 }
 
+/// Held by each running script. Only those that mostly wait share it.
+static MACHINE: RwLock<()> = RwLock::new(());
+
+fn run_alone(line: &str, needs: &[Need]) {
+    let _turn = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+    run(line, needs);
+}
+
+fn restart_balancers(kind: &str, balancer: Need) {
+    let _turn = MACHINE.read().unwrap_or_else(PoisonError::into_inner);
+    run(&format!("conformance/balancers.py --front {kind} --back {kind}"), &[ETCD, balancer]);
+}
+
 /// Runs a command line from the root of the repository, unless something is missing. It must succeed.
 fn run(line: &str, needs: &[Need]) {
-    // These ports are below those of other tests, which could take one while a script restarts its server.
+    // Each script has its own ports, because another one could take a port while its server restarts.
     static FIRST_PORT: AtomicU16 = AtomicU16::new(9100);
     let Some(forebay) = peers::forebay() else { return peers::skip(line, peers::BUILD) };
     if let Some(missing) = needs.iter().chain(&[Program("python3")]).find_map(|need| need.missing()) {
@@ -58,45 +76,45 @@ fn run(line: &str, needs: &[Need]) {
 
 #[test]
 fn the_packages_work_in_a_minimal_debian() {
-    run("packaging/check.sh", &[Program("mmdebstrap"), Root]);
+    run_alone("packaging/check.sh", &[Program("mmdebstrap"), Root]);
 }
 
 #[test]
 fn the_rules_of_http2_hold() {
-    run("conformance/h2spec.py", &[ETCD, Peer("tools/h2spec")]);
+    run_alone("conformance/h2spec.py", &[ETCD, Peer("tools/h2spec")]);
 }
 
 #[test]
 fn clients_of_many_languages_get_etcds_answers() {
-    run("conformance/languages.py", &[ETCD, Peer("clients/etcd-client")]);
+    run_alone("conformance/languages.py", &[ETCD, Peer("clients/etcd-client")]);
 }
 
 #[test]
 fn the_manual_works_as_it_is_written() {
-    run("conformance/manual.py", &[ETCD, Peer("clients/rust-example"), Program("jq"), Root]);
+    run_alone("conformance/manual.py", &[ETCD, Peer("clients/rust-example"), Program("jq"), Root]);
 }
 
 #[test]
 fn a_member_serves_ten_times_more_data_than_memory() {
-    run("conformance/beyond_memory.py --members 1 --cycle 9 --duration 45", &[ETCD]);
+    run_alone("conformance/beyond_memory.py --members 1 --cycle 9 --duration 45", &[ETCD]);
 }
 
 #[test]
 fn a_gateway_follows_a_member_to_another_address() {
-    run("conformance/new-address.sh", &[ETCD, Root]);
+    run_alone("conformance/new-address.sh", &[ETCD, Root]);
 }
 
 #[test]
-fn haproxy_and_a_gateway_restart_under_load() {
-    run("conformance/balancers.py --front haproxy --back haproxy", &[ETCD, Program("haproxy")]);
+fn under_load_haproxy_and_a_gateway_restart() {
+    restart_balancers("haproxy", Program("haproxy"));
 }
 
 #[test]
-fn nginx_and_a_gateway_restart_under_load() {
-    run("conformance/balancers.py --front nginx --back nginx", &[ETCD, Peer("balancers/nginx")]);
+fn under_load_nginx_and_a_gateway_restart() {
+    restart_balancers("nginx", Peer("balancers/nginx"));
 }
 
 #[test]
-fn etcds_gateway_and_ours_restart_under_load() {
-    run("conformance/balancers.py --front etcd --back etcd", &[ETCD]);
+fn under_load_etcds_gateway_and_ours_restart() {
+    restart_balancers("etcd", Peer("3.7/etcd"));
 }
