@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
 # Builds what people install, into target/packages: a Debian package, an archive with the same static binary for any Linux,
 # the list of its parts (CycloneDX), and SHA-256 checksums.
-# Usage: packaging/build.sh [--binary PATH] [--revision N] [--out DIR]
+# Usage: packaging/build.sh [--arch amd64|arm64] [--binary PATH] [--revision N] [--out DIR]
+#   --arch      the processor; by default this machine's
 #   --binary    package this binary, and compile nothing
 #   --revision  the package's revision, for a second package of one release
-# The packages are for this machine's processor, x86-64 or aarch64. Compiling needs rustup and Debian's musl-tools.
+# docs/INSTALL.md lists the tools that it needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-binary='' revision=1 out=target/packages
+arch=$(uname -m) binary='' revision=1 out=target/packages
 while [ $# -gt 0 ]; do
   case "$1=${2:-}" in
+    --arch=?*) arch=$2 ;;
     --binary=?*) binary=$2 ;;
     --revision=?*) revision=$2 ;;
     --out=?*) out=$2 ;;
@@ -18,27 +20,38 @@ while [ $# -gt 0 ]; do
   esac
   shift 2
 done
-cpu=$(uname -m)
-case $cpu in
-  x86_64) arch=amd64 ;;
-  aarch64) arch=arm64 ;;
-  *) echo "no packages for $cpu: there are x86_64 and aarch64" >&2; exit 2 ;;
+case $arch in
+  amd64 | x86_64) arch=amd64 cpu=x86_64 ;;
+  arm64 | aarch64) arch=arm64 cpu=aarch64 ;;
+  *) echo "no packages for $arch: there are amd64 and arm64" >&2; exit 2 ;;
 esac
 target=$cpu-unknown-linux-musl
+
+strip=strip emulator=() needed=()
+[ -n "$binary" ] || needed+=("$cpu-linux-musl-gcc")
+if [ "$cpu" != "$(uname -m)" ]; then
+  # The binary writes its own man pages and completions, so it has to run here.
+  strip=$cpu-linux-gnu-strip emulator=("qemu-$cpu-static")
+  needed+=("$strip" "${emulator[@]}")
+  export "CC_${target//-/_}=$cpu-linux-musl-gcc" "CARGO_TARGET_${cpu^^}_UNKNOWN_LINUX_MUSL_LINKER=$cpu-linux-gnu-gcc"
+fi
+for program in "${needed[@]}"; do
+  command -v "$program" >/dev/null || { echo "$program is missing: see docs/INSTALL.md" >&2; exit 1; }
+done
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 umask 022
 
 if [ -n "$binary" ]; then
-  strip --strip-debug -o "$work/forebay" "$binary"
+  "$strip" --strip-debug -o "$work/forebay" "$binary"
 else
   rustup target add "$target"
   # Names of functions stay, for backtraces; line tables would be four fifths of the package.
   CARGO_PROFILE_DIST_STRIP=debuginfo cargo build --profile dist --locked --bin forebay --target "$target"
   cp "${CARGO_TARGET_DIR:-target}/$target/dist/forebay" "$work/forebay"
 fi
-forebay() { "$work/forebay" "$@"; }
+forebay() { "${emulator[@]}" "$work/forebay" "$@"; }
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 # Files have the time of the commit, so that two builds of one commit are equal.
