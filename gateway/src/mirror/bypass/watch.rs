@@ -104,7 +104,7 @@ struct ForwardedWatch<S> {
     /// The client's metadata, for quorum reads in its name.
     metadata: HeaderMap,
     creates: PendingCreates,
-    /// What was known of the upstream when the stream was opened. After a rollback, the stream's revisions are void.
+    /// The upstream's position when the stream was opened. After a rollback, the stream's revisions are void.
     opened: UpstreamPosition,
     /// The revision of the last quorum read for this stream.
     confirmed: i64,

@@ -1,4 +1,4 @@
-//! What a member needs of the program's allocator to return memory to the system.
+//! The allocator's controls, with which a member returns memory to the system.
 
 /// Controls of the global allocator. The default ones do nothing special.
 #[derive(Clone, Copy, Debug)]
