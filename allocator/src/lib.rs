@@ -48,7 +48,7 @@ pub fn follow_release() -> bool {
     is_new
 }
 
-/// The global allocator. All memory comes from mimalloc; `packed` divides some of its blocks further.
+/// The global allocator. All memory comes from mimalloc, except the blocks of `packed`.
 struct Allocator;
 
 // SAFETY: each block is resized and freed by the allocator that made it, which `packed::owns` finds out.

@@ -20,15 +20,14 @@ use std::{
 };
 
 use mimalloc::MiMalloc;
+use rustix::mm::{self, MapFlags, ProtFlags};
 
 /// The sizes that are packed. Smaller blocks would gain less than their pointer takes. In larger ones, most of the
 /// rounding is whole pages that are never touched.
 const SIZES: RangeInclusive<usize> = 256..=48 << 10;
-/// The size is above 512 KiB, because mimalloc keeps smaller blocks in pages that it returns only as a whole.
-const CHUNK: Layout = match Layout::from_size_align(576 << 10, STRIDE) {
-    Ok(layout) => layout,
-    Err(_) => panic!("the alignment is a power of two"),
-};
+/// The size of a chunk. Chunks come straight from the system. mimalloc would round them up too, with memory that old
+/// values have left resident.
+const CHUNK: usize = 1 << 20;
 /// The room for the pointer before each block, which is also the alignment of blocks.
 const POINTER: usize = 8;
 /// Pointers are at multiples of this.
@@ -40,7 +39,7 @@ type Holders = AtomicUsize;
 thread_local! {
     static IS_PACKING: Cell<bool> = const { Cell::new(false) };
     /// The chunk that this thread fills, and its bytes in use. Null counts as full.
-    static CURRENT: Cell<(*mut Holders, usize)> = const { Cell::new((ptr::null_mut(), CHUNK.size())) };
+    static CURRENT: Cell<(*mut Holders, usize)> = const { Cell::new((ptr::null_mut(), CHUNK)) };
 }
 
 /// Runs `work`, and packs what it allocates. The thread keeps its last chunk for the next call.
@@ -71,11 +70,12 @@ pub(super) fn alloc(size: usize) -> *mut u8 {
     // SAFETY: `CURRENT` holds its chunk, and only this thread writes behind `used`. The block ends within the chunk,
     // and `used` is a multiple of `STRIDE`, so the pointer is aligned.
     unsafe {
-        if used + needed > CHUNK.size() {
-            let next = MiMalloc.alloc(CHUNK).cast::<Holders>();
-            if next.is_null() {
+        if used + needed > CHUNK {
+            let access = ProtFlags::READ | ProtFlags::WRITE;
+            let Ok(next) = mm::mmap_anonymous(ptr::null_mut(), CHUNK, access, MapFlags::PRIVATE) else {
                 return ptr::null_mut();
-            }
+            };
+            let next = next.cast::<Holders>();
             next.write(Holders::new(1));
             if !chunk.is_null() {
                 let_go(chunk);
@@ -125,7 +125,8 @@ unsafe fn let_go(chunk: *mut Holders) {
     // SAFETY: the chunk lives while it has holders. The ordering puts all their accesses before the end of the chunk.
     unsafe {
         if (*chunk).fetch_sub(1, Ordering::AcqRel) == 1 {
-            MiMalloc.dealloc(chunk.cast(), CHUNK);
+            // If this fails, the chunk only stays mapped.
+            let _ = mm::munmap(chunk.cast(), CHUNK);
         }
     }
 }
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(holders(), 3);
         second.resize(20_000);
         assert_eq!(holders(), 2);
-        (0..100).for_each(|_| drop(Block::packed(10_290, 8, 3)));
+        (0..200).for_each(|_| drop(Block::packed(10_290, 8, 3)));
         assert_eq!(holders(), 1, "the thread fills another chunk");
     }
 
