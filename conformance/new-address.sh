@@ -29,17 +29,22 @@ end_member() {
   wait "$member" 2>/dev/null || true
 }
 ask() { "$etcd/etcdctl" --endpoints 127.0.0.1:23790 --command-timeout 2s "$@"; }
-# Writes a value as soon as the gateway can, and says how long that took.
+milliseconds() { date +%s%3N; }
+# Waits until the member takes writes. The gateway must then take one within a second, or two on a busy machine.
 write() {
-  local began=$SECONDS
-  until ask put key "$1" >"$work/answer" 2>&1; do
-    if ((SECONDS - began > 30)); then
-      echo "the gateway does not find the member $2:" && cat "$work/answer" "$work/gateway.log"
-      exit 1
-    fi
-    sleep 0.1
+  "$etcd/etcdctl" --endpoints member.test:2379 --dial-timeout 30s --command-timeout 30s put key direct >/dev/null
+  local began took=0 limit=2000
+  [ -z "${QUIET:-}" ] || limit=1000
+  began=$(milliseconds)
+  until ask put key "$1" >"$work/answer" 2>&1 || ((took > limit)); do
+    took=$(($(milliseconds) - began))
   done
-  echo "a write is answered after $((SECONDS - began)) s $2"
+  took=$(($(milliseconds) - began))
+  echo "a write is answered after $took ms $2"
+  if ((took > limit)); then
+    cat "$work/answer" "$work/gateway.log"
+    exit 1
+  fi
 }
 
 start 10.99.0.1

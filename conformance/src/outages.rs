@@ -4,7 +4,8 @@
 //! etcd's times vary by up to an election timeout. So both clients are measured at the same time, on the same cluster.
 
 use std::{
-    fmt,
+    env, fmt,
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -55,8 +56,9 @@ pub enum Outage {
 
 /// Maximum delay of a gateway's response, compared with a member's.
 const LATER_MAX: Duration = Duration::from_millis(500);
-/// Additional delay that a busy machine may cause.
-const SLACK: Duration = Duration::from_millis(900);
+/// Additional delay that a busy machine may cause. With `QUIET=1` in the environment there is none.
+static SLACK: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(if env::var_os("QUIET").is_some() { 0 } else { 900 }));
 /// A call without a response after this time counts as open.
 const OPEN: Duration = Duration::from_secs(13);
 /// A lock that another client holds.
@@ -331,7 +333,7 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
     for (mirror, direct, through) in pairs {
         eprintln!("{kind}, {outage:?}, {mirror}: {direct:?}; {through:?}");
         let expected = EXPECTED.iter().find(|(call, _)| *call == direct.call).map(|(_, result)| *result);
-        let is_late = through.after > direct.after + LATER_MAX + SLACK;
+        let is_late = through.after > direct.after + LATER_MAX + *SLACK;
         let is_early = direct.result() == Some(NO_LEADER) && through.after + earlier_max < direct.after;
         // etcd makes a read wait until the read before it has timed out.
         let is_expected =
@@ -368,9 +370,7 @@ impl StreamingClient {
         let (renewing, renewals) = mpsc::unbounded_channel();
         let renewals = tokio_stream::wrappers::UnboundedReceiverStream::new(renewals);
         let renewed = leases.lease_keep_alive(requiring_a_leader(renewals)).await?.into_inner();
-        let watching = requiring_a_leader(stream::iter([create(&id.to_string())]).chain(stream::pending()));
-        let mut events = WatchClient::new(channel.clone()).watch(watching).await?.into_inner();
-        ensure!(events.message().await?.is_some_and(|created| created.created), "a watch begins");
+        let events = begin_watch(&channel, &id.to_string()).await?;
         Ok(StreamingClient { channel, id, renewing, renewed, events })
     }
 
@@ -398,6 +398,25 @@ impl StreamingClient {
     }
 }
 
+async fn begin_watch(channel: &Channel, key: &str) -> anyhow::Result<Streaming<WatchResponse>> {
+    let watching = requiring_a_leader(stream::iter([create(key)]).chain(stream::pending()));
+    let mut events = WatchClient::new(channel.clone()).watch(watching).await?.into_inner();
+    ensure!(events.message().await?.is_some_and(|created| created.created), "a watch begins");
+    Ok(events)
+}
+
+/// Time that a gateway may take to end the streams that it has forwarded to an unusable member.
+const MOVED: Duration = Duration::from_millis(2500);
+
+/// Waits until a forwarded watch gets an event, or ends with an error after which clients resume it.
+async fn event_or_resumable_end(mut events: Streaming<WatchResponse>) -> anyhow::Result<()> {
+    match events.message().await {
+        Ok(response) => ensure!(response.is_some_and(|response| !response.events.is_empty()), "it ends silently"),
+        Err(status) => ensure!(status.code() == Code::Unavailable && status.message() != NO_LEADER.1, "{status}"),
+    }
+    Ok(())
+}
+
 /// Stops one of three members. Clients of gateways in front of them must not notice, except during the election of a
 /// new leader. After that, no call may take longer than usual.
 pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow::Result<()> {
@@ -407,6 +426,9 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
     let (victim, other) = if is_leader { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
     let early = StreamingClient::open(&mirrored, 1).await?;
     sleep(Duration::from_secs(2)).await;
+    // The members take turns, so each gets some of these streams.
+    let channel = connect(&forwarding)?;
+    let forwarded = try_join_all((0..6).map(|_| begin_watch(&channel, "2"))).await?;
 
     let victim_id = cluster.members[victim].id().await?;
     fail(&mut cluster, &[victim], outage)?;
@@ -423,6 +445,8 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
     }
     // A disconnected member trusts its leader for up to two election timeouts.
     sleep(if outage == Outage::CutOff { NOTICED + Duration::from_secs(2) } else { NOTICED }).await;
+    let ends = try_join_all(forwarded.into_iter().map(event_or_resumable_end));
+    let forwarded = tokio::spawn(timeout(MOVED + *SLACK, ends));
     let mut clients = [early, soon("new streams", StreamingClient::open(&forwarding, 2)).await?];
     for round in 0..9 {
         let calls = clients.iter_mut().zip(MIRRORS).map(async |(client, mirror)| {
@@ -432,6 +456,7 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
         try_join_all(calls).await?;
         sleep(Duration::from_millis(100)).await;
     }
+    forwarded.await?.context("a forwarded watch hangs")?.context("a forwarded watch")?;
     if outage == Outage::Stopping {
         let began = Instant::now();
         while cluster.exit(victim)?.is_none() {
@@ -572,6 +597,6 @@ async fn enable_auth(channel: Channel) -> anyhow::Result<String> {
 /// Returns the result of a call, which must not be delayed.
 async fn soon<T>(name: &'static str, call: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let began = Instant::now();
-    let answered = timeout(LATER_MAX + SLACK, call).await.context(name)?;
+    let answered = timeout(LATER_MAX + *SLACK, call).await.context(name)?;
     answered.with_context(|| format!("{name} after {:?}", began.elapsed()))
 }

@@ -99,17 +99,15 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
     if code == Code::Ok {
         return None;
     }
-    // A closure, because the text may need percent-decoding and most codes do not need the text.
-    let is_overload = || text(headers) == Error::TooManyRequests.message();
     match (method.effect, code) {
         (Effect::Mutation, Code::DeadlineExceeded | Code::Cancelled) => {
             Some(SafeStatus::now(Error::Timeout, "deadline"))
         }
-        (Effect::Read | Effect::Mutation, Code::Unknown) if is_overload() => {
+        (Effect::Read | Effect::Mutation, Code::Unknown) if is_overload(headers) => {
             Some(SafeStatus::now(Error::TooManyRequests, "overloaded"))
         }
         (Effect::Stream, Code::Internal | Code::Cancelled) => Some(unavailable(method, headers, "broken")),
-        (Effect::Stream, Code::Unknown) if is_overload() => Some(unavailable(method, headers, "overloaded")),
+        (Effect::Stream, Code::Unknown) if is_overload(headers) => Some(unavailable(method, headers, "overloaded")),
         (Effect::Stream, Code::ResourceExhausted) if !text(headers).starts_with(OVERSIZED) => {
             Some(unavailable(method, headers, "overloaded"))
         }
@@ -130,6 +128,11 @@ fn never_sent() -> Status {
 /// Keeps the upstream's text, but uses UNAVAILABLE, after which clients resume the stream.
 fn unavailable(method: &Method, headers: &HeaderMap, reason: &'static str) -> SafeStatus {
     SafeStatus::later(method, Status::unavailable(text(headers)), reason)
+}
+
+/// Returns whether a status has etcd's text for an overloaded member.
+pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
+    text(headers) == Error::TooManyRequests.message()
 }
 
 /// Returns the decoded text of a status.

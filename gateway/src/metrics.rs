@@ -105,7 +105,7 @@ impl Metrics {
         for reason in REMAPS {
             metrics.remaps.with_label_values(&[reason]);
         }
-        for reason in ["unsent", "refused", "lost", "silent"] {
+        for reason in ["unsent", "refused", "lost", "silent", "overloaded"] {
             metrics.upstream_retries.with_label_values(&[reason]);
         }
         registry.register(Box::new(metrics.requests.clone()))?;

@@ -14,7 +14,7 @@
 //! - `lifecycle` decides when connections are opened and closed, and `keeper` does that. `connect_error` explains why
 //!   an endpoint cannot be used.
 //! - `endpoint` holds an endpoint's connections and selects one for each call. `pool` chooses between endpoints.
-//!   `liveness` detects unusable members between probes.
+//!   `liveness` detects unusable members between probes, and `watchdog` ends the waits for them.
 //! - `cluster` detects endpoints of another cluster. `budget` limits retries.
 //! - `forward` takes a call through all of this. `crash_guard` first refuses requests that would crash an etcd member.
 //!   `removal` moves calls and the leadership away from a member before it is removed.
@@ -41,6 +41,7 @@ mod probe;
 mod removal;
 mod unread_responses;
 mod upload;
+mod watchdog;
 
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;

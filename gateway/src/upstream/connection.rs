@@ -1,12 +1,15 @@
 //! One HTTP/2 connection to an endpoint.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicUsize, Ordering},
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
 };
 
 use forebay_http2::client::{self, ClientSettings, Sender};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::{
     Io,
@@ -37,6 +40,12 @@ pub(super) struct Connection {
     reserved: AtomicUsize,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
+    /// The addresses that the endpoint's name had when the connection was opened.
+    pub(super) addresses: Vec<SocketAddr>,
+    /// Set when the name has lost these addresses while the member is silent. Any response clears it.
+    pub(super) is_suspect: AtomicBool,
+    /// Makes the keeper close the connection with all its calls.
+    pub(super) abort: Notify,
 }
 
 impl Connection {
@@ -44,6 +53,7 @@ impl Connection {
     pub(super) fn open(
         endpoint: Arc<Endpoint>,
         io: Box<dyn Io>,
+        addresses: Vec<SocketAddr>,
         config: &PoolConfig,
     ) -> (Arc<Connection>, ConnectionDriver) {
         let settings = ClientSettings {
@@ -56,9 +66,17 @@ impl Connection {
             keepalive_timeout: config.keepalive_timeout,
         };
         let (sender, driver) = client::connect(io, &settings);
-        let (reserved, has_served) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let retired = watch::Sender::new(false);
-        (Arc::new(Connection { endpoint, sender, reserved, has_served, retired }), driver)
+        let connection = Connection {
+            endpoint,
+            sender,
+            reserved: AtomicUsize::new(0),
+            has_served: AtomicBool::new(false),
+            retired: watch::Sender::new(false),
+            addresses,
+            is_suspect: AtomicBool::new(false),
+            abort: Notify::new(),
+        };
+        (Arc::new(connection), driver)
     }
 
     /// Stops new calls on the connection. The endpoint replaces it, and its open streams continue.
@@ -73,6 +91,14 @@ impl Connection {
     pub(super) async fn retired(&self) {
         // Waiting cannot fail, because the sender lives in `self`.
         let _ = self.retired.subscribe().wait_for(|retired| *retired).await;
+    }
+
+    /// Records any response, also to a probe or a leader check.
+    pub(super) fn record_response(&self) {
+        self.endpoint.liveness.record_response();
+        if self.is_suspect.load(Ordering::Relaxed) {
+            self.is_suspect.store(false, Ordering::Relaxed);
+        }
     }
 
     /// Records that a call was answered on the connection.

@@ -1,7 +1,8 @@
 //! One endpoint: its connections and its health.
 
 use std::{
-    fmt,
+    fmt, io,
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -25,6 +26,7 @@ use super::{
     lifecycle::Purpose,
     liveness::MemberLiveness,
     unread_responses::UnreadResponses,
+    watchdog,
 };
 use crate::metrics::EndpointMetrics;
 
@@ -280,6 +282,19 @@ impl Endpoint {
     /// Returns whether short calls are sent on a connection.
     pub(super) fn is_regular(&self, connection: &Arc<Connection>) -> bool {
         self.regular.load().iter().any(|listed| Arc::ptr_eq(listed, connection))
+    }
+
+    /// Resolves the endpoint's name. If the member is silent, replaces the connections whose addresses the name no longer
+    /// has. While it answers they stay in use, because some name servers return other addresses each time.
+    pub(super) async fn resolve(&self, connector: &dyn Connector) -> io::Result<Vec<SocketAddr>> {
+        let found = connector.resolve(&self.address).await?;
+        if self.liveness.is_silent() && !found.is_empty() {
+            let (regular, additional) = (self.regular.load(), self.additional.load());
+            let is_stale = |connection: &&Arc<Connection>| !connection.addresses.iter().any(|old| found.contains(old));
+            let stale = regular.iter().chain(additional.iter()).filter(is_stale).cloned().collect();
+            watchdog::replace_connections(stale, self.liveness.silent_for());
+        }
+        Ok(found)
     }
 
     /// Drops all connections. They hold references to the endpoint, so neither would be freed otherwise.

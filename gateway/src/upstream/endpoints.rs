@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     Address, Connector, EndpointRank, cluster::ClusterCheck, config::PoolConfig, endpoint::Endpoint,
-    keeper::keep_connected, unread_responses::UnreadResponses,
+    keeper::keep_connected, unread_responses::UnreadResponses, watchdog,
 };
 use crate::metrics::Metrics;
 
@@ -32,7 +32,7 @@ pub(super) struct EndpointContext {
 
 /// The endpoints, and the tasks that keep them connected.
 pub(super) struct Endpoints {
-    list: ArcSwap<Vec<Arc<Endpoint>>>,
+    list: Arc<ArcSwap<Vec<Arc<Endpoint>>>>,
     context: EndpointContext,
     cluster: Arc<ClusterCheck>,
     keepers: Mutex<KeeperTasks>,
@@ -61,7 +61,7 @@ impl fmt::Debug for Endpoints {
 impl Endpoints {
     pub(super) fn new(context: EndpointContext, addresses: Vec<Address>) -> Endpoints {
         let endpoints = Endpoints {
-            list: ArcSwap::default(),
+            list: Arc::default(),
             context,
             cluster: Arc::new(ClusterCheck::new(addresses.len(), Address::MAX)),
             keepers: Mutex::default(),
@@ -123,7 +123,10 @@ impl Endpoints {
         let (cluster, unread) = (Arc::clone(&self.cluster), Arc::clone(unread));
         let endpoint = Arc::new(Endpoint::new(index, address, metrics, cluster, unread, changed.clone()));
         let keeping = keep_connected(Arc::clone(&endpoint), Arc::clone(connector), Arc::clone(config), via.clone());
-        let task = keepers.tasks.spawn(keeping);
+        let (guarded, all, connector) = (Arc::clone(&endpoint), Arc::clone(&self.list), Arc::clone(connector));
+        let task = keepers.tasks.spawn(async move {
+            tokio::join!(keeping, watchdog::guard(&guarded, &all, &*connector));
+        });
         keepers.all.push(KeeperTask { endpoint: Arc::clone(&endpoint), task, removed_at: None });
         Some(endpoint)
     }

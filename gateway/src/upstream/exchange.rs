@@ -23,16 +23,21 @@ use super::{
     unread_responses::UnreadResponse,
     upload::Upload,
 };
-use crate::request::call::{CallFailure, OwnStream};
-use forebay_proto::methods::{Method, Scope};
+use crate::{
+    error_mapping,
+    request::call::{CallFailure, OwnStream},
+};
+use forebay_proto::methods::{Effect, Method, Rpc, Scope};
 
-/// Reason why a call got no response.
+/// Reason why a call got no response, or one that another member may improve on.
 #[derive(Debug)]
 pub(super) enum ExchangeError {
     /// The connection takes no new streams. The call was certainly not sent.
     Unsent,
     /// The upstream reported that it did not begin with the call.
     Refused,
+    /// The member did not propose the write, because it has too much to apply. This is the head of its response.
+    Overloaded(Box<http::response::Parts>),
     /// The stream broke. The upstream may have carried out the call.
     Lost(BoxError),
     /// The call is over and is not sent again: the client's side ended it, or the response was an HTTP error.
@@ -57,16 +62,8 @@ pub(super) async fn exchange(
             (Some(pieces), body)
         }
     };
-    let mut move_signal = head.extensions().get().map(|OwnStream(scope)| {
-        let (connection, is_cluster_scope) = (Arc::clone(connection), *scope == Scope::Cluster);
-        async move {
-            tokio::select! {
-                () = connection.retired() => {}
-                () = connection.endpoint.liveness.left(), if is_cluster_scope => {}
-            }
-        }
-        .boxed()
-    });
+    let mut move_signal = move_signal(connection, method, head.extensions().get());
+    connection.endpoint.liveness.record_request();
     let mut response = match connection.sender.send(head.map(|()| body)) {
         Ok(response) => response,
         Err(error) => {
@@ -94,20 +91,24 @@ pub(super) async fn exchange(
                 ExchangeError::Refused => metrics.refused.inc(),
                 ExchangeError::Lost(_) => metrics.broken.inc(),
                 ExchangeError::Unsent => metrics.unsent.inc(),
-                ExchangeError::Ended(_) => {}
+                ExchangeError::Overloaded(_) | ExchangeError::Ended(_) => {}
             }
             return Err((end, upload));
         }
     };
     metrics.answered.inc();
-    connection.endpoint.liveness.record_response();
+    connection.record_response();
     if !method.may_last() {
         metrics.seconds.observe(began.elapsed().as_secs_f64());
     }
-    upload.settle();
     let (mut head, download) = response.into_parts();
     head.version = http::Version::default();
-    if grpc::code(&head.headers).is_none() && head.status != http::StatusCode::OK {
+    let code = grpc::code(&head.headers);
+    if code == Some(Code::Unknown) && is_one_proposal(method) && error_mapping::is_overload(&head.headers) {
+        return Err((ExchangeError::Overloaded(Box::new(head)), upload));
+    }
+    upload.settle();
+    if code.is_none() && head.status != http::StatusCode::OK {
         let status = Status::new(code_of_http(head.status), format!("unexpected HTTP status code {}", head.status));
         return Err((ExchangeError::Ended(CallFailure::Refused(status)), upload));
     }
@@ -125,13 +126,37 @@ pub(super) async fn exchange(
     Ok(Response::from_parts(head, body).into())
 }
 
-/// Error text of a stream that the gateway opened for itself and has to open again elsewhere.
+/// Returns whether etcd refuses the method only before it changes anything. A lock, for example, takes several steps.
+fn is_one_proposal(method: &Method) -> bool {
+    matches!(method.rpc, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
+}
+
+/// Returns the future that resolves when a stream has to be opened elsewhere. The gateway's own streams move as soon as
+/// that helps, because no client notices it.
+fn move_signal(
+    connection: &Arc<Connection>,
+    method: &Method,
+    own: Option<&OwnStream>,
+) -> Option<BoxFuture<'static, ()>> {
+    let Some(OwnStream(scope)) = own else {
+        return (method.effect == Effect::Stream).then(|| connection.endpoint.liveness.add_client_stream().boxed());
+    };
+    let (connection, is_cluster_scope) = (Arc::clone(connection), *scope == Scope::Cluster);
+    let moved = async move {
+        tokio::select! {
+            () = connection.retired() => {}
+            () = connection.endpoint.liveness.left(), if is_cluster_scope => {}
+        }
+    };
+    Some(moved.boxed())
+}
+
+/// Error text of a stream that has to be opened again elsewhere.
 const MOVED: &str = "the stream must move: its member is stopping, or another member is healthier";
 
-/// Returns whether a stream has to be opened elsewhere. `move_signal` is set only for streams that the gateway opened
-/// for itself.
+/// Returns whether a stream has to be opened elsewhere.
 fn has_to_move(move_signal: &mut Option<BoxFuture<'static, ()>>, cx: &mut Context<'_>) -> bool {
-    move_signal.as_mut().is_some_and(|move_signal| move_signal.poll_unpin(cx).is_ready())
+    move_signal.take_if(|move_signal| move_signal.poll_unpin(cx).is_ready()).is_some()
 }
 
 /// Finds out from an HTTP/2 error whether the call may be sent elsewhere.
@@ -196,7 +221,7 @@ struct UpstreamResponseBody {
     upload: Upload,
     pump: UploadPump,
     response: Arc<UnreadResponse>,
-    /// Resolves when a stream that the gateway opened for itself has to be opened elsewhere.
+    /// Resolves when the stream has to be opened elsewhere.
     move_signal: Option<BoxFuture<'static, ()>>,
     _permit: Option<StreamPermit>,
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::{Response, grpc};
+use forebay_edge::{Body, Response, grpc};
 use futures::FutureExt as _;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Uri,
@@ -12,7 +12,7 @@ use http::{
 use tokio::time::Instant;
 
 use super::{
-    Address, Pool,
+    Address, EndpointRank, Pool,
     connection::ConnectionSlot,
     crash_guard::{self, CrashCheck},
     endpoint::StreamUnavailable,
@@ -32,6 +32,8 @@ use forebay_proto::methods::{Effect, Rpc, Shape};
 
 /// How long a call that may last waits for another connection.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long other members are preferred to one that has too much to apply, as it has after a restart.
+const OVERLOADED_FOR: Duration = Duration::from_secs(1);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
@@ -70,9 +72,7 @@ impl Pool {
         if method.shape != Shape::Duplex {
             upload.prime().await?;
         }
-        if method.effect != Effect::Mutation {
-            pool.budget.earn();
-        }
+        pool.budget.earn();
         // Calls without facts from admission are the gateway's own.
         let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
         let read = if pool.may_hedge(method) { upload.take_whole() } else { None };
@@ -130,6 +130,20 @@ impl Pool {
                 ExchangeError::Refused => {
                     tried.add(&endpoint);
                     pool.metrics.retried("refused");
+                }
+                ExchangeError::Overloaded(refusal) => {
+                    tried.add(&endpoint);
+                    let endpoints = pool.endpoints.load();
+                    let other = pool.candidate(&endpoints, method.scope, start_index, tried);
+                    let has_other = other.is_some_and(|other| other.present_rank() == EndpointRank::Good);
+                    if !has_other || !upload.rewind() || !pool.budget.spend() {
+                        return Ok(Response::from_parts(*refusal, Body::empty()).into());
+                    }
+                    // Only one member is avoided. If all are overloaded, the last one would otherwise get every call.
+                    if endpoints.iter().all(|any| any.present_rank() == any.rank()) {
+                        endpoint.liveness.avoid(OVERLOADED_FOR);
+                    }
+                    pool.metrics.retried("overloaded");
                 }
                 ExchangeError::Lost(error) => {
                     tried.add(&endpoint);

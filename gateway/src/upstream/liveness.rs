@@ -82,8 +82,11 @@ pub(super) struct MemberLiveness {
     leader_confirmed_ms: AtomicU64,
     /// The time until which other members are preferred, in the same form.
     avoided_until_ms: AtomicU64,
-    /// Set when the member has left a leader check unanswered for too long, until it answers any call.
-    is_silent: AtomicBool,
+    /// Time at which the member had left a leader check unanswered for too long, in the same form. Any response resets
+    /// it to 0.
+    silent_since_ms: AtomicU64,
+    /// Set when a call is sent, until the member answers any call.
+    is_awaited: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
@@ -91,6 +94,8 @@ pub(super) struct MemberLiveness {
     answered: watch::Sender<LeaderReport>,
     /// Notified when another member is more useful.
     left: watch::Sender<()>,
+    /// Notified when the streams of clients must move. Each of these streams has a receiver.
+    client_streams: watch::Sender<()>,
 }
 
 impl Default for MemberLiveness {
@@ -100,21 +105,34 @@ impl Default for MemberLiveness {
             last_response_ms: AtomicU64::new(0),
             leader_confirmed_ms: AtomicU64::new(0),
             avoided_until_ms: AtomicU64::new(0),
-            is_silent: AtomicBool::new(false),
+            silent_since_ms: AtomicU64::new(0),
+            is_awaited: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
             answered: watch::Sender::new(LeaderReport::Unknown),
             left: watch::Sender::new(()),
+            client_streams: watch::Sender::new(()),
         }
     }
 }
 
 impl MemberLiveness {
+    /// Records that a call was sent to the member.
+    pub(super) fn record_request(&self) {
+        self.is_awaited.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the member has not answered any call since the last one was sent.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_awaited.load(Ordering::Relaxed)
+    }
+
     /// Records that the member has answered any call.
     pub(super) fn record_response(&self) {
+        self.is_awaited.store(false, Ordering::Relaxed);
         self.note(&self.last_response_ms);
         if self.is_silent() {
-            self.is_silent.store(false, Ordering::Relaxed);
+            self.silent_since_ms.store(0, Ordering::Relaxed);
         }
     }
 
@@ -125,12 +143,20 @@ impl MemberLiveness {
 
     /// Returns whether the member leaves a leader check unanswered that a working member would have answered.
     pub(super) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Relaxed)
+        self.silent_since_ms.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns how long the member has been silent; zero if it is not.
+    pub(super) fn silent_for(&self) -> Duration {
+        match self.silent_since_ms.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => SILENCE_MAX + Duration::from_millis(self.now_ms().saturating_sub(since)),
+        }
     }
 
     /// Makes calls prefer other members for this time.
     pub(super) fn avoid(&self, duration: Duration) {
-        self.avoided_until_ms.store(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);
+        self.avoided_until_ms.fetch_max(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// Returns the rank from the last probe, or a worse one if the member is silent, avoided or has no leader now.
@@ -149,6 +175,20 @@ impl MemberLiveness {
     pub(super) async fn left(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self.left.subscribe().changed().await;
+    }
+
+    /// Registers the stream of a client. The future resolves when the stream must move to another member.
+    pub(super) fn add_client_stream(&self) -> impl Future<Output = ()> + use<> {
+        let mut moved = self.client_streams.subscribe();
+        async move { _ = moved.changed().await }
+    }
+
+    pub(super) fn has_client_streams(&self) -> bool {
+        self.client_streams.receiver_count() > 0
+    }
+
+    pub(super) fn move_client_streams(&self) {
+        self.client_streams.send_replace(());
     }
 
     /// Notifies `left` if another member, which gave the report `other`, is more useful than this one.
@@ -199,11 +239,12 @@ pub(super) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
         return *answered.borrow();
     }
     if liveness.is_recent(&liveness.last_response_ms) {
-        // The member has just answered another call, so it is only busy.
-        return LeaderReport::HasLeader;
+        // The member has just answered another call, so it is only busy, and its last report holds.
+        let is_leaderless = liveness.is_leaderless.load(Ordering::Relaxed);
+        return if is_leaderless { LeaderReport::Leaderless } else { LeaderReport::HasLeader };
     }
     tracing::debug!(endpoint = %endpoint.address, "the endpoint does not respond; preferring other endpoints");
-    liveness.is_silent.store(true, Ordering::Relaxed);
+    liveness.note(&liveness.silent_since_ms);
     LeaderReport::Unknown
 }
 

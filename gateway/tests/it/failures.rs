@@ -310,3 +310,26 @@ async fn etcds_overload_is_told_with_the_code_of_its_own_table() {
     assert_eq!(answer.status(), (8, "etcdserver: too many requests".into()));
     assert_eq!(setup.metric("forebay_gateway_remaps_total", &[("reason", "overloaded")]), 1.0);
 }
+
+/// A member that catches up after a restart knows its leader, but refuses writes.
+#[tokio::test(start_paused = true)]
+async fn writes_avoid_a_member_that_has_too_much_to_apply() {
+    let setup = Setup::new(3).await;
+    (0..100).for_each(|_| _ = setup.fakes[0].then(Act::Status(2, "etcdserver: too many requests")));
+    for _ in 0..100 {
+        assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
+    }
+    assert_eq!(setup.fakes[0].seen().len(), 1);
+    assert_eq!(setup.fakes[1].seen().len() + setup.fakes[2].seen().len(), 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overload_reaches_the_client_if_all_members_have_it_or_the_call_may_have_begun() {
+    for (path, sent) in [(PUT, 3), ("/v3lockpb.Lock/Lock", 1)] {
+        let setup = Setup::new(3).await;
+        setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Status(2, "etcdserver: too many requests")));
+        let answer = call(&setup.gateway.api(), request(path, "p")).await;
+        assert_eq!(answer.status(), (8, "etcdserver: too many requests".into()));
+        assert_eq!(setup.fakes.iter().map(|fake| fake.seen().len()).sum::<usize>(), sent, "{path}");
+    }
+}

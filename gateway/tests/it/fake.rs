@@ -94,6 +94,8 @@ struct Inner {
     streams_max: AtomicU32,
     /// Changed to stop all responses on the connections that are open, pings included.
     frozen: watch::Sender<()>,
+    /// How long the member takes to answer a leader check.
+    check_delay: Mutex<Duration>,
     acts: Mutex<VecDeque<Act>>,
     seen: Mutex<Vec<Seen>>,
     status: Mutex<StatusResponse>,
@@ -118,6 +120,7 @@ impl Fake {
             shut: AtomicBool::new(false),
             streams_max: AtomicU32::new(STREAMS_MAX),
             frozen: watch::Sender::new(()),
+            check_delay: Mutex::default(),
             acts: Mutex::default(),
             seen: Mutex::default(),
             status: Mutex::new(status),
@@ -165,6 +168,10 @@ impl Fake {
     /// Stops all responses on the present connections, for good. New connections are served.
     pub(crate) fn freeze(&self) {
         self.0.frozen.send_replace(());
+    }
+
+    pub(crate) fn set_check_delay(&self, delay: Duration) {
+        *self.0.check_delay.lock() = delay;
     }
 
     pub(crate) fn set_status(&self, change: impl FnOnce(&mut StatusResponse)) {
@@ -250,7 +257,14 @@ impl Fake {
     async fn answer(&self, request: http::Request<RecvStream>, mut respond: SendResponse<Bytes>) -> Option<()> {
         let path = request.uri().path().to_owned();
         if path == "/grpc.health.v1.Health/Check" {
-            reply(&mut respond, Some(Bytes::from_static(b"\x08\x01")), 0, "");
+            let delay = *self.0.check_delay.lock();
+            if !delay.is_zero() {
+                time::sleep(delay).await;
+            }
+            match self.0.status.lock().leader == 0 && request.headers().contains_key("hasleader") {
+                true => reply(&mut respond, None, Error::NoLeader.code() as i32, Error::NoLeader.message()),
+                false => reply(&mut respond, Some(Bytes::from_static(b"\x08\x01")), 0, ""),
+            }
             return Some(());
         }
         let probing = request.headers().get("user-agent").is_none();

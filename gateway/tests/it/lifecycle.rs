@@ -11,14 +11,15 @@ use std::{
     time::Duration,
 };
 
+use forebay_edge::Api;
 use forebay_gateway::{
     Config, Gateway, GatewayId, Metrics, PoolConfig, Upstream,
     upstream::{Address, Connector, EndpointRank, Io, Pool},
 };
 use forebay_proto::etcdserverpb::ResponseHeader;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use prometheus::Registry;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     client::{Reader, Writer, call, request, with_body},
@@ -93,11 +94,9 @@ impl Connector for Moving {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
-    let fakes = vec![Fake::new(1), Fake::new(2)];
-    fakes[1].set_up(false);
-    let host = Arc::new(Moving(fakes.clone(), AtomicUsize::new(0)));
+/// Starts a gateway whose only endpoint is a name, and writes through it.
+async fn behind_a_name() -> (Arc<Moving>, Api) {
+    let host = Arc::new(Moving(vec![Fake::new(1), Fake::new(2)], AtomicUsize::new(0)));
     let (config, metrics) = (Config::default(), Metrics::new(&Registry::new()).unwrap());
     let addresses = Address::list("etcd").unwrap();
     let pool = Pool::connect(
@@ -111,15 +110,113 @@ async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
     pool.ready().await;
     let api = Gateway::new(&config, Upstream::Remote(pool), metrics).api();
     assert_eq!(call(&api, request(PUT, "p")).await.status().0, 0);
-    // The old address does not respond at all, not even by refusing connections.
-    fakes[0].freeze();
-    fakes[0].set_mute(true);
+    (host, api)
+}
+
+/// Opens a stream that the member echoes, and waits for the first echo.
+async fn echoed_watch(api: &Api) -> (Writer, Reader) {
+    let (writer, body) = Writer::new();
+    writer.send("w").await;
+    let mut watch = Reader::new(api.call(with_body(WATCH, body)).await.into_body());
+    assert_eq!(watch.next().await.unwrap(), "w");
+    (writer, watch)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
+    for absence_ms in [0, 300, 1_000, 4_900, 7_100, 10_000] {
+        let (host, api) = behind_a_name().await;
+        let [old, new] = &host.0[..] else { unreachable!("there are two") };
+        old.then(Act::Echo);
+        let (_writer, mut watch) = echoed_watch(&api).await;
+        // The old address does not respond at all, not even by refusing connections.
+        old.freeze();
+        old.set_mute(true);
+        let returning = async {
+            sleep(Duration::from_millis(absence_ms)).await;
+            host.1.store(1, Ordering::SeqCst);
+            Instant::now()
+        };
+        let puts = (0..120).map(async |n| {
+            sleep(Duration::from_millis(100) * n).await;
+            (call(&api, request(PUT, "p")).await.status().0 == 0).then(Instant::now)
+        });
+        let (returned, written, ended) =
+            tokio::join!(returning, join_all(puts), async { (watch.next().await, Instant::now()) });
+        let recovery = written.into_iter().flatten().min().expect("a put succeeds") - returned;
+        assert!(recovery < Duration::from_secs(1), "{recovery:?} after {absence_ms} ms");
+        assert_eq!((ended.0, watch.status().0), (None, 14), "the client can resume its watch");
+        assert!(ended.1 - returned < Duration::from_millis(2_500), "{:?} after {absence_ms} ms", ended.1 - returned);
+        assert!(!new.seen().is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_only_slow_keeps_its_calls_when_its_name_gets_another_address() {
+    for delay_ms in [0, 300, 1_500] {
+        let (host, api) = behind_a_name().await;
+        host.1.store(1, Ordering::SeqCst);
+        host.0[0].set_check_delay(Duration::from_millis(delay_ms));
+        host.0[0].then(Act::Slow(Duration::from_secs(20), "late"));
+        assert_eq!(call(&api, request(PUT, "p")).await.messages, ["late"], "with a delay of {delay_ms} ms");
+    }
+}
+
+/// Opens a stream through a gateway with two members. Also returns the member that has it, and the other one.
+async fn watch_at_one_of_two() -> (Setup, Writer, Reader, [Fake; 2]) {
+    let setup = Setup::new(2).await;
+    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Echo));
+    let (writer, watch) = echoed_watch(&setup.gateway.api()).await;
+    let at = usize::from(setup.fakes[0].seen().is_empty());
+    let fakes = [at, 1 - at].map(|at| setup.fakes[at].clone());
+    (setup, writer, watch, fakes)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_streams_of_clients_stay_at_a_distant_member() {
+    let (_setup, writer, mut watch, [distant, _]) = watch_at_one_of_two().await;
+    for delay_ms in [300, 1_500] {
+        distant.set_check_delay(Duration::from_millis(delay_ms));
+        sleep(Duration::from_secs(60)).await;
+        writer.send("still").await;
+        assert_eq!(watch.next().await.unwrap(), "still");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_streams_of_clients_leave_a_member_without_a_leader_but_not_for_a_learner() {
+    let (_setup, writer, mut watch, [leaderless, other]) = watch_at_one_of_two().await;
+    other.set_status(|status| status.is_learner = true);
     sleep(Duration::from_secs(10)).await;
-    host.1.store(1, Ordering::SeqCst);
-    fakes[1].set_up(true);
-    sleep(Duration::from_secs(1)).await;
-    assert_eq!(call(&api, request(PUT, "p")).await.status().0, 0);
-    assert_eq!(fakes[1].seen().len(), 1);
+    leaderless.set_status(|status| status.leader = 0);
+    sleep(Duration::from_secs(60)).await;
+    writer.send("still").await;
+    assert_eq!(watch.next().await.unwrap(), "still");
+
+    other.set_status(|status| status.is_learner = false);
+    let ended = timeout(Duration::from_secs(10), watch.next()).await.expect("the stream ends");
+    assert_eq!((ended, watch.status().0), (None, 14));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_streams_of_clients_leave_a_frozen_member_and_only_that() {
+    let setup = Setup::new(2).await;
+    let api = setup.gateway.api();
+    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Echo));
+    let (first_writer, mut first) = echoed_watch(&api).await;
+    let frozen = setup.fakes.iter().find(|fake| !fake.seen().is_empty()).expect("one has the stream");
+    let (second_writer, mut second) = echoed_watch(&api).await;
+    assert_eq!(frozen.seen().len(), 1, "the members take turns");
+    sleep(Duration::from_secs(60)).await;
+    first_writer.send("idle").await;
+    assert_eq!(first.next().await.unwrap(), "idle");
+
+    frozen.freeze();
+    let began = Instant::now();
+    assert_eq!((first.next().await, first.status().0), (None, 14));
+    assert!((1_500..3_000).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+    second_writer.send("still").await;
+    assert_eq!(second.next().await.unwrap(), "still");
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,10 +230,7 @@ async fn an_idle_connection_stays_open() {
 async fn a_watch_on_a_dead_connection_hears_of_it_and_the_endpoint_is_reached_anew() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::Echo);
-    let (writer, body) = Writer::new();
-    writer.send("w").await;
-    let mut watch = Reader::new(setup.gateway.api().call(with_body(WATCH, body)).await.into_body());
-    assert_eq!(watch.next().await.unwrap(), "w");
+    let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
     setup.fakes[0].freeze();
     let began = Instant::now();
     assert_eq!(watch.next().await, None);
