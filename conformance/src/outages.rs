@@ -370,7 +370,7 @@ impl StreamingClient {
         let (renewing, renewals) = mpsc::unbounded_channel();
         let renewals = tokio_stream::wrappers::UnboundedReceiverStream::new(renewals);
         let renewed = leases.lease_keep_alive(requiring_a_leader(renewals)).await?.into_inner();
-        let events = begin_watch(&channel, &id.to_string()).await?;
+        let events = begin_watch(&channel, &id.to_string(), true).await?;
         Ok(StreamingClient { channel, id, renewing, renewed, events })
     }
 
@@ -398,8 +398,9 @@ impl StreamingClient {
     }
 }
 
-async fn begin_watch(channel: &Channel, key: &str) -> anyhow::Result<Streaming<WatchResponse>> {
-    let watching = requiring_a_leader(stream::iter([create(key)]).chain(stream::pending()));
+async fn begin_watch(channel: &Channel, key: &str, needs_leader: bool) -> anyhow::Result<Streaming<WatchResponse>> {
+    let creates = stream::iter([create(key)]).chain(stream::pending());
+    let watching = if needs_leader { requiring_a_leader(creates) } else { tonic::Request::new(creates) };
     let mut events = WatchClient::new(channel.clone()).watch(watching).await?.into_inner();
     ensure!(events.message().await?.is_some_and(|created| created.created), "a watch begins");
     Ok(events)
@@ -426,9 +427,9 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
     let (victim, other) = if is_leader { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
     let early = StreamingClient::open(&mirrored, 1).await?;
     sleep(Duration::from_secs(2)).await;
-    // The members take turns, so each gets some of these streams.
+    // The members take turns, so each gets some of these streams. They need no leader, so only the gateway ends them.
     let channel = connect(&forwarding)?;
-    let forwarded = try_join_all((0..6).map(|_| begin_watch(&channel, "2"))).await?;
+    let forwarded = try_join_all((0..6).map(|_| begin_watch(&channel, "2", false))).await?;
 
     let victim_id = cluster.members[victim].id().await?;
     fail(&mut cluster, &[victim], outage)?;

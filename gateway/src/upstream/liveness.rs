@@ -154,6 +154,11 @@ impl MemberLiveness {
         }
     }
 
+    /// Returns whether the member last reported that it has no leader.
+    pub(super) fn is_leaderless(&self) -> bool {
+        self.is_leaderless.load(Ordering::Relaxed)
+    }
+
     /// Makes calls prefer other members for this time.
     pub(super) fn avoid(&self, duration: Duration) {
         self.avoided_until_ms.fetch_max(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);
@@ -164,7 +169,7 @@ impl MemberLiveness {
         let avoided_until_ms = self.avoided_until_ms.load(Ordering::Relaxed);
         if self.is_silent() || (avoided_until_ms > 0 && self.now_ms() < avoided_until_ms) {
             probed.max(EndpointRank::Doubtful)
-        } else if self.is_leaderless.load(Ordering::Relaxed) {
+        } else if self.is_leaderless() {
             probed.max(EndpointRank::Leaderless)
         } else {
             probed
@@ -193,7 +198,7 @@ impl MemberLiveness {
 
     /// Notifies `left` if another member, which gave the report `other`, is more useful than this one.
     fn leave_for(&self, other: LeaderReport) {
-        if self.is_silent() || (other == LeaderReport::HasLeader && self.is_leaderless.load(Ordering::Relaxed)) {
+        if self.is_silent() || (other == LeaderReport::HasLeader && self.is_leaderless()) {
             self.left.send_replace(());
         }
     }
@@ -240,8 +245,7 @@ pub(super) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
     }
     if liveness.is_recent(&liveness.last_response_ms) {
         // The member has just answered another call, so it is only busy, and its last report holds.
-        let is_leaderless = liveness.is_leaderless.load(Ordering::Relaxed);
-        return if is_leaderless { LeaderReport::Leaderless } else { LeaderReport::HasLeader };
+        return if liveness.is_leaderless() { LeaderReport::Leaderless } else { LeaderReport::HasLeader };
     }
     tracing::debug!(endpoint = %endpoint.address, "the endpoint does not respond; preferring other endpoints");
     liveness.note(&liveness.silent_since_ms);

@@ -81,11 +81,15 @@ async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<End
     let mut leaderless_since = None;
     loop {
         sleep(STREAM_INTERVAL).await;
-        let can_move = endpoint.liveness.has_client_streams() && all.load().len() > 1;
-        let is_leaderless = can_move && leader_report(endpoint).await == LeaderReport::Leaderless;
-        leaderless_since = is_leaderless.then(|| leaderless_since.unwrap_or_else(Instant::now));
+        if !endpoint.liveness.has_client_streams() || all.load().len() == 1 {
+            leaderless_since = None;
+            continue;
+        }
+        // The state is read instead of the report, because it also has the answers that came late.
+        leader_report(endpoint).await;
+        leaderless_since = endpoint.liveness.is_leaderless().then(|| leaderless_since.unwrap_or_else(Instant::now));
         let unusable_for = leaderless_since.map_or_else(|| endpoint.liveness.silent_for(), |since| since.elapsed());
-        if can_move && unusable_for >= UNUSABLE_MAX && other_has_leader(endpoint, &all.load_full()).await {
+        if unusable_for >= UNUSABLE_MAX && other_has_leader(endpoint, &all.load_full()).await {
             tracing::warn!(endpoint = %endpoint.address, "moving the streams of clients away from an unusable endpoint");
             endpoint.liveness.move_client_streams();
             leaderless_since = None;
