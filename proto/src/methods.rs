@@ -285,6 +285,12 @@ impl Rpc {
         self.lists() || matches!(self, Rpc::DeleteRange | Rpc::Txn)
     }
 
+    /// Returns true if the call is a single raft proposal, so that a refusal for overload means that nothing has changed.
+    /// A lock, for example, takes several steps.
+    pub fn is_one_proposal(self) -> bool {
+        matches!(self, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
+    }
+
     /// Returns true if requests name keys.
     pub fn names_keys(self) -> bool {
         self.answers_objects() || matches!(self, Rpc::Put | Rpc::Watch)

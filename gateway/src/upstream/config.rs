@@ -25,6 +25,10 @@ pub struct PoolConfig {
 /// for clock jitter.
 pub const KEEPALIVE_MIN: Duration = Duration::from_secs(6);
 
+/// How long a member may be silent or without a leader before calls are ended. A short pause or an election is no
+/// reason, because many clients would reconnect at once.
+pub(super) const UNUSABLE_MAX: Duration = Duration::from_secs(2);
+
 impl Default for PoolConfig {
     fn default() -> PoolConfig {
         PoolConfig {

@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use forebay_http2::client::{self, ClientSettings, Sender};
@@ -13,7 +14,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{
     Io,
-    config::{KEEPALIVE_MIN, PoolConfig},
+    config::{KEEPALIVE_MIN, PoolConfig, UNUSABLE_MAX},
     endpoint::Endpoint,
 };
 
@@ -43,7 +44,7 @@ pub(super) struct Connection {
     /// The addresses that the endpoint's name had when the connection was opened.
     pub(super) addresses: Vec<SocketAddr>,
     /// Set when the name has lost these addresses while the member is silent. Any response clears it.
-    pub(super) is_suspect: AtomicBool,
+    is_suspect: AtomicBool,
     /// Makes the keeper close the connection with all its calls.
     pub(super) abort: Notify,
 }
@@ -122,6 +123,24 @@ impl Connection {
     pub(super) fn reserved_max(&self) -> usize {
         self.sender.streams_max().min(RESERVED_MAX)
     }
+}
+
+/// Stops new calls on connections to an old address. Their open calls end only if the member stays silent, because it may
+/// merely have paused.
+pub(super) fn replace_stale(stale: Vec<Arc<Connection>>, silent_for: Duration) {
+    if stale.is_empty() {
+        return;
+    }
+    for connection in &stale {
+        connection.is_suspect.store(true, Ordering::Relaxed);
+        connection.retire();
+    }
+    tokio::spawn(async move {
+        tokio::time::sleep(UNUSABLE_MAX.saturating_sub(silent_for)).await;
+        if stale.iter().all(|connection| connection.is_suspect.load(Ordering::Relaxed)) {
+            stale.iter().for_each(|connection| connection.abort.notify_one());
+        }
+    });
 }
 
 /// A stream of an additional connection, reserved for one call until that call has ended.

@@ -22,11 +22,10 @@ use super::{
     Address, Connector,
     cluster::ClusterCheck,
     connect_error::{ConnectError, LoggedStates},
-    connection::{Connection, ConnectionSlot, StreamPermit},
+    connection::{self, Connection, ConnectionSlot, StreamPermit},
     lifecycle::Purpose,
     liveness::MemberLiveness,
     unread_responses::UnreadResponses,
-    watchdog,
 };
 use crate::metrics::EndpointMetrics;
 
@@ -292,7 +291,7 @@ impl Endpoint {
             let (regular, additional) = (self.regular.load(), self.additional.load());
             let is_stale = |connection: &&Arc<Connection>| !connection.addresses.iter().any(|old| found.contains(old));
             let stale = regular.iter().chain(additional.iter()).filter(is_stale).cloned().collect();
-            watchdog::replace_connections(stale, self.liveness.silent_for());
+            connection::replace_stale(stale, self.liveness.silent_for());
         }
         Ok(found)
     }

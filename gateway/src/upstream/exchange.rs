@@ -27,21 +27,32 @@ use crate::{
     error_mapping,
     request::call::{CallFailure, OwnStream},
 };
-use forebay_proto::methods::{Effect, Method, Rpc, Scope};
+use forebay_proto::methods::{Effect, Method, Scope};
 
 /// Reason why a call got no response, or one that another member may improve on.
-#[derive(Debug)]
 pub(super) enum ExchangeError {
     /// The connection takes no new streams. The call was certainly not sent.
     Unsent,
     /// The upstream reported that it did not begin with the call.
     Refused,
-    /// The member did not propose the write, because it has too much to apply. This is the head of its response.
-    Overloaded(Box<http::response::Parts>),
+    /// The member did not propose the write, because it has too much to apply. This is its response.
+    Overloaded(Box<Response>),
     /// The stream broke. The upstream may have carried out the call.
     Lost(BoxError),
     /// The call is over and is not sent again: the client's side ended it, or the response was an HTTP error.
     Ended(CallFailure),
+}
+
+impl ExchangeError {
+    /// Returns the result of a call that is not sent again.
+    pub(super) fn without_retry(self) -> Result<Box<Response>, CallFailure> {
+        match self {
+            ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
+            ExchangeError::Overloaded(refusal) => Ok(refusal),
+            ExchangeError::Lost(error) => Err(CallFailure::Broken(error)),
+            ExchangeError::Ended(failure) => Err(failure),
+        }
+    }
 }
 
 /// Sends the request head, and as much of the upload as the upstream takes before its response begins. The response's
@@ -104,8 +115,8 @@ pub(super) async fn exchange(
     let (mut head, download) = response.into_parts();
     head.version = http::Version::default();
     let code = grpc::code(&head.headers);
-    if code == Some(Code::Unknown) && is_one_proposal(method) && error_mapping::is_overload(&head.headers) {
-        return Err((ExchangeError::Overloaded(Box::new(head)), upload));
+    if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && error_mapping::is_overload(&head.headers) {
+        return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
     }
     upload.settle();
     if code.is_none() && head.status != http::StatusCode::OK {
@@ -124,11 +135,6 @@ pub(super) async fn exchange(
         }
     };
     Ok(Response::from_parts(head, body).into())
-}
-
-/// Returns whether etcd refuses the method only before it changes anything. A lock, for example, takes several steps.
-fn is_one_proposal(method: &Method) -> bool {
-    matches!(method.rpc, Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::LeaseGrant | Rpc::LeaseRevoke)
 }
 
 /// Returns the future that resolves when a stream has to be opened elsewhere. The gateway's own streams move as soon as

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::{Body, Response, grpc};
+use forebay_edge::{Response, grpc};
 use futures::FutureExt as _;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Uri,
@@ -137,7 +137,7 @@ impl Pool {
                     let other = pool.candidate(&endpoints, method.scope, start_index, tried);
                     let has_other = other.is_some_and(|other| other.present_rank() == EndpointRank::Good);
                     if !has_other || !upload.rewind() || !pool.budget.spend() {
-                        return Ok(Response::from_parts(*refusal, Body::empty()).into());
+                        return Ok(refusal);
                     }
                     // Only one member is avoided. If all are overloaded, the last one would otherwise get every call.
                     if endpoints.iter().all(|any| any.present_rank() == any.rank()) {

@@ -119,7 +119,10 @@ impl Default for MemberLiveness {
 impl MemberLiveness {
     /// Records that a call was sent to the member.
     pub(super) fn record_request(&self) {
-        self.is_awaited.store(true, Ordering::Relaxed);
+        // Written only when it changes, because all calls share the flag.
+        if !self.is_awaited() {
+            self.is_awaited.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether the member has not answered any call since the last one was sent.
@@ -129,7 +132,9 @@ impl MemberLiveness {
 
     /// Records that the member has answered any call.
     pub(super) fn record_response(&self) {
-        self.is_awaited.store(false, Ordering::Relaxed);
+        if self.is_awaited() {
+            self.is_awaited.store(false, Ordering::Relaxed);
+        }
         self.note(&self.last_response_ms);
         if self.is_silent() {
             self.silent_since_ms.store(0, Ordering::Relaxed);

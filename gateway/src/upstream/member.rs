@@ -14,7 +14,7 @@ use super::{
     EndpointRank, Pool, Upstream,
     connection::ConnectionSlot,
     endpoint::Endpoint,
-    exchange::{ExchangeError, exchange},
+    exchange::exchange,
     forward::outbound,
     liveness::{self, LeaderReport},
     upload::Upload,
@@ -84,12 +84,7 @@ impl Handler for UpstreamMember {
         let (head, body) = call.request.into_parts();
         let upload = Upload::new(call.method, body, usize::MAX >> 1);
         let head = outbound(&head, &endpoint.address, call.deadline);
-        exchange(&connection, permit, call.method, head, upload).await.or_else(|(end, _)| match end {
-            ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
-            ExchangeError::Overloaded(head) => Ok(Response::from_parts(*head, Body::empty()).into()),
-            ExchangeError::Lost(error) => Err(CallFailure::Broken(error)),
-            ExchangeError::Ended(failure) => Err(failure),
-        })
+        exchange(&connection, permit, call.method, head, upload).await.or_else(|(end, _)| end.without_retry())
     }
 }
 

@@ -3,10 +3,7 @@
 //! The gateway answers the pings of its clients itself, so a client cannot notice that the member behind its stream is
 //! gone. The watchdog asks a member only while it has such streams, or has answered nothing since a call was sent.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use futures::{StreamExt as _, stream::FuturesUnordered};
@@ -14,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Connector,
-    connection::Connection,
+    config::UNUSABLE_MAX,
     endpoint::{Endpoint, EndpointRank},
     liveness::{LeaderReport, leader_report},
 };
@@ -25,9 +22,6 @@ const CALL_INTERVAL: Duration = Duration::from_millis(200);
 const USUAL_LATENCY_MAX: Duration = Duration::from_millis(50);
 /// How often a member is checked while it has streams of clients.
 const STREAM_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a member may be silent or without a leader before calls are ended. A short pause or an election is no
-/// reason, because many clients would reconnect at once.
-const UNUSABLE_MAX: Duration = Duration::from_secs(2);
 
 /// Checks one endpoint among `all`, and never returns.
 pub(super) async fn guard(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>, connector: &dyn Connector) {
@@ -55,24 +49,6 @@ async fn is_overdue(endpoint: &Endpoint) -> bool {
         sleep(USUAL_LATENCY_MAX).await;
     }
     endpoint.liveness.is_awaited()
-}
-
-/// Stops new calls on connections to an old address. Their open calls end only if the member stays silent, because it may
-/// merely have paused.
-pub(super) fn replace_connections(stale: Vec<Arc<Connection>>, silent_for: Duration) {
-    if stale.is_empty() {
-        return;
-    }
-    for connection in &stale {
-        connection.is_suspect.store(true, Ordering::Relaxed);
-        connection.retire();
-    }
-    tokio::spawn(async move {
-        sleep(UNUSABLE_MAX.saturating_sub(silent_for)).await;
-        if stale.iter().all(|connection| connection.is_suspect.load(Ordering::Relaxed)) {
-            stale.iter().for_each(|connection| connection.abort.notify_one());
-        }
-    });
 }
 
 /// Ends the clients' watch and keep-alive streams at an unusable member, if another member can serve them. The clients

@@ -27,6 +27,7 @@ use crate::{
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 #[tokio::test(start_paused = true)]
@@ -143,11 +144,12 @@ async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
         });
         let (returned, written, ended) =
             tokio::join!(returning, join_all(puts), async { (watch.next().await, Instant::now()) });
-        let recovery = written.into_iter().flatten().min().expect("a put succeeds") - returned;
+        let written: Vec<_> = written.into_iter().flatten().collect();
+        let recovery = *written.iter().min().expect("a put succeeds") - returned;
         assert!(recovery < Duration::from_secs(1), "{recovery:?} after {absence_ms} ms");
         assert_eq!((ended.0, watch.status().0), (None, 14), "the client can resume its watch");
         assert!(ended.1 - returned < Duration::from_millis(2_500), "{:?} after {absence_ms} ms", ended.1 - returned);
-        assert!(!new.seen().is_empty());
+        assert_eq!(new.seen().len(), written.len());
     }
 }
 
@@ -199,13 +201,27 @@ async fn the_streams_of_clients_leave_a_member_without_a_leader_but_not_for_a_le
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_streams_of_clients_leave_a_frozen_member_and_only_that() {
-    let setup = Setup::new(2).await;
+async fn a_member_without_a_leader_attracts_no_streams_by_being_busy() {
+    let (setup, writer, mut watch, fakes) = watch_at_one_of_two().await;
+    fakes.iter().for_each(|fake| fake.set_status(|status| status.leader = 0));
+    fakes[1].forget();
+    sleep(Duration::from_secs(10)).await;
+    // The other member answers reads at once, and leader checks late.
+    fakes[1].set_check_delay(Duration::from_millis(1_500));
     let api = setup.gateway.api();
-    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Echo));
-    let (first_writer, mut first) = echoed_watch(&api).await;
-    let frozen = setup.fakes.iter().find(|fake| !fake.seen().is_empty()).expect("one has the stream");
-    let (second_writer, mut second) = echoed_watch(&api).await;
+    for _ in 0..1_000 {
+        call(&api, request(RANGE, "r")).await;
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert!(fakes[1].seen().len() > 100, "it is busy");
+    writer.send("still").await;
+    assert_eq!(watch.next().await.unwrap(), "still");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_streams_of_clients_leave_a_frozen_member_and_only_that() {
+    let (setup, first_writer, mut first, [frozen, _]) = watch_at_one_of_two().await;
+    let (second_writer, mut second) = echoed_watch(&setup.gateway.api()).await;
     assert_eq!(frozen.seen().len(), 1, "the members take turns");
     sleep(Duration::from_secs(60)).await;
     first_writer.send("idle").await;
