@@ -302,6 +302,7 @@ impl Version {
     }
 
     /// Returns true if the value is not in memory. It must be loaded before it is read or written.
+    #[inline]
     pub fn is_cold(&self) -> bool {
         self.header().is_cold
     }
@@ -395,17 +396,20 @@ impl Version {
     ///
     /// # Panics
     /// If the version is cold.
+    #[inline]
     pub fn record(&self) -> &[u8] {
         assert!(!self.is_cold(), "a cold version is loaded before its value is used: {self:?}");
         &self.0.slice
     }
 
     /// The length of [`Version::record`], also if the version is cold.
+    #[inline]
     pub(crate) fn record_len(&self) -> usize {
         self.0.slice.len() + if self.is_cold() { bytes_field_len(self.value_len()) } else { 0 }
     }
 
     /// The length of the `KeyValue` in this form.
+    #[inline]
     pub fn len(&self, form: RecordForm) -> usize {
         match form {
             RecordForm::Full => self.record_len(),
@@ -415,6 +419,7 @@ impl Version {
     }
 
     /// Writes the `KeyValue` in this form.
+    #[inline]
     pub fn write(&self, form: RecordForm, out: &mut impl BufMut) {
         match form {
             RecordForm::Full => {
@@ -430,11 +435,13 @@ impl Version {
     }
 
     /// The length of [`Version::write_field`].
+    #[inline]
     pub fn field_len(&self, form: RecordForm) -> usize {
         message_field_len(self.len(form))
     }
 
     /// Writes the `KeyValue` as a field of another message: tag, length, bytes.
+    #[inline]
     pub fn write_field(&self, field: u8, form: RecordForm, out: &mut impl BufMut) {
         put_message_head(field, self.len(form), out);
         self.write(form, out);
@@ -457,11 +464,13 @@ impl Version {
         }
     }
 
+    #[inline]
     fn header(&self) -> &Header {
         &self.0.header.header
     }
 
     /// The fields key, create_revision, mod_revision and version.
+    #[inline]
     fn facts(&self) -> &[u8] {
         &self.0.slice[..self.header().facts_len()]
     }

@@ -16,6 +16,7 @@ pub(crate) const fn bytes_tag(field: u8) -> u8 {
 }
 
 /// The length of `value` as a varint.
+#[inline]
 pub(crate) const fn varint_len(value: u64) -> usize {
     // One byte for each started group of seven bits. Zero also needs one byte.
     ((64 - (value | 1).leading_zeros() as usize) * 9 + 64) / 64
@@ -58,6 +59,7 @@ pub(crate) fn put_int_field(field: u8, value: i64, out: &mut impl BufMut) {
 }
 
 /// The length of a `bytes` field. An empty one is left out.
+#[inline]
 pub(crate) const fn bytes_field_len(len: usize) -> usize {
     if len == 0 { 0 } else { message_field_len(len) }
 }
@@ -71,12 +73,18 @@ pub(crate) fn put_bytes_field(field: u8, value: &[u8], out: &mut impl BufMut) {
 }
 
 /// The length of a field with a message of `len` bytes. An empty message is written too, if it is set.
+#[inline]
 pub(crate) const fn message_field_len(len: usize) -> usize {
     1 + varint_len(len as u64) + len
 }
 
 /// Writes the tag and the length of a message field.
+#[inline]
 pub(crate) fn put_message_head(field: u8, len: usize, out: &mut impl BufMut) {
+    // A list does this for each key. Most records have a length of two bytes, and one write is faster than three.
+    if varint_len(len as u64) == 2 {
+        return out.put_slice(&[bytes_tag(field), len as u8 | 0x80, (len >> 7) as u8]);
+    }
     out.put_u8(bytes_tag(field));
     put_varint(len as u64, out);
 }
@@ -97,5 +105,15 @@ mod tests {
             }
         }
         assert_eq!(take_varint(&mut &[0xff; 10][..]), None, "more than 64 bits");
+    }
+
+    #[test]
+    fn a_message_head_is_what_prost_writes() {
+        for len in 0..20_000 {
+            let (mut ours, mut expected) = (Vec::new(), vec![bytes_tag(2)]);
+            put_message_head(2, len, &mut ours);
+            prost::encoding::encode_varint(len as u64, &mut expected);
+            assert_eq!(ours, expected, "{len}");
+        }
     }
 }
