@@ -23,8 +23,9 @@ use bytes::Bytes;
 use forebay_http2::server::{Connection, ServerSettings};
 use forebay_proto::json::Route;
 use futures::{
-    FutureExt as _,
+    FutureExt as _, StreamExt as _,
     future::{self, BoxFuture, Either},
+    stream::FuturesUnordered,
 };
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::{
@@ -285,6 +286,7 @@ fn http2_of(limits: &Limits) -> ServerSettings {
         keepalive_interval: limits.keepalive_interval,
         keepalive_timeout: limits.keepalive_timeout,
         pings_apart: limits.keepalive_min_time,
+        ping_batcher: Arc::default(),
         // gRPC requests may break rules of RFC 9113 that no call depends on. etcd accepts them too, because its gRPC
         // library reads only what a call needs.
         may_be_irregular: content_type_is_grpc,
@@ -399,21 +401,46 @@ where
 {
     let mut serving = pin!(serving);
     let ended = tokio::select! {
+        biased;
+        reason = poll_when_woken(CloseReason::wait(drain, permit)) => match reason {
+            CloseReason::Drain => {
+                shut_down(serving.as_mut());
+                serving.await
+            }
+            CloseReason::Stalled => {
+                tracing::warn!(peer = %address, "closed a stalled connection because other requests need its memory");
+                return Ok(());
+            }
+            CloseReason::Requested => {
+                shut_down(serving.as_mut());
+                tokio::time::timeout(CLOSE_TIMEOUT, serving).await.unwrap_or(Ok(()))
+            }
+        },
         ended = serving.as_mut() => ended,
-        _ = drain.started() => {
-            shut_down(serving.as_mut());
-            serving.await
-        }
-        _ = permit.aborted() => {
-            tracing::warn!(peer = %address, "closed a stalled connection because other requests need its memory");
-            return Ok(());
-        }
-        _ = permit.close_requested() => {
-            shut_down(serving.as_mut());
-            tokio::time::timeout(CLOSE_TIMEOUT, serving).await.unwrap_or(Ok(()))
-        }
     };
     ended.map_err(|error| error.to_string())
+}
+
+/// The reason why the server closes a connection.
+enum CloseReason {
+    Drain,
+    Stalled,
+    Requested,
+}
+
+impl CloseReason {
+    async fn wait(drain: &Drain, permit: &ConnectionPermit) -> CloseReason {
+        tokio::select! {
+            () = drain.started() => CloseReason::Drain,
+            () = permit.aborted() => CloseReason::Stalled,
+            () = permit.close_requested() => CloseReason::Requested,
+        }
+    }
+}
+
+/// Polls a future only when it was woken itself, not whenever its task is. This saves the locks that it takes.
+async fn poll_when_woken<F: Future>(future: F) -> F::Output {
+    FuturesUnordered::from_iter([future]).select_next_some().await
 }
 
 /// The client of one connection.

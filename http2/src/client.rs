@@ -620,7 +620,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return Poll::Pending;
             }
             if !made_progress && (!is_written || self.wire.has_written_all()) {
-                self.wire.rest(cx)?;
+                self.wire.rest(cx);
                 return Poll::Pending;
             }
         }

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    Error, IncomingBody, Reason,
+    Error, IncomingBody, PingBatcher, Reason,
     flood_guard::FloodGuard,
     frame::{U31_MAX, setting},
     hpack::Fields,
@@ -61,6 +61,8 @@ pub struct ServerSettings {
     pub keepalive_timeout: Duration,
     /// Minimum time between two pings of the client.
     pub pings_apart: Duration,
+    /// Decides when the client's keepalive pings get their replies.
+    pub ping_batcher: Arc<PingBatcher>,
     /// Returns true if a request with these header fields is accepted although it breaks minor rules of RFC 9113: it
     /// has no scheme, it has fields about an HTTP/1.1 connection, or its content length is wrong.
     pub may_be_irregular: fn(&HeaderMap) -> bool,
@@ -163,8 +165,9 @@ where
         };
         let flood_guard = FloodGuard::new(Instant::now(), settings.pings_apart);
         let ours = [(setting::MAX_CONCURRENT_STREAMS, settings.max_concurrent_streams)];
+        let wire = Wire::new(stream, &[], ahead, options, &ours, Some(flood_guard));
         Connection {
-            wire: Wire::new(stream, &[], ahead, options, &ours, Some(flood_guard)),
+            wire: wire.with_ping_batcher(Arc::clone(&settings.ping_batcher)),
             handler,
             may_be_irregular: settings.may_be_irregular,
             streams_max: settings.max_concurrent_streams as usize,
@@ -652,7 +655,7 @@ where
                 return Poll::Pending;
             }
             if !made_progress && (!is_written || this.wire.has_written_all()) {
-                this.wire.rest(cx)?;
+                this.wire.rest(cx);
                 return Poll::Pending;
             }
         }
