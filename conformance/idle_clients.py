@@ -86,7 +86,8 @@ def cpu_seconds(part: Part) -> float:
 
 def measure(gateway: Part, seconds: int, is_fixed: bool) -> None:
     clients = Clients(gateway.port, is_fixed)
-    clients.ping(INTERVAL)
+    # The gateway learns the interval of a client from its first two pings.
+    clients.ping(2 * INTERVAL)
     before = cpu_seconds(gateway)
     clients.ping(seconds)
     percent = (cpu_seconds(gateway) - before) / seconds * 100

@@ -5,6 +5,7 @@
 mod connection_limiter;
 mod host;
 mod memory;
+mod ping_batcher;
 mod protocol_detection;
 mod response_body;
 
@@ -30,7 +31,7 @@ use futures::{
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    net::{TcpListener, UnixListener, UnixStream},
     sync::{Notify, watch},
     task::JoinSet,
     time::{Instant, MissedTickBehavior},
@@ -40,6 +41,7 @@ use tokio_rustls::server::TlsStream;
 pub use self::memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount};
 use self::{
     connection_limiter::{ConnectionLimiter, ConnectionPermit},
+    ping_batcher::{BatchedSocket, PingBatcher},
     protocol_detection::{DetectedProtocol, begin},
     response_body::ResponseBody,
 };
@@ -86,12 +88,12 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
-    async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
+    async fn accept(&self, ping_batcher: &Arc<PingBatcher>) -> io::Result<(Stream, SocketAddr)> {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 let _ = stream.set_nodelay(true);
-                Ok((Stream::Left(stream), address))
+                Ok((Stream::Left(ping_batcher.add(stream)), address))
             }
             Listener::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
@@ -101,7 +103,7 @@ impl Listener {
     }
 }
 
-type Stream = tokio_util::either::Either<TcpStream, UnixStream>;
+type Stream = tokio_util::either::Either<BatchedSocket, UnixStream>;
 
 /// The limits for clients. The defaults protect against hostile clients. With larger values, a single client can use
 /// more of the process.
@@ -231,6 +233,10 @@ async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Dra
         ListenerContext { service, http2: http2_of(&limits), header_timeout: limits.header_timeout, tls, drain };
     let server = Arc::new(server);
     let limiter = ConnectionLimiter::new(limits);
+    let ping_batcher = PingBatcher::new();
+    // The set ends the task when the last connection has closed.
+    let mut batching = JoinSet::new();
+    batching.spawn(Arc::clone(&ping_batcher).run());
     let mut connections = JoinSet::new();
     let drained = server.drain.clone();
     let drained = drained.started().shared();
@@ -244,7 +250,7 @@ async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Dra
                 continue;
             }
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-            accepted = accept(&listener, &limiter) => accepted,
+            accepted = accept(&listener, &limiter, &ping_batcher) => accepted,
         };
         match accepted {
             Ok((stream, address)) => {
@@ -269,12 +275,16 @@ async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Dra
 }
 
 /// Accepts a connection as soon as there is room for it.
-async fn accept(listener: &Listener, limiter: &ConnectionLimiter) -> io::Result<(Stream, SocketAddr)> {
+async fn accept(
+    listener: &Listener,
+    limiter: &ConnectionLimiter,
+    ping_batcher: &Arc<PingBatcher>,
+) -> io::Result<(Stream, SocketAddr)> {
     while !limiter.has_room() {
         // Each attempt visits all connections. The caller begins a new one as soon as a connection ends.
         tokio::time::sleep(ACCEPT_PAUSE * (1 + limiter.capacity() / 1000) as u32).await;
     }
-    listener.accept().await
+    listener.accept(ping_batcher).await
 }
 
 fn http2_of(limits: &Limits) -> ServerSettings {
@@ -286,7 +296,6 @@ fn http2_of(limits: &Limits) -> ServerSettings {
         keepalive_interval: limits.keepalive_interval,
         keepalive_timeout: limits.keepalive_timeout,
         pings_apart: limits.keepalive_min_time,
-        ping_batcher: Arc::default(),
         // gRPC requests may break rules of RFC 9113 that no call depends on. etcd accepts them too, because its gRPC
         // library reads only what a call needs.
         may_be_irregular: content_type_is_grpc,

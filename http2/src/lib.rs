@@ -6,7 +6,7 @@
 //! together are also written together.
 //!
 //! `wire` has the parts that both sides share: frames, header fields (`hpack`), windows, settings and pings. [`server`]
-//! and [`client`] are the two sides. `ping_batcher` keeps many idle clients of a server cheap.
+//! and [`client`] are the two sides.
 
 pub mod client;
 mod flood_guard;
@@ -15,7 +15,6 @@ mod hpack;
 mod incoming_body;
 mod outgoing_body;
 mod output;
-mod ping_batcher;
 mod ready_streams;
 pub mod server;
 mod streams;
@@ -23,7 +22,7 @@ mod wire;
 
 use std::sync::Arc;
 
-pub use self::{frame::Reason, hpack::path_and_query, incoming_body::IncomingBody, ping_batcher::PingBatcher};
+pub use self::{frame::Reason, hpack::path_and_query, incoming_body::IncomingBody};
 
 /// The first bytes that a client sends.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    Error, IncomingBody, PingBatcher, Reason,
+    Error, IncomingBody, Reason,
     flood_guard::FloodGuard,
     frame::{U31_MAX, setting},
     hpack::Fields,
@@ -61,8 +61,6 @@ pub struct ServerSettings {
     pub keepalive_timeout: Duration,
     /// Minimum time between two pings of the client.
     pub pings_apart: Duration,
-    /// Decides when the client's keepalive pings get their replies.
-    pub ping_batcher: Arc<PingBatcher>,
     /// Returns true if a request with these header fields is accepted although it breaks minor rules of RFC 9113: it
     /// has no scheme, it has fields about an HTTP/1.1 connection, or its content length is wrong.
     pub may_be_irregular: fn(&HeaderMap) -> bool,
@@ -165,9 +163,8 @@ where
         };
         let flood_guard = FloodGuard::new(Instant::now(), settings.pings_apart);
         let ours = [(setting::MAX_CONCURRENT_STREAMS, settings.max_concurrent_streams)];
-        let wire = Wire::new(stream, &[], ahead, options, &ours, Some(flood_guard));
         Connection {
-            wire: wire.with_ping_batcher(Arc::clone(&settings.ping_batcher)),
+            wire: Wire::new(stream, &[], ahead, options, &ours, Some(flood_guard)),
             handler,
             may_be_irregular: settings.may_be_irregular,
             streams_max: settings.max_concurrent_streams as usize,

@@ -28,7 +28,6 @@ use crate::{
     hpack::{Decoder, Encoder, Fields},
     incoming_body::UnacknowledgedBytes,
     output::Output,
-    ping_batcher::PingBatcher,
 };
 
 /// Number of bytes to read at once.
@@ -133,12 +132,6 @@ pub(crate) struct Wire<S> {
     alarm: Pin<Box<Sleep>>,
     /// The time at which a keepalive ping was sent. It is cleared when anything is received.
     unanswered_ping: Option<Instant>,
-    /// Only set for servers.
-    ping_batcher: Option<Arc<PingBatcher>>,
-    /// True if data was sent since the peer's last ping. Its next ping may then measure the round trip, and must not wait.
-    has_sent_data: bool,
-    /// The reply to a keepalive ping that waits for its batch: the time and the payload.
-    delayed_pong: Option<(Instant, [u8; 8])>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
@@ -171,9 +164,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             moved: 0,
             alarm: Box::pin(tokio::time::sleep(options.keepalive_interval)),
             unanswered_ping: None,
-            ping_batcher: None,
-            has_sent_data: false,
-            delayed_pong: None,
         };
         wire.output.buffer().extend_from_slice(greeting);
         let mut payload = Vec::new();
@@ -188,11 +178,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         wire.write(SETTINGS, 0, 0, &payload);
         wire.open_window(0, options.connection_window.saturating_sub(FIRST_WINDOW) as usize);
         wire
-    }
-
-    /// Lets the batcher decide when keepalive pings get their replies.
-    pub(crate) fn with_ping_batcher(self, ping_batcher: Arc<PingBatcher>) -> Wire<S> {
-        Wire { ping_batcher: Some(ping_batcher), ..self }
     }
 
     /// The initial send window of a new stream.
@@ -238,18 +223,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         (1..LITTLE).contains(&self.output.len())
     }
 
-    /// Frees memory while the connection is idle, and sets the alarm for an incomplete header block or a delayed reply.
+    /// Frees memory while the connection is idle, and sets the alarm for an incomplete header block.
     pub(crate) fn rest(&mut self, cx: &mut Context<'_>) {
         self.output.rest();
         self.moved = 0;
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
-        let deadlines = [self.partial_block.as_ref().map(|block| block.until), self.delayed_pong.map(|(due, _)| due)];
-        if let Some(deadline) = deadlines.into_iter().flatten().min()
-            && deadline < self.alarm.deadline()
+        if let Some(partial_block) = &self.partial_block
+            && partial_block.until < self.alarm.deadline()
         {
-            self.alarm.as_mut().reset(deadline);
+            self.alarm.as_mut().reset(partial_block.until);
             if self.alarm.as_mut().poll(cx).is_ready() {
                 cx.waker().wake_by_ref();
             }
@@ -280,8 +264,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         let should_yield = self.moved >= YIELD_BYTES || !coop::has_budget_remaining();
         if should_yield {
             self.moved = 0;
-            // Only `rest` sets the alarm for this reply, and a busy connection may not get there for long.
-            self.write_delayed_pong();
         }
         should_yield
     }
@@ -291,7 +273,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Checks if the peer is alive. If nothing was received for the interval and `may_ping` is true, a ping is sent. It
-    /// fails if nothing arrives within the timeout after a ping. Also writes the delayed reply to a ping when it is due.
+    /// fails if nothing arrives within the timeout after a ping.
     pub(crate) fn poll_alive(&mut self, may_ping: bool, cx: &mut Context<'_>) -> io::Result<()> {
         while self.alarm.as_mut().poll(cx).is_ready() {
             let Options { keepalive_interval: interval, keepalive_timeout: timeout, .. } = self.options;
@@ -299,7 +281,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             if self.partial_block.as_ref().is_some_and(|partial_block| now >= partial_block.until) {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the end of a header block"));
             }
-            self.write_delayed_pong();
             let silent = now - self.now;
             let wait = match self.unanswered_ping {
                 Some(sent) if now - sent < timeout => timeout - (now - sent),
@@ -384,7 +365,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 let payload: [u8; 8] = self.exactly(head)?;
                 match (head.has(ACK), payload) {
                     (false, payload) => {
-                        self.reply_to_ping(payload);
+                        self.write(PING, ACK, 0, &payload);
                         None
                     }
                     (true, PING_PAYLOAD) => Some(Event::Pong),
@@ -418,21 +399,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 None
             }
         })
-    }
-
-    fn reply_to_ping(&mut self, payload: [u8; 8]) {
-        self.write_delayed_pong();
-        let is_keepalive = !std::mem::take(&mut self.has_sent_data);
-        match self.ping_batcher.as_ref().filter(|_| is_keepalive).and_then(|batcher| batcher.reply_time(self.now)) {
-            Some(due) => self.delayed_pong = Some((due, payload)),
-            None => self.write(PING, ACK, 0, &payload),
-        }
-    }
-
-    fn write_delayed_pong(&mut self) {
-        if let Some((_, payload)) = self.delayed_pong.take() {
-            self.write(PING, ACK, 0, &payload);
-        }
     }
 
     /// The payload of a frame type with a fixed length.
@@ -635,7 +601,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Sends GOAWAY: no stream above `last` will be processed.
     pub(crate) fn go_away(&mut self, last: u32, ConnectionFault(reason, text): ConnectionFault) {
-        self.write_delayed_pong();
         let payload = [&last.to_be_bytes()[..], &reason.0.to_be_bytes(), text.as_bytes()].concat();
         self.write(GOAWAY, 0, 0, &payload);
     }
@@ -691,7 +656,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(crate) fn write_data(&mut self, stream: u32, data: Bytes, is_last: bool) {
         let head = Head { len: data.len(), kind: DATA, flags: if is_last { END_STREAM } else { 0 }, stream };
         self.window -= data.len() as i64;
-        self.has_sent_data = true;
         head.write(self.output.buffer());
         self.output.push(data);
         self.count(head);

@@ -40,7 +40,6 @@ async fn requests(pieces: Vec<Bytes>) -> Vec<String> {
         keepalive_interval: LONG,
         keepalive_timeout: LONG,
         pings_apart: Duration::ZERO,
-        ping_batcher: Default::default(),
         may_be_irregular: |_| false,
     };
     let seen = Mutex::new(Vec::new());

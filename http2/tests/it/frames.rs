@@ -13,7 +13,7 @@ async fn answer_to(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// A frame of a stream.
-pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&[a, b, c, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
@@ -30,7 +30,7 @@ fn frames(mut said: &[u8]) -> Vec<(u8, u8, u32, &[u8])> {
 }
 
 /// A `POST` to `/`, and to `/later`.
-pub(crate) const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
+const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
 const POST_LATER: &[u8] = b"\x83\x86\x04\x06/later\x01\x01a";
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,6 @@
 mod bodies;
 mod connections;
 mod frames;
-mod pings;
 
 use std::{
     future::poll_fn,
@@ -43,7 +42,6 @@ fn server_settings() -> server::ServerSettings {
         keepalive_interval: Duration::from_secs(100),
         keepalive_timeout: Duration::from_secs(10),
         pings_apart: Duration::ZERO,
-        ping_batcher: Arc::default(),
         may_be_irregular: |_| false,
     }
 }
