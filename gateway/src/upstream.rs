@@ -14,13 +14,15 @@
 //! - `lifecycle` decides when connections are opened and closed, and `keeper` does that. `connect_error` explains why
 //!   an endpoint cannot be used.
 //! - `endpoint` holds an endpoint's connections and selects one for each call. `pool` chooses between endpoints.
-//!   `liveness` detects unusable members between probes, and `watchdog` ends the waits for them.
+//!   `liveness` detects unusable members between probes, and `watchdog` ends the streams at them.
+//! - `host` is one IP address of an endpoint. `address_change` leaves it when the member has moved.
 //! - `cluster` detects endpoints of another cluster. `budget` limits retries.
 //! - `forward` takes a call through all of this. `crash_guard` first refuses requests that would crash an etcd member.
 //!   `removal` moves calls and the leadership away from a member before it is removed.
 //! - `member` sends calls to one particular member.
 
 mod address;
+mod address_change;
 mod budget;
 mod cluster;
 mod config;
@@ -32,6 +34,7 @@ mod endpoint;
 mod endpoints;
 mod exchange;
 mod forward;
+mod host;
 mod keeper;
 mod lifecycle;
 mod liveness;
@@ -48,7 +51,7 @@ use futures::FutureExt as _;
 
 pub use address::{Address, AddressError};
 pub use config::{KEEPALIVE_MIN, PoolConfig};
-pub use connector::{Connector, Io, TcpConnector, TlsConnector, connect};
+pub use connector::{Connector, Io, OpenedStream, TcpConnector, TlsConnector, connect};
 pub use endpoint::{EndpointHealth, EndpointRank};
 pub use pool::Pool;
 pub(crate) use {

@@ -116,7 +116,7 @@ impl ConnectError {
         let probing = async {
             let mut plain = address.clone();
             plain.scheme = Scheme::HTTP;
-            let mut io = connector.open(&plain, connector.resolve(address).await?).await?;
+            let mut io = connector.open(&plain, connector.resolve(address).await?).await?.io;
             io.write_all(if expects_tls { HTTP_REQUEST } else { &EMPTY_HANDSHAKE }).await?;
             let mut answer = [0; 12];
             // A TLS alert is shorter than the beginning of a status line.

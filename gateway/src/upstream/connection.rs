@@ -1,21 +1,18 @@
 //! One HTTP/2 connection to an endpoint.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
 use forebay_http2::client::{self, ClientSettings, Sender};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use super::{
-    Io,
-    config::{KEEPALIVE_MIN, PoolConfig, UNUSABLE_MAX},
+    Io, OpenedStream,
+    config::{KEEPALIVE_MIN, PoolConfig},
     endpoint::Endpoint,
+    host::UpstreamHost,
 };
 
 /// Receive window of one stream. This is the most that the gateway holds for each stream of a slow client. A list of
@@ -36,25 +33,19 @@ pub(super) type ConnectionDriver = client::Connection<Box<dyn Io>>;
 /// A connection that calls can be sent on.
 pub(super) struct Connection {
     pub(super) endpoint: Arc<Endpoint>,
+    pub(super) host: Arc<UpstreamHost>,
     pub(super) sender: Sender,
     /// Number of calls that hold a [`StreamPermit`].
     reserved: AtomicUsize,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
-    /// The addresses that the endpoint's name had when the connection was opened.
-    pub(super) addresses: Vec<SocketAddr>,
-    /// Set when the name has lost these addresses while the member is silent. Any response clears it.
-    is_suspect: AtomicBool,
-    /// Makes the keeper close the connection with all its calls.
-    pub(super) abort: Notify,
 }
 
 impl Connection {
     /// Starts HTTP/2 on an open byte stream.
     pub(super) fn open(
         endpoint: Arc<Endpoint>,
-        io: Box<dyn Io>,
-        addresses: Vec<SocketAddr>,
+        OpenedStream { io, peer }: OpenedStream,
         config: &PoolConfig,
     ) -> (Arc<Connection>, ConnectionDriver) {
         let settings = ClientSettings {
@@ -68,14 +59,12 @@ impl Connection {
         };
         let (sender, driver) = client::connect(io, &settings);
         let connection = Connection {
+            host: endpoint.hosts.at(peer),
             endpoint,
             sender,
             reserved: AtomicUsize::new(0),
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
-            addresses,
-            is_suspect: AtomicBool::new(false),
-            abort: Notify::new(),
         };
         (Arc::new(connection), driver)
     }
@@ -97,9 +86,7 @@ impl Connection {
     /// Records any response, also to a probe or a leader check.
     pub(super) fn record_response(&self) {
         self.endpoint.liveness.record_response();
-        if self.is_suspect.load(Ordering::Relaxed) {
-            self.is_suspect.store(false, Ordering::Relaxed);
-        }
+        self.host.record_response();
     }
 
     /// Records that a call was answered on the connection.
@@ -123,24 +110,6 @@ impl Connection {
     pub(super) fn reserved_max(&self) -> usize {
         self.sender.streams_max().min(RESERVED_MAX)
     }
-}
-
-/// Stops new calls on connections to an old address. Their open calls end only if the member stays silent, because it may
-/// merely have paused.
-pub(super) fn replace_stale(stale: Vec<Arc<Connection>>, silent_for: Duration) {
-    if stale.is_empty() {
-        return;
-    }
-    for connection in &stale {
-        connection.is_suspect.store(true, Ordering::Relaxed);
-        connection.retire();
-    }
-    tokio::spawn(async move {
-        tokio::time::sleep(UNUSABLE_MAX.saturating_sub(silent_for)).await;
-        if stale.iter().all(|connection| connection.is_suspect.load(Ordering::Relaxed)) {
-            stale.iter().for_each(|connection| connection.abort.notify_one());
-        }
-    });
 }
 
 /// A stream of an additional connection, reserved for one call until that call has ended.

@@ -17,6 +17,14 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
+/// A byte stream to an endpoint.
+pub struct OpenedStream {
+    /// The stream.
+    pub io: Box<dyn Io>,
+    /// The address that has accepted it; `None` if the stream is not TCP.
+    pub peer: Option<SocketAddr>,
+}
+
 /// Opens byte streams to endpoints.
 pub trait Connector: Send + Sync + 'static {
     /// Resolves the name of an endpoint's host. This is done before each attempt, because the endpoint may return with
@@ -36,13 +44,13 @@ pub trait Connector: Send + Sync + 'static {
     }
 
     /// Opens a byte stream to the first address that accepts a connection. The caller limits the time.
-    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
+    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>>;
 }
 
 /// Resolves an endpoint's host and opens a byte stream to the endpoint. The caller limits the time.
 pub async fn connect(connector: Arc<dyn Connector>, address: Address) -> io::Result<Box<dyn Io>> {
     let found = connector.resolve(&address).await?;
-    connector.open(&address, found).await
+    Ok(connector.open(&address, found).await?.io)
 }
 
 /// Connects over plain TCP. Refuses `https` addresses.
@@ -61,26 +69,28 @@ async fn tcp(found: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 impl Connector for TcpConnector {
-    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
         let is_clear = address.scheme == Scheme::HTTP;
         Box::pin(async move {
             if !is_clear {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, "this connector does not support TLS"));
             }
-            Ok(Box::new(tcp(&found).await?) as Box<dyn Io>)
+            let stream = tcp(&found).await?;
+            Ok(OpenedStream { peer: stream.peer_addr().ok(), io: Box::new(stream) })
         })
     }
 }
 
 impl Connector for TlsConnector {
-    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
         if address.scheme == Scheme::HTTP {
             return TcpConnector.open(address, found);
         }
         let (tls, authority) = (self.0.clone(), address.authority.clone());
         Box::pin(async move {
             let stream = tcp(&found).await?;
-            Ok(Box::new(tls.connect(stream, authority.host()).await?) as Box<dyn Io>)
+            let peer = stream.peer_addr().ok();
+            Ok(OpenedStream { io: Box::new(tls.connect(stream, authority.host()).await?), peer })
         })
     }
 }

@@ -1,8 +1,7 @@
 //! One endpoint: its connections and its health.
 
 use std::{
-    fmt, io,
-    net::SocketAddr,
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -22,7 +21,8 @@ use super::{
     Address, Connector,
     cluster::ClusterCheck,
     connect_error::{ConnectError, LoggedStates},
-    connection::{self, Connection, ConnectionSlot, StreamPermit},
+    connection::{Connection, ConnectionSlot, StreamPermit},
+    host::UpstreamHosts,
     lifecycle::Purpose,
     liveness::MemberLiveness,
     unread_responses::UnreadResponses,
@@ -99,6 +99,7 @@ pub(super) struct Endpoint {
     pub(super) address: Address,
     pub(super) metrics: EndpointMetrics,
     pub(super) liveness: MemberLiveness,
+    pub(super) hosts: UpstreamHosts,
     /// Connections that take new calls, by purpose.
     regular: ArcSwap<Vec<Arc<Connection>>>,
     additional: ArcSwap<Vec<Arc<Connection>>>,
@@ -145,6 +146,7 @@ impl Endpoint {
             address,
             metrics,
             liveness: MemberLiveness::default(),
+            hosts: UpstreamHosts::default(),
             regular: ArcSwap::default(),
             additional: ArcSwap::default(),
             changing: Mutex::default(),
@@ -283,17 +285,9 @@ impl Endpoint {
         self.regular.load().iter().any(|listed| Arc::ptr_eq(listed, connection))
     }
 
-    /// Resolves the endpoint's name. If the member is silent, replaces the connections whose addresses the name no longer
-    /// has. While it answers they stay in use, because some name servers return other addresses each time.
-    pub(super) async fn resolve(&self, connector: &dyn Connector) -> io::Result<Vec<SocketAddr>> {
-        let found = connector.resolve(&self.address).await?;
-        if self.liveness.is_silent() && !found.is_empty() {
-            let (regular, additional) = (self.regular.load(), self.additional.load());
-            let is_stale = |connection: &&Arc<Connection>| !connection.addresses.iter().any(|old| found.contains(old));
-            let stale = regular.iter().chain(additional.iter()).filter(is_stale).cloned().collect();
-            connection::replace_stale(stale, self.liveness.silent_for());
-        }
-        Ok(found)
+    /// Returns the connections that take new calls, the regular ones first.
+    pub(super) fn connections(&self) -> Vec<Arc<Connection>> {
+        [&self.regular.load()[..], &self.additional.load()[..]].concat()
     }
 
     /// Drops all connections. They hold references to the endpoint, so neither would be freed otherwise.

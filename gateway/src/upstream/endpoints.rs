@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use super::{
-    Address, Connector, EndpointRank, cluster::ClusterCheck, config::PoolConfig, endpoint::Endpoint,
-    keeper::keep_connected, unread_responses::UnreadResponses, watchdog,
+    Address, Connector, EndpointRank, address_change::follow_addresses, cluster::ClusterCheck, config::PoolConfig,
+    endpoint::Endpoint, keeper::keep_connected, unread_responses::UnreadResponses, watchdog,
 };
 use crate::metrics::Metrics;
 
@@ -125,7 +125,11 @@ impl Endpoints {
         let keeping = keep_connected(Arc::clone(&endpoint), Arc::clone(connector), Arc::clone(config), via.clone());
         let (guarded, all, connector) = (Arc::clone(&endpoint), Arc::clone(&self.list), Arc::clone(connector));
         let task = keepers.tasks.spawn(async move {
-            tokio::join!(keeping, watchdog::guard(&guarded, &all, &*connector));
+            tokio::join!(
+                keeping,
+                watchdog::move_client_streams(&guarded, &all),
+                follow_addresses(&guarded, &*connector)
+            );
         });
         keepers.all.push(KeeperTask { endpoint: Arc::clone(&endpoint), task, removed_at: None });
         Some(endpoint)

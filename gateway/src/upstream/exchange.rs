@@ -74,7 +74,7 @@ pub(super) async fn exchange(
         }
     };
     let mut move_signal = move_signal(connection, method, head.extensions().get());
-    connection.endpoint.liveness.record_request();
+    connection.host.record_request();
     let mut response = match connection.sender.send(head.map(|()| body)) {
         Ok(response) => response,
         Err(error) => {

@@ -193,7 +193,7 @@ impl ConnectionTask {
             Ok((connection, driving)) => {
                 tokio::select! {
                     () = self.serve(&connection, driving) => {}
-                    () = connection.abort.notified() => {}
+                    () = connection.host.gone.notified() => {}
                 }
                 connection.retire();
                 (connection.has_served(), None)
@@ -210,10 +210,10 @@ impl ConnectionTask {
     /// Opens the connection and waits until the endpoint has answered a first probe.
     async fn open(&self) -> Result<(Arc<Connection>, DriverTask), (Phase, io::Error)> {
         let address = &self.endpoint.address;
-        let found = self.endpoint.resolve(&*self.connector).await.map_err(|error| (Phase::Resolving, error))?;
+        let found = self.connector.resolve(address).await.map_err(|error| (Phase::Resolving, error))?;
         self.report(ConnectionReport::Reached(Phase::Connecting));
-        let io = self.connector.open(address, found.clone()).await.map_err(|error| (Phase::Connecting, error))?;
-        let (connection, driver) = Connection::open(Arc::clone(&self.endpoint), io, found, &self.config);
+        let opened = self.connector.open(address, found).await.map_err(|error| (Phase::Connecting, error))?;
+        let (connection, driver) = Connection::open(Arc::clone(&self.endpoint), opened, &self.config);
         self.report(ConnectionReport::Handshaking(Arc::clone(&connection)));
         let mut driving = DriverTask::start(driver);
         // Only the endpoint's SETTINGS tell whether the connection allows a call.

@@ -48,7 +48,7 @@ use super::{
 /// How long a member's confirmation that it has a leader stays valid.
 const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
 /// How long a member may take to answer a leader check, the smallest call there is.
-const SILENCE_MAX: Duration = Duration::from_millis(200);
+pub(super) const SILENCE_MAX: Duration = Duration::from_millis(200);
 /// How long a leader check stays open. A late response still shows that the member was only busy. Without it, the
 /// member would count as silent until its next probe.
 const LEADER_CHECK_MAX: Duration = Duration::from_secs(5);
@@ -85,8 +85,6 @@ pub(super) struct MemberLiveness {
     /// Time at which the member had left a leader check unanswered for too long, in the same form. Any response resets
     /// it to 0.
     silent_since_ms: AtomicU64,
-    /// Set when a call is sent, until the member answers any call.
-    is_awaited: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
@@ -106,7 +104,6 @@ impl Default for MemberLiveness {
             leader_confirmed_ms: AtomicU64::new(0),
             avoided_until_ms: AtomicU64::new(0),
             silent_since_ms: AtomicU64::new(0),
-            is_awaited: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
             answered: watch::Sender::new(LeaderReport::Unknown),
@@ -117,24 +114,8 @@ impl Default for MemberLiveness {
 }
 
 impl MemberLiveness {
-    /// Records that a call was sent to the member.
-    pub(super) fn record_request(&self) {
-        // Written only when it changes, because all calls share the flag.
-        if !self.is_awaited() {
-            self.is_awaited.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns whether the member has not answered any call since the last one was sent.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.is_awaited.load(Ordering::Relaxed)
-    }
-
     /// Records that the member has answered any call.
     pub(super) fn record_response(&self) {
-        if self.is_awaited() {
-            self.is_awaited.store(false, Ordering::Relaxed);
-        }
         self.note(&self.last_response_ms);
         if self.is_silent() {
             self.silent_since_ms.store(0, Ordering::Relaxed);

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::{
     EndpointRank, Pool, Upstream,
-    connection::ConnectionSlot,
+    connection::{Connection, ConnectionSlot},
     endpoint::Endpoint,
     exchange::exchange,
     forward::outbound,
@@ -55,10 +55,9 @@ impl UpstreamMember {
         }
     }
 
-    /// Asks the member whether it has a leader, by the smallest call there is. The caller limits the time.
+    /// Asks the member whether it has a leader. The caller limits the time.
     pub(super) async fn check_leader(&self) -> LeaderReport {
-        let call = call_requiring_a_leader(HEALTH_CHECK, Body::full(grpc::encode(&())));
-        let Ok(response) = self.handle(call).await else { return LeaderReport::Unknown };
+        let Ok(response) = self.handle(leader_check()).await else { return LeaderReport::Unknown };
         let Ok(Err(trailers)) = response_reader::unary(response).await else { return LeaderReport::HasLeader };
         let status = response_reader::status(&trailers);
         match status.code() {
@@ -80,12 +79,26 @@ impl Handler for UpstreamMember {
         let is_long_running = call.method.may_last();
         let slot = if is_long_running { endpoint.reserve_stream(true).ok() } else { endpoint.pick_connection() };
         let is_used = endpoint.rank() < EndpointRank::Ourselves;
-        let ConnectionSlot { connection, permit } = slot.filter(|_| is_used).ok_or(CallFailure::Unreachable)?;
-        let (head, body) = call.request.into_parts();
-        let upload = Upload::new(call.method, body, usize::MAX >> 1);
-        let head = outbound(&head, &endpoint.address, call.deadline);
-        exchange(&connection, permit, call.method, head, upload).await.or_else(|(end, _)| end.without_retry())
+        send(slot.filter(|_| is_used).ok_or(CallFailure::Unreachable)?, *call).await
     }
+}
+
+/// Sends a call once, on this connection.
+async fn send(ConnectionSlot { connection, permit }: ConnectionSlot, call: Call) -> Result<Box<Response>, CallFailure> {
+    let (head, body) = call.request.into_parts();
+    let upload = Upload::new(call.method, body, usize::MAX >> 1);
+    let head = outbound(&head, &connection.endpoint.address, call.deadline);
+    exchange(&connection, permit, call.method, head, upload).await.or_else(|(end, _)| end.without_retry())
+}
+
+/// Sends a leader check on this connection, and returns when it has a response or has failed.
+pub(super) async fn wait_for_any_response(connection: &Arc<Connection>) {
+    let _ = send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *leader_check()).await;
+}
+
+/// Creates the smallest call there is.
+fn leader_check() -> Box<Call> {
+    call_requiring_a_leader(HEALTH_CHECK, Body::full(grpc::encode(&())))
 }
 
 /// Creates a call of the gateway's own that a member refuses, or ends, while it has no leader.

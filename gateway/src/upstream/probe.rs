@@ -128,7 +128,7 @@ async fn call(
     let head = outbound(&request.into_parts().0, &connection.endpoint.address, None);
     let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
     let response = exchange(connection, None, method, head, upload).await;
-    response.or_else(|(end, _)| end.without_retry()).map_err(|failure| Status::unavailable(format!("{failure:?}")))
+    response.or_else(|(end, _)| end.without_retry()).map_err(|failure| Status::unavailable(failure.to_string()))
 }
 
 async fn call_unary<M: Message + Default>(

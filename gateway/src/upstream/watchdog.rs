@@ -1,7 +1,7 @@
-//! Ends waits for a member that will not answer, long before a probe or a keepalive ping would.
+//! Ends the streams of clients at a member that will not answer, long before a probe or a keepalive ping would.
 //!
 //! The gateway answers the pings of its clients itself, so a client cannot notice that the member behind its stream is
-//! gone. The watchdog asks a member only while it has such streams, or has answered nothing since a call was sent.
+//! gone. The watchdog asks a member only while it has such streams.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,50 +10,17 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Connector,
     config::UNUSABLE_MAX,
     endpoint::{Endpoint, EndpointRank},
     liveness::{LeaderReport, leader_report},
 };
 
-/// How often a member is checked while a call waits for its response.
-const CALL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a call may take without a check. The check needs a stream of its own, and so perhaps another connection.
-const USUAL_LATENCY_MAX: Duration = Duration::from_millis(50);
 /// How often a member is checked while it has streams of clients.
 const STREAM_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Checks one endpoint among `all`, and never returns.
-pub(super) async fn guard(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>, connector: &dyn Connector) {
-    // Two loops, because the lookup of a name may take long.
-    tokio::join!(follow_address(endpoint, connector), move_client_streams(endpoint, all));
-}
-
-/// Looks up the name of a silent member again. If a pod is replaced, nothing answers at its old address, not even with
-/// a reset.
-async fn follow_address(endpoint: &Arc<Endpoint>, connector: &dyn Connector) {
-    loop {
-        sleep(CALL_INTERVAL).await;
-        if is_overdue(endpoint).await {
-            leader_report(endpoint).await;
-        }
-        if endpoint.liveness.is_silent() && endpoint.is_connected() {
-            // The keeper reports a name that cannot be resolved.
-            let _ = endpoint.resolve(connector).await;
-        }
-    }
-}
-
-async fn is_overdue(endpoint: &Endpoint) -> bool {
-    if endpoint.liveness.is_awaited() {
-        sleep(USUAL_LATENCY_MAX).await;
-    }
-    endpoint.liveness.is_awaited()
-}
-
 /// Ends the clients' watch and keep-alive streams at an unusable member, if another member can serve them. The clients
-/// open them again.
-async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>) {
+/// open them again. This never returns.
+pub(super) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>) {
     let mut leaderless_since = None;
     loop {
         sleep(STREAM_INTERVAL).await;

@@ -15,7 +15,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::grpc;
 use forebay_gateway::{
     Config, Gateway, Metrics, PoolConfig, Upstream,
-    upstream::{Address, Connector, Io, Pool},
+    upstream::{Address, Connector, OpenedStream, Pool},
 };
 use forebay_proto::{
     Error,
@@ -429,9 +429,9 @@ impl Connector for Fakes {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    fn open(&self, address: &Address, _: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+    fn open(&self, address: &Address, _: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
         let index = usize::from(address.authority.host().as_bytes()[0] - b'a');
-        let opened = self.0[index].accept().map(|io| Box::new(io) as Box<dyn Io>);
+        let opened = self.0[index].accept().map(|io| OpenedStream { io: Box::new(io), peer: None });
         Box::pin(std::future::ready(opened))
     }
 }
@@ -445,7 +445,7 @@ impl Connector for GoesAway {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    fn open(&self, _: &Address, _: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+    fn open(&self, _: &Address, _: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
         let (near, mut far) = tokio::io::duplex(1 << 20);
         let calls = Arc::clone(&self.0);
         tokio::spawn(async move {
@@ -478,7 +478,7 @@ impl Connector for GoesAway {
             #[expect(unreachable_code, reason = "gives the block its type")]
             io::Result::Ok(())
         });
-        Box::pin(std::future::ready(Ok(Box::new(near) as Box<dyn Io>)))
+        Box::pin(std::future::ready(Ok(OpenedStream { io: Box::new(near), peer: None })))
     }
 }
 
