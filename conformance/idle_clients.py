@@ -86,7 +86,7 @@ def cpu_seconds(part: Part) -> float:
 
 def measure(gateway: Part, seconds: int, is_fixed: bool) -> None:
     clients = Clients(gateway.port, is_fixed)
-    # The gateway learns the interval of a client from its first two pings.
+    # The first ping comes at any time, so the gateway knows a client's interval only after the second.
     clients.ping(2 * INTERVAL)
     before = cpu_seconds(gateway)
     clients.ping(seconds)

@@ -41,7 +41,7 @@ use tokio_rustls::server::TlsStream;
 pub use self::memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount};
 use self::{
     connection_limiter::{ConnectionLimiter, ConnectionPermit},
-    ping_batcher::{BatchedSocket, PingBatcher},
+    ping_batcher::{BatchedSocket, PingBatcher, SLOT},
     protocol_detection::{DetectedProtocol, begin},
     response_body::ResponseBody,
 };
@@ -295,7 +295,8 @@ fn http2_of(limits: &Limits) -> ServerSettings {
         connection_window: CONNECTION_WINDOW,
         keepalive_interval: limits.keepalive_interval,
         keepalive_timeout: limits.keepalive_timeout,
-        pings_apart: limits.keepalive_min_time,
+        // A ping that has waited for its batch seems that much closer to the next one.
+        pings_apart: limits.keepalive_min_time.saturating_sub(SLOT),
         // gRPC requests may break rules of RFC 9113 that no call depends on. etcd accepts them too, because its gRPC
         // library reads only what a call needs.
         may_be_irregular: content_type_is_grpc,

@@ -26,6 +26,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+pub(super) use self::forecast::SLOT;
 use self::forecast::{ExpectedPing, PingForecast, SILENCE_MIN, Slot, SlotClock};
 
 /// Number of pings in a slot from which they are batched. Fewer cost less than a hundredth of a core.

@@ -4,18 +4,23 @@
 //! silent and whose address the endpoint's name no longer has. Neither sign is enough alone: a member may pause, and
 //! some name servers return other addresses each time.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::pending, io::ErrorKind, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{
     Connector,
     config::UNUSABLE_MAX,
+    connection::Connection,
     endpoint::Endpoint,
     host::{HostSilence, UpstreamHost},
     liveness::SILENCE_MAX,
     member,
+    watchdog::STREAM_INTERVAL,
 };
 
 /// How often the gateway looks for calls that wait for their responses.
@@ -25,71 +30,99 @@ const USUAL_LATENCY_MAX: Duration = Duration::from_millis(50);
 
 /// Observes the hosts of an endpoint, and never returns.
 pub(super) async fn follow_addresses(endpoint: &Endpoint, connector: &dyn Connector) {
+    let follower = AddressFollower { endpoint, connector, lookups: Arc::new(Semaphore::new(1)) };
     let mut silences = FuturesUnordered::new();
-    let mut ticks = interval(CALL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut next_look, mut next_stream_check) = (Instant::now(), Instant::now());
     loop {
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = sleep_until(next_look) => next_look = Instant::now() + CALL_INTERVAL,
             Some(()) = silences.next() => continue,
         }
         let hosts = endpoint.hosts.all();
-        if hosts.len() > 1 {
-            // A host may have nothing but open streams. Neither calls nor probes would then show that it is gone.
+        // One of several hosts may have nothing but open streams. Neither calls nor probes would show that it is gone.
+        if hosts.len() > 1 && Instant::now() >= next_stream_check {
+            next_stream_check = Instant::now() + STREAM_INTERVAL;
             for connection in endpoint.connections().iter().filter(|any| !any.is_idle() && !any.sender.is_full()) {
                 connection.host.record_request();
             }
         }
         let new = hosts.into_iter().filter_map(UpstreamHost::observe_silence);
-        silences.extend(new.map(|silence| examine(silence, endpoint, connector)));
+        silences.extend(new.map(|silence| follower.examine(silence)));
     }
 }
 
-/// Returns when a silent host has responded or was left.
-async fn examine(silence: HostSilence, endpoint: &Endpoint, connector: &dyn Connector) {
-    sleep(USUAL_LATENCY_MAX).await;
-    if !silence.continues() {
-        return;
-    }
-    let (host, began) = (&silence.host, Instant::now());
-    let connections = || endpoint.connections().into_iter().filter(|connection| Arc::ptr_eq(&connection.host, host));
-    let retire_if_moved = async || {
-        sleep(SILENCE_MAX).await;
-        let has_moved = silence.continues() && has_lost(endpoint, host, connector).await && silence.continues();
-        if has_moved {
-            connections().for_each(|connection| connection.retire());
+struct AddressFollower<'a> {
+    endpoint: &'a Endpoint,
+    connector: &'a dyn Connector,
+    /// Allows one lookup at a time. Each occupies a thread, and cannot be cancelled.
+    lookups: Arc<Semaphore>,
+}
+
+impl AddressFollower<'_> {
+    /// Returns when a silent host has responded or was left.
+    async fn examine(&self, silence: HostSilence) {
+        sleep(USUAL_LATENCY_MAX).await;
+        if !silence.continues() {
+            return;
         }
-        has_moved
-    };
-    let Some(free) = connections().find(|connection| !connection.sender.is_full()) else {
-        // Without a free stream the host cannot be asked. It may only be slow, so its open calls continue.
-        if connections().next().is_some() {
-            retire_if_moved().await;
-        }
-        return;
-    };
-    let leave = async {
-        while !retire_if_moved().await {
-            if !silence.continues() {
-                return;
+        let (connections, deadline) = (self.connections_to(&silence.host), Instant::now() + UNUSABLE_MAX);
+        if let Some(free) = connections.iter().find(|connection| !connection.sender.is_full()) {
+            let leave = async {
+                while silence.continues() && !self.retire_if_moved(&silence).await {}
+                self.close_if_silent_at(deadline, &silence).await;
+            };
+            tokio::select! {
+                () = member::wait_for_any_response(free) => {}
+                () = leave => {}
+            }
+        } else if !connections.is_empty() && self.retire_if_moved(&silence).await {
+            // No stream is free to ask the host, so a new connection has to show whether it is only slow.
+            tokio::select! {
+                () = self.wait_until_reachable(&silence.host) => {}
+                () = self.close_if_silent_at(deadline, &silence) => {}
             }
         }
-        // New calls now go elsewhere. Open ones end only if the host stays silent, because it may merely have paused.
-        sleep_until(began + UNUSABLE_MAX).await;
-        if silence.continues() {
-            tracing::warn!(endpoint = %endpoint.address, "closing the connections to a former address of the endpoint");
-            host.gone.notify_waiters();
-        }
-    };
-    tokio::select! {
-        () = member::wait_for_any_response(&free) => {}
-        () = leave => {}
     }
-}
 
-/// Returns true if the endpoint's name has addresses, but not that of this host.
-async fn has_lost(endpoint: &Endpoint, host: &UpstreamHost, connector: &dyn Connector) -> bool {
-    // The keeper reports a name that cannot be resolved.
-    let found = connector.resolve(&endpoint.address).await.unwrap_or_default();
-    !found.is_empty() && host.address.is_some_and(|address| !found.contains(&address))
+    fn connections_to(&self, host: &Arc<UpstreamHost>) -> Vec<Arc<Connection>> {
+        self.endpoint.connections().into_iter().filter(|connection| Arc::ptr_eq(&connection.host, host)).collect()
+    }
+
+    /// Gives the host time to respond. If it does not, and the name has lost its address, sends it no new calls and
+    /// returns true.
+    async fn retire_if_moved(&self, silence: &HostSilence) -> bool {
+        sleep(SILENCE_MAX).await;
+        let has_moved = silence.continues() && self.name_has_lost(&silence.host).await && silence.continues();
+        if has_moved {
+            self.connections_to(&silence.host).iter().for_each(|connection| connection.retire());
+        }
+        has_moved
+    }
+
+    /// Ends the open calls at a host that has moved. They get more time than new ones, because it may merely have paused.
+    async fn close_if_silent_at(&self, deadline: Instant, silence: &HostSilence) {
+        sleep_until(deadline).await;
+        if silence.continues() {
+            tracing::warn!(endpoint = %self.endpoint.address, "closing the connections to a former address of the endpoint");
+            silence.host.gone.notify_waiters();
+        }
+    }
+
+    /// Returns true if the endpoint's name has addresses, but not that of this host.
+    async fn name_has_lost(&self, host: &UpstreamHost) -> bool {
+        let permit = Arc::clone(&self.lookups).acquire_owned().await;
+        let lookup = self.connector.resolve(&self.endpoint.address);
+        // The keeper reports a name that cannot be resolved.
+        let Ok((Ok(found), _)) = tokio::spawn(async move { (lookup.await, permit) }).await else { return false };
+        !found.is_empty() && host.address.is_some_and(|address| !found.contains(&address))
+    }
+
+    /// Returns if the host accepts or refuses a new connection.
+    async fn wait_until_reachable(&self, host: &UpstreamHost) {
+        let opened = self.connector.open(&self.endpoint.address, host.address.into_iter().collect()).await;
+        if opened.is_err_and(|error| matches!(error.kind(), ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable))
+        {
+            pending::<()>().await;
+        }
+    }
 }

@@ -21,7 +21,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 pub struct OpenedStream {
     /// The stream.
     pub io: Box<dyn Io>,
-    /// The address that has accepted it; `None` if the stream is not TCP.
+    /// The one of the resolved addresses that has accepted it; `None` if the stream is not TCP.
     pub peer: Option<SocketAddr>,
 }
 
@@ -62,10 +62,17 @@ pub struct TcpConnector;
 #[derive(Clone)]
 pub struct TlsConnector(pub tls::Connector);
 
-async fn tcp(found: &[SocketAddr]) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(found).await?;
-    stream.set_nodelay(true)?;
-    Ok(stream)
+/// Connects to the first address that accepts, and returns it as it was found. The socket's peer address may be another
+/// one, as 127.0.0.1 is for 0.0.0.0.
+async fn tcp(found: Vec<SocketAddr>) -> io::Result<(TcpStream, SocketAddr)> {
+    let mut last_error = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+    for address in found {
+        match TcpStream::connect(address).await {
+            Ok(stream) => return stream.set_nodelay(true).map(|()| (stream, address)),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 impl Connector for TcpConnector {
@@ -75,8 +82,8 @@ impl Connector for TcpConnector {
             if !is_clear {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, "this connector does not support TLS"));
             }
-            let stream = tcp(&found).await?;
-            Ok(OpenedStream { peer: stream.peer_addr().ok(), io: Box::new(stream) })
+            let (stream, peer) = tcp(found).await?;
+            Ok(OpenedStream { io: Box::new(stream), peer: Some(peer) })
         })
     }
 }
@@ -88,9 +95,22 @@ impl Connector for TlsConnector {
         }
         let (tls, authority) = (self.0.clone(), address.authority.clone());
         Box::pin(async move {
-            let stream = tcp(&found).await?;
-            let peer = stream.peer_addr().ok();
-            Ok(OpenedStream { io: Box::new(tls.connect(stream, authority.host()).await?), peer })
+            let (stream, peer) = tcp(found).await?;
+            Ok(OpenedStream { io: Box::new(tls.connect(stream, authority.host()).await?), peer: Some(peer) })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_peer_is_the_resolved_address_that_has_accepted() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let [refusing, accepting] = [[127, 0, 0, 2], [0, 0, 0, 0]].map(|ip| SocketAddr::from((ip, port)));
+        let opened = TcpConnector.open(&"etcd:2379".parse().unwrap(), vec![refusing, accepting]).await.unwrap();
+        assert_eq!(opened.peer, Some(accepting));
     }
 }

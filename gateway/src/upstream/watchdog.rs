@@ -16,7 +16,7 @@ use super::{
 };
 
 /// How often a member is checked while it has streams of clients.
-const STREAM_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const STREAM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ends the clients' watch and keep-alive streams at an unusable member, if another member can serve them. The clients
 /// open them again. This never returns.

@@ -87,6 +87,8 @@ struct Moving {
     /// The members that the name stands for.
     listed: Mutex<Vec<u8>>,
     opened: AtomicUsize,
+    /// A member to which there is no route.
+    unreachable: Mutex<Option<u8>>,
 }
 
 impl Moving {
@@ -104,7 +106,10 @@ impl Connector for Moving {
     fn open(&self, _: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
         let peer = found[self.opened.fetch_add(1, Ordering::SeqCst) % found.len()];
         let SocketAddr::V4(address) = peer else { unreachable!("all are of this kind") };
-        let opened = self.members[usize::from(address.ip().octets()[3])].accept();
+        let opened = match address.ip().octets()[3] {
+            at if Some(at) == *self.unreachable.lock() => Err(io::ErrorKind::HostUnreachable.into()),
+            at => self.members[usize::from(at)].accept(),
+        };
         Box::pin(ready(opened.map(|io| OpenedStream { io: Box::new(io), peer: Some(peer) })))
     }
 }
@@ -112,7 +117,7 @@ impl Connector for Moving {
 /// Starts a gateway whose only endpoint is a name for these members, and writes through it.
 async fn behind_a_name(listed: &[u8], connections: usize) -> (Arc<Moving>, Api) {
     let (members, listed) = ([1, 2, 3].map(Fake::new), Mutex::new(listed.to_vec()));
-    let host = Arc::new(Moving { members, listed, opened: AtomicUsize::new(0) });
+    let host = Arc::new(Moving { members, listed, opened: AtomicUsize::new(0), unreachable: Mutex::default() });
     let (config, metrics) = (Config::default(), Metrics::new(&Registry::new()).unwrap());
     let addresses = Address::list("etcd").unwrap();
     let pool = Pool::connect(
@@ -222,22 +227,25 @@ async fn a_stream_ends_when_its_member_moves_although_no_call_goes_there() {
     assert_eq!(watch.next().await.unwrap(), "still");
 
     host.members[1].freeze();
-    let ended = timeout(Duration::from_millis(2_500), watch.next()).await.expect("the stream ends");
+    let ended = timeout(Duration::from_secs(3), watch.next()).await.expect("the stream ends");
     assert_eq!((ended, watch.status().0), (None, 14));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_call_continues_when_its_host_has_no_stream_free_for_a_check() {
-    let (host, api) = behind_a_name(&[0], 1).await;
-    host.members[1].set_streams_max(1);
-    host.members[1].then(Act::Slow(Duration::from_secs(4), "late"));
-    host.list(&[1]);
-    let moving = async {
-        sleep(Duration::from_millis(100)).await;
-        host.list(&[0]);
-    };
-    let (answer, ()) = tokio::join!(call(&api, request("/v3lockpb.Lock/Lock", "l")), moving);
-    assert_eq!(answer.messages, ["late"]);
+async fn a_call_at_a_former_address_without_a_free_stream_ends_only_if_the_address_is_unreachable() {
+    for (unreachable, code) in [(None, 0), (Some(1), 14)] {
+        let (host, api) = behind_a_name(&[0], 1).await;
+        host.members[1].set_streams_max(1);
+        host.members[1].then(Act::Slow(Duration::from_secs(4), "late"));
+        host.list(&[1]);
+        let moving = async {
+            sleep(Duration::from_millis(100)).await;
+            host.list(&[0]);
+            *host.unreachable.lock() = unreachable;
+        };
+        let (answer, ()) = tokio::join!(call(&api, request("/v3lockpb.Lock/Lock", "l")), moving);
+        assert_eq!((answer.status().0, host.members[1].seen().len()), (code, 1));
+    }
 }
 
 /// Opens a stream through a gateway with two members. Also returns the member that has it, and the other one.

@@ -10,7 +10,7 @@ use std::{
 use futures::future::join_all;
 use tokio::{net::TcpListener, time::sleep};
 
-use super::{forecast::SLOT, *};
+use super::*;
 use crate::{
     Body, Response,
     listener::{Drain, Limits, serve},
@@ -55,6 +55,10 @@ impl Client {
         let (began, mut received) = (Instant::now(), Vec::new());
         while !received.windows(wanted.len()).any(|bytes| bytes == wanted) {
             assert!(began.elapsed() < INTERVAL, "the bytes do not arrive");
+            if began.elapsed() == MILLISECOND {
+                // A busy kernel may deliver the bytes later, and the paused clock would not wait for that.
+                std::thread::sleep(2 * MILLISECOND);
+            }
             sleep(MILLISECOND).await;
             assert_eq!(self.0.read_to_end(&mut received).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         }
