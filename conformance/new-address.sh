@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A member comes back at another address under the same name, as pods do, and the gateway has to follow it. First the old
-# address refuses connections. Then it is gone, and packets to it get no answer. At last the name has two addresses, like
-# that of a headless service, and only one of them changes.
+# A member comes back at another address under the same name, as pods do, and the gateway has to follow it. First the
+# old address refuses connections. Then it is gone, and packets to it get no answer. At last the name has two addresses,
+# like that of a headless service, and only one of them changes.
 # Needs root, because it has a network and a hosts file of its own, and the peers of install-peers.sh.
 # Usage: new-address.sh [FOREBAY]
 set -euo pipefail

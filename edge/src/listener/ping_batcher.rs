@@ -80,7 +80,8 @@ impl PingBatcher {
         Vec::new()
     }
 
-    /// Returns when to look for a batch again. A ping is announced almost `SILENCE_MIN` ahead, so earlier batches are complete.
+    /// Returns when to look for a batch again. A ping is announced almost `SILENCE_MIN` ahead, so earlier batches are
+    /// complete.
     fn next_batch_time(&self, current: Slot) -> Instant {
         let latest = self.clock.slot_at(self.clock.start_of(current) + SILENCE_MIN) - 1;
         let batches = self.batches.lock();

@@ -1,7 +1,7 @@
 //! Follows a member to its new IP address.
 //!
-//! If a pod is replaced, nothing answers at its old address, not even with a reset. So the gateway leaves a host that is
-//! silent and whose address the endpoint's name no longer has. Neither sign is enough alone: a member may pause, and
+//! If a pod is replaced, nothing answers at its old address, not even with a reset. So the gateway leaves a host that
+//! is silent and whose address the endpoint's name no longer has. Neither sign is enough alone: a member may pause, and
 //! some name servers return other addresses each time.
 
 use std::{future::pending, io::ErrorKind, sync::Arc, time::Duration};
@@ -99,11 +99,12 @@ impl AddressFollower<'_> {
         has_moved
     }
 
-    /// Ends the open calls at a host that has moved. They get more time than new ones, because it may merely have paused.
+    /// Ends the open calls at a host that has moved. They get more time than new ones, because it may merely have
+    /// paused.
     async fn close_if_silent_at(&self, deadline: Instant, silence: &HostSilence) {
         sleep_until(deadline).await;
         if silence.continues() {
-            tracing::warn!(endpoint = %self.endpoint.address, "closing the connections to a former address of the endpoint");
+            tracing::warn!(endpoint = %self.endpoint.address, "closing the connections to a former address");
             silence.host.gone.notify_waiters();
         }
     }

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 /// The length of a slot, and so the longest wait of a ping. gRPC clients wait 20 s for the reply by default.
 pub(crate) const SLOT: Duration = Duration::from_millis(100);
-/// A ping that arrives this early in a slot finds the process awake, because it reads the pings of the slot before. Most
-/// clients count their interval from our reply, so after one batch their pings keep arriving there.
+/// A ping that arrives this early in a slot finds the process awake, because it reads the pings of the slot before.
+/// Most clients count their interval from our reply, so after one batch their pings keep arriving there.
 const SLOT_START: Duration = Duration::from_millis(5);
 /// The shortest silence before a keepalive ping. Pings within traffic measure the round trip, and must not wait.
 pub(super) const SILENCE_MIN: Duration = Duration::from_secs(1);
