@@ -63,6 +63,9 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
             end(&mut cluster, member).await?;
             cluster.restart_as(member, kind).await?;
             senders.follow(cluster.running()).await?;
+            same(&mut senders)
+                .await
+                .with_context(|| format!("the restart of {kind} {member} before batch {batch} of seed {seed}"))?;
         }
     }
     println!("{batch} batches beside etcd {release}: {senders}");

@@ -209,6 +209,11 @@ impl Senders {
             let root = self.root(0).await;
             root.kv().put(root.request(PutRequest { key: "restart".into(), ..Default::default() })).await?;
             self.catch_up().await;
+            // The write counts only once it is in the db file. `Hash` commits the backend, which a kill would not do.
+            for member in 0..self.members.len() {
+                let root = self.root(member).await;
+                root.maintenance().hash(root.request(HashRequest {})).await?;
+            }
         }
         Ok(())
     }

@@ -34,7 +34,10 @@ const FAULTS: [KnownFault; 16] = [
         fixed_in: &[(4, 38), (5, 23), (6, 5)],
     },
     KnownFault { what: "forgets leases with negative ids when it restarts", fixed_in: &[(4, 20), (5, 5)] },
-    KnownFault { what: "can lose or regain leases when it restarts during or after an alarm", fixed_in: &[(4, NEVER)] },
+    KnownFault {
+        what: "can lose or regain leases, or apply refused writes, when it restarts during or after an alarm",
+        fixed_in: &[(4, NEVER)],
+    },
     KnownFault { what: "revokes leases although it is no longer the leader", fixed_in: &[(4, 31), (5, 13)] },
     KnownFault {
         what: "keeps permissions with empty key ranges, and orders other permissions differently",
