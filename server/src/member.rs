@@ -457,7 +457,12 @@ impl Member {
 
     /// Proposes an announcement about this member or the cluster, in a format that all members understand.
     pub(crate) async fn announce(&self, request: InternalRaftRequest) -> Result<Outcome, Status> {
-        let needs_old_format = self.has_members_before_3_5() || cluster_version::begins_before_3_5(self).await;
+        // A member that joins knows neither the other members nor the cluster version until it has applied the log.
+        if !self.0.cluster.current().members.iter().any(|member| member.id == self.id()) {
+            self.linearize(self.internal_deadline()).await?;
+        }
+        // In this order, because the member may learn the version while it asks the others.
+        let needs_old_format = cluster_version::begins_before_3_5(self).await || self.has_members_before_3_5();
         let (id, deadline) = (self.next_request_id(), self.internal_deadline());
         let old = needs_old_format.then(|| apply::old_announcement(id, &request)).flatten();
         let Some(data) = old else { return self.propose(&Caller::nobody(), request, deadline).await };

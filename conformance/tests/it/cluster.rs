@@ -11,6 +11,7 @@ use forebay_loadtest::{
 };
 use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 
+const ETCD_3_4: Kind = Kind::Etcd(Release::V3_4);
 const ETCD_3_7: Kind = Kind::Etcd(Release::V3_7);
 
 fn missing(kinds: &[Kind]) -> Option<&'static str> {
@@ -70,6 +71,24 @@ async fn joins(release: Release) -> anyhow::Result<()> {
     cluster.agree().await?;
     Ok(())
 }
+
+cluster_test!(a_member_joins_an_etcd_3_4_cluster_leads_it_and_follows_again(Kind::Server, ETCD_3_4), async {
+    joins(Release::V3_4).await
+});
+
+cluster_test!(etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined(Kind::Server, ETCD_3_4), async {
+    // Nothing reaches the db files, so etcd applies every entry that Forebay wrote.
+    let mut cluster = Cluster::start(&[ETCD_3_4; 3], &["--backend-batch-interval=1h"]).await?;
+    cluster.set_server_args(&["--hold-cluster-version"]);
+    cluster.put(0, "before", "etcd").await?;
+    cluster.start_all_as(Kind::Server).await?;
+    let joined = cluster.join(0, Kind::Server, false).await?;
+    cluster.put(joined, "joined", "forebay").await?;
+    cluster.start_all_as(ETCD_3_4).await?;
+    cluster.put(joined, "after", "etcd").await?;
+    assert_eq!(cluster.agree().await?, 4);
+    Ok(())
+});
 
 cluster_test!(a_member_joins_an_etcd_3_7_cluster_leads_it_and_follows_again(Kind::Server, ETCD_3_7), async {
     joins(Release::V3_7).await
