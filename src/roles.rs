@@ -34,7 +34,11 @@ use self::ports::{BoundPorts, PortHandlers, Ports};
 use crate::{
     discovery::dns::Resolver,
     doctor::{backups, live::LiveDoctor},
-    flags::{gateway::GatewayConfig, server_config::ServerConfig, url::Url},
+    flags::{
+        gateway::GatewayConfig,
+        server_config::{self, ServerConfig},
+        url::Url,
+    },
     notify,
     signals::{self, Stop},
     traces::Traces,
@@ -57,13 +61,8 @@ pub enum Ended {
 
 /// Runs the bundled server and the gateway in one process.
 pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
-    let config = discover_cluster(config).await?;
-    let bound = bind(&config).await?;
-    let (tls, peer_tls) = tls::member(&config)?;
-    let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls).await?;
-    let registry = registry(config.backups.as_deref())?;
     let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
-    let member = forebay_server::start(settings::member(&config)?, peer_ports, &registry).await?;
+    let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
@@ -107,12 +106,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
 
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
-    let config = discover_cluster(config).await?;
-    let bound = bind(&config).await?;
-    let (tls, peer_tls) = tls::member(&config)?;
-    let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls).await?;
-    let registry = registry(config.backups.as_deref())?;
-    let member = forebay_server::start(settings::member(&config)?, peer_ports, &registry).await?;
+    let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
     if let Some(path) = &config.policy {
         let file = PolicyFile::new(path.clone(), false);
         let policy = file.load()?;
@@ -154,7 +148,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     let metrics = Metrics::new(&registry)?;
     let file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
     let gateway_config = Config {
-        advertise_client_urls: config.advertise_client_urls.iter().map(|url| url.as_str().to_owned()).collect(),
+        advertise_client_urls: Url::strings(&config.advertise_client_urls),
         endpoint_sync: config.auto_sync,
         registration: config.registration.clone(),
         max_message_bytes: config.max_request_bytes + forebay_server::GRPC_OVERHEAD_BYTES,
@@ -226,12 +220,30 @@ fn admin_token(path: &Path) -> anyhow::Result<AdminToken> {
     AdminToken::new(&text).with_context(|| format!("--admin-token-file {}: the file is empty", path.display()))
 }
 
-async fn bind(config: &ServerConfig) -> anyhow::Result<BoundPorts> {
+/// A running member whose client ports are bound, but not served yet.
+struct StartedMember {
+    member: Member,
+    registry: Registry,
+    bound: BoundPorts,
+    tls: Option<Acceptor>,
+}
+
+/// Binds the ports before it starts the member, so that a port in use is reported before the member writes its files.
+async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
+    let mut member_config = config.member.clone();
+    if let Some(members) = discover_cluster(config).await? {
+        member_config.initial_cluster = server_config::initial_cluster(members);
+    }
     if config.memory_mlock {
         lock_memory()?;
     }
     let ServerConfig { listen_client_urls: clients, listen_client_http_urls: http, .. } = config;
-    BoundPorts::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await
+    let bound = BoundPorts::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await?;
+    let (tls, peer_tls) = tls::member(config)?;
+    let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls).await?;
+    let registry = registry(config.backups.as_deref())?;
+    let member = forebay_server::start(member_config, peer_ports, &registry).await?;
+    Ok(StartedMember { member, registry, bound, tls })
 }
 
 /// Locks all memory of the process, including later allocations, so that it is never swapped out.
@@ -241,11 +253,10 @@ fn lock_memory() -> anyhow::Result<()> {
     rustix::mm::mlockall(flags).context("--memory-mlock: failed to lock the memory; raise `ulimit -l`, or leave it out")
 }
 
-/// Runs DNS discovery for a new member. A member with a WAL already knows its cluster.
-async fn discover_cluster(mut config: ServerConfig) -> anyhow::Result<ServerConfig> {
-    let log = config.wal_dir.clone().unwrap_or_else(|| config.data_dir.join("member").join("wal"));
-    if log.read_dir().is_ok_and(|mut files| files.next().is_some()) {
-        return Ok(config);
+/// Returns the members that DNS lists, if discovery is configured. A member with a WAL already knows its cluster.
+async fn discover_cluster(config: &ServerConfig) -> anyhow::Result<Option<Vec<(String, Vec<Url>)>>> {
+    if config.member.wal_path().read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        return Ok(None);
     }
     if let Some(flag) = config.discovery_service {
         anyhow::bail!(
@@ -253,15 +264,13 @@ async fn discover_cluster(mut config: ServerConfig) -> anyhow::Result<ServerConf
              --initial-cluster, or use DNS with --discovery-srv"
         );
     }
-    if let Some(discovery) = &config.discovery {
-        let own = &config.initial_advertise_peer_urls;
-        config.initial_cluster = discovery.cluster(&Resolver::system(), &config.name, own).await?;
-        let shown: Vec<String> = (config.initial_cluster.iter())
-            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
-            .collect();
-        tracing::info!(cluster = shown.join(","), domain = discovery.domain, "found the cluster by DNS");
-    }
-    Ok(config)
+    let Some(discovery) = &config.discovery else { return Ok(None) };
+    let own = &config.initial_advertise_peer_urls;
+    let members = discovery.cluster(&Resolver::system(), &config.member.name, own).await?;
+    let shown: Vec<String> =
+        members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}"))).collect();
+    tracing::info!(cluster = shown.join(","), domain = discovery.domain, "found the cluster by DNS");
+    Ok(Some(members))
 }
 
 /// Runs DNS discovery for the gateway's endpoints, if it is configured.
@@ -391,7 +400,7 @@ fn print_greeting(config: &ServerConfig) {
          \n  curl -s {endpoint}/v3/kv/range -d '{{\"key\":\"Z3JlZXRpbmc=\"}}'\n\
          \nThe console is at {endpoint}/console/.\n\
          \nCtrl-C stops it.\n",
-        config.data_dir.display()
+        config.member.data_dir.display()
     );
     // If stdout is closed, nobody reads the text.
     let _ = io::stdout().lock().write_all(text.as_bytes());

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use forebay_server::Feature;
+
 use super::go;
 
 /// The state of each feature gate.
@@ -31,15 +33,6 @@ impl Stage {
             Stage::Beta => "BETA",
         }
     }
-}
-
-/// A gate with its current state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gate {
-    pub name: &'static str,
-    /// `ALPHA` or `BETA`.
-    pub stage: &'static str,
-    pub enabled: bool,
 }
 
 /// Name, stage and default of every gate of etcd 3.7.
@@ -111,8 +104,8 @@ impl std::fmt::Display for GivenGates {
 
 impl GivenGates {
     /// Returns every gate with its stage and state.
-    pub fn all(&self) -> Vec<Gate> {
-        let gate = |&(name, stage, default): &(&'static str, Stage, bool)| Gate {
+    pub fn all(&self) -> Vec<Feature> {
+        let gate = |&(name, stage, default): &(&'static str, Stage, bool)| Feature {
             name,
             stage: stage.name(),
             enabled: self.is_on(name, stage, default),

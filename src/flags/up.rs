@@ -97,9 +97,9 @@ mod tests {
     fn a_flag_may_stand_beside_its_variable_and_wins() {
         let env = [("ETCD_NAME", "etcds"), ("FOREBAY_NAME", "ours"), ("ETCD_MAX_TXN_OPS", "7")];
         let Invocation::Run(ready) = load(&[], &env) else { panic!("runs") };
-        assert_eq!((ready.config.name.as_str(), ready.config.max_txn_ops), ("ours", 7));
+        assert_eq!((ready.config.member.name.as_str(), ready.config.member.max_txn_ops), ("ours", 7));
         let Invocation::Run(ready) = load(&["--name=flagged"], &env) else { panic!("runs") };
-        assert_eq!(ready.config.name, "flagged");
+        assert_eq!(ready.config.member.name, "flagged");
         let Invocation::Print(text) = load(&["--print-config"], &env) else { panic!("prints") };
         let name = text.lines().find(|line| line.starts_with("name: ")).expect("a line");
         assert!(name.starts_with("name: ours ") && name.ends_with("# FOREBAY_NAME"), "{name}");

@@ -160,6 +160,11 @@ impl Url {
         &self.text
     }
 
+    /// Returns the text of each URL.
+    pub fn strings(urls: &[Url]) -> Vec<String> {
+        urls.iter().map(|url| url.text.clone()).collect()
+    }
+
     /// Returns a URL with the same scheme and this TCP address.
     pub fn with_address(&self, host: &str, port: u16) -> Url {
         let authority = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };

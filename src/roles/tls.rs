@@ -64,10 +64,9 @@ fn member_identity(config: &ServerConfig, side: &str, files: &TlsFiles, urls: &[
         Some(identity) => Ok(identity),
         None if files.auto_tls => {
             // The lock prevents changes in the data directory of another running member.
-            let member = config.data_dir.join("member");
-            let wal_dir = config.wal_dir.clone().unwrap_or_else(|| member.join("wal"));
-            let _locked = LockedDataDir::lock(Arc::new(OsDisk), &member.join("snap/db"), &wal_dir)?;
-            made(&config.data_dir, side, urls, config.self_signed_cert_validity_years)
+            let member = &config.member;
+            let _locked = LockedDataDir::lock(Arc::new(OsDisk), &member.snap_path().join("db"), &member.wal_path())?;
+            made(&member.data_dir, side, urls, config.self_signed_cert_validity_years)
         }
         None => anyhow::bail!(
             "https needs a certificate: give --{prefix}cert-file and --{prefix}key-file, or --{prefix}auto-tls"

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use forebay_server::{AutoCompaction, InitialState};
 use serde::Deserialize;
 
 use super::*;
-use crate::flags::server_config::{AutoCompaction, ClusterState, ServerConfig};
 
 mod releases;
 
@@ -105,33 +105,38 @@ fn config(argv: &[&str], env: &[(&str, &str)]) -> (ServerConfig, Vec<Notice>) {
 #[test]
 fn no_settings_give_etcds_defaults() {
     let (config, _) = config(&[], &[]);
-    assert_eq!(config.name, "default");
-    assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
-    assert_eq!(config.wal_dir, None);
+    assert_eq!(config.member.name, "default");
+    assert_eq!(config.member.data_dir.to_str(), Some("default.etcd"));
+    assert_eq!(config.member.wal_dir, None);
     assert_eq!(config.listen_client_urls[0].as_str(), "http://localhost:2379");
-    assert_eq!(config.initial_cluster[0].0, "default");
-    assert_eq!(config.initial_cluster[0].1[0].as_str(), "http://localhost:2380");
-    assert_eq!(config.initial_cluster_state, ClusterState::New);
-    assert_eq!((config.heartbeat_interval.as_millis(), config.election_timeout.as_millis()), (100, 1000));
-    assert_eq!((config.snapshot_count, config.snapshot_catchup_entries), (10_000, 5_000));
-    assert_eq!((config.max_request_bytes, config.max_txn_ops), (1_572_864, 128));
-    assert_eq!(config.quota_backend_bytes, Some(2 << 30));
-    assert_eq!((config.backend_batch_interval.as_millis(), config.backend_batch_limit), (100, 10_000));
-    assert_eq!((config.compaction_batch_limit, config.compaction_sleep_interval.as_millis()), (1_000, 10));
-    assert_eq!(config.watch_progress_notify_interval.as_secs(), 600);
-    assert_eq!(config.auto_compaction, None);
-    assert!(config.pre_vote && config.strict_reconfig_check && config.initial_election_tick_advance);
+    assert_eq!(config.member.initial_cluster[0].0, "default");
+    assert_eq!(config.member.initial_cluster[0].1[0], "http://localhost:2380");
+    assert_eq!(config.member.initial_state, InitialState::New);
+    assert_eq!((config.member.heartbeat_interval.as_millis(), config.member.election_timeout.as_millis()), (100, 1000));
+    assert_eq!((config.member.snapshot_count, config.member.snapshot_catchup_entries), (10_000, 5_000));
+    assert_eq!((config.member.max_request_bytes, config.member.max_txn_ops), (1_572_864, 128));
+    assert_eq!(config.member.quota_backend_bytes, Some(2 << 30));
+    assert_eq!((config.member.backend_batch_interval.as_millis(), config.member.backend_batch_limit), (100, 10_000));
+    assert_eq!(
+        (config.member.compaction_batch_limit, config.member.compaction_sleep_interval.as_millis()),
+        (1_000, 10)
+    );
+    assert_eq!(config.member.watch_progress_notify_interval.as_secs(), 600);
+    assert_eq!(config.member.auto_compaction, None);
+    assert!(config.member.pre_vote && config.member.strict_reconfig_check && config.member.advance_first_election);
 }
 
 #[test]
 fn giving_the_default_of_the_help_changes_nothing() {
-    let usual = config(&[], &[]).0;
+    // A configuration contains function pointers, so it is compared as text.
+    let shown = |argv: &[&str]| format!("{:?}", config(argv, &[]).0);
+    let usual = shown(&[]);
     let help = crate::help::server();
     let defaults = help.lines().filter_map(|line| line.strip_prefix("  --")?.strip_suffix('\'')?.split_once(" '"));
     let mut compared = 0;
     // A member that is told where to listen must also be told what to advertise.
     for (name, default) in defaults.filter(|(name, default)| !default.is_empty() && *name != "listen-client-urls") {
-        assert_eq!(config(&[&format!("--{name}={default}")], &[]).0, usual, "--{name}");
+        assert_eq!(shown(&[&format!("--{name}={default}")]), usual, "--{name}");
         compared += 1;
     }
     assert!(compared > 30, "the help has only {compared} defaults");
@@ -178,9 +183,9 @@ fn kubeadms_command_line_is_accepted_as_it_is() {
         &[],
     );
     assert!(notices.is_empty(), "{notices:?}");
-    assert!(config.feature_gates.initial_corrupt_check);
+    assert!(config.member.initial_corrupt_check);
     assert!(config.client_tls.client_cert_auth && config.peer_tls.client_cert_auth);
-    assert_eq!(config.watch_progress_notify_interval.as_secs(), 5);
+    assert_eq!(config.member.watch_progress_notify_interval.as_secs(), 5);
     assert_eq!(config.listen_client_urls.len(), 2);
 }
 
@@ -190,8 +195,8 @@ fn a_variable_sets_a_flag_that_the_command_line_omits() {
         &["--heartbeat-interval=200", "--election-timeout=2000"],
         &[("ETCD_NAME", "m1"), ("ETCD_DATA_DIR", "/d"), ("ETCD_NAEM", "x"), ("PATH", "/bin")],
     );
-    assert_eq!((config.name.as_str(), config.data_dir.to_str()), ("m1", Some("/d")));
-    assert_eq!(config.initial_cluster[0].0, "m1", "a name alone renames the default cluster");
+    assert_eq!((config.member.name.as_str(), config.member.data_dir.to_str()), ("m1", Some("/d")));
+    assert_eq!(config.member.initial_cluster[0].0, "m1", "a name alone renames the default cluster");
     let unknown = notices.iter().find(|notice| notice.message == "unrecognized environment variable");
     let fields = &unknown.expect("a warning").fields;
     assert!(fields.contains(&("did-you-mean", "ETCD_NAME".to_owned())), "{fields:?}");
@@ -216,8 +221,8 @@ fn a_file_silences_flags_and_variables() {
     let flag = format!("--config-file={}", path.display());
     let (config, notices) =
         config(&[&flag, "--name=flagged", "--heartbeat-interval=0"], &[("ETCD_NAME", "varied"), ("ETCD_CORS", "x")]);
-    assert_eq!(config.name, "filed");
-    assert_eq!(config.backend_batch_interval.as_secs(), 5);
+    assert_eq!(config.member.name, "filed");
+    assert_eq!(config.member.backend_batch_interval.as_secs(), 5);
     assert_eq!(config.peer_tls.allowed_common_names, ["a", "b"]);
     assert!(config.socket_reuse_port);
     let unknown = notices.iter().find(|notice| notice.message.starts_with("unknown key")).expect("a warning");
@@ -231,14 +236,14 @@ fn listening_everywhere_advertises_the_default_host() {
         panic!("accepted")
     };
     assert_eq!(ready.config.initial_advertise_peer_urls[0].as_str(), "http://10.1.2.3:23800");
-    assert_eq!(ready.config.initial_cluster[0].1[0].as_str(), "http://10.1.2.3:23800");
+    assert_eq!(ready.config.member.initial_cluster[0].1[0], "http://10.1.2.3:23800");
     let Ok(Invocation::Run(ready)) = load(&["--name=m1"]) else { panic!("accepted") };
     assert_eq!(ready.config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
 }
 
 #[test]
 fn retention_is_hours_a_duration_or_revisions() {
-    let of = |argv: &[&str]| config(argv, &[]).0.auto_compaction;
+    let of = |argv: &[&str]| config(argv, &[]).0.member.auto_compaction;
     let hours = |h: u64| Some(AutoCompaction::Periodic(std::time::Duration::from_secs(h * 3600)));
     assert_eq!(of(&["--auto-compaction-retention=2"]), hours(2));
     assert_eq!(of(&["--auto-compaction-retention=60m"]), hours(1));

@@ -6,7 +6,7 @@
 use std::{fs, path::Path};
 
 use super::Settings;
-use crate::flags::{layered::Origin, table::Flag};
+use crate::flags::{layered::Origin, table::Flag, url::Url};
 
 /// The gateway's address, which the API server can use as its etcd.
 const LISTEN: &str = "https://127.0.0.1:23790";
@@ -24,7 +24,7 @@ pub(super) fn complete(
     let index_of = |name| flags.iter().position(|flag| flag.name == name).expect("invariant: the flag is in the table");
     let own: Vec<String> = match origins[index_of("listen-client-urls")] {
         Origin::Default => vec![LISTEN.to_owned()],
-        _ => settings.listen_client_urls.iter().map(|url| url.as_str().to_owned()).collect(),
+        _ => Url::strings(&settings.listen_client_urls),
     };
     for (name, value) in read_settings(Path::new(dir), &own) {
         let index = index_of(name);

@@ -102,9 +102,10 @@ fn an_older_flag_does_what_it_did() {
         ],
         &[("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s")],
     );
-    assert_eq!(config.corrupt_check_time.as_secs(), 4 * 3600);
-    assert_eq!(config.watch_progress_notify_interval.as_secs(), 5);
-    assert!(config.feature_gates.initial_corrupt_check && !config.feature_gates.txn_mode_write_with_shared_buffer);
+    assert_eq!(config.member.corrupt_check_time.as_secs(), 4 * 3600);
+    assert_eq!(config.member.watch_progress_notify_interval.as_secs(), 5);
+    assert!(config.member.initial_corrupt_check);
+    assert!(config.member.features.iter().any(|gate| gate.name == "TxnModeWriteWithSharedBuffer" && !gate.enabled));
     assert_eq!(config.log.level, Level::Debug);
 }
 

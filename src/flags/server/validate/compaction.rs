@@ -2,11 +2,12 @@
 
 use std::time;
 
+use forebay_server::AutoCompaction;
+
 use crate::flags::{
     Problem,
     go::{self, Duration},
     server::Settings,
-    server_config::AutoCompaction,
 };
 
 const MODES: &str = "--auto-compaction-mode takes periodic or revision";

@@ -2,7 +2,10 @@
 
 use forebay_edge::tls::Protocol;
 
-use super::{Findings, MIN_PROGRESS_INTERVAL, MIN_RAFT_TIMEOUT, SourcedSettings};
+use super::{
+    Findings, SourcedSettings,
+    member::{MIN_PROGRESS_INTERVAL, MIN_RAFT_TIMEOUT},
+};
 use crate::{
     flags::{
         Notice,

@@ -2,11 +2,12 @@
 
 use std::{path::PathBuf, time};
 
+use forebay_server::{JwtOptions, TokenKind};
+
 use crate::flags::{
     Problem,
     go::{self, Duration},
     server::Settings,
-    server_config::AuthToken,
 };
 
 const KINDS: &str = "use simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=DURATION";
@@ -14,7 +15,7 @@ const KINDS: &str = "use simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key
 const TTL: time::Duration = time::Duration::from_secs(300);
 
 /// Parses the flag. The second part of the result contains unknown options.
-pub(super) fn auth_token(settings: &Settings) -> Result<(AuthToken, Vec<String>), Problem> {
+pub(super) fn auth_token(settings: &Settings) -> Result<(TokenKind, Vec<String>), Problem> {
     let text = settings.auth_token.as_str();
     let invalid = |reason: &str| {
         Problem::new(format!("auth: invalid auth options: --auth-token {}: {reason}", go::quote(text))).hint(KINDS)
@@ -37,11 +38,11 @@ pub(super) fn auth_token(settings: &Settings) -> Result<(AuthToken, Vec<String>)
         Some(options.remove(at).1).filter(|value| !value.is_empty())
     };
     let token = match kind {
-        "simple" => AuthToken::Simple(match settings.auth_token_ttl {
+        "simple" => TokenKind::Simple(match settings.auth_token_ttl {
             0 => TTL,
             seconds => time::Duration::from_secs(seconds),
         }),
-        "jwt" => AuthToken::Jwt {
+        "jwt" => TokenKind::Jwt(JwtOptions {
             method: take("sign-method").ok_or_else(|| invalid("jwt needs a sign-method"))?.to_owned(),
             public_key: take("pub-key").map(PathBuf::from),
             private_key: take("priv-key").map(PathBuf::from),
@@ -51,8 +52,8 @@ pub(super) fn auth_token(settings: &Settings) -> Result<(AuthToken, Vec<String>)
                 Some(Ok(_)) => return Err(invalid("a ttl must be positive")),
                 Some(Err(error)) => return Err(invalid(&error)),
             },
-        },
-        "" => AuthToken::None,
+        }),
+        "" => TokenKind::None,
         other => return Err(invalid(&format!("unknown token type {}", go::quote(other)))),
     };
     Ok((token, options.into_iter().map(|(name, _)| name.to_owned()).collect()))
@@ -62,21 +63,21 @@ pub(super) fn auth_token(settings: &Settings) -> Result<(AuthToken, Vec<String>)
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<(AuthToken, Vec<String>), Problem> {
+    fn parse(text: &str) -> Result<(TokenKind, Vec<String>), Problem> {
         auth_token(&Settings { auth_token: text.to_owned(), ..Settings::default() })
     }
 
     #[test]
     fn kinds_and_their_options_are_read() {
-        assert_eq!(parse("simple").ok(), Some((AuthToken::Simple(TTL), vec![])));
-        assert_eq!(parse("").ok(), Some((AuthToken::None, vec![])));
+        assert_eq!(parse("simple").ok(), Some((TokenKind::Simple(TTL), vec![])));
+        assert_eq!(parse("").ok(), Some((TokenKind::None, vec![])));
         let full = parse("jwt,pub-key=a.pem,priv-key=b.pem,sign-method=RS256,ttl=10m,colour=red");
-        let token = AuthToken::Jwt {
+        let token = TokenKind::Jwt(JwtOptions {
             method: "RS256".to_owned(),
             public_key: Some("a.pem".into()),
             private_key: Some("b.pem".into()),
             ttl: time::Duration::from_secs(600),
-        };
+        });
         assert_eq!(full.ok(), Some((token, vec!["colour".to_owned()])));
     }
 
