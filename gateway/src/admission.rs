@@ -10,7 +10,7 @@
 //! and `settle` ends a call. Then read `flowcontrol` for the seats, and `lists` with `memory`.
 
 mod admit;
-mod config;
+pub(crate) mod config;
 mod flowcontrol;
 mod identity;
 mod lists;
@@ -61,7 +61,7 @@ pub(crate) use self::{
     flowcontrol::{active_policy::ActivePolicy, seat_layer::SeatLayer, seats::now},
     identity::TokenId,
     lists::PagedLists,
-    metrics::Metrics,
+    metrics::AdmissionMetrics,
     quotas::QuotaLayer,
 };
 pub use self::{
@@ -97,8 +97,6 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Rows of the accounting. Each row has one client, prefix and method.
 const ROWS: usize = 4096;
-/// The time that each window of the accounting covers.
-pub(crate) const WINDOW: Duration = Duration::from_secs(10);
 /// Prefixes whose object counts and sizes are remembered.
 const SIZES: usize = 20_000;
 /// The number of slashes in the prefixes of the accounting, such as `/registry/pods/default/`.
@@ -157,7 +155,7 @@ pub(crate) struct AdmissionState {
     pub(crate) slow: Duration,
     pub(crate) slow_lines: DefaultDirectRateLimiter,
     refusals: Mutex<RefusalLog>,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: AdmissionMetrics,
 }
 
 /// Requests that may wait at once for other requests of their rule to end. Every end wakes all of them, so their number
@@ -181,7 +179,7 @@ impl Drop for ConcurrencyWaiter<'_> {
 }
 
 impl Admission {
-    pub(crate) fn new(config: AdmissionConfig, metrics: Metrics) -> Admission {
+    pub(crate) fn new(config: AdmissionConfig, metrics: AdmissionMetrics) -> Admission {
         let memory = MemoryLimiter::new(config.memory_bytes);
         metrics.memory_limit.set(i64::try_from(memory.total()).unwrap_or(i64::MAX));
         Admission(Arc::new(AdmissionState {

@@ -17,6 +17,7 @@ mod catch_up;
 mod catch_up_limiter;
 mod config;
 mod feed;
+mod feed_error;
 mod file;
 mod leader_watch;
 mod lease_renewals;
@@ -37,14 +38,12 @@ mod watches;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use forebay_edge::{Response, grpc, listener::RequestMemory};
 use forebay_policies::Rpc;
-use forebay_proto::etcdserverpb::ResponseHeader;
 use forebay_services::watch::WatchService;
 use futures::FutureExt as _;
 use http::HeaderMap;
-use prost::Message as _;
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -61,7 +60,7 @@ use self::{
     watches::MirroredWatch,
 };
 pub(crate) use self::{
-    metrics::Metrics as MirrorMetrics,
+    metrics::MirrorMetrics,
     mirror_view::{FilledMirror, FilledMirrorId, MirrorView},
 };
 pub(crate) use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
@@ -251,17 +250,3 @@ fn has_unusual_metadata(metadata: &HeaderMap) -> bool {
     grpc::field(metadata, &grpc::ENCODING).is_some()
         || version.is_some_and(|version| std::str::from_utf8(version.as_bytes()).is_err())
 }
-
-/// Decodes the header at the beginning of a response. Returns `None` if `data` does not contain all of it.
-pub(crate) fn header(data: &Bytes) -> Option<ResponseHeader> {
-    let mut message = data.get(grpc::PREFIX..)?;
-    if message.first() != Some(&HEADER_TAG) {
-        return None;
-    }
-    message.advance(1);
-    let len = prost::encoding::decode_varint(&mut message).ok()?;
-    ResponseHeader::decode(message.get(..usize::try_from(len).ok()?)?).ok()
-}
-
-/// Protobuf key of field 1, for a value with a length.
-const HEADER_TAG: u8 = 0x0a;

@@ -9,17 +9,19 @@
 //! In reading order:
 //!
 //! - [`Address`] names an endpoint, and `connector` opens a socket to it.
-//! - `connection` is one HTTP/2 connection. `exchange` sends one call on it, with its `upload`.
-//! - `unread_responses` gives up responses that no client reads. `probe` checks an endpoint's health.
+//! - `connection` is one HTTP/2 connection. `exchange` sends one call on it: its `request_head`, and its body as an
+//!   `upload`.
+//! - `unread_responses` gives up responses that no client reads. `probe` checks an endpoint's `health`.
 //! - `lifecycle` decides when connections are opened and closed, and `keeper` does that. `connect_error` explains why
 //!   an endpoint cannot be used.
 //! - `endpoint` holds an endpoint's connections and selects one for each call. `pool` chooses between endpoints.
-//!   `liveness` detects unusable members between probes, and `watchdog` ends the streams at them.
+//! - `leader_check` detects unusable members between probes, and `liveness` records them. `hedging` takes calls past
+//!   them, and `watchdog` ends the streams at them.
 //! - `host` is one IP address of an endpoint. `address_change` leaves it when the member has moved.
 //! - `cluster` detects endpoints of another cluster. `budget` limits retries.
 //! - `forward` takes a call through all of this. `crash_guard` first refuses requests that would crash an etcd member.
 //!   `removal` moves calls and the leadership away from a member before it is removed.
-//! - `member` sends calls to one particular member.
+//! - `member` is one particular member, which gets its calls by `direct_call`.
 
 mod address;
 mod address_change;
@@ -30,18 +32,23 @@ mod connect_error;
 mod connection;
 mod connector;
 mod crash_guard;
+mod direct_call;
 mod endpoint;
 mod endpoints;
 mod exchange;
 mod forward;
+mod health;
+mod hedging;
 mod host;
 mod keeper;
+mod leader_check;
 mod lifecycle;
 mod liveness;
 mod member;
 mod pool;
 mod probe;
 mod removal;
+mod request_head;
 mod unread_responses;
 mod upload;
 mod watchdog;
@@ -49,16 +56,14 @@ mod watchdog;
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;
 
-pub use address::{Address, AddressError};
-pub use config::{KEEPALIVE_MIN, PoolConfig};
-pub use connector::{Connector, Io, OpenedStream, TcpConnector, TlsConnector, connect};
-pub use endpoint::{EndpointHealth, EndpointRank};
-pub use pool::Pool;
-pub(crate) use {
-    liveness::LeaderReport,
-    member::{UpstreamMember, call_requiring_a_leader},
+pub use self::{
+    address::{Address, AddressError},
+    config::{KEEPALIVE_MIN, PoolConfig},
+    connector::{Connector, Io, OpenedStream, TcpConnector, TlsConnector, connect},
+    health::{EndpointHealth, EndpointRank},
+    pool::Pool,
 };
-
+pub(crate) use self::{direct_call::call_requiring_a_leader, liveness::LeaderReport, member::UpstreamMember};
 use crate::request::call::{Call, CallFailure, Handler};
 
 /// The upstream to which calls are forwarded.
@@ -68,6 +73,16 @@ pub enum Upstream {
     Remote(Pool),
     /// A member in this process, called without a socket.
     Local(Api),
+}
+
+impl Upstream {
+    /// Returns all members, reachable or not.
+    pub(crate) fn members(&self) -> Vec<UpstreamMember> {
+        match self {
+            Upstream::Remote(Pool(pool)) => pool.endpoints.load().iter().cloned().map(UpstreamMember::at).collect(),
+            Upstream::Local(api) => vec![UpstreamMember::local(api.clone())],
+        }
+    }
 }
 
 impl Handler for Upstream {

@@ -44,7 +44,7 @@ use self::{
 use super::{
     AdmittedRequest,
     memory::MemoryLimiter,
-    metrics::Metrics,
+    metrics::AdmissionMetrics,
     refusal::{Refusal, RefusalKind},
 };
 use crate::request::{
@@ -78,14 +78,14 @@ pub(crate) struct PagedLists<S> {
     in_pages: bool,
     list_queue: Arc<ListQueue<SharedList>>,
     memory: MemoryLimiter,
-    metrics: Metrics,
+    metrics: AdmissionMetrics,
 }
 
 /// The result of a list, for all calls that joined it.
 type SharedList = Result<Arc<AssembledList>, Arc<CallFailure>>;
 
 impl<S: Handler> PagedLists<S> {
-    pub(crate) fn new(inner: S, in_pages: bool, memory: MemoryLimiter, metrics: Metrics) -> PagedLists<S> {
+    pub(crate) fn new(inner: S, in_pages: bool, memory: MemoryLimiter, metrics: AdmissionMetrics) -> PagedLists<S> {
         PagedLists { inner: Arc::new(inner), in_pages, list_queue: Arc::default(), memory, metrics }
     }
 

@@ -9,7 +9,7 @@ use prometheus::{
 
 /// The handles of all metrics. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Metrics {
+pub(crate) struct AdmissionMetrics {
     pub(crate) refused: IntCounterVec,
     pub(crate) shadow_refused: IntCounterVec,
     pub(crate) admitted: IntCounterVec,
@@ -25,11 +25,11 @@ pub(crate) struct Metrics {
     pub(crate) policy_is_current: IntGauge,
 }
 
-impl Metrics {
+impl AdmissionMetrics {
     /// Creates the metrics and registers them.
-    pub(crate) fn new(registry: &Registry) -> prometheus::Result<Metrics> {
+    pub(crate) fn new(registry: &Registry) -> prometheus::Result<AdmissionMetrics> {
         let waits = || vec![0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0];
-        let metrics = Metrics {
+        let metrics = AdmissionMetrics {
             refused: IntCounterVec::new(
                 Opts::new("forebay_admission_refused_total", "Requests that were refused, by rule and reason."),
                 &["rule", "reason"],

@@ -13,7 +13,7 @@ use tokio::{
     time::{self, MissedTickBehavior},
 };
 
-use super::{Admission, AdmissionState, WINDOW};
+use super::{Admission, AdmissionState, config::WINDOW};
 use crate::operator::recent::ClientLoads;
 
 /// The time between two reads of the file. The gateway compares content, not file metadata: a Kubernetes mount swaps

@@ -38,7 +38,6 @@ use tokio::time::{self, Instant};
 
 use self::message_filter::{MessageFilter, StreamPart};
 use super::{
-    header,
     rollback_detector::{Rollback, RollbackDetector, UpstreamPosition},
     state::MirrorState,
 };
@@ -46,6 +45,7 @@ use crate::request::{
     admitted::AdmittedRequest,
     buffered_request::rejoin,
     call::{Call, CallFailure, Handler},
+    response_reader::header,
 };
 
 /// How long a quorum may take to answer a serializable read, after a lagging member answered it with an old state.

@@ -39,7 +39,11 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{feed::has_reliable_progress, metrics::OpenWatches, state::MirrorState, watch_protocol::split_unfinished};
+use super::{
+    metrics::OpenWatches,
+    state::MirrorState,
+    watch_protocol::{has_reliable_progress, split_unfinished},
+};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::response_reader::{ResponsePart, ResponseReader},

@@ -28,7 +28,7 @@ use forebay_storage::{
 use serde::{Deserialize, Serialize};
 
 use self::writer::{FileWriter, WriterState};
-use super::{config::pair, metrics::Metrics, rollback_detector::UpstreamPosition};
+use super::{config::pair, metrics::MirrorMetrics, rollback_detector::UpstreamPosition};
 
 const CHECKPOINT_BUCKET: &[u8] = b"mirror";
 const CHECKPOINT_KEY: &[u8] = b"checkpoint";
@@ -80,7 +80,7 @@ pub(super) struct MirrorDir {
     path: PathBuf,
     /// The memory of the mirror.
     max_bytes: u64,
-    metrics: Metrics,
+    metrics: MirrorMetrics,
     _lock: File,
 }
 
@@ -93,7 +93,7 @@ pub(super) struct SavedMirror {
 
 impl MirrorDir {
     /// Creates the directory if necessary, and locks it. Only this user can read it, because it holds all values.
-    pub(super) fn lock(dir: &Path, max_bytes: u64, metrics: Metrics) -> Result<MirrorDir, FileError> {
+    pub(super) fn lock(dir: &Path, max_bytes: u64, metrics: MirrorMetrics) -> Result<MirrorDir, FileError> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let lock = File::open(dir)?;
         lock.try_lock().map_err(|error| match error {

@@ -39,7 +39,7 @@ use tokio::{
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use super::{leader_watch::LeaderWatch, metrics::Metrics};
+use super::{leader_watch::LeaderWatch, metrics::MirrorMetrics};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::{
@@ -64,7 +64,7 @@ pub(super) struct LeaseRenewals(Arc<RenewalStreams>);
 struct RenewalStreams {
     caller: UpstreamCaller,
     leader: Arc<LeaderWatch>,
-    metrics: Metrics,
+    metrics: MirrorMetrics,
     streams: Mutex<HashMap<StreamKey, mpsc::UnboundedSender<RenewalRequest>>>,
 }
 
@@ -85,7 +85,7 @@ struct RenewalRequest {
 }
 
 impl LeaseRenewals {
-    pub(super) fn new(caller: UpstreamCaller, leader: Arc<LeaderWatch>, metrics: Metrics) -> LeaseRenewals {
+    pub(super) fn new(caller: UpstreamCaller, leader: Arc<LeaderWatch>, metrics: MirrorMetrics) -> LeaseRenewals {
         LeaseRenewals(Arc::new(RenewalStreams { caller, leader, metrics, streams: Mutex::default() }))
     }
 

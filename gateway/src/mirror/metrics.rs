@@ -35,7 +35,7 @@ const REBUILDS: [&str; 21] = [
 
 /// Handles to all metrics. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Metrics {
+pub(crate) struct MirrorMetrics {
     requests: IntCounterVec,
     freshness_waits: IntCounter,
     freshness_rounds: IntCounter,
@@ -102,9 +102,9 @@ impl Served {
     }
 }
 
-impl Metrics {
+impl MirrorMetrics {
     /// Creates the metrics and registers them.
-    pub(crate) fn new(registry: &Registry) -> prometheus::Result<Metrics> {
+    pub(crate) fn new(registry: &Registry) -> prometheus::Result<MirrorMetrics> {
         // Every label exists from the start, because Prometheus does not see an increase from an absent value.
         let counters = |name, help, label: &str, values: &[&str]| {
             let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
@@ -135,7 +135,7 @@ impl Metrics {
             .buckets(exponential_buckets(0.0001, 2.0, 16)?),
         )?;
         registry.register(Box::new(freshness_seconds.clone()))?;
-        Ok(Metrics {
+        Ok(MirrorMetrics {
             requests: counters(
                 "forebay_mirror_requests_total",
                 "Ranges and watch streams that the mirror might answer, by how they were answered.",

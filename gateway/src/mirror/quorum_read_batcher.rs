@@ -23,7 +23,7 @@ use tokio::{
 use tonic::Status;
 
 use super::{
-    metrics::Metrics,
+    metrics::MirrorMetrics,
     quorum_read_request::{QuorumReadRequest, ReadCheck, ReadChecks},
     rollback_detector::{Rollback, RollbackDetector},
 };
@@ -45,7 +45,7 @@ struct BatcherState {
     rollback_detector: Arc<RollbackDetector>,
     /// Called if the upstream contradicts its own past, before any waiting read gets the result.
     report_rollback: Box<dyn Fn(Rollback) + Send + Sync>,
-    metrics: Metrics,
+    metrics: MirrorMetrics,
     /// Batches that wait for their round. A key has an entry only while its rounds are running.
     groups: Mutex<HashMap<BatchKey, VecDeque<PendingBatch>>>,
 }
@@ -79,7 +79,7 @@ impl QuorumReadBatcher {
         key: Bytes,
         rollback_detector: Arc<RollbackDetector>,
         report_rollback: impl Fn(Rollback) + Send + Sync + 'static,
-        metrics: Metrics,
+        metrics: MirrorMetrics,
     ) -> QuorumReadBatcher {
         let report_rollback = Box::new(report_rollback);
         QuorumReadBatcher(Arc::new(BatcherState {

@@ -21,7 +21,7 @@ use tonic::Status;
 use super::{
     catch_up_limiter::CatchUpLimiter,
     leader_watch::LeaderWatch,
-    metrics::Metrics,
+    metrics::MirrorMetrics,
     quorum_read_batcher::QuorumReadBatcher,
     quorum_read_request::ReadCheck,
     revision_waiters::RevisionWaiters,
@@ -40,7 +40,7 @@ pub(super) struct MirrorState {
     pub(super) rollback_detector: Arc<RollbackDetector>,
     pub(super) quorum_reads: QuorumReadBatcher,
     pub(super) catch_ups: CatchUpLimiter,
-    pub(super) metrics: Metrics,
+    pub(super) metrics: MirrorMetrics,
     /// See [`MirrorConfig::has_common_name`](super::MirrorConfig::has_common_name).
     has_common_name: bool,
     /// The mirror, while it may serve requests.
@@ -82,7 +82,7 @@ impl MirrorState {
         leader: Arc<LeaderWatch>,
         key: Bytes,
         has_common_name: bool,
-        metrics: Metrics,
+        metrics: MirrorMetrics,
     ) -> Arc<MirrorState> {
         Arc::new_cyclic(|state: &std::sync::Weak<MirrorState>| {
             let rollback_detector = Arc::new(RollbackDetector::default());

@@ -23,10 +23,11 @@ use tokio::{
 use tonic::Status;
 
 use super::{
-    audit::{self, AuditResult, Cursor, audit},
+    audit,
+    audit::{AuditResult, Cursor, audit},
     catch_up::{open, request_progress},
     config::{MirrorConfig, pair},
-    feed::{FeedError, denial},
+    feed_error::{FeedError, denial},
     file::{FileError, MirrorFile},
     quorum_read_request::ReadCheck,
     rollback_detector::Rollback,

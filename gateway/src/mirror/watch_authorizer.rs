@@ -17,7 +17,7 @@ use tokio::{
     time::{self, MissedTickBehavior},
 };
 
-use super::{feed::FeedError, quorum_read_request::ReadCheck, state::MirrorState};
+use super::{feed_error::FeedError, quorum_read_request::ReadCheck, state::MirrorState};
 use crate::own_calls::identity::CallerIdentity;
 
 /// How often permissions are checked. A revocation takes effect after this interval and one round, which is well within

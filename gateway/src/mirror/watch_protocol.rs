@@ -198,6 +198,16 @@ fn mod_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
+/// Returns whether members of this version send progress notifications only after all events that they cover. Older
+/// releases may send them too early.
+pub(super) fn has_reliable_progress(version: (u32, u32, u32)) -> bool {
+    match version {
+        (3, 4, patch) => patch >= 25,
+        (3, 5, patch) => patch >= 8,
+        version => version > (3, 5, 0),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use forebay_proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};

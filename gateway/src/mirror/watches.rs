@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::{
     catch_up::catch_up,
-    feed::FeedError,
+    feed_error::FeedError,
     quorum_read_request::ReadCheck,
     state::{MirrorState, ServingMirror},
     watch_authorizer::StreamAuthorization,

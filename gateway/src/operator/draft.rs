@@ -13,7 +13,7 @@ use forebay_proto::KeyRange;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::admission::{AdmissionState, WINDOW};
+use crate::admission::{AdmissionState, config::WINDOW};
 
 /// Traffic as the accounting knows it.
 struct Traffic {

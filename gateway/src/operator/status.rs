@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
-use crate::admission::{AdmissionState, WINDOW, now, quotas::Usage};
+use crate::admission::{AdmissionState, config::WINDOW, now, quotas::Usage};
 
 impl AdmissionState {
     /// The load by client, prefix and method in the last complete window.

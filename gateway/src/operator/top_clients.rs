@@ -13,7 +13,7 @@ use prometheus::{
     proto::MetricFamily,
 };
 
-use crate::admission::{Admission, AdmissionState, WINDOW, quotas::Usage};
+use crate::admission::{Admission, AdmissionState, config::WINDOW, quotas::Usage};
 
 /// Clients, and also prefixes, that get a label of their own.
 const SHOWN: usize = 20;

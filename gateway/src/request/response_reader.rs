@@ -2,13 +2,15 @@
 
 use std::pin::Pin;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
     Body, Response,
     grpc::{self, PREFIX},
 };
+use forebay_proto::etcdserverpb::ResponseHeader;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
+use prost::Message as _;
 use tonic::Status;
 
 use super::call::CallFailure;
@@ -130,3 +132,17 @@ async fn only(mut replies: ResponseReader) -> Result<Result<(Bytes, HeaderMap), 
 pub(crate) fn status(trailers: &HeaderMap) -> Status {
     Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown("no status"))
 }
+
+/// Decodes the header at the beginning of a response. Returns `None` if `data` does not contain all of it.
+pub(crate) fn header(data: &Bytes) -> Option<ResponseHeader> {
+    let mut message = data.get(grpc::PREFIX..)?;
+    if message.first() != Some(&HEADER_TAG) {
+        return None;
+    }
+    message.advance(1);
+    let len = prost::encoding::decode_varint(&mut message).ok()?;
+    ResponseHeader::decode(message.get(..usize::try_from(len).ok()?)?).ok()
+}
+
+/// Protobuf key of field 1, for a value with a length.
+const HEADER_TAG: u8 = 0x0a;

@@ -18,8 +18,8 @@ use super::{
     connection::Connection,
     endpoint::Endpoint,
     host::{HostSilence, UpstreamHost},
+    leader_check::wait_for_any_response,
     liveness::SILENCE_MAX,
-    member,
     watchdog::STREAM_INTERVAL,
 };
 
@@ -72,7 +72,7 @@ impl AddressFollower<'_> {
                 self.close_if_silent_at(deadline, &silence).await;
             };
             tokio::select! {
-                () = member::wait_for_any_response(free) => {}
+                () = wait_for_any_response(free) => {}
                 () = leave => {}
             }
         } else if !connections.is_empty() && self.retire_if_moved(&silence).await {

@@ -42,3 +42,7 @@ impl Default for PoolConfig {
         }
     }
 }
+
+/// Receive window of one stream. This is the most that the gateway holds for each stream of a slow client. A list of
+/// five hundred objects fits; a longer response is limited to one window per round trip to the upstream.
+pub(super) const STREAM_WINDOW: u32 = 256 << 10;

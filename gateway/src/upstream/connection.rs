@@ -10,14 +10,11 @@ use tokio::sync::watch;
 
 use super::{
     Io, OpenedStream,
-    config::{KEEPALIVE_MIN, PoolConfig},
+    config::{KEEPALIVE_MIN, PoolConfig, STREAM_WINDOW},
     endpoint::Endpoint,
     host::UpstreamHost,
 };
 
-/// Receive window of one stream. This is the most that the gateway holds for each stream of a slow client. A list of
-/// five hundred objects fits; a longer response is limited to one window per round trip to the upstream.
-pub(super) const STREAM_WINDOW: u32 = 256 << 10;
 /// Receive window of the connection. It is as large as possible, so that streams of slow clients cannot use it up and
 /// stop the others. Both windows are fixed, because measuring the best size takes pings, and etcd closes connections
 /// that ping often.

@@ -2,33 +2,30 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::{Response, grpc};
+use forebay_edge::Response;
+use forebay_proto::methods::{Effect, Rpc, Shape};
 use futures::FutureExt as _;
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Uri,
-    header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING, UPGRADE},
-    request,
-};
 use tokio::time::Instant;
 
 use super::{
-    Address, EndpointRank, Pool,
+    EndpointRank, Pool,
     connection::ConnectionSlot,
-    crash_guard::{self, CrashCheck},
+    crash_guard,
+    crash_guard::CrashCheck,
     endpoint::StreamUnavailable,
     exchange::{ExchangeError, exchange},
-    liveness::HedgedRead,
+    hedging::HedgedRead,
     pool::{NotSent, TriedEndpoints},
+    request_head::outbound,
     upload::Upload,
 };
 use crate::{
     own_calls::identity::CallerIdentity,
     request::{
-        call::{Call, CallFailure, OwnStream},
+        call::{Call, CallFailure},
         response_reader,
     },
 };
-use forebay_proto::methods::{Effect, Rpc, Shape};
 
 /// How long a call that may last waits for another connection.
 const STREAM_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -42,7 +39,7 @@ impl Pool {
     ///
     /// The call is sent to another endpoint if it certainly did not begin: its stream was never opened, or the upstream
     /// reported that it did not process the call. If the call may have begun, it is sent again only if it changes
-    /// nothing, no response has begun, and the retry budget allows it. `liveness` handles members that accept a call
+    /// nothing, no response has begun, and the retry budget allows it. `hedging` handles members that accept a call
     /// but are of no use.
     ///
     /// If no endpoint is available, the call waits for a quarter of its time limit, and at most for the configured
@@ -165,80 +162,9 @@ fn wait_deadline(since: Instant, hold: Duration, deadline: Option<Instant>) -> I
     since + hold.min(quarter)
 }
 
-/// Builds the request head for the upstream, with the client's metadata, the endpoint's address and the remaining time.
-pub(super) fn outbound(head: &request::Parts, address: &Address, deadline: Option<Instant>) -> http::Request<()> {
-    let mut outbound = http::Request::new(());
-    *outbound.method_mut() = http::Method::POST;
-    *outbound.version_mut() = http::Version::HTTP_2;
-    let mut uri = http::uri::Parts::default();
-    uri.scheme = Some(address.scheme.clone());
-    uri.authority = Some(address.authority.clone());
-    uri.path_and_query = head.uri.path_and_query().cloned();
-    *outbound.uri_mut() = Uri::from_parts(uri).expect("a routed path and an address make a URI");
-    if let Some(own) = head.extensions.get::<OwnStream>() {
-        outbound.extensions_mut().insert(*own);
-    }
-    let headers = outbound.headers_mut();
-    *headers = head.headers.clone();
-    // HTTP/2 has no header fields about the connection.
-    if head.version != http::Version::HTTP_2 {
-        strip_connection(headers);
-    }
-    for name in [HOST, CONTENT_LENGTH] {
-        // Few calls have these fields, and looking for one costs less than removing it.
-        if grpc::field(headers, &name).is_some() {
-            headers.remove(name);
-        }
-    }
-    headers.insert(TE, HeaderValue::from_static("trailers"));
-    if let Some(deadline) = deadline {
-        let left = deadline.saturating_duration_since(Instant::now());
-        headers.insert(grpc::TIMEOUT, timeout(left));
-    }
-    outbound
-}
-
-/// Removes header fields that concern the client's connection and not the call.
-fn strip_connection(headers: &mut HeaderMap) {
-    while let Some(named) = headers.remove(CONNECTION) {
-        for name in named.to_str().unwrap_or_default().split(',') {
-            if let Ok(name) = HeaderName::try_from(name.trim()) {
-                headers.remove(name);
-            }
-        }
-    }
-    for name in [UPGRADE, TRANSFER_ENCODING] {
-        headers.remove(name);
-    }
-    for name in ["keep-alive", "proxy-connection", "http2-settings"] {
-        headers.remove(name);
-    }
-}
-
-/// Formats a `grpc-timeout`: at most eight digits, in the finest unit in which the value fits.
-fn timeout(left: Duration) -> HeaderValue {
-    const DIGITS_MAX: u128 = 99_999_999;
-    let (amount, unit) = [(left.as_nanos(), 'n'), (left.as_micros(), 'u'), (left.as_millis(), 'm')]
-        .into_iter()
-        .find(|(amount, _)| *amount <= DIGITS_MAX)
-        .unwrap_or((u128::from(left.as_secs()).min(DIGITS_MAX), 'S'));
-    HeaderValue::try_from(format!("{amount}{unit}")).expect("digits and a unit are a valid header value")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn timeouts_fit_eight_digits() {
-        let text = |left| timeout(left).to_str().unwrap().to_owned();
-        assert_eq!(text(Duration::ZERO), "0n");
-        assert_eq!(text(Duration::from_millis(99)), "99000000n");
-        assert_eq!(text(Duration::from_millis(4_999)), "4999000u");
-        assert_eq!(text(Duration::from_secs(3600)), "3600000m");
-        assert_eq!(text(Duration::from_secs(1_000_000)), "1000000S");
-        assert_eq!(text(Duration::from_secs(u64::MAX)), "99999999S");
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_call_is_held_for_a_quarter_of_its_time_and_two_seconds_at_most() {
@@ -248,33 +174,5 @@ mod tests {
         assert_eq!(wait_deadline(now, most, Some(now + Duration::from_secs(60))), now + most);
         assert_eq!(wait_deadline(now, most, Some(now + Duration::from_secs(2))), now + Duration::from_millis(500));
         assert_eq!(wait_deadline(now, most, Some(now)), now);
-    }
-
-    #[test]
-    fn metadata_passes_and_connection_fields_do_not() {
-        let request = http::Request::post("/etcdserverpb.KV/Range")
-            .header("connection", "x-hop, keep-alive")
-            .header("x-hop", "1")
-            .header("host", "gateway:2379")
-            .header("te", "gzip")
-            .header("user-agent", "grpc-go/1.79")
-            .header("token", "abc")
-            .header("trace-bin", "AAEC")
-            .header("dup", "1")
-            .header("dup", "2")
-            .body(())
-            .unwrap();
-        let address: Address = "etcd:2379".parse().unwrap();
-        let outbound = outbound(&request.into_parts().0, &address, None);
-        assert_eq!(outbound.uri(), "http://etcd:2379/etcdserverpb.KV/Range");
-        let headers = outbound.headers();
-        for gone in ["connection", "x-hop", "host"] {
-            assert!(!headers.contains_key(gone), "{gone}");
-        }
-        assert_eq!(headers["te"], "trailers");
-        assert_eq!(headers["user-agent"], "grpc-go/1.79");
-        assert_eq!(headers["token"], "abc");
-        assert_eq!(headers["trace-bin"], "AAEC");
-        assert_eq!(headers.get_all("dup").iter().count(), 2);
     }
 }

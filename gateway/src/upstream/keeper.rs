@@ -14,7 +14,8 @@ use super::{
     config::PoolConfig,
     connect_error::ConnectError,
     connection::{Connection, ConnectionDriver},
-    endpoint::{Endpoint, EndpointHealth, EndpointRank},
+    endpoint::Endpoint,
+    health::{EndpointHealth, EndpointRank},
     lifecycle::{Action, ConnectionId, ConnectionLifecycle, ConnectionLimits, Phase, Purpose},
     probe::probe,
 };

@@ -21,9 +21,9 @@ use tonic::{Code, Status};
 
 use super::{
     connection::Connection,
-    endpoint::{EndpointHealth, EndpointRank},
     exchange::exchange,
-    forward::outbound,
+    health::{EndpointHealth, EndpointRank},
+    request_head::outbound,
     upload::Upload,
 };
 use crate::{

@@ -15,7 +15,7 @@ use forebay_http2::IncomingBody;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::connection::STREAM_WINDOW;
+use super::config::STREAM_WINDOW;
 
 /// How often the gateway looks for unread responses.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);

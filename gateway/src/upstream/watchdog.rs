@@ -10,9 +10,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    config::UNUSABLE_MAX,
-    endpoint::{Endpoint, EndpointRank},
-    liveness::{LeaderReport, leader_report},
+    config::UNUSABLE_MAX, endpoint::Endpoint, health::EndpointRank, leader_check::leader_report, liveness::LeaderReport,
 };
 
 /// How often a member is checked while it has streams of clients.

@@ -7,7 +7,7 @@ use prometheus::IntCounter;
 use rand::Rng as _;
 
 use super::seats::Seats;
-use crate::admission::{identity::IdentityRules, metrics::Metrics};
+use crate::admission::{identity::IdentityRules, metrics::AdmissionMetrics};
 
 /// Seats of the upstream before anything was measured. The upstream commits writes that arrive together as one batch,
 /// so additional writes cost it little.
@@ -29,7 +29,7 @@ pub(crate) struct ActivePolicy {
 }
 
 impl ActivePolicy {
-    pub(crate) fn new(mut policy: Policy, metrics: &Metrics, previous: Option<&ActivePolicy>) -> ActivePolicy {
+    pub(crate) fn new(mut policy: Policy, metrics: &AdmissionMetrics, previous: Option<&ActivePolicy>) -> ActivePolicy {
         policy.seed = rand::rng().random();
         let identity_rules = IdentityRules::new(&policy);
         let seats = |initial| Seats::new(&policy.levels, Gradient { initial, ..Gradient::default() });

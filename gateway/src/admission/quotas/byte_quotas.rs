@@ -37,8 +37,8 @@ use crate::{
         Admission, AdmissionState, AdmittedRequest, flowcontrol::active_policy::ActivePolicy, refusal::Refusal,
         wait_limit,
     },
-    mirror::{self, FilledMirror, FilledMirrorId, MirrorView},
-    request::call::CallFailure,
+    mirror::{FilledMirror, FilledMirrorId, MirrorView},
+    request::{call::CallFailure, response_reader},
 };
 
 /// How long a write without a response counts. If the upstream carries it out later, it is uncounted for a while. With
@@ -414,7 +414,7 @@ fn may_have_happened(code: Code) -> bool {
 
 impl Meter for PendingWrite {
     fn data(&mut self, data: &Bytes) {
-        self.revision = self.revision.or_else(|| mirror::header(data).map(|header| header.revision));
+        self.revision = self.revision.or_else(|| response_reader::header(data).map(|header| header.revision));
     }
 
     fn trailers(&mut self, _: &HeaderMap) {}

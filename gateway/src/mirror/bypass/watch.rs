@@ -34,13 +34,11 @@ use super::{
     message_filter::{MessageFilter, StreamPart},
 };
 use crate::{
-    mirror::{
-        header,
-        rollback_detector::{RollbackDetector, UpstreamPosition},
-    },
+    mirror::rollback_detector::{RollbackDetector, UpstreamPosition},
     request::{
         call::{Call, CallFailure, Handler},
         response_reader,
+        response_reader::header,
         summary::{WatchRequestSummary, scan_watch},
         watch_responses::scan_head,
     },

@@ -22,7 +22,7 @@ use forebay_storage::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{CHECKPOINT_BUCKET, CHECKPOINT_KEY, Checkpoint, FileError};
-use crate::mirror::metrics::Metrics;
+use crate::mirror::metrics::MirrorMetrics;
 
 /// The longest time for which changes are collected before a commit.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -67,7 +67,7 @@ struct QueuedChanges {
 
 impl FileWriter {
     /// Starts the thread. `max_bytes` is the memory of the mirror; an eighth of it is for changes that wait.
-    pub(super) fn start(db: Db, max_bytes: u64, metrics: Metrics) -> Result<FileWriter, FileError> {
+    pub(super) fn start(db: Db, max_bytes: u64, metrics: MirrorMetrics) -> Result<FileWriter, FileError> {
         let queue_bytes = QUEUE_BYTES_MAX.min(max_bytes / 8);
         let room = Arc::new(Semaphore::new(queue_bytes as usize));
         let state = Arc::new(WriterState { memory: AtomicU64::new(0), room, failure: OnceLock::new() });

@@ -1,0 +1,99 @@
+//! The reasons why the mirror cannot be filled or kept current.
+
+use forebay_keyspace::mirror::Desync;
+use forebay_proto::Error;
+use tonic::{Code, Status};
+
+use super::{file::FileError, list::ListError, rollback_detector::Rollback, watch_protocol::ProtocolViolation};
+
+/// Reason why there is no mirror at the moment.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FeedError {
+    /// The upstream is unreachable or returned an error.
+    #[error("a request to the upstream failed: {0}")]
+    Unreachable(Status),
+    /// The upstream requires a user and the gateway has none, or its user may not read the mirrored keys.
+    #[error("the upstream denies the gateway read access: {0}")]
+    Unauthorised(Status),
+    /// The keys need more memory than the mirror may use.
+    #[error("the keys do not fit into --mirror-max-bytes")]
+    TooLarge,
+    /// The mirror's file cannot be written or read.
+    #[error("cannot use the mirror's file: {0}")]
+    File(#[from] FileError),
+    /// The upstream's progress notifications are not reliable enough to mirror only some of its keys.
+    #[error("the upstream is too old to mirror only some prefixes; upgrade it to at least 3.4.25 or 3.5.8")]
+    TooOld,
+    /// The upstream has compacted the next revision.
+    #[error("the upstream has compacted the next revision that the mirror needs")]
+    Compacted,
+    /// The upstream violated the watch protocol.
+    #[error("{0}")]
+    Fault(ProtocolViolation),
+    /// The upstream's data contradicts the mirror.
+    #[error("{0}")]
+    Desync(#[from] Desync),
+    /// The audit found a difference between the mirror and the upstream.
+    #[error("an audit found that the mirror differs from the upstream")]
+    Audit,
+    /// Loading the history for the window takes too long.
+    #[error("loading the history from the upstream takes too long")]
+    Late,
+    /// The watch lags for so long that a new list is faster.
+    #[error("the mirror has lagged behind the upstream for too long")]
+    Behind,
+    /// The upstream was restored to an older state, or is another cluster.
+    #[error("{0}")]
+    Rollback(Rollback),
+}
+
+/// Errors with which an upstream denies access.
+const DENIALS: [Error; 5] =
+    [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision, Error::PermissionDenied, Error::AuthFailed];
+
+/// Returns the status for the reason of a cancelled watch, if the reason is a denied permission.
+pub(super) fn denial(reason: &str) -> Option<Status> {
+    DENIALS.iter().find(|error| reason.ends_with(error.message())).map(|error| (*error).into())
+}
+
+impl FeedError {
+    /// Label for metrics.
+    pub(super) fn reason(&self) -> &'static str {
+        match self {
+            FeedError::Unreachable(_) => "unreachable",
+            FeedError::Unauthorised(_) => "unauthorised",
+            FeedError::TooLarge => "too_large",
+            FeedError::File(_) => "file",
+            FeedError::TooOld => "too_old",
+            FeedError::Compacted => "compacted",
+            FeedError::Fault(fault) => fault.reason(),
+            FeedError::Desync(desync) => desync.reason(),
+            FeedError::Audit => "audit",
+            FeedError::Late => "late",
+            FeedError::Behind => "behind",
+            FeedError::Rollback(Rollback::Cluster) => "cluster",
+            FeedError::Rollback(Rollback::Revision) => "revision",
+        }
+    }
+
+    /// Classifies the status of a failed call.
+    pub(super) fn of(status: Status) -> FeedError {
+        let is_auth = DENIALS.iter().any(|error| status.message() == error.message());
+        match status.code() {
+            Code::OutOfRange if status.message() == Error::Compacted.message() => FeedError::Compacted,
+            _ if is_auth => FeedError::Unauthorised(status),
+            _ => FeedError::Unreachable(status),
+        }
+    }
+}
+
+impl From<ListError> for FeedError {
+    fn from(error: ListError) -> FeedError {
+        match error {
+            ListError::Status(status) => FeedError::of(status),
+            ListError::Desync(desync) => FeedError::Desync(desync),
+            ListError::File(error) => FeedError::File(error),
+            ListError::TooLarge => FeedError::TooLarge,
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! How usable an endpoint is, according to its last probe.
+
+use std::sync::Arc;
+
+use forebay_proto::etcdserverpb::StatusResponse;
+
+/// How usable an endpoint is, best rank first. An endpoint is used only if no endpoint of a better rank is available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EndpointRank {
+    /// The member serves and knows a leader.
+    Good,
+    /// The member knows no leader. Serializable reads work; everything else fails or waits.
+    Leaderless,
+    /// The member reports that it does not serve, did not answer in time, or is a learner.
+    Doubtful,
+    /// The endpoint leads back to this gateway. It is never used.
+    Ourselves,
+    /// The endpoint belongs to another cluster than most endpoints. It is never used.
+    Foreign,
+}
+
+impl EndpointRank {
+    /// Returns the text for the log and the health pages.
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            EndpointRank::Good => "it is healthy",
+            EndpointRank::Leaderless => "it has no leader",
+            EndpointRank::Doubtful => "it is not healthy, does not answer in time, or is a learner",
+            EndpointRank::Ourselves => "it leads back to this gateway and is not used",
+            EndpointRank::Foreign => "it belongs to a different cluster than the other endpoints and is not used",
+        }
+    }
+}
+
+/// Result of the last probe.
+#[derive(Clone, Debug)]
+pub struct EndpointHealth {
+    /// How usable the endpoint is.
+    pub rank: EndpointRank,
+    /// The member's status, if it returned one.
+    pub status: Option<Arc<StatusResponse>>,
+    /// The ID of the member's cluster; 0 if it is unknown.
+    pub(super) cluster_id: u64,
+}
+
+impl EndpointHealth {
+    pub(super) fn of(rank: EndpointRank) -> EndpointHealth {
+        EndpointHealth { rank, status: None, cluster_id: 0 }
+    }
+}

@@ -1,0 +1,79 @@
+//! Asks a member whether it has a leader, with the smallest call there is.
+
+use std::{sync::Arc, time::Duration};
+
+use forebay_edge::{Body, Response, grpc};
+use forebay_proto::{Error, methods::HEALTH_CHECK};
+use tokio::time;
+use tonic::Code;
+
+use super::{
+    connection::{Connection, ConnectionSlot},
+    direct_call::{call_requiring_a_leader, send, send_to},
+    endpoint::Endpoint,
+    liveness::{LeaderReport, SILENCE_MAX},
+};
+use crate::request::{
+    call::{Call, CallFailure},
+    response_reader,
+};
+
+/// How long a leader check stays open. A late response still shows that the member was only busy. Without it, the
+/// member would count as silent until its next probe.
+const LEADER_CHECK_MAX: Duration = Duration::from_secs(5);
+
+/// Returns a member's report about its leader. The member is not asked again if it has just confirmed its leader.
+pub(super) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
+    let liveness = &endpoint.liveness;
+    if !endpoint.is_connected() {
+        return LeaderReport::Unknown;
+    }
+    if liveness.has_recent_leader() {
+        return LeaderReport::HasLeader;
+    }
+    let mut answered = liveness.reports();
+    if liveness.begin_check() {
+        tokio::spawn(check_leader(Arc::clone(endpoint)));
+    }
+    if liveness.is_silent() {
+        // Callers do not wait for a silent member. It counts as silent until it answers any call.
+        return LeaderReport::Unknown;
+    }
+    if time::timeout(SILENCE_MAX, answered.changed()).await.is_ok() {
+        return *answered.borrow();
+    }
+    let report = liveness.record_late_check();
+    if report == LeaderReport::Unknown {
+        tracing::debug!(endpoint = %endpoint.address, "the endpoint does not respond; preferring other endpoints");
+    }
+    report
+}
+
+async fn check_leader(endpoint: Arc<Endpoint>) {
+    let check = async { read_report(send_to(&endpoint, *leader_check()).await).await };
+    endpoint.liveness.end_check(time::timeout(LEADER_CHECK_MAX, check).await.unwrap_or(LeaderReport::Unknown));
+}
+
+/// Returns what the result of a leader check says about the member's leader.
+pub(super) async fn read_report(result: Result<Box<Response>, CallFailure>) -> LeaderReport {
+    let Ok(response) = result else { return LeaderReport::Unknown };
+    let Ok(Err(trailers)) = response_reader::unary(response).await else { return LeaderReport::HasLeader };
+    let status = response_reader::status(&trailers);
+    match status.code() {
+        _ if status.message() == Error::NoLeader.message() => LeaderReport::Leaderless,
+        // This error says nothing about the leader.
+        Code::Unavailable => LeaderReport::Unknown,
+        // The member looks for its leader first, so any other error means that it has one.
+        _ => LeaderReport::HasLeader,
+    }
+}
+
+/// Sends a leader check on this connection, and returns when it has a response or has failed.
+pub(super) async fn wait_for_any_response(connection: &Arc<Connection>) {
+    let _ = send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *leader_check()).await;
+}
+
+/// Creates the smallest call there is.
+pub(super) fn leader_check() -> Box<Call> {
+    call_requiring_a_leader(HEALTH_CHECK, Body::full(grpc::encode(&())))
+}
