@@ -17,7 +17,7 @@ use forebay_loadtest::{
 };
 
 use self::flags::{Bench, Settings};
-use crate::{cli::print, doctor::identify::identify, flags::Problem, observe};
+use crate::{doctor::identify::identify, flags::Problem, observe, report::print};
 
 /// Runs `forebay bench` with its arguments.
 pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {

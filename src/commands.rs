@@ -177,6 +177,6 @@ mod tests {
     #[test]
     fn every_command_of_the_command_line_is_described_and_none_else() {
         let names: Vec<&str> = all().iter().map(|command| command.name).collect();
-        assert_eq!(names, crate::cli::COMMANDS);
+        assert_eq!(names, crate::cli::command::COMMANDS);
     }
 }

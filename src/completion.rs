@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 
 use crate::{
-    commands::{self, Command, FlagDescription},
+    commands,
+    commands::{Command, FlagDescription},
     flags::{Problem, go::quote},
-    policy::Report,
+    report::Report,
 };
 
 const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];

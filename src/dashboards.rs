@@ -14,7 +14,7 @@ use serde_json::Value;
 use self::boards::{BOARDS, Board};
 use crate::{
     flags::{Problem, go::quote},
-    policy::Report,
+    report::Report,
     suggest,
 };
 

@@ -19,11 +19,11 @@ use self::{
 };
 use crate::{
     flags::{
-        Problem, go,
-        syntax::{self, Given, UsageError},
+        Problem, go, syntax,
+        syntax::{Given, UsageError},
         table::{Flag, Slot},
     },
-    policy::Report,
+    report::Report,
 };
 
 /// The settings of the demo.

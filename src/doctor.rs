@@ -16,8 +16,9 @@ pub mod identify;
 pub mod live;
 mod log;
 mod page;
+mod text;
 
-use std::{fmt::Write as _, path::PathBuf, time::Duration};
+use std::{fmt::Write as _, path::PathBuf};
 
 use forebay_edge::tls::{ClientOptions, KeyPair, Protocol, ServerVerification};
 
@@ -25,14 +26,15 @@ use self::{
     ask::Target,
     checks::{Finding, Verdict},
     facts::{Access, Facts},
+    text::absolute,
 };
 use crate::{
     flags::{
-        Problem, go,
-        syntax::{self, Given, UsageError},
+        Problem, go, syntax,
+        syntax::{Given, UsageError},
         table::{Flag, Slot},
     },
-    policy::Report,
+    report::Report,
 };
 
 /// The values of the flags, not validated.
@@ -157,11 +159,6 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     Ok(checks::examine(&facts))
 }
 
-/// Makes a path absolute, so that suggested commands work in any directory. An empty path stays empty.
-fn absolute(path: &str) -> String {
-    std::path::absolute(path).map_or_else(|_| path.to_owned(), |path| path.to_string_lossy().into_owned())
-}
-
 fn tls(settings: &Settings) -> ClientOptions {
     let verify = match settings.insecure_skip_tls_verify {
         true => ServerVerification::InsecureSkip,
@@ -202,16 +199,6 @@ fn json(findings: &[Finding]) -> String {
         })
         .collect();
     format!("{:#}\n", serde_json::json!({"findings": findings}))
-}
-
-/// Formats a duration with a suitable unit.
-fn shown(duration: Duration) -> String {
-    match duration.as_secs_f64() {
-        seconds if seconds >= 86_400.0 => format!("{:.0} days", seconds / 86_400.0),
-        seconds if seconds >= 3_600.0 => format!("{:.1} h", seconds / 3_600.0),
-        seconds if seconds >= 1.0 => format!("{seconds:.1} s"),
-        seconds => format!("{:.1} ms", seconds * 1e3),
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::{fmt::Write as _, sync::LazyLock};
 
 use crate::{
     bench::flags as bench_flags,
-    cli::COMMANDS,
+    cli::command::COMMANDS,
     demo as demo_command, doctor as doctor_command,
     flags::{forward, gates, gateway as gateway_flags, server as server_flags, table::Flag, up as up_flags},
     observe as observe_command, policy as policy_command, utl as utl_command,

@@ -21,6 +21,7 @@ mod notify;
 pub mod observe;
 pub mod openapi;
 pub mod policy;
+pub mod report;
 pub mod roles;
 pub mod signals;
 mod traces;

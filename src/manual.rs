@@ -3,10 +3,11 @@
 use std::{fmt::Write as _, fs, path::Path};
 
 use crate::{
-    commands::{self, Command},
+    commands,
+    commands::Command,
     flags::{Problem, go::quote},
     help,
-    policy::Report,
+    report::Report,
     version::FOREBAY_VERSION,
 };
 

@@ -9,41 +9,24 @@ use forebay_policies::{
     file::{self, SCHEMA},
 };
 
+use self::files::{read, read_with_text};
 use crate::{
     flags::{Problem, go::quote},
-    help, observe, suggest,
+    help, observe,
+    report::Report,
+    suggest,
 };
-use files::{read, read_with_text};
 
-/// The output of a command.
-#[derive(Debug, Default)]
-pub struct Report {
-    /// The text for stdout.
-    pub page: String,
-    /// The errors for stderr.
-    pub problems: Vec<Problem>,
-    pub status: u8,
-}
-
-impl Report {
-    pub(crate) fn page(page: impl Into<String>) -> Report {
-        Report { page: page.into(), ..Report::default() }
-    }
-
-    fn failed(status: u8, problems: Vec<Problem>) -> Report {
-        Report { problems, status, ..Report::default() }
-    }
-
-    fn usage(text: impl Into<String>) -> Report {
-        Report::failed(2, vec![Problem::new(text).hint("see `forebay help policy`")])
-    }
+/// Reports a mistake in the arguments.
+fn usage(text: impl Into<String>) -> Report {
+    Report::failed(2, vec![Problem::new(text).hint("see `forebay help policy`")])
 }
 
 const VERBS: [&str; 8] = ["check", "explain", "diff", "try", "apply", "status", "default", "schema"];
 
 /// Runs `forebay policy` with its arguments.
 pub fn run(args: &[String]) -> Report {
-    let Some((verb, rest)) = args.split_first() else { return Report::usage("policy needs a subcommand") };
+    let Some((verb, rest)) = args.split_first() else { return usage("policy needs a subcommand") };
     match (verb.as_str(), rest) {
         ("-h" | "--help" | "-help" | "help", _) => Report::page(help::policy()),
         ("check", [path]) if !path.starts_with('-') => check(path),
@@ -59,11 +42,11 @@ pub fn run(args: &[String]) -> Report {
         },
         ("try", rest) => try_policy("try", rest),
         ("apply", rest) => apply(rest),
-        ("check", _) => Report::usage("policy check takes one file"),
-        ("explain", _) => Report::usage("policy explain takes a file, and flags after it"),
-        ("diff", _) => Report::usage("policy diff takes two files"),
-        ("default", _) => Report::usage("policy default takes only --for kubernetes"),
-        ("schema", _) => Report::usage("policy schema takes no arguments"),
+        ("check", _) => usage("policy check takes one file"),
+        ("explain", _) => usage("policy explain takes a file, and flags after it"),
+        ("diff", _) => usage("policy diff takes two files"),
+        ("default", _) => usage("policy default takes only --for kubernetes"),
+        ("schema", _) => usage("policy schema takes no arguments"),
         (other, _) => match suggest::nearest(other, VERBS) {
             Some(near) => Report::failed(
                 2,
@@ -72,7 +55,7 @@ pub fn run(args: &[String]) -> Report {
                         .hint(format!("did you mean `policy {near}`?")),
                 ],
             ),
-            None => Report::usage(format!("unknown subcommand {}", quote(other))),
+            None => usage(format!("unknown subcommand {}", quote(other))),
         },
     }
 }
@@ -99,7 +82,7 @@ fn answered(answer: Result<String, Problem>) -> Report {
 fn apply(rest: &[String]) -> Report {
     let (dry_run, rest): (Vec<_>, Vec<_>) = rest.iter().cloned().partition(|word| word == "--dry-run");
     if dry_run.is_empty() {
-        return Report::usage(
+        return usage(
             "to apply a policy, change the file given to the gateway's --policy; preview the effect with --dry-run",
         );
     }
@@ -109,14 +92,14 @@ fn apply(rest: &[String]) -> Report {
 /// Shows what a policy file would have done with the requests of the last hour, or with those of a recording.
 fn try_policy(command: &str, rest: &[String]) -> Report {
     let Some((path, rest)) = rest.split_first().filter(|(path, _)| !path.starts_with('-')) else {
-        return Report::usage(format!("policy {command} takes a file, and flags after it"));
+        return usage(format!("policy {command} takes a file, and flags after it"));
     };
     let (mut recording, mut flags, mut words) = (None, Vec::new(), rest.iter());
     while let Some(word) = words.next() {
         match word.strip_prefix("--recording") {
             Some("") => match words.next() {
                 Some(path) => recording = Some(path.as_str()),
-                None => return Report::usage("--recording needs a file"),
+                None => return usage("--recording needs a file"),
             },
             Some(value) if value.starts_with('=') => recording = Some(&value[1..]),
             _ => flags.push(word.clone()),

@@ -8,6 +8,7 @@ pub mod dump_logs;
 pub mod heal;
 pub mod live;
 pub mod offline;
+mod outcome;
 pub mod snapshot;
 pub mod space;
 
@@ -16,58 +17,8 @@ use std::{
     process::ExitCode,
 };
 
-use forebay_utl::Error;
-
-use crate::{
-    flags::{Problem, go::quote},
-    help, suggest, version,
-};
-
-/// Why a command ends without a result.
-#[derive(Debug)]
-pub enum Failure {
-    /// The command line is invalid.
-    Usage(Vec<Problem>),
-    /// The command failed.
-    Failed(Problem),
-    /// The reader of stdout has closed it.
-    Unread,
-}
-
-impl Failure {
-    fn usage(text: impl Into<String>) -> Failure {
-        Failure::Usage(vec![Problem::new(text).hint("see `forebay help utl`")])
-    }
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        if let Error::Output(error) = error {
-            return error.into();
-        }
-        Failure::Failed(Problem { text: error.to_string(), hint: error.hint() })
-    }
-}
-
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        match error.kind() {
-            io::ErrorKind::BrokenPipe => Failure::Unread,
-            _ => Failure::Failed(Problem::new(format!("cannot write the output: {error}"))),
-        }
-    }
-}
-
-impl From<anyhow::Error> for Failure {
-    fn from(error: anyhow::Error) -> Failure {
-        Failure::Failed(Problem::new(format!("{error:#}")))
-    }
-}
-
-type Done = Result<(), Failure>;
-
-/// The output of a command.
-type Out<'o> = &'o mut dyn io::Write;
+use self::outcome::{Done, Failure, Out, unknown};
+use crate::{flags::Problem, help, version};
 
 const COMMANDS: [&str; 10] =
     ["snapshot", "hashkv", "check", "heal", "space", "dump-logs", "dump-db", "defrag", "migrate", "version"];
@@ -111,13 +62,4 @@ fn dispatch(args: &[String], out: Out<'_>) -> Done {
         }
         other => Err(unknown("command", other, &COMMANDS)),
     }
-}
-
-/// Returns an error for an unknown word, with the most similar known word.
-fn unknown(what: &str, word: &str, words: &[&str]) -> Failure {
-    let hint = match suggest::nearest(word, words.iter().copied()) {
-        Some(near) => format!("did you mean {near}?"),
-        None => format!("choose one of {}", words.join(", ")),
-    };
-    Failure::Usage(vec![Problem::new(format!("unknown {what} {}", quote(word))).hint(hint)])
 }

@@ -13,7 +13,7 @@ use self::{
 };
 use super::{
     facts::{Endpoint, Facts, Status},
-    shown,
+    text::shown,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,11 +4,14 @@ use bytes::Bytes;
 use forebay_policies::{Answer, Client, Request, Rpc, explain, prefix};
 use forebay_proto::KeyRange;
 
-use super::{Report, files::read};
-use crate::flags::{
-    Problem,
-    syntax::{self, Given, UsageError},
-    table::{Flag, Slot},
+use super::files::read;
+use crate::{
+    flags::{
+        Problem,
+        syntax::{self, Given, UsageError},
+        table::{Flag, Slot},
+    },
+    report::Report,
 };
 
 /// The values of the flags.

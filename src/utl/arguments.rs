@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use forebay_utl::table::Shape;
 
-use super::Failure;
+use super::outcome::Failure;
 use crate::flags::{
     Problem,
     syntax::{self, Given, UsageError},

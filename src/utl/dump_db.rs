@@ -4,7 +4,10 @@ use std::path::Path;
 
 use forebay_utl::{buckets, files};
 
-use super::{Done, Failure, Out, arguments::read, unknown};
+use super::{
+    arguments::read,
+    outcome::{Done, Failure, Out, unknown},
+};
 use crate::flags::{
     go,
     table::{Flag, Slot},

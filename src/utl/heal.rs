@@ -11,7 +11,11 @@ use forebay_utl::heal::{Files, Identity};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::{Done, Failure, Out, arguments::read, live};
+use super::{
+    arguments::read,
+    live,
+    outcome::{Done, Failure, Out},
+};
 use crate::flags::{
     Problem, go,
     table::{Flag, Slot},

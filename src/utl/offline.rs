@@ -11,8 +11,8 @@ use forebay_utl::{
 };
 
 use super::{
-    Done, Failure, Out,
     arguments::{only, read},
+    outcome::{Done, Failure, Out},
 };
 use crate::flags::{
     go,

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use forebay_utl::{gotext, hashkv, restore::Restore, status, table::Shape, verify};
 
 use super::{
-    Done, Failure, Out,
     arguments::{only, read},
-    live, unknown,
+    live,
+    outcome::{Done, Failure, Out, unknown},
 };
 use crate::flags::{
     Problem,

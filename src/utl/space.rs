@@ -8,7 +8,11 @@ use forebay_utl::{
     table::Shape,
 };
 
-use super::{Done, Failure, Out, arguments::read, live};
+use super::{
+    arguments::read,
+    live,
+    outcome::{Done, Failure, Out},
+};
 use crate::flags::{
     go,
     table::{Flag, Slot},

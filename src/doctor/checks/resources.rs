@@ -10,7 +10,7 @@ use crate::{
         data_dir::DataDir,
         facts::{Endpoint, Facts, Machine, Status},
         log::Log,
-        shown,
+        text::shown,
     },
     observe::bytes,
 };
