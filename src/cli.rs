@@ -3,7 +3,7 @@
 //! The exit statuses are etcd's: 0 after success or an orderly stop, 2 for an invalid command line, and 1 for
 //! everything else that prevents a role from running. A process that was stopped by a signal ends by that signal.
 
-pub(crate) mod command;
+pub mod command;
 
 use std::{future::Future, io, io::Write as _, process::ExitCode};
 

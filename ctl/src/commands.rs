@@ -15,16 +15,19 @@ mod txn;
 mod watch;
 
 use std::{
+    ffi::OsString,
+    os::unix::ffi::OsStringExt as _,
     rc::Rc,
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 
 pub use self::table::ROOT;
 use crate::{
-    HostFunctions, TlsFiles,
     client::{Client, Error, Login, Settings},
+    host::{HostFunctions, TlsFiles},
     outcome::{Done, Failure, status},
     password,
     print::{Answer, Printer},
@@ -178,18 +181,6 @@ pub fn login(user: &str, password: &str, token: &str, prompt: &str) -> Result<Lo
     })
 }
 
-/// Returns the range end for all keys with this prefix.
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    vec![0]
-}
-
 /// Waits for `waiting`. After two seconds, a message on the terminal says what the command waits for.
 pub async fn patiently<T>(waiting: impl Future<Output = T>, what: &str) -> T {
     let mut waiting = std::pin::pin!(waiting);
@@ -205,4 +196,19 @@ pub async fn patiently<T>(waiting: impl Future<Output = T>, what: &str) -> T {
 /// Waits for a request without a time limit. `--command-timeout` does not apply.
 pub async fn unbounded<T>(waiting: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
     Ok(patiently(waiting, "an answer").await?)
+}
+
+/// Runs `utl` with these arguments, and with the output format of this call.
+pub(super) fn offline(call: &Call, words: &[String]) -> Done {
+    let mut words = words.to_vec();
+    if call.given.has("write-out") {
+        words.extend(["-w".to_owned(), call.given.text("write-out")]);
+    }
+    screen::remark("This is `forebay utl` now, as it is etcdutl since etcd 3.6.");
+    Err(Failure::Ended((call.means.utl)(&words)))
+}
+
+/// Converts an argument to a string for the operating system.
+pub(super) fn os(word: &Bytes) -> OsString {
+    OsString::from_vec(word.to_vec())
 }

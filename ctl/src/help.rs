@@ -2,20 +2,11 @@
 
 use std::fmt::Write as _;
 
-use crate::{
-    commands::ROOT,
-    words::{Command, Flag, Kind, Path},
-};
-
-/// Returns the full name of a command, beginning with the program.
-pub fn called(program: &str, path: &Path) -> String {
-    let names = path.names();
-    [&[program], &names[1..]].concat().join(" ")
-}
+use crate::words::{Command, Flag, Kind, Path};
 
 /// Returns the usage, the commands and the flags.
 pub fn usage(program: &str, path: &Path) -> String {
-    let called = called(program, path);
+    let called = path.full_name(program);
     let mut page = format!("Usage:\n  {}\n", format!("{called} {}", path.usage).trim_end());
     let commands: Vec<&Command> = path.commands.iter().filter(|command| !command.is_hidden).collect();
     if !commands.is_empty() {
@@ -26,7 +17,7 @@ pub fn usage(program: &str, path: &Path) -> String {
         }
     }
     let shared: Vec<&Flag> =
-        path.flags().filter(|flag| !ROOT.shared.iter().any(|own| std::ptr::eq(own, *flag))).collect();
+        path.flags().filter(|flag| !path.global_flags().iter().any(|own| std::ptr::eq(own, *flag))).collect();
     page += "\nFlags:\n";
     page + &flags(&shared)
 }
@@ -42,8 +33,8 @@ pub fn page(program: &str, path: &Path) -> String {
 }
 
 /// Returns the flags that every command has.
-pub fn options(program: &str) -> String {
-    let shared: Vec<&Flag> = ROOT.shared.iter().collect();
+pub fn options(program: &str, path: &Path) -> String {
+    let shared: Vec<&Flag> = path.global_flags().iter().collect();
     format!(
         "Flags that every command of {program} has, with - for _ and in capitals also as variables: ETCDCTL_ENDPOINTS.\n\n{}",
         flags(&shared)
@@ -74,6 +65,7 @@ fn flags(flags: &[&Flag]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::ROOT;
 
     fn each(command: &'static Command, inside: &Path, seen: &mut impl FnMut(&Path)) {
         seen(inside);

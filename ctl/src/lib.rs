@@ -9,6 +9,7 @@ mod client;
 mod commands;
 pub mod go;
 mod help;
+mod host;
 mod kubernetes;
 mod outcome;
 mod password;
@@ -21,7 +22,6 @@ mod words;
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode, rc::Rc, sync::LazyLock};
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 
 pub use self::client::{Connection, Dial};
 use self::{
@@ -30,41 +30,7 @@ use self::{
     screen::{Colour, Page, Style},
     words::{Kind, ParsedArguments, Path},
 };
-
-/// Settings for TLS connections. A setting that was not given is empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TlsFiles {
-    pub cert: String,
-    pub key: String,
-    pub cacert: String,
-    /// The name that the server's certificate must have. If this is empty, it is the host name of the endpoint.
-    pub server_name: String,
-    /// True if the server's certificate is not verified.
-    pub is_insecure: bool,
-}
-
-/// Returns the function that opens connections. The arguments are the TLS files, whether there will be TLS, and the
-/// ALPN name of the protocol.
-pub type DialWith = fn(&TlsFiles, bool, &'static str) -> Result<Dial, String>;
-
-/// Endpoints that are found through DNS.
-pub type Discovered = BoxFuture<'static, Result<Vec<String>, String>>;
-
-/// Functions and names that the caller provides.
-#[derive(Clone)]
-pub struct HostFunctions {
-    /// The name of the program in help texts and errors: `etcdctl` or `forebay ctl`.
-    pub program: String,
-    /// The release of etcd, and the version of the API.
-    pub versions: [&'static str; 2],
-    pub dial: DialWith,
-    /// Finds the endpoints of a domain. The second argument is the suffix of the service name.
-    pub discover: fn(String, String) -> Discovered,
-    /// Checks if members can have these URLs, which are separated by commas. Returns the reason if not.
-    pub check_urls: fn(&str) -> Result<(), String>,
-    /// Runs `forebay utl` with these arguments. Returns the exit status.
-    pub utl: fn(&[String]) -> ExitCode,
-}
+pub use crate::host::{DialWith, Discovered, HostFunctions, TlsFiles};
 
 /// A description of a flag.
 pub struct FlagFacts {
@@ -121,7 +87,7 @@ pub fn run(
             complain(&text);
             match shows_usage {
                 true => screen::complain(&help::usage(&program, &path)),
-                false => screen::complain(&format!("Run '{} --help' for usage.", help::called(&program, &path))),
+                false => screen::complain(&format!("Run '{} --help' for usage.", path.full_name(&program))),
             }
             ExitCode::from(status::ERROR)
         }
@@ -205,19 +171,4 @@ fn take_variables(given: &mut ParsedArguments, environment: &[(String, String)])
         }
     }
     Ok(())
-}
-
-/// Runs `utl` with these arguments, and with the output format of this call.
-fn offline(call: &Call, words: &[String]) -> Done {
-    let mut words = words.to_vec();
-    if call.given.has("write-out") {
-        words.extend(["-w".to_owned(), call.given.text("write-out")]);
-    }
-    screen::remark("This is `forebay utl` now, as it is etcdutl since etcd 3.6.");
-    Err(Failure::Ended((call.means.utl)(&words)))
-}
-
-/// Converts an argument to a string for the operating system.
-fn os(word: &Bytes) -> OsString {
-    OsString::from_vec(word.to_vec())
 }

@@ -4,7 +4,7 @@ use std::{io, process::ExitCode};
 
 use forebay_proto::suggest;
 
-use crate::{client::Error, help, words::Path};
+use crate::{client::Error, words::Path};
 
 /// etcdctl's exit statuses.
 pub mod status {
@@ -77,7 +77,7 @@ impl Failure {
         near.sort_unstable();
         let meant: String = near.iter().map(|name| format!("\t{name}\n")).collect();
         let meant = if near.is_empty() { meant } else { format!("\n\nDid you mean this?\n{meant}") };
-        let text = format!("unknown command {word:?} for {:?}{meant}", help::called(program, path));
+        let text = format!("unknown command {word:?} for {:?}{meant}", path.full_name(program));
         Failure::Usage { text, path: path.clone(), shows_usage: false }
     }
 

@@ -189,6 +189,16 @@ impl Path {
         self.0.iter().map(|command| command.name).collect()
     }
 
+    /// Returns the words that call the command, beginning with the program.
+    pub fn full_name(&self, program: &str) -> String {
+        [&[program], &self.names()[1..]].concat().join(" ")
+    }
+
+    /// Returns the flags that every command has.
+    pub fn global_flags(&self) -> &'static [Flag] {
+        self.0[0].shared
+    }
+
     /// Returns the command's own flags, and then its shared flags.
     pub fn flags(&self) -> impl Iterator<Item = &'static Flag> + '_ {
         let own = self.0.last().map_or(&[][..], |command| command.flags);

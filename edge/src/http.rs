@@ -10,7 +10,7 @@ mod exposition;
 mod health;
 mod json_api;
 mod metadata;
-mod plain_response;
+pub(crate) mod plain_response;
 mod probes;
 mod websocket;
 
@@ -35,12 +35,13 @@ use tokio::sync::Semaphore;
 use tower_http::{CompressionLevel, compression::CompressionLayer};
 use tower_service::Service as _;
 
+pub use self::{
+    access::{Origins, is_cross_origin, is_local},
+    exposition::encode as encode_metrics,
+    plain_response::ErrorShape,
+    probes::{Probes, Versions},
+};
 use crate::{Api, Body, Request, Response};
-
-pub use access::{Origins, is_cross_origin, is_local};
-pub use exposition::encode as encode_metrics;
-pub use plain_response::ErrorShape;
-pub use probes::{Probes, Versions};
 
 /// The settings of a port's HTTP side. The defaults are those of etcd.
 #[derive(Clone, Debug)]
@@ -267,16 +268,6 @@ async fn debug_vars(State(shared): State<Arc<HttpState>>) -> Response {
     let lines: Vec<String> = vars.iter().map(|(name, value)| format!("{name:?}: {value}")).collect();
     let body = format!("{{\n{}\n}}\n", lines.join(",\n"));
     plain_response::with_type(StatusCode::OK, "application/json; charset=utf-8", body)
-}
-
-/// The response to a request that was refused before it reached the API.
-pub(crate) fn refused(status: &tonic::Status) -> Response {
-    ErrorShape::default().unary(status)
-}
-
-/// The response to an invalid HTTP request, with the text of Go's HTTP server.
-pub(crate) fn refused_request(status: StatusCode, fault: &str) -> Response {
-    plain_response::plain_error(status, &format!("{status}: {fault}"))
 }
 
 /// Serves `GET` alone, without `HEAD`, as etcd does.

@@ -4,9 +4,12 @@
 
 mod connection_limiter;
 mod host;
+mod limits;
 mod memory;
+mod peer;
 mod ping_batcher;
 mod protocol_detection;
+mod request;
 mod response_body;
 
 use std::{
@@ -22,12 +25,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_http2::server::{Connection, ServerSettings};
-use forebay_proto::json::Route;
-use futures::{
-    FutureExt as _, StreamExt as _,
-    future::{self, BoxFuture, Either},
-    stream::FuturesUnordered,
-};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -38,19 +36,24 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-pub use self::memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount};
 use self::{
     connection_limiter::{ConnectionLimiter, ConnectionPermit},
     ping_batcher::{BatchedSocket, PingBatcher, SLOT},
     protocol_detection::{DetectedProtocol, begin},
-    response_body::ResponseBody,
+    request::{ConnectionContext, content_type_is_grpc},
 };
 pub(crate) use self::{
     host::without_default_port,
     memory::{RequestBuffer, keeping},
 };
+pub use self::{
+    limits::Limits,
+    memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount},
+    peer::Peer,
+    request::is_grpc,
+};
 use crate::{
-    Api, Body, Request, Response, Service, http1,
+    Api, Service, http1,
     rewind::Rewind,
     tls::{Acceptor, TlsPeer},
 };
@@ -105,65 +108,6 @@ impl Listener {
 
 type Stream = tokio_util::either::Either<BatchedSocket, UnixStream>;
 
-/// The limits for clients. The defaults protect against hostile clients. With larger values, a single client can use
-/// more of the process.
-#[derive(Clone, Debug)]
-pub struct Limits {
-    /// Open streams on one HTTP/2 connection. Further calls wait in the client.
-    pub max_concurrent_streams: u32,
-    /// The size of all header fields of a request.
-    pub max_header_bytes: u32,
-    /// How long a client may take for the TLS handshake and the first bytes that show its HTTP version. It also applies
-    /// to the head of each HTTP/1.1 request.
-    pub header_timeout: Duration,
-    /// The idle time after which the server sends a ping to check that the client is still there.
-    pub keepalive_interval: Duration,
-    /// How long the client may take to respond to that ping.
-    pub keepalive_timeout: Duration,
-    /// The shortest time between two pings of a client. Zero allows any number of pings.
-    pub keepalive_min_time: Duration,
-    /// Open connections. A further one replaces a connection that is opening or idle. If all have open requests, it
-    /// waits in the kernel's backlog.
-    pub max_connections: usize,
-    /// Connections that have not shown their HTTP version yet. A further one replaces the oldest of them.
-    pub max_opening: usize,
-    /// Open connections from one address. `None` sets no limit, because a proxy has one address and many clients.
-    pub max_connections_per_source: Option<usize>,
-    /// How long a connection may have no requests. gRPC clients reconnect by themselves.
-    pub idle_timeout: Duration,
-    /// Memory for long responses that are being sent and for long requests that are being received. With the overhead
-    /// of allocator and connections, they use less than a quarter of a GiB.
-    ///
-    /// When it is used up, long ranges and long requests are refused. Other long responses, and long messages on a
-    /// stream, wait. Requests that need more than an eighth of it at once share one half.
-    pub max_answer_bytes: usize,
-    /// How long a client may stop reading a long response, or sending a long request, while other requests need the
-    /// memory. A client must also be fast enough to finish within thirty times this duration.
-    pub answer_timeout: Duration,
-    /// Resident memory of the process above which long messages that can wait are slowed down.
-    pub max_resident_bytes: Option<u64>,
-}
-
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            max_concurrent_streams: 1000,
-            max_header_bytes: 64 << 10,
-            header_timeout: Duration::from_secs(10),
-            keepalive_interval: Duration::from_secs(2 * 3600),
-            keepalive_timeout: Duration::from_secs(20),
-            keepalive_min_time: Duration::ZERO,
-            max_connections: 10_000,
-            max_opening: 2_000,
-            max_connections_per_source: None,
-            idle_timeout: Duration::from_secs(30 * 60),
-            max_answer_bytes: 128 << 20,
-            answer_timeout: Duration::from_secs(10),
-            max_resident_bytes: None,
-        }
-    }
-}
-
 /// The receive window of a stream. The largest request of the default size fits without a round trip.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// The receive window of a connection, which all its streams share.
@@ -203,13 +147,6 @@ impl Drain {
         let mut receiver = self.0.subscribe();
         let _ = receiver.wait_for(|started| *started).await;
     }
-}
-
-/// Facts about the connection for request handlers, as an extension of the request.
-#[derive(Clone, Debug)]
-pub struct Peer {
-    /// The address of the client.
-    pub address: SocketAddr,
 }
 
 /// Serves connections until `drain` starts. Then open requests may finish within `grace`.
@@ -453,91 +390,7 @@ async fn poll_when_woken<F: Future>(future: F) -> F::Output {
     FuturesUnordered::from_iter([future]).select_next_some().await
 }
 
-/// The client of one connection.
-struct ConnectionContext<'s> {
-    service: &'s Api,
-    address: SocketAddr,
-    tls: Option<TlsPeer>,
-    permit: ConnectionPermit,
-}
-
-impl ConnectionContext<'_> {
-    fn respond<B: Into<Body>>(
-        &self,
-        request: http::Request<B>,
-    ) -> impl Future<Output = http::Response<ResponseBody>> + use<'_, B> {
-        let mut request = request.map(Into::into);
-        let memory = RequestMemory::new(self.permit.clone());
-        let extensions = request.extensions_mut();
-        extensions.insert(Peer { address: self.address });
-        extensions.insert(memory.clone());
-        if let Some(tls) = &self.tls {
-            extensions.insert(tls.clone());
-        }
-        let open = self.permit.open();
-        let is_grpc = content_type_is_grpc(request.headers());
-        let only_reads = only_reads(is_grpc, request.method(), request.uri().path());
-        let request = if is_grpc { request.map(|body| body.of_messages(memory.clone())) } else { request };
-        let fault = if is_grpc { None } else { host::fault(&request) };
-        let response_future = match fault {
-            None => Either::Left(self.service.call(request)),
-            Some(fault) => {
-                let status = http::StatusCode::BAD_REQUEST;
-                Either::Right(future::ready(crate::http::refused_request(status, fault)))
-            }
-        };
-        response_future.map(move |response| {
-            let response = match memory.try_hold(response.body().uncounted()) {
-                Ok(memory_permit) if memory_permit.is_counted() => response.map(|body| body.holding(memory_permit)),
-                Ok(_) => response,
-                Err(_) if only_reads => too_many_requests(is_grpc),
-                // The request may already have changed data, so it must not be refused now. Such a response is not long
-                // either.
-                Err(_) => response,
-            };
-            response.map(|body| ResponseBody::new(body, open, memory))
-        })
-    }
-}
-
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
-}
-
-/// Returns true if a request is a gRPC call. Other requests belong to the HTTP side of the port.
-pub fn is_grpc(request: &Request) -> bool {
-    content_type_is_grpc(request.headers())
-}
-
-fn content_type_is_grpc(headers: &http::HeaderMap) -> bool {
-    let content_type = crate::grpc::field(headers, &http::header::CONTENT_TYPE);
-    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
-}
-
-/// The methods that change no data and may have a long response.
-const READS: [&str; 9] = [
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.Lease/LeaseLeases",
-    "/etcdserverpb.Lease/LeaseTimeToLive",
-    "/etcdserverpb.Auth/UserGet",
-    "/etcdserverpb.Auth/UserList",
-    "/etcdserverpb.Auth/RoleGet",
-    "/etcdserverpb.Auth/RoleList",
-    "/etcdserverpb.Cluster/MemberList",
-    "/v3electionpb.Election/Leader",
-];
-
-/// Returns true if a request certainly changes no data. Such a request may still be refused after it was carried out.
-fn only_reads(is_grpc: bool, method: &http::Method, path: &str) -> bool {
-    match is_grpc {
-        true => READS.contains(&path),
-        false => method == http::Method::GET || Route::find(path).is_some_and(|route| READS.contains(&route.grpc_path)),
-    }
-}
-
-/// The response that etcd sends when it has too many requests.
-fn too_many_requests(is_grpc: bool) -> Response {
-    let status = MemoryExhausted.into();
-    if is_grpc { crate::grpc::refuse(status) } else { crate::http::refused(&status) }
 }

@@ -16,11 +16,13 @@ use std::{
 };
 
 use anyhow::Context as _;
-use forebay_proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
+use forebay_proto::{
+    etcdserverpb::{RangeRequest, kv_client::KvClient},
+    prefix_end,
+};
 use tokio::task::JoinSet;
 
 use crate::{
-    bench::scenario::prefix_end,
     check::{Base, History, Operation, Time, Watch},
     client::{Connection, MAX_ANSWER},
 };

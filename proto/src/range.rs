@@ -76,6 +76,15 @@ impl KeyRange {
     }
 }
 
+/// Returns the `range_end` for all keys with this prefix. If no key comes after them, it is the zero byte for "no end".
+pub fn prefix_end(prefix: impl AsRef<[u8]>) -> Bytes {
+    let prefix = prefix.as_ref();
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bytes::from_static(b"\0") };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,6 +97,15 @@ mod tests {
     fn an_end_of_one_zero_byte_is_no_end() {
         assert_eq!(pair(b"a", b"\0"), KeyRange::From(Bytes::from_static(b"a")));
         assert_eq!(pair(b"a", b"\0\0"), KeyRange::Range(Bytes::from_static(b"a"), Bytes::from_static(b"\0\0")));
+    }
+
+    #[test]
+    fn the_end_of_a_prefix_is_the_first_key_after_all_that_have_it() {
+        let cases: [(&[u8], &[u8]); 5] =
+            [(b"a/", b"a0"), (b"\0", b"\x01"), (b"a\xff\xff", b"b"), (b"\xff", b"\0"), (b"", b"\0")];
+        for (prefix, end) in cases {
+            assert_eq!(prefix_end(prefix), end, "{prefix:?}");
+        }
     }
 
     #[test]

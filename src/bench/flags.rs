@@ -11,11 +11,12 @@ use forebay_loadtest::{
         misuse::Misuse,
         replay::Recording,
         run::Plan,
-        scenario::{SCENARIOS, Scenario, Shape, prefix_end},
+        scenario::{SCENARIOS, Scenario, Shape},
         schedule::Rate,
     },
     history::Setup,
 };
+use forebay_proto::prefix_end;
 
 use crate::{
     flags::{

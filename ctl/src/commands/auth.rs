@@ -13,11 +13,12 @@ use forebay_proto::{
         AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
         auth_client::AuthClient,
     },
+    prefix_end,
 };
 use prost::Message;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use super::{Call, prefix_end, unbounded};
+use super::{Call, unbounded};
 use crate::{
     client::{Client, Repeat},
     outcome::{Done, Failure},
@@ -258,7 +259,7 @@ fn range(call: &Call, words: &[Bytes]) -> Result<(Bytes, Bytes), Failure> {
         }
         // All keys, which is what an empty prefix means.
         [key, ..] if key.is_empty() => Ok((zero.clone(), if is_prefix || is_from { zero } else { Bytes::new() })),
-        [key] if is_prefix => Ok((key.clone(), prefix_end(key).into())),
+        [key] if is_prefix => Ok((key.clone(), prefix_end(key))),
         [key] if is_from => Ok((key.clone(), zero)),
         [key] => Ok((key.clone(), Bytes::new())),
         _ if is_prefix => wrong("unexpected endkey argument with --prefix flag"),

@@ -7,8 +7,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient,
+use forebay_proto::{
+    etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient},
+    prefix_end,
 };
 use futures::future::join_all;
 use tokio::{
@@ -16,11 +17,12 @@ use tokio::{
     sync::{Mutex, mpsc},
 };
 
-use super::{Call, connect, endpoint::defragment_one, prefix_end};
+use super::{Call, connect, endpoint::defragment_one};
 use crate::{
     client::{Client, Error, Repeat},
     outcome::{Done, Failure, status},
-    screen::{self, Progress},
+    screen,
+    screen::Progress,
 };
 
 /// Time limit for each step of the cleanup.
@@ -56,7 +58,7 @@ async fn clients(call: &Call, count: usize) -> Result<Vec<Rc<Client>>, Failure> 
 async fn must_be_empty(client: &Client, prefix: &[u8], command: &str) -> Done {
     let ask = RangeRequest {
         key: Bytes::copy_from_slice(prefix),
-        range_end: prefix_end(prefix).into(),
+        range_end: prefix_end(prefix),
         limit: 1,
         ..RangeRequest::default()
     };
@@ -112,11 +114,7 @@ fn put(prefix: &[u8], (key_len, value_len): (usize, usize)) -> PutRequest {
 
 /// Deletes the written keys, and compacts if the flags ask for it.
 async fn clean_up(call: &Call, client: &Client, prefix: &[u8]) -> Result<(), Error> {
-    let ask = DeleteRangeRequest {
-        key: Bytes::copy_from_slice(prefix),
-        range_end: prefix_end(prefix).into(),
-        prev_kv: false,
-    };
+    let ask = DeleteRangeRequest { key: Bytes::copy_from_slice(prefix), range_end: prefix_end(prefix), prev_kv: false };
     let soon = || Some(Instant::now() + CLEANUP);
     let send = async |channel, ask| KvClient::new(channel).delete_range(ask).await;
     let revision = client.call(Repeat::Never, soon(), ask, send).await?.header.map_or(0, |header| header.revision);

@@ -59,7 +59,7 @@ pub async fn script(call: Rc<Call>) -> Done {
         return Err(Failure::usage(text, &call.given.path));
     };
     let Some((_, script)) = SHELLS.iter().zip(SCRIPTS).find(|(name, _)| *name == shell) else {
-        let called = help::called(&call.means.program, &call.given.path);
+        let called = call.given.path.full_name(&call.means.program);
         return Err(Failure::usage(format!("invalid argument {shell:?} for {called:?}"), &call.given.path));
     };
     Ok(screen::say(script.trim_end())?)
@@ -101,7 +101,7 @@ fn candidates(path: &Path, before: &str, last: &str) -> Vec<(String, &'static st
 }
 
 pub async fn options(call: Rc<Call>) -> Done {
-    Ok(screen::say(help::options(&call.means.program).trim_end())?)
+    Ok(screen::say(help::options(&call.means.program, &call.given.path).trim_end())?)
 }
 
 pub async fn help(call: Rc<Call>) -> Done {

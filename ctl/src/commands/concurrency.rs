@@ -19,13 +19,14 @@ use forebay_proto::{
         response_op::Response,
     },
     mvccpb::event::EventType,
+    prefix_end,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
 };
 
-use super::{Call, prefix_end, unbounded};
+use super::{Call, unbounded};
 use crate::{
     client::{Client, Error, KeepAlive, Repeat, WatchEvents},
     outcome::{Done, Failure, status},
@@ -118,7 +119,7 @@ impl WaitingKey {
         loop {
             let before = RangeRequest {
                 key: self.prefix.clone(),
-                range_end: prefix_end(&self.prefix).into(),
+                range_end: prefix_end(&self.prefix),
                 limit: 1,
                 sort_order: SortOrder::Descend.into(),
                 sort_target: SortTarget::Create.into(),
@@ -201,7 +202,7 @@ pub async fn lock(call: Rc<Call>) -> Done {
     };
     if !command.is_empty() {
         let revision = held.header.map_or(0, |header| header.revision);
-        let variables = vec![("ETCD_LOCK_KEY", crate::os(&place.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
+        let variables = vec![("ETCD_LOCK_KEY", super::os(&place.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
         let ended = process::run(command, variables).await;
         let left = place.leave().await;
         return match ended {
@@ -262,7 +263,7 @@ async fn observe(call: &Call, name: &Bytes) -> Done {
 
 /// Returns the key of the leader. Waits if there is none.
 async fn leader(client: &Rc<Client>, prefix: &Bytes) -> Result<RangeResponse, Failure> {
-    let range_end = Bytes::from(prefix_end(prefix));
+    let range_end = prefix_end(prefix);
     loop {
         let oldest = RangeRequest {
             key: prefix.clone(),

@@ -149,7 +149,7 @@ pub async fn defragment(call: Rc<Call>) -> Done {
     let data_dir = call.given.text("data-dir");
     if !data_dir.is_empty() {
         let words = ["defrag", "--data-dir", &data_dir].map(str::to_owned);
-        return crate::offline(&call, &words);
+        return super::offline(&call, &words);
     }
     let mut has_failed = false;
     for endpoint in endpoints(&call).await? {

@@ -7,13 +7,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
-    kv_client::KvClient,
-    range_request::{SortOrder, SortTarget},
+use forebay_proto::{
+    etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+        kv_client::KvClient,
+        range_request::{SortOrder, SortTarget},
+    },
+    prefix_end,
 };
 
-use super::{Call, prefix_end};
+use super::Call;
 use crate::{
     client::{Client, Error, Repeat},
     go,
@@ -143,7 +146,7 @@ fn keys(key: &Bytes, end: Option<&Bytes>, is_prefix: bool, is_from: bool) -> (By
     let is_everything = key.is_empty() && (is_prefix || is_from);
     let range_end = match end {
         _ if is_from || is_everything => zero.clone(),
-        _ if is_prefix => prefix_end(key).into(),
+        _ if is_prefix => prefix_end(key),
         end => end.cloned().unwrap_or_default(),
     };
     (if is_everything { zero } else { key.clone() }, range_end)

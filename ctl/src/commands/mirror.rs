@@ -9,14 +9,16 @@ use forebay_proto::{
         request_op::Request,
     },
     mvccpb::{Event, KeyValue, event::EventType},
+    prefix_end,
 };
 
-use super::{Call, connect, login, prefix_end, unbounded};
+use super::{Call, connect, login, unbounded};
 use crate::{
-    TlsFiles,
     client::{Client, Error, Repeat, WatchEvents},
+    host::TlsFiles,
     outcome::{Done, Failure},
-    screen::{self, Progress},
+    screen,
+    screen::Progress,
 };
 
 /// Number of keys that are read at once.
@@ -105,7 +107,7 @@ impl Mirror {
         let is_all = self.prefix.is_empty();
         let mut ask = RangeRequest {
             key: if is_all { Bytes::from_static(b"\0") } else { self.prefix.clone() },
-            range_end: prefix_end(&self.prefix).into(),
+            range_end: prefix_end(&self.prefix),
             limit: PAGE,
             ..RangeRequest::default()
         };
@@ -136,7 +138,7 @@ impl Mirror {
     async fn follow(&self, revision: i64) -> Result<(), Error> {
         let create = WatchCreateRequest {
             key: if self.prefix.is_empty() { Bytes::from_static(b"\0") } else { self.prefix.clone() },
-            range_end: prefix_end(&self.prefix).into(),
+            range_end: prefix_end(&self.prefix),
             start_revision: revision,
             ..WatchCreateRequest::default()
         };

@@ -17,7 +17,7 @@ pub async fn save(call: Rc<Call>) -> Done {
     let [path] = &call.given.words[..] else {
         return Err(Failure::arguments("snapshot save expects one argument <filename>"));
     };
-    let path = PathBuf::from(crate::os(path));
+    let path = PathBuf::from(super::os(path));
     files::must_not_be_a_members(&path).map_err(|error| Failure::new(status::INTERRUPTED, error.to_string()))?;
     call.printer()?;
     let endpoints = call.endpoints().await?;
@@ -59,7 +59,7 @@ pub async fn save(call: Rc<Call>) -> Done {
 pub async fn offline(call: Rc<Call>) -> Done {
     let mut words = vec!["snapshot".to_owned(), call.given.path.name.to_owned()];
     words.extend(call.given.texts());
-    crate::offline(&call, &words)
+    super::offline(&call, &words)
 }
 
 /// Refuses a command of etcdctl 3.4. Later releases cannot read the store of API version 2.

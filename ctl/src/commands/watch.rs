@@ -3,11 +3,11 @@
 use std::{io::BufRead as _, rc::Rc};
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::WatchCreateRequest;
+use forebay_proto::{etcdserverpb::WatchCreateRequest, prefix_end};
 use forebay_utl::gotext::quote;
 use tokio::sync::{broadcast, mpsc};
 
-use super::{Call, prefix_end, table::ROOT, txn};
+use super::{Call, table::ROOT, txn};
 use crate::{
     client::{Client, WatchEvents, WatchMessage},
     outcome::{Done, Failure, status},
@@ -65,7 +65,7 @@ fn asked(given: &ParsedArguments, from_environment: &[Bytes]) -> Result<WatchArg
             return Err(Failure::arguments("`range_end` and `--prefix` are mutually exclusive"));
         }
         [_, end] => end.clone(),
-        _ if is_prefix => prefix_end(key).into(),
+        _ if is_prefix => prefix_end(key),
         _ => Bytes::new(),
     };
     if keys.len() > 2 {

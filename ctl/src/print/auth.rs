@@ -5,6 +5,7 @@ use forebay_proto::{
     etcdserverpb::{
         AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserGetResponse, AuthUserListResponse,
     },
+    prefix_end,
 };
 use forebay_utl::gotext::quote;
 use prost::Message as _;
@@ -13,7 +14,7 @@ use super::{
     Answer, Printer,
     json::{self, Object},
 };
-use crate::{commands::prefix_end, screen::Page};
+use crate::screen::Page;
 
 /// The permissions of a role.
 pub struct Permissions {

@@ -146,6 +146,16 @@ fn http_status(code: Code) -> StatusCode {
     StatusCode::from_u16(number).expect("the table holds HTTP statuses")
 }
 
+/// The response to a request that was refused before it reached the API.
+pub(crate) fn refused(status: &tonic::Status) -> Response {
+    ErrorShape::default().unary(status)
+}
+
+/// The response to an invalid HTTP request, with the text of Go's HTTP server.
+pub(crate) fn refused_request(status: StatusCode, fault: &str) -> Response {
+    plain_error(status, &format!("{status}: {fault}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -120,7 +120,7 @@ impl<S: AsyncWrite> Output<S> {
     /// Sends the response to an invalid request and closes the connection.
     pub(super) async fn refuse(&mut self, status: StatusCode, reason: &str) -> io::Result<()> {
         self.is_lasting = false;
-        let (head, mut body) = crate::http::refused_request(status, reason).into_parts();
+        let (head, mut body) = crate::http::plain_response::refused_request(status, reason).into_parts();
         self.head(&head, &body);
         while let Some(Ok(frame)) = body.frame().await {
             self.frame(frame).await?;

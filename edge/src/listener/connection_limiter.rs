@@ -19,7 +19,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::{Limits, memory::MemoryBudget};
+use super::{limits::Limits, memory::MemoryBudget};
 
 /// The connections of a listener and their limits.
 pub(super) struct ConnectionLimiter {

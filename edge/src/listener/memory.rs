@@ -27,7 +27,7 @@ use http::Extensions;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{Limits, connection_limiter::ConnectionPermit};
+use super::{connection_limiter::ConnectionPermit, limits::Limits};
 use crate::process_memory::{ResidentGate, resident};
 
 /// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With

@@ -3,7 +3,7 @@
 use std::{cell::LazyCell, path::PathBuf};
 
 use forebay::{
-    cli::Command,
+    cli::command::Command,
     flags::{Environment, Failure, Invocation, etcd, gateway, up},
 };
 

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::Limits;
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, prefix_end};
 
 pub use crate::own_calls::credentials::Credentials;
 
@@ -71,10 +71,7 @@ impl MirrorConfig {
 
 /// Returns the range of all keys with a prefix.
 pub(super) fn with_prefix(prefix: &Bytes) -> KeyRange {
-    let Some(last) = prefix.iter().rposition(|byte| *byte < 0xff) else { return KeyRange::From(prefix.clone()) };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    KeyRange::Range(prefix.clone(), end.into())
+    KeyRange::new(prefix.clone(), prefix_end(prefix))
 }
 
 /// Returns `key` and `range_end` of a request for this range.

@@ -5,16 +5,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    kv_client::KvClient,
-    request_op, response_op,
+use forebay_proto::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        kv_client::KvClient,
+        request_op, response_op,
+    },
+    prefix_end,
 };
 use rand::{Rng as _, rngs::SmallRng};
 use tonic::Status;
 
-use super::scenario::{prefix_end, put_op, value};
+use super::scenario::{put_op, value};
 use crate::client::Connection;
 
 const PODS: &str = "/registry/pods/";

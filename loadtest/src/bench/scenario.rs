@@ -3,7 +3,10 @@
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op};
+use forebay_proto::{
+    etcdserverpb::{PutRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op},
+    prefix_end,
+};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::task::JoinSet;
 
@@ -159,18 +162,6 @@ impl Shape {
     pub fn all(&self) -> (Bytes, Bytes) {
         (Bytes::from(self.prefix.clone()), prefix_end(&self.prefix))
     }
-}
-
-/// Returns the end of the range of all keys with this prefix.
-pub fn prefix_end(prefix: &str) -> Bytes {
-    let mut end = prefix.as_bytes().to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return Bytes::from(end);
-        }
-    }
-    Bytes::from_static(b"\0")
 }
 
 /// The operation that a client performs for each request of its flow.

@@ -3,13 +3,16 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{
-    Compare, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest, RequestOp,
-    TxnRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    kv_client::KvClient,
-    lease_client::LeaseClient,
-    request_op,
+use forebay_proto::{
+    etcdserverpb::{
+        Compare, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest, RequestOp,
+        TxnRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        kv_client::KvClient,
+        lease_client::LeaseClient,
+        request_op,
+    },
+    prefix_end,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::sync::mpsc;
@@ -18,7 +21,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     k8s::Node,
-    scenario::{Action, Shape, prefix_end, put_op, value},
+    scenario::{Action, Shape, put_op, value},
     watchers::watchers_of,
 };
 use crate::{

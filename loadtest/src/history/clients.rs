@@ -6,19 +6,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    kv_client::KvClient,
-    request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn},
-    response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn},
+use forebay_proto::{
+    etcdserverpb::{
+        CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        kv_client::KvClient,
+        request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn},
+        response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn},
+    },
+    prefix_end,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tonic::{Code, Status};
 
 use super::Recorder;
 use crate::{
-    bench::scenario::prefix_end,
     check::{Answer, Operation, Outcome, Refusal, Request, revision_of},
     client::{Connection, MAX_ANSWER},
 };

@@ -3,8 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion,
+use forebay_proto::{
+    etcdserverpb::{
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_client::WatchClient, watch_request::RequestUnion,
+    },
+    prefix_end,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{sync::mpsc, time::timeout};
@@ -12,7 +15,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Recorder;
 use crate::{
-    bench::scenario::prefix_end,
     check::{Received, Watch},
     client::{Connection, MAX_ANSWER},
 };

@@ -3,14 +3,14 @@ use std::{collections::HashMap, time::Duration};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::{Codel, builtin, testing::start, units::Percent};
+use crate::{Codel, file::resolve::default_level, testing::start, units::Percent};
 
 const MS: Duration = Duration::from_millis(1);
 
 /// A level with these shares, and queues as in Kubernetes.
 fn level(name: &str, shares: u32) -> policy::Level {
     let codel = Codel { target: 50 * MS, interval: 100 * MS };
-    policy::Level { exempt: false, shares, queues: 64, hand_size: 6, codel, ..builtin::level(name) }
+    policy::Level { exempt: false, shares, queues: 64, hand_size: 6, codel, ..default_level(name) }
 }
 
 fn entry(level: usize, flow: u64, seats: u32) -> Entry {

@@ -6,8 +6,9 @@ mod quotas;
 mod rules;
 
 use super::{
-    Problem, Spec,
+    Spec,
     locate::{Step, locate, write_path},
+    problem::Problem,
 };
 use crate::{IdentitySource, policy::OURS};
 

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     IdentitySource, Limits, Match, Network, Subject,
-    builtin::CATCH_ALL,
     units::{GoDuration, Percent, Quantity},
 };
 
@@ -280,3 +279,8 @@ fn depth(text: &str) -> Option<u8> {
 }
 
 crate::text::as_text!(Distinguisher, Segment);
+
+/// The name of the level whose requests neither wait nor count.
+pub const EXEMPT: &str = "exempt";
+/// The name of the level for requests that no rule matches.
+pub const CATCH_ALL: &str = "catch-all";

@@ -7,8 +7,9 @@ use serde_path_to_error::{Path, Segment};
 use yaml_serde::{Mapping, Value};
 
 use super::{
-    Document, FINDINGS_MAX, Problem,
+    Document,
     locate::{Step, locate, locate_value, write_path},
+    problem::{FINDINGS_MAX, Problem},
     schema,
 };
 

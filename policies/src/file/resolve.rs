@@ -5,10 +5,12 @@ use std::{
     time::Duration,
 };
 
-use super::{Allowed, Document, LevelSpec, NamespaceSpec, QuotaSpec, RuleSpec};
+use super::{
+    Allowed, Document, LevelSpec, NamespaceSpec, QuotaSpec, RuleSpec, builtin_rules,
+    document::{CATCH_ALL, EXEMPT},
+};
 use crate::{
     Distinguisher, IdentitySource, Mode, Policy, Rule,
-    builtin::{self, CATCH_ALL, EXEMPT},
     policy::{Codel, HardLimits, Level, LevelId, Namespace, Quota},
     units::{GoDuration, Percent},
 };
@@ -18,7 +20,7 @@ pub(super) fn policy(document: &Document) -> Policy {
     let mut levels: Vec<Level> = spec.priority_levels.iter().map(LevelSpec::resolve).collect();
     for name in [EXEMPT, CATCH_ALL] {
         if levels.iter().all(|level| level.name != name) {
-            levels.push(builtin::level(name));
+            levels.push(default_level(name));
         }
     }
     let level = |name: &str| {
@@ -27,9 +29,9 @@ pub(super) fn policy(document: &Document) -> Policy {
     };
     let mut rules: Vec<Rule> = spec.flow_rules.iter().map(|rule| rule.resolve(level(&rule.priority_level))).collect();
     rules.sort_by_key(|rule| rule.precedence);
-    let admin = spec.admin.clone().unwrap_or_else(builtin::admins);
-    rules.splice(..0, builtin::first_rules(admin, level(EXEMPT)));
-    rules.push(builtin::last_rule(level(CATCH_ALL)));
+    let admin = spec.admin.clone().unwrap_or_else(builtin_rules::admins);
+    rules.splice(..0, builtin_rules::first_rules(admin, level(EXEMPT)));
+    rules.push(builtin_rules::last_rule(level(CATCH_ALL)));
     Policy {
         name: document.metadata.as_ref().map_or_else(String::new, |metadata| metadata.name.clone()),
         identity: spec.identity.clone().unwrap_or_else(default_identity),
@@ -40,6 +42,12 @@ pub(super) fn policy(document: &Document) -> Policy {
         namespaces: spec.namespaces.iter().map(NamespaceSpec::resolve).collect(),
         seed: 0,
     }
+}
+
+/// The default for a level that the file does not define.
+pub(crate) fn default_level(name: &str) -> Level {
+    let spec = LevelSpec { exempt: name == EXEMPT, ..LevelSpec::named(name) };
+    Level { shares: 5, ..spec.resolve() }
 }
 
 fn default_identity() -> Vec<IdentitySource> {

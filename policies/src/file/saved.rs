@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use super::Problem;
+use super::problem::Problem;
 
 /// The replacement for a tab in an indentation. Two columns are enough for the list items of YAML.
 const TAB: &str = "  ";

@@ -1,10 +1,10 @@
 //! The JSON schema of policy files, and a check for unknown keys.
 
+use forebay_proto::suggest;
 use serde_json::Value as Json;
 use yaml_serde::Value;
 
-use super::{FINDINGS_MAX, locate::Step};
-use forebay_proto::suggest;
+use super::{locate::Step, problem::FINDINGS_MAX};
 
 /// The JSON schema, for editors.
 pub const SCHEMA: &str = include_str!("../../schema.json");

@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, time::sleep};
 use super::*;
 use crate::{
     Body, Response,
-    listener::{Drain, Limits, serve},
+    listener::{Drain, limits::Limits, serve},
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{CheckPosition, Findings, name, unique};
-use crate::{
-    builtin::{CATCH_ALL, EXEMPT},
-    file::{LevelSpec, Spec},
+use crate::file::{
+    LevelSpec, Spec,
+    document::{CATCH_ALL, EXEMPT},
 };
 
 /// The default timeout of etcd's clients.

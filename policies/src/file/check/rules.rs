@@ -5,8 +5,10 @@ use forebay_proto::suggest;
 use super::{CheckPosition, Findings, name, overlap, unique};
 use crate::{
     Limits, Match,
-    builtin::{CATCH_ALL, EXEMPT},
-    file::{Mode, OnLimit, RuleSpec, Spec},
+    file::{
+        Mode, OnLimit, RuleSpec, Spec,
+        document::{CATCH_ALL, EXEMPT},
+    },
 };
 
 pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {

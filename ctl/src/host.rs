@@ -1,0 +1,42 @@
+//! What the caller provides: TLS, DNS and the tools for files.
+
+use std::process::ExitCode;
+
+use futures::future::BoxFuture;
+
+use crate::client::Dial;
+
+/// Settings for TLS connections. A setting that was not given is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsFiles {
+    pub cert: String,
+    pub key: String,
+    pub cacert: String,
+    /// The name that the server's certificate must have. If this is empty, it is the host name of the endpoint.
+    pub server_name: String,
+    /// True if the server's certificate is not verified.
+    pub is_insecure: bool,
+}
+
+/// Returns the function that opens connections. The arguments are the TLS files, whether there will be TLS, and the
+/// ALPN name of the protocol.
+pub type DialWith = fn(&TlsFiles, bool, &'static str) -> Result<Dial, String>;
+
+/// Endpoints that are found through DNS.
+pub type Discovered = BoxFuture<'static, Result<Vec<String>, String>>;
+
+/// Functions and names that the caller provides.
+#[derive(Clone)]
+pub struct HostFunctions {
+    /// The name of the program in help texts and errors: `etcdctl` or `forebay ctl`.
+    pub program: String,
+    /// The release of etcd, and the version of the API.
+    pub versions: [&'static str; 2],
+    pub dial: DialWith,
+    /// Finds the endpoints of a domain. The second argument is the suffix of the service name.
+    pub discover: fn(String, String) -> Discovered,
+    /// Checks if members can have these URLs, which are separated by commas. Returns the reason if not.
+    pub check_urls: fn(&str) -> Result<(), String>,
+    /// Runs `forebay utl` with these arguments. Returns the exit status.
+    pub utl: fn(&[String]) -> ExitCode,
+}

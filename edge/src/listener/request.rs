@@ -1,0 +1,103 @@
+//! Passes one request to the service, and accounts for the memory of its response.
+
+use std::{future::Future, net::SocketAddr};
+
+use forebay_proto::json::Route;
+use futures::{FutureExt as _, future, future::Either};
+
+use super::{
+    connection_limiter::ConnectionPermit,
+    host,
+    memory::{MemoryExhausted, RequestMemory},
+    peer::Peer,
+    response_body::ResponseBody,
+};
+use crate::{
+    Api, Body, Request, Response,
+    http::plain_response::{refused, refused_request},
+    tls::TlsPeer,
+};
+
+/// The client of one connection.
+pub(super) struct ConnectionContext<'s> {
+    pub(super) service: &'s Api,
+    pub(super) address: SocketAddr,
+    pub(super) tls: Option<TlsPeer>,
+    pub(super) permit: ConnectionPermit,
+}
+
+impl ConnectionContext<'_> {
+    pub(super) fn respond<B: Into<Body>>(
+        &self,
+        request: http::Request<B>,
+    ) -> impl Future<Output = http::Response<ResponseBody>> + use<'_, B> {
+        let mut request = request.map(Into::into);
+        let memory = RequestMemory::new(self.permit.clone());
+        let extensions = request.extensions_mut();
+        extensions.insert(Peer { address: self.address });
+        extensions.insert(memory.clone());
+        if let Some(tls) = &self.tls {
+            extensions.insert(tls.clone());
+        }
+        let open = self.permit.open();
+        let is_grpc = content_type_is_grpc(request.headers());
+        let only_reads = only_reads(is_grpc, request.method(), request.uri().path());
+        let request = if is_grpc { request.map(|body| body.of_messages(memory.clone())) } else { request };
+        let fault = if is_grpc { None } else { host::fault(&request) };
+        let response_future = match fault {
+            None => Either::Left(self.service.call(request)),
+            Some(fault) => {
+                let status = http::StatusCode::BAD_REQUEST;
+                Either::Right(future::ready(refused_request(status, fault)))
+            }
+        };
+        response_future.map(move |response| {
+            let response = match memory.try_hold(response.body().uncounted()) {
+                Ok(memory_permit) if memory_permit.is_counted() => response.map(|body| body.holding(memory_permit)),
+                Ok(_) => response,
+                Err(_) if only_reads => too_many_requests(is_grpc),
+                // The request may already have changed data, so it must not be refused now. Such a response is not long
+                // either.
+                Err(_) => response,
+            };
+            response.map(|body| ResponseBody::new(body, open, memory))
+        })
+    }
+}
+
+/// Returns true if a request is a gRPC call. Other requests belong to the HTTP side of the port.
+pub fn is_grpc(request: &Request) -> bool {
+    content_type_is_grpc(request.headers())
+}
+
+pub(super) fn content_type_is_grpc(headers: &http::HeaderMap) -> bool {
+    let content_type = crate::grpc::field(headers, &http::header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// The methods that change no data and may have a long response.
+const READS: [&str; 9] = [
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.Lease/LeaseLeases",
+    "/etcdserverpb.Lease/LeaseTimeToLive",
+    "/etcdserverpb.Auth/UserGet",
+    "/etcdserverpb.Auth/UserList",
+    "/etcdserverpb.Auth/RoleGet",
+    "/etcdserverpb.Auth/RoleList",
+    "/etcdserverpb.Cluster/MemberList",
+    "/v3electionpb.Election/Leader",
+];
+
+/// Returns true if a request certainly changes no data. Such a request may still be refused after it was carried out.
+fn only_reads(is_grpc: bool, method: &http::Method, path: &str) -> bool {
+    match is_grpc {
+        true => READS.contains(&path),
+        false => method == http::Method::GET || Route::find(path).is_some_and(|route| READS.contains(&route.grpc_path)),
+    }
+}
+
+/// The response that etcd sends when it has too many requests.
+fn too_many_requests(is_grpc: bool) -> Response {
+    let status = MemoryExhausted.into();
+    if is_grpc { crate::grpc::refuse(status) } else { refused(&status) }
+}

@@ -1,0 +1,66 @@
+//! The rules that every policy contains, whatever its file says.
+
+use crate::{
+    Distinguisher, Limits, Match, Mode, OnLimit, Rpc, Rule, Scope, Subject,
+    policy::{LevelId, OURS},
+    units::{Quantity, Rate},
+};
+
+/// The operator's subjects, if the file does not name any.
+pub(super) fn admins() -> Vec<Subject> {
+    ["CN=root", "user=root", "listener=admin"]
+        .map(|subject| subject.parse().expect("invariant: our own subjects can be read"))
+        .to_vec()
+}
+
+/// The rules before those of the file.
+pub(super) fn first_rules(admin: Vec<Subject>, exempt: LevelId) -> Vec<Rule> {
+    let per_client =
+        |requests, burst| Limits { requests: Some(requests), burst: Some(Quantity(burst)), ..Limits::default() };
+    let rpcs = |rpcs: &[Rpc]| Match { rpcs: rpcs.to_vec(), ..Match::default() };
+    let reserved: Vec<Rpc> = Rpc::ALL.iter().copied().filter(|rpc| rpc.is_reserved()).collect();
+    vec![
+        ours("admin", Match { subjects: admin, ..Match::default() }, exempt, Limits::default()),
+        // Checking a password is slow on purpose, so many guesses could use up the CPU.
+        ours("authenticate", rpcs(&[Rpc::Authenticate]), exempt, per_client(Rate::per_second(20), 100)),
+        // A client that waits for a lock or an election holds a key with a lease. If the write of this key is late, the
+        // client can lose its lock or its leadership.
+        ours(
+            "elections",
+            Match { elections: true, ..Match::default() },
+            exempt,
+            per_client(Rate::per_second(1_000), 2_000),
+        ),
+        // Each of these reads or writes the whole database.
+        ours(
+            "maintenance",
+            rpcs(&[Rpc::Snapshot, Rpc::Defragment]),
+            exempt,
+            Limits { concurrency: Some(4), ..Limits::default() },
+        ),
+        // A loose limit, hundreds of times higher than what the busiest client of a large cluster needs.
+        ours("reserved", rpcs(&reserved), exempt, per_client(Rate::per_second(10_000), 20_000)),
+    ]
+}
+
+/// The rule after those of the file.
+pub(super) fn last_rule(level: LevelId) -> Rule {
+    ours("catch-all", Match::default(), level, Limits::default())
+}
+
+fn ours(name: &str, matches: Match, level: LevelId, limits: Limits) -> Rule {
+    let name = format!("{OURS}{name}");
+    Rule {
+        key: Rule::key_of(&name),
+        name,
+        precedence: 0,
+        mode: Mode::Enforce,
+        matches,
+        distinguish: vec![Distinguisher::Client],
+        level,
+        limits,
+        total: Limits::default(),
+        on_limit: OnLimit::Reject,
+        scope: Scope::Gateway,
+    }
+}
