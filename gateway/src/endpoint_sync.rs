@@ -6,12 +6,13 @@ use forebay_proto::{
     Error,
     etcdserverpb::{MemberListRequest, MemberListResponse},
 };
+use futures::future::join_all;
 use tonic::Status;
 
 use crate::{
     admission::GatewayClient,
     config::EndpointSync,
-    upstream::{Address, Pool},
+    upstream::{Address, LeaderReport, Pool, Upstream, UpstreamMember},
 };
 
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
@@ -31,7 +32,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| health.map(|_| address)).collect();
-        match voters(client).await {
+        match current_voters(pool, client, &used).await {
             Ok(voters) if !is_following && !are_members(&connected, &voters) => {
                 tracing::info!(
                     "the endpoints are not the members' advertised URLs, so the gateway does not follow the member \
@@ -62,10 +63,30 @@ fn is_refusal(status: &Status) -> bool {
     [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.message() == status.message())
 }
 
+/// Returns the voters. A quorum confirms the list only if it would change the endpoints, and only while there is a
+/// leader: etcd confirms one read at a time, so without a quorum ours would delay a client's error by seven seconds.
+async fn current_voters(pool: &Pool, client: &GatewayClient, used: &[Address]) -> Result<Vec<Vec<Address>>, Status> {
+    let local = voters(client, false).await?;
+    if covers_exactly(used, &local) {
+        return Ok(local);
+    }
+    let members = Upstream::Remote(pool.clone()).members();
+    let reports = join_all(members.iter().map(UpstreamMember::leader_report)).await;
+    if reports.contains(&LeaderReport::Leaderless) && !reports.contains(&LeaderReport::HasLeader) {
+        return Err(Error::NoLeader.into());
+    }
+    voters(client, true).await
+}
+
+/// Returns true if the endpoints lead to every voter that has an address, and to nothing else.
+fn covers_exactly(used: &[Address], voters: &[Vec<Address>]) -> bool {
+    let is_covered = |voter: &Vec<Address>| voter.is_empty() || voter.iter().any(|address| used.contains(address));
+    are_members(used, voters) && voters.iter().all(is_covered)
+}
+
 /// The client addresses of each voter. One that has never started has none.
-async fn voters(client: &GatewayClient) -> Result<Vec<Vec<Address>>, Status> {
-    let listed: MemberListResponse =
-        client.unary(MEMBER_LIST, &MemberListRequest { linearizable: true }, TIMEOUT).await?;
+async fn voters(client: &GatewayClient, linearizable: bool) -> Result<Vec<Vec<Address>>, Status> {
+    let listed: MemberListResponse = client.unary(MEMBER_LIST, &MemberListRequest { linearizable }, TIMEOUT).await?;
     let voters = listed.members.iter().filter(|member| !member.is_learner);
     Ok(voters.map(|member| member.client_ur_ls.iter().filter_map(|url| url.parse().ok()).collect()).collect())
 }
@@ -91,6 +112,14 @@ mod tests {
 
     fn list(text: &str) -> Vec<Address> {
         Address::list(text).unwrap()
+    }
+
+    #[test]
+    fn only_a_list_that_changes_the_endpoints_needs_a_quorum() {
+        let voters = [list("a:1,a:2"), list("b:1"), Vec::new()];
+        assert!(covers_exactly(&list("b:1,a:2"), &voters) && covers_exactly(&list("a:1,a:2,b:1"), &voters));
+        assert!(!covers_exactly(&list("a:1"), &voters), "b was added");
+        assert!(!covers_exactly(&list("a:1,b:1,c:1"), &voters), "c was removed");
     }
 
     #[test]
