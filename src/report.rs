@@ -1,4 +1,4 @@
-//! What a command prints, and how it is printed.
+//! The output of a command, and the function that prints it.
 
 use std::{io, io::Write as _, process::ExitCode};
 

@@ -1,4 +1,4 @@
-//! What the caller provides: TLS, DNS and the tools for files.
+//! Functions that the caller provides: TLS, DNS and the tools for files.
 
 use std::process::ExitCode;
 

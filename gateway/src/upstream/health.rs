@@ -1,4 +1,4 @@
-//! How usable an endpoint is, according to its last probe.
+//! The health of an endpoint, according to its last probe.
 
 use std::sync::Arc;
 
