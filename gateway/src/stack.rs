@@ -29,6 +29,7 @@ pub(crate) fn build(
         .mirror
         .as_ref()
         .map(|mirror| mirror::ActiveMirror::new(mirror, &upstream, config.max_message_bytes, &metrics.mirror));
+    let mirror_view = mirror.as_ref().map(|mirror| mirror.mirror_view());
     let is_remote_upstream = matches!(upstream, Upstream::Remote(_));
     let stack = ServiceBuilder::new()
         // Counts each call with the status that the client gets, when the call really ends.
@@ -44,11 +45,11 @@ pub(crate) fn build(
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
         .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.
-        .layer(layer_fn(|inner| admission.quotas(inner, mirror.as_ref().map(|mirror| mirror.mirror_view()))))
+        .layer(layer_fn(|inner| admission.quotas(inner, mirror_view.clone())))
         // Keeps clients that follow the member list behind the gateways.
         .layer(layer_fn(|inner| MemberListLayer::new(inner, client_urls.clone())))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
-        .layer(layer_fn(KeepAlive::new))
+        .layer(layer_fn(|inner| KeepAlive::new(inner, mirror_view.clone())))
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller.
         .layer(layer_fn(|inner| MirrorLayer::new(inner, mirror.clone(), !is_remote_upstream)))
         // Reads large lists in pages, and shares one response between equal lists.

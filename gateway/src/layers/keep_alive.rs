@@ -33,9 +33,12 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::request::{
-    call::{Call, CallFailure, Handler},
-    response_reader::{self, ResponsePart, ResponseReader},
+use crate::{
+    mirror::MirrorView,
+    request::{
+        call::{Call, CallFailure, Handler},
+        response_reader::{self, ResponsePart, ResponseReader},
+    },
 };
 
 /// Most unanswered renewals. At this limit, the gateway stops reading the client's requests.
@@ -53,15 +56,15 @@ const ELECTION_MAX: Duration = Duration::from_secs(3);
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Layer that keeps the clients' keep-alive streams open.
-#[derive(Debug)]
 pub(crate) struct KeepAlive<S> {
     inner: Arc<S>,
+    mirror: Option<MirrorView>,
 }
 
 impl<S> KeepAlive<S> {
-    /// Keeps the keep-alive streams of `inner` open.
-    pub(crate) fn new(inner: S) -> KeepAlive<S> {
-        KeepAlive { inner: Arc::new(inner) }
+    /// Keeps the keep-alive streams of `inner` open. A mirror tells a lost leader from an election.
+    pub(crate) fn new(inner: S, mirror: Option<MirrorView>) -> KeepAlive<S> {
+        KeepAlive { inner: Arc::new(inner), mirror }
     }
 }
 
@@ -70,7 +73,7 @@ impl<S: Handler> Handler for KeepAlive<S> {
         if !call.method.is_keep_alive() {
             return self.inner.handle(call).await;
         }
-        let session = KeepAliveSession::new(Arc::clone(&self.inner), call);
+        let session = KeepAliveSession::new(Arc::clone(&self.inner), self.mirror.clone(), call);
         let frames = stream::try_unfold(session, |mut session| async move {
             let frame = session.next().await?;
             Ok(frame.map(|frame| (frame, session)))
@@ -82,6 +85,7 @@ impl<S: Handler> Handler for KeepAlive<S> {
 /// The keep-alive stream of one client.
 struct KeepAliveSession<S> {
     inner: Arc<S>,
+    mirror: Option<MirrorView>,
     method: &'static Method,
     deadline: Option<Instant>,
     head: http::request::Parts,
@@ -133,11 +137,12 @@ impl RenewalResponses {
 }
 
 impl<S: Handler> KeepAliveSession<S> {
-    fn new(inner: Arc<S>, call: Box<Call>) -> KeepAliveSession<S> {
+    fn new(inner: Arc<S>, mirror: Option<MirrorView>, call: Box<Call>) -> KeepAliveSession<S> {
         let (head, body) = call.request.into_parts();
         let client = Messages::new(&head.headers, body, REQUEST_BYTES_MAX);
         KeepAliveSession {
             inner,
+            mirror,
             method: call.method,
             deadline: call.deadline,
             head,
@@ -226,10 +231,10 @@ impl<S: Handler> KeepAliveSession<S> {
     fn on_status(&mut self, status: Status) -> Result<(), Status> {
         if status.message() == Error::NoLeader.message() {
             // A replacement stream may meet an election that the old stream would have survived.
-            return match self.outage_since {
-                Some(since) if since.elapsed() < self.outage_max().min(ELECTION_MAX) => self.on_stream_lost(&status),
-                _ => Err(status),
-            };
+            let is_recent = |since: Instant| since.elapsed() < self.outage_max().min(ELECTION_MAX);
+            let may_be_election = self.outage_since.is_some_and(is_recent)
+                && !self.mirror.as_ref().is_some_and(MirrorView::is_leader_lost);
+            return if may_be_election { self.on_stream_lost(&status) } else { Err(status) };
         }
         // `Timeout` comes from a member that is reachable and waited for a leader in vain.
         let is_stream_lost = matches!(status.code(), Code::Unavailable | Code::Internal | Code::Cancelled)

@@ -43,6 +43,11 @@ impl MirrorView {
         }
     }
 
+    /// Returns whether the upstream has had no leader for so long that streams which require one must end.
+    pub(crate) fn is_leader_lost(&self) -> bool {
+        self.0.leader.is_lost()
+    }
+
     /// Returns whether there is a mirror, or will soon be one.
     pub(crate) fn expects_a_mirror(&self) -> bool {
         self.0.is_expected()

@@ -1,6 +1,7 @@
 //! An upstream that stalls, sends wrong data, is restored to an older state, or loses its leader.
 
 use forebay_edge::Request;
+use forebay_proto::etcdserverpb::LeaseKeepAliveRequest;
 use tokio::time::Instant;
 
 use super::{upstream::LEADERLESS_MAX, *};
@@ -233,4 +234,25 @@ async fn b38_a_lost_leader_ends_the_streams_that_asked_to_hear_of_it() {
     back.create(all_from(0)).await;
     setup.world.put("k", "led");
     assert_eq!(back.events(1).await.len() + other.events(1).await.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_leader_is_reported_in_time_although_the_stream_of_the_renewals_broke_meanwhile() {
+    let setup = Setup::new().await;
+    let (writer, request) = requiring_a_leader("/etcdserverpb.Lease/LeaseKeepAlive");
+    let mut keep_alive = Reader::new(setup.api.call(request).await.into_body());
+    sleep(Duration::from_secs(10)).await;
+    writer.send(LeaseKeepAliveRequest { id: 1 }.encode_to_vec()).await;
+    let outage = async {
+        sleep(Duration::from_secs(1)).await;
+        let lost = Instant::now();
+        setup.world.set_leaderless(true);
+        sleep(LEADERLESS_MAX - Duration::from_secs(1)).await;
+        setup.world.break_streams();
+        lost
+    };
+    let (response, lost) = tokio::join!(keep_alive.next(), outage);
+    assert_eq!((response, keep_alive.status()), (None, (14, "etcdserver: no leader".to_owned())));
+    let waited = lost.elapsed();
+    assert!((LEADERLESS_MAX..LEADERLESS_MAX + Duration::from_millis(500)).contains(&waited), "{waited:?}");
 }

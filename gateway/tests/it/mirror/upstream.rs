@@ -17,6 +17,7 @@ use forebay_proto::{
 };
 use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture};
+use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
@@ -347,7 +348,15 @@ impl World {
                     tokio::time::sleep(LEADERLESS_MAX).await;
                     Error::NoLeader.into()
                 };
-                Ok(grpc::respond(Body::grpc_stream(futures::stream::pending()).until(lost)))
+                // Only streams with renewals break. The gateway's idle stream stands for that to a member which stays.
+                let (mut broken, mut renewals) = (self.0.broken.subscribe(), request.into_body());
+                let broke = async move {
+                    renewals.frame().await;
+                    let _ = broken.changed().await;
+                    Status::unavailable("the member is gone")
+                };
+                let end = futures::future::select(lost.boxed(), broke.boxed()).map(|end| end.factor_first().0);
+                Ok(grpc::respond(Body::grpc_stream(futures::stream::pending()).until(end)))
             }
             _ => Err(Status::unimplemented(method)),
         }
