@@ -76,7 +76,7 @@ pub enum Upstream {
 }
 
 impl Upstream {
-    /// Returns all members, reachable or not.
+    /// Returns the current members, reachable or not. The list changes with the cluster's member list.
     pub(crate) fn members(&self) -> Vec<UpstreamMember> {
         match self {
             Upstream::Remote(Pool(pool)) => pool.endpoints.load().iter().cloned().map(UpstreamMember::at).collect(),

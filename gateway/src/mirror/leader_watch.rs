@@ -41,6 +41,8 @@ use crate::{
 const LOST_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause before a stream that ended is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
+/// How often the followed members are compared with the gateway's current endpoints.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the members are asked for their leader while they have one.
 const ABSENCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long all members may be unreachable before the leader counts as lost.
@@ -51,14 +53,14 @@ const ELECTION_MAX: Duration = Duration::from_secs(20);
 
 /// Follows the upstream's leader through idle streams to all members.
 pub(super) struct LeaderWatch {
-    members: Vec<UpstreamMember>,
+    upstream: Upstream,
     /// The error with which streams that require a leader end, while there is none.
     lost: watch::Sender<Option<Error>>,
 }
 
 impl LeaderWatch {
     pub(super) fn new(upstream: &Upstream) -> LeaderWatch {
-        LeaderWatch { members: upstream.members(), lost: watch::Sender::new(None) }
+        LeaderWatch { upstream: upstream.clone(), lost: watch::Sender::new(None) }
     }
 
     /// Fails with etcd's error if the upstream has no leader. For calls that require one.
@@ -113,9 +115,20 @@ impl LeaderWatch {
 
     /// Resolves when a member ends its stream because it has had no leader for too long.
     async fn loss(&self) {
-        let mut following: FuturesUnordered<_> = self.members.iter().map(lose_leader).collect();
-        // There is at least one member, so this waits until a member lost its leader.
-        following.next().await;
+        loop {
+            let members = self.upstream.members();
+            let mut following: FuturesUnordered<_> = members.iter().map(lose_leader).collect();
+            let replaced = async {
+                while self.upstream.members() == members {
+                    time::sleep(MEMBERS_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                // There is at least one member, so this waits until a member lost its leader.
+                _ = following.next() => return,
+                () = replaced => {}
+            }
+        }
     }
 
     /// Resolves when no member has had a leader for a long time, although no member ended its stream for that reason.
@@ -141,7 +154,8 @@ impl LeaderWatch {
     /// Asks all members. Returns `HasLeader` if one has a leader, `Leaderless` if those that respond have none, or
     /// `Unknown` if none responds.
     async fn leader_report(&self) -> LeaderReport {
-        let mut reports: FuturesUnordered<_> = self.members.iter().map(UpstreamMember::leader_report).collect();
+        let members = self.upstream.members();
+        let mut reports: FuturesUnordered<_> = members.iter().map(UpstreamMember::leader_report).collect();
         let mut best = LeaderReport::Unknown;
         while let Some(report) = reports.next().await {
             best = best.max(report);

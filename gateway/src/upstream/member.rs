@@ -38,6 +38,17 @@ impl UpstreamMember {
     }
 }
 
+impl PartialEq for UpstreamMember {
+    fn eq(&self, other: &UpstreamMember) -> bool {
+        match (&self.0, &other.0) {
+            (MemberRoute::Remote(one), MemberRoute::Remote(other)) => Arc::ptr_eq(one, other),
+            // A process has only one member.
+            (MemberRoute::Local(_), MemberRoute::Local(_)) => true,
+            _ => false,
+        }
+    }
+}
+
 impl Handler for UpstreamMember {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         match &self.0 {
