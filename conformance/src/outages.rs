@@ -37,6 +37,7 @@ use tonic::{
 use crate::{
     cluster::{Cluster, LIMIT, once_healthy},
     gateways::Gateway,
+    http,
     network::Network,
     target::Kind,
 };
@@ -338,6 +339,7 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
         // etcd makes a read wait until the read before it has timed out.
         let is_expected =
             |outcome: &CallOutcome| outcome.result() == expected || (outcome.call == "get" && outcome.status.is_none());
+        // So the three clients delay each other's get. `read_without_a_quorum` checks its time.
         let is_late = is_late && through.call != "get";
         if !is_expected(direct) || !is_expected(through) || is_late || is_early {
             wrong.push(format!("{direct:?} from the member, {through:?} with {mirror}, expected {expected:?}"));
@@ -345,6 +347,36 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
     }
     ensure!(wrong.is_empty(), "{kind}, two members {outage:?}:\n{}", wrong.join("\n"));
     Ok(())
+}
+
+/// Time after which etcd gives up a linearizable read that no quorum confirms.
+const READ_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Kills two of three members. A get through a gateway must fail as soon as that of a member's only client, although
+/// the gateway has reads of its own: it follows the member list, and an operator asks for the usage of a quota.
+pub async fn read_without_a_quorum(kind: Kind) -> anyhow::Result<()> {
+    let with_mirror = async |mirror: &str| {
+        let mut cluster = three(kind, Outage::Killed).await?;
+        let policy = cluster.scratch().join("policy.yaml");
+        std::fs::write(&policy, "quotas:\n- {name: all, prefix: /a/, hard: {objects: 10}}\n")?;
+        let policy = format!("--policy={}", policy.display());
+        let gateway = gateway(&cluster, &[mirror, &policy, "--endpoints-auto-sync-interval=1s"]).await?;
+        let left = (cluster.leader().await? + 1) % 3;
+        fail(&mut cluster, &[(left + 1) % 3, (left + 2) % 3], Outage::Killed)?;
+        while cluster.members[left].status().await?.leader != 0 {
+            sleep(Duration::from_millis(50)).await;
+        }
+        let usage = http::Call::get("/forebay/v1/quota").send(gateway.client).await?.body_text();
+        ensure!(usage.contains("\"all\""), "the usage does not name the quota: {usage}");
+        let began = Instant::now();
+        let result = KvClient::new(connect(&gateway)?).range(get("k", false)).await;
+        let outcome = CallOutcome { call: "get", status: result.err(), after: began.elapsed() };
+        eprintln!("{kind}, {mirror}: {outcome:?}");
+        let is_in_time = outcome.after <= READ_TIMEOUT + LATER_MAX + *SLACK;
+        ensure!(outcome.result() == Some(TIMED_OUT) && is_in_time, "{kind}, {mirror}: {outcome:?}");
+        Ok(())
+    };
+    try_join_all(MIRRORS.map(with_mirror)).await.map(drop)
 }
 
 /// Time limit for an election. It includes a second election if the first one fails.
@@ -473,7 +505,8 @@ pub async fn one_of_three(kind: Kind, outage: Outage, is_leader: bool) -> anyhow
 const CALM: &[&str] = &["--heartbeat-interval=300", "--election-timeout=3000"];
 
 /// Adds a member and removes a running follower while clients write and read through a gateway. No call may fail. The
-/// gateway is given only that follower, so it must find the other members in the member list.
+/// gateway is given only that follower, so it must find the other members in the member list. Streams that require a
+/// leader must stay open, although no member of the gateway's first list is left.
 pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(&[kind; 3], CALM).await?;
     let leader = cluster.leader().await?;
@@ -481,16 +514,20 @@ pub async fn replace_a_follower(kind: Kind) -> anyhow::Result<()> {
     let id = cluster.members[follower].id().await?;
     let gateway = Gateway::start(&[cluster.members[follower].url()], &[]).await?;
     let client = GatewayClient { channel: connect(&gateway)?, token: None };
+    let mut early = StreamingClient::open(&gateway, 1).await?;
     let changing = async {
         cluster.join(leader, kind, false).await?;
         // The gateway reads the member list every five seconds.
         sleep(Duration::from_secs(8)).await;
         client.remove(id).await?;
         cluster.ended(follower).await?;
-        sleep(Duration::from_secs(1)).await;
+        // After three seconds without a reachable member, a gateway ends the streams that require a leader.
+        sleep(Duration::from_secs(6)).await;
         Ok(())
     };
-    client.write_and_read_during(changing).await
+    client.write_and_read_during(changing).await?;
+    early.call_everything(0).await.context("streams from before the change")?;
+    StreamingClient::open(&gateway, 2).await?.call_everything(0).await.context("streams from after the change")
 }
 
 /// Removes the running leader of a cluster with auth enabled, while clients write and read through a gateway. No call

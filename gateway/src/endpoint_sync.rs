@@ -6,13 +6,12 @@ use forebay_proto::{
     Error,
     etcdserverpb::{MemberListRequest, MemberListResponse},
 };
-use futures::future::join_all;
 use tonic::Status;
 
 use crate::{
     admission::GatewayClient,
     config::EndpointSync,
-    upstream::{Address, LeaderReport, Pool, Upstream, UpstreamMember},
+    upstream::{Address, Pool},
 };
 
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
@@ -32,7 +31,7 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| health.map(|_| address)).collect();
-        match current_voters(pool, client, &used).await {
+        match current_voters(client, &used).await {
             Ok(voters) if !is_following && !are_members(&connected, &voters) => {
                 tracing::info!(
                     "the endpoints are not the members' advertised URLs, so the gateway does not follow the member \
@@ -63,19 +62,11 @@ fn is_refusal(status: &Status) -> bool {
     [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.message() == status.message())
 }
 
-/// Returns the voters. A quorum confirms the list only if it would change the endpoints, and only while there is a
-/// leader: etcd confirms one read at a time, so without a quorum ours would delay a client's error by seven seconds.
-async fn current_voters(pool: &Pool, client: &GatewayClient, used: &[Address]) -> Result<Vec<Vec<Address>>, Status> {
+/// Returns the voters. A quorum confirms the list only if it would change the endpoints, because a linearizable read
+/// that begins just as the quorum is lost delays the reads of clients.
+async fn current_voters(client: &GatewayClient, used: &[Address]) -> Result<Vec<Vec<Address>>, Status> {
     let local = voters(client, false).await?;
-    if covers_exactly(used, &local) {
-        return Ok(local);
-    }
-    let members = Upstream::Remote(pool.clone()).members();
-    let reports = join_all(members.iter().map(UpstreamMember::leader_report)).await;
-    if reports.contains(&LeaderReport::Leaderless) && !reports.contains(&LeaderReport::HasLeader) {
-        return Err(Error::NoLeader.into());
-    }
-    voters(client, true).await
+    if covers_exactly(used, &local) { Ok(local) } else { voters(client, true).await }
 }
 
 /// Returns true if the endpoints lead to every voter that has an address, and to nothing else.

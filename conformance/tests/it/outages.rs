@@ -2,7 +2,10 @@
 
 use forebay_conformance::{
     network,
-    outages::{Outage, beside_another_cluster, one_of_three, quorum, remove_the_leader, replace_a_follower},
+    outages::{
+        Outage, beside_another_cluster, one_of_three, quorum, read_without_a_quorum, remove_the_leader,
+        replace_a_follower,
+    },
     peers::{self, Release},
     target::Kind,
 };
@@ -44,6 +47,15 @@ outages! {
     the_leader_of_etcd_3_7_freezes: one_of_three(Kind::Etcd(Release::V3_7), Frozen, true);
     the_leader_of_ours_is_killed: one_of_three(Kind::Server, Killed, true);
     a_follower_of_ours_stops: one_of_three(Kind::Server, Stopping, false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_gateways_own_reads_do_not_delay_the_error_of_a_get() {
+    let kind = Kind::Etcd(Release::V3_7);
+    match kind.missing().or(Kind::Server.missing()) {
+        Some(missing) => peers::skip("outages::the_gateways_own_reads_do_not_delay_the_error_of_a_get", missing),
+        None => within(read_without_a_quorum(kind)).await,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

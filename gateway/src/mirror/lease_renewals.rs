@@ -214,10 +214,10 @@ async fn follow(
     };
     leases.enqueue(first).map(renew);
     let body = Body::new(StreamBody::new(UnboundedReceiverStream::new(sent)));
-    let opening = shared.caller.stream_as(LEASE_KEEP_ALIVE, body, &key.identity, key.requires_leader);
+    let caller = shared.caller.with_leader_required(key.requires_leader);
     // This may take long. Without a leader, etcd waits for one before it answers the first renewal, and then reports
     // that there is none.
-    let mut replies: ResponseReader = opening.await?;
+    let mut replies: ResponseReader = caller.stream(LEASE_KEEP_ALIVE, body, &key.identity).await?;
     loop {
         tokio::select! {
             biased;

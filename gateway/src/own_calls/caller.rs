@@ -37,11 +37,18 @@ static READ_ONLY_TXN: Method = Method { effect: Effect::Read, ..METHODS[Rpc::Txn
 #[derive(Clone)]
 pub(crate) struct UpstreamCaller {
     upstream: Upstream,
+    requires_leader: bool,
 }
 
 impl UpstreamCaller {
     pub(crate) fn new(upstream: Upstream) -> UpstreamCaller {
-        UpstreamCaller { upstream }
+        UpstreamCaller { upstream, requires_leader: false }
+    }
+
+    /// Returns a caller that requires a leader, or not. A member without one refuses the calls of such a caller at
+    /// once, and ends its streams.
+    pub(crate) fn with_leader_required(&self, requires_leader: bool) -> UpstreamCaller {
+        UpstreamCaller { upstream: self.upstream.clone(), requires_leader }
     }
 
     /// Returns the lowest version of the reachable members, as `(major, minor, patch)`.
@@ -115,21 +122,7 @@ impl UpstreamCaller {
         body: Body,
         identity: &CallerIdentity,
     ) -> Result<ResponseReader, Status> {
-        self.stream_as(path, body, identity, false).await
-    }
-
-    /// Like [`UpstreamCaller::stream`]. With `requires_leader`, the stream ends when the upstream loses its leader.
-    pub(crate) async fn stream_as(
-        &self,
-        path: &'static str,
-        body: Body,
-        identity: &CallerIdentity,
-        requires_leader: bool,
-    ) -> Result<ResponseReader, Status> {
         let mut request = request(path, body, identity);
-        if requires_leader {
-            request.headers_mut().insert(grpc::HAS_LEADER, HeaderValue::from_static("true"));
-        }
         let method = Method::find(path);
         // Only these streams need the mark. All others end by themselves.
         if method.effect == Effect::Stream {
@@ -141,9 +134,12 @@ impl UpstreamCaller {
     async fn send(
         &self,
         method: &'static Method,
-        request: Request,
+        mut request: Request,
         deadline: Option<Instant>,
     ) -> Result<ResponseReader, CallFailure> {
+        if self.requires_leader {
+            request.headers_mut().insert(grpc::HAS_LEADER, HeaderValue::from_static("true"));
+        }
         let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
         Ok(ResponseReader::with_limit(response, MESSAGE_BYTES_MAX))
     }

@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use forebay_proto::Error;
+use forebay_proto::{
+    Error,
+    methods::{Method, Scope},
+};
 use prost::Message;
 use tokio::sync::Mutex;
 use tonic::Status;
@@ -33,14 +36,18 @@ impl GatewayClient {
 
     /// Sends one request and waits for one response, each attempt at most for `timeout`. If the upstream rejects the
     /// token, the client logs in again and repeats the call once.
+    ///
+    /// Calls about the cluster require a leader. etcd confirms one linearizable read at a time, so without a quorum a
+    /// read of ours would delay the error of a client's read by up to seven seconds.
     pub(crate) async fn unary<M: Message + Default>(
         &self,
         path: &'static str,
         request: &impl Message,
         timeout: Duration,
     ) -> Result<M, Status> {
+        let caller = self.caller.with_leader_required(Method::find(path).scope == Scope::Cluster);
         let identity = self.own.lock().await.identity().clone();
-        let answered = self.caller.unary(path, request, &identity, timeout).await;
+        let answered = caller.unary(path, request, &identity, timeout).await;
         let wants_token = |status: &Status| WANTS_TOKEN.iter().any(|error| status.message() == error.message());
         if !self.has_user || !answered.as_ref().err().is_some_and(wants_token) {
             return answered;
@@ -48,10 +55,10 @@ impl GatewayClient {
         let mut own = self.own.lock().await;
         // Another call may have logged in meanwhile.
         if *own.identity() == identity {
-            own.authenticate(&self.caller).await?;
+            own.authenticate(&caller).await?;
         }
         let identity = own.identity().clone();
         drop(own);
-        self.caller.unary(path, request, &identity, timeout).await
+        caller.unary(path, request, &identity, timeout).await
     }
 }
