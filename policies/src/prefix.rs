@@ -2,7 +2,7 @@
 //! `/registry/pods/default/web-0`.
 
 use bytes::Bytes;
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, prefix_end};
 
 /// The folder of a key: the key up to and including its `depth`-th slash. If it has fewer slashes, it is the key up to
 /// its last slash.
@@ -61,7 +61,7 @@ pub fn of_range(range: &KeyRange) -> Option<&[u8]> {
 /// The range of all keys with the prefix.
 pub fn range(prefix: &[u8]) -> KeyRange {
     match end_of(prefix) {
-        Some(end) => KeyRange::Range(Bytes::copy_from_slice(prefix), end.into()),
+        Some(end) => KeyRange::Range(Bytes::copy_from_slice(prefix), end),
         None => KeyRange::From(Bytes::copy_from_slice(prefix)),
     }
 }
@@ -85,11 +85,8 @@ pub fn within(prefix: &[u8], requested: &KeyRange) -> KeyRange {
 }
 
 /// The lowest key after all keys with the prefix; `None` if there is no such key.
-fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
+fn end_of(prefix: &[u8]) -> Option<Bytes> {
+    Some(prefix_end(prefix)).filter(|end| end != "\0")
 }
 
 /// Returns true if `end` is not after the end of the prefix. It does not allocate that end.

@@ -12,7 +12,7 @@ mod tokens;
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use forebay_server::{Config, TokenKind};
+use forebay_server::TokenKind;
 
 pub use self::member::progress_interval;
 use super::settings::{Settings, TlsSettings};
@@ -98,13 +98,13 @@ pub fn validate(mut input: SourcedSettings) -> Verdict {
 
     let s = input.settings;
     let config = ServerConfig {
-        member: Config {
-            initial_cluster: server_config::initial_cluster(initial_cluster),
+        member: member::config(
+            &s,
+            server_config::initial_cluster(initial_cluster),
             auto_compaction,
             auth_token,
             memory_limit,
-            ..member::config(&s)
-        },
+        ),
         listen_peer_urls: s.listen_peer_urls,
         listen_client_urls: s.listen_client_urls,
         listen_client_http_urls: s.listen_client_http_urls,

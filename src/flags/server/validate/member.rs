@@ -2,7 +2,7 @@
 
 use std::time;
 
-use forebay_server::{AllocatorControl, Config, InitialState};
+use forebay_server::{AllocatorControl, AutoCompaction, Config, InitialState, TokenKind};
 
 use super::path;
 use crate::flags::{go::Duration, server::Settings, url::Url};
@@ -12,8 +12,14 @@ pub(super) const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// etcd has no flag for this.
 const LEASE_CHECKPOINT_INTERVAL: time::Duration = time::Duration::from_secs(300);
 
-/// Returns the member's configuration, except for the values that the rules parse. Those keep their defaults.
-pub(super) fn config(s: &Settings) -> Config {
+/// Returns the member's configuration. The arguments after the settings are the values that the rules parse.
+pub(super) fn config(
+    s: &Settings,
+    initial_cluster: Vec<(String, Vec<String>)>,
+    auto_compaction: Option<AutoCompaction>,
+    auth_token: TokenKind,
+    memory_limit: Option<u64>,
+) -> Config {
     let (default, gates) = (Config::default(), s.feature_gates.resolve());
     Config {
         name: s.name.clone(),
@@ -86,10 +92,10 @@ pub(super) fn config(s: &Settings) -> Config {
         set_local_address: gates.set_member_local_addr,
         stop_grpc_service_on_defrag: gates.stop_grpc_service_on_defrag,
 
-        initial_cluster: default.initial_cluster,
-        auto_compaction: default.auto_compaction,
-        auth_token: default.auth_token,
-        memory_limit: default.memory_limit,
+        initial_cluster,
+        auto_compaction,
+        auth_token,
+        memory_limit,
     }
 }
 
