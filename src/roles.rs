@@ -240,7 +240,7 @@ async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let ServerConfig { listen_client_urls: clients, listen_client_http_urls: http, .. } = config;
     let bound = BoundPorts::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await?;
     let (tls, peer_tls) = tls::member(config)?;
-    let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls).await?;
+    let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls, config.socket_reuse_port).await?;
     let registry = registry(config.backups.as_deref())?;
     let member = forebay_server::start(member_config, peer_ports, &registry).await?;
     Ok(StartedMember { member, registry, bound, tls })

@@ -96,14 +96,14 @@ fn raise_open_files() {
     }
 }
 
-/// Binds the ports for other members.
-pub(super) async fn peers(urls: &[Url], tls: PeerTls) -> anyhow::Result<PeerPorts> {
+/// Binds the ports for other members. `shares_ports` is as for [`BoundPorts::new`].
+pub(super) async fn peers(urls: &[Url], tls: PeerTls, shares_ports: bool) -> anyhow::Result<PeerPorts> {
     let mut ports = Vec::new();
     let mut seen = HashSet::new();
     for url in urls {
         if seen.insert(url.as_str().to_owned()) {
             let tls = tls.acceptor.clone().filter(|_| url.is_tls());
-            ports.push(Port { listener: bind(url, false).await?, tls });
+            ports.push(Port { listener: bind(url, shares_ports).await?, tls });
         }
     }
     Ok(PeerPorts { ports, connector: tls.connector })

@@ -1,9 +1,9 @@
-//! Tests roles that listen on Unix sockets, with and without TLS.
+//! Tests roles that listen on Unix sockets, with and without TLS, or on shared ports.
 
 use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
-use tokio::net::UnixStream;
+use tokio::net::{TcpSocket, UnixStream};
 
-use crate::role::{Role, exchange, request};
+use crate::role::{Role, exchange, free_port, request};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_reach_each_other_by_sockets_on_disk() {
@@ -53,4 +53,24 @@ async fn a_server_is_reached_by_sockets_on_disk_as_by_any_port() {
     let stream = Connector::new(options).unwrap().connect(stream, "127.0.0.1").await.unwrap();
     let got = exchange(stream, &request("/v3/kv/range", r#"{"key":"Zm9v"}"#)).await;
     assert!(got.contains(r#""value":"YmFy""#), "{got}");
+}
+
+#[tokio::test]
+async fn a_member_shares_its_client_and_peer_ports_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let peer_port = free_port();
+    let peer_url = format!("http://127.0.0.1:{peer_port}");
+    let args = [
+        "--socket-reuse-port".to_owned(),
+        format!("--data-dir={}", dir.path().join("data").display()),
+        format!("--listen-peer-urls={peer_url}"),
+        format!("--initial-advertise-peer-urls={peer_url}"),
+        format!("--initial-cluster=default={peer_url}"),
+    ];
+    let member = Role::start(dir.path(), "server", &args);
+    for port in [member.port, peer_port] {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseport(true).unwrap();
+        socket.bind(([127, 0, 0, 1], port).into()).unwrap_or_else(|error| panic!("port {port}: {error}"));
+    }
 }
