@@ -351,6 +351,14 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
 
 /// Time after which etcd gives up a linearizable read that no quorum confirms.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
+/// A policy with one quota, whose usage a gateway counts with linearizable reads.
+const QUOTA_POLICY: &str = "apiVersion: forebay.dev/v1alpha1
+kind: TrafficPolicy
+metadata: {name: outage}
+spec:
+  quotas:
+    - {name: all, prefix: /a/, hard: {objects: 10}}
+";
 
 /// Kills two of three members. A get through a gateway must fail as soon as that of a member's only client, although
 /// the gateway has reads of its own: it follows the member list, and an operator asks for the usage of a quota.
@@ -358,9 +366,11 @@ pub async fn read_without_a_quorum(kind: Kind) -> anyhow::Result<()> {
     let with_mirror = async |mirror: &str| {
         let mut cluster = three(kind, Outage::Killed).await?;
         let policy = cluster.scratch().join("policy.yaml");
-        std::fs::write(&policy, "quotas:\n- {name: all, prefix: /a/, hard: {objects: 10}}\n")?;
+        std::fs::write(&policy, QUOTA_POLICY)?;
         let policy = format!("--policy={}", policy.display());
         let gateway = gateway(&cluster, &[mirror, &policy, "--endpoints-auto-sync-interval=1s"]).await?;
+        // Starting the gateway asked for `/health`, which causes reads at the members. They must end first.
+        sleep(Duration::from_secs(2)).await;
         let left = (cluster.leader().await? + 1) % 3;
         fail(&mut cluster, &[(left + 1) % 3, (left + 2) % 3], Outage::Killed)?;
         while cluster.members[left].status().await?.leader != 0 {

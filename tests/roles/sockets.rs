@@ -62,6 +62,7 @@ async fn a_member_shares_its_client_and_peer_ports_on_request() {
     let peer_url = format!("http://127.0.0.1:{peer_port}");
     let args = [
         "--socket-reuse-port".to_owned(),
+        "--auto-tls".to_owned(),
         format!("--data-dir={}", dir.path().join("data").display()),
         format!("--listen-peer-urls={peer_url}"),
         format!("--initial-advertise-peer-urls={peer_url}"),
