@@ -12,6 +12,14 @@ use forebay_conformance::{
 
 use crate::within;
 
+/// Runs a scenario with members of this kind. Skips it if their binary or the gateway's is missing.
+async fn run_or_skip(test: &str, kind: Kind, scenario: impl AsyncFnOnce(Kind) -> anyhow::Result<()>) {
+    match kind.missing().or(Kind::Server.missing()) {
+        Some(missing) => peers::skip(test, missing),
+        None => within(scenario(kind)).await,
+    }
+}
+
 /// Each way to fail for each kind of member.
 macro_rules! outages {
     ($($name:ident: $tried:ident($kind:expr, $outage:ident $(, $is_leader:literal)?);)*) => { $(
@@ -51,38 +59,29 @@ outages! {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_gateways_own_reads_do_not_delay_the_error_of_a_get() {
-    let kind = Kind::Etcd(Release::V3_7);
-    match kind.missing().or(Kind::Server.missing()) {
-        Some(missing) => peers::skip("outages::the_gateways_own_reads_do_not_delay_the_error_of_a_get", missing),
-        None => within(read_without_a_quorum(kind)).await,
-    }
+    run_or_skip(
+        "outages::the_gateways_own_reads_do_not_delay_the_error_of_a_get",
+        Kind::Etcd(Release::V3_7),
+        read_without_a_quorum,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_and_removed_under_load_without_a_failed_call() {
-    let kind = Kind::Etcd(Release::V3_7);
-    match kind.missing().or(Kind::Server.missing()) {
-        Some(missing) => peers::skip("outages::members_are_added_and_removed_under_load", missing),
-        None => within(replace_a_follower(kind)).await,
-    }
+    run_or_skip("outages::members_are_added_and_removed_under_load", Kind::Etcd(Release::V3_7), replace_a_follower)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_is_removed_under_load_without_a_failed_call() {
-    let kind = Kind::Etcd(Release::V3_7);
-    match kind.missing().or(Kind::Server.missing()) {
-        Some(missing) => peers::skip("outages::the_leader_is_removed_under_load", missing),
-        None => within(remove_the_leader(kind)).await,
-    }
+    run_or_skip("outages::the_leader_is_removed_under_load", Kind::Etcd(Release::V3_7), remove_the_leader).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_another_cluster_gets_no_call() {
     let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(Kind::Etcd);
     for kind in etcds.into_iter().chain([Kind::Server]) {
-        match kind.missing().or(Kind::Server.missing()) {
-            Some(missing) => peers::skip("outages::a_member_of_another_cluster_gets_no_call", missing),
-            None => within(beside_another_cluster(kind)).await,
-        }
+        run_or_skip("outages::a_member_of_another_cluster_gets_no_call", kind, beside_another_cluster).await;
     }
 }
