@@ -27,7 +27,7 @@ use forebay_gateway::{
 };
 use forebay_policies::Policy;
 use forebay_server::{Member, MemberProbes};
-use prometheus::{Registry, process_collector::ProcessCollector};
+use prometheus::Registry;
 
 pub use self::forward::forward;
 use self::ports::{BoundPorts, PortHandlers, Ports};
@@ -301,7 +301,7 @@ fn registry(backups: Option<&Path>) -> anyhow::Result<Registry> {
     if let Some(dir) = backups {
         backups::register(dir, &registry)?;
     }
-    registry.register(Box::new(ProcessCollector::for_self()))?;
+    registry.register(Box::new(forebay_edge::process_metrics::ProcessCollector::new()?))?;
     Ok(registry)
 }
 

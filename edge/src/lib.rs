@@ -11,6 +11,7 @@ mod http1;
 pub mod listener;
 pub mod metrics;
 pub mod process_memory;
+pub mod process_metrics;
 mod rewind;
 pub mod tls;
 pub mod trace;
