@@ -7,10 +7,13 @@ pub mod abuse;
 pub mod bench;
 pub mod check;
 pub mod client;
+#[cfg(feature = "programs")]
 pub mod empty;
 pub mod history;
 pub mod process;
 pub mod raw;
 pub mod separate_cores;
+#[cfg(feature = "programs")]
 pub mod tiers;
+#[cfg(feature = "programs")]
 pub mod work;

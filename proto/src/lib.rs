@@ -1,58 +1,60 @@
 //! etcd's messages on the wire and on disk, and definitions that all other crates share.
 //!
 //! The `.proto` files are in `proto/proto/`. Their numbers and names are those of etcd. Every `bytes` field is a
-//! [`bytes::Bytes`], so decoding a message never copies a key or a value.
+//! [`bytes::Bytes`], so decoding a message never copies a key or a value. `tests/generated.rs` turns them into the
+//! code in `src/generated/`.
 
 /// Creates a module from the generated code of a package: its types and, for the client API, their JSON form.
 macro_rules! generated {
-    ($(#[$doc:meta])* $package:ident: $($file:literal),+) => {
+    ($(#[$doc:meta])* $package:ident $(, $serde:literal)?) => {
         $(#[$doc])*
         #[allow(clippy::cloned_instead_of_copied, clippy::uninlined_format_args, reason = "generated code")]
         pub mod $package {
-            $(include!(concat!(env!("OUT_DIR"), "/", $file));)+
+            include!(concat!("generated/", stringify!($package), ".rs"));
+            $(include!(concat!(env!("OUT_DIR"), "/", $serde));)?
         }
     };
 }
 
 generated! {
     /// The client API, the content of raft entries, and WAL metadata.
-    etcdserverpb: "etcdserverpb.rs", "etcdserverpb.serde.rs"
+    etcdserverpb, "etcdserverpb.serde.rs"
 }
 generated! {
     /// Keys, values and events.
-    mvccpb: "mvccpb.rs", "mvccpb.serde.rs"
+    mvccpb, "mvccpb.serde.rs"
 }
 generated! {
     /// Users, roles and permissions.
-    authpb: "authpb.rs", "authpb.serde.rs"
+    authpb, "authpb.serde.rs"
 }
 generated! {
     /// Membership data in the raft log.
-    membershippb: "membershippb.rs", "membershippb.serde.rs"
+    membershippb, "membershippb.serde.rs"
 }
 generated! {
     /// The Lock service.
-    v3lockpb: "v3lockpb.rs", "v3lockpb.serde.rs"
+    v3lockpb, "v3lockpb.serde.rs"
 }
 generated! {
     /// The Election service.
-    v3electionpb: "v3electionpb.rs", "v3electionpb.serde.rs"
+    v3electionpb, "v3electionpb.serde.rs"
 }
 generated! {
     /// Leases on disk and between members.
-    leasepb: "leasepb.rs"
+    leasepb
 }
 generated! {
     /// Raft entries, messages and snapshots in etcd's encoding.
-    raftpb: "raftpb.rs"
+    raftpb
 }
 generated! {
     /// Records of the write-ahead log.
-    walpb: "walpb.rs"
+    walpb
 }
 generated! {
     /// The envelope of a `.snap` file.
-    snappb: "snappb.rs"
+    snappb
 }
 
 mod error;
@@ -70,4 +72,4 @@ pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, 
 pub use range::{KeyRange, prefix_end};
 
 /// The encoded `FileDescriptorSet` of all files, for server reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
