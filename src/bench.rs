@@ -5,7 +5,7 @@ pub mod flags;
 use std::{fs, path::Path, process::ExitCode, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
-use forebay_edge::tls::{ClientOptions, Connector, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::{ClientOptions, Connector, KeyPair};
 use forebay_loadtest::{
     bench::{
         self,
@@ -17,7 +17,12 @@ use forebay_loadtest::{
 };
 
 use self::flags::{Bench, Settings};
-use crate::{doctor::identify::identify, flags::Problem, observe, report::print};
+use crate::{
+    doctor::identify::identify,
+    flags::{Problem, tls},
+    observe,
+    report::print,
+};
 
 /// Runs `forebay bench` with its arguments.
 pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
@@ -33,7 +38,7 @@ pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
 
 async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
     let began = prost_types::Timestamp::from(SystemTime::now());
-    let tls = tls(&bench.settings)?;
+    let tls = tls_connector(&bench.settings)?;
     let target = |endpoints: &Vec<String>| Target {
         endpoints: endpoints.clone(),
         tls: Some(tls.clone()),
@@ -135,18 +140,13 @@ fn shown(report: &Report, form: &str) -> anyhow::Result<String> {
 }
 
 fn client_options(settings: &Settings) -> ClientOptions {
-    let verify = match settings.cacert.as_str() {
-        _ if settings.insecure_skip_tls_verify => ServerVerification::InsecureSkip,
-        "" => ServerVerification::System,
-        path => ServerVerification::Authorities(path.into()),
-    };
     let identity = (!settings.cert.is_empty())
         .then(|| KeyPair { certificate: settings.cert.clone().into(), key: settings.key_file().into() });
-    ClientOptions { verify, identity, server_name: None, protocol: Protocol::default(), speaks: vec!["http/1.1"] }
+    tls::client_options(&settings.cacert, settings.insecure_skip_tls_verify, identity, "http/1.1")
 }
 
 /// Sets up TLS for all connections. Certificate files are read only if an endpoint uses https.
-fn tls(settings: &Settings) -> anyhow::Result<Tls> {
+fn tls_connector(settings: &Settings) -> anyhow::Result<Tls> {
     let options = ClientOptions { speaks: vec!["h2"], ..client_options(settings) };
     let needed = settings.targets().iter().flatten().any(|endpoint| endpoint.starts_with("https://"));
     let connector = if needed { Some(Connector::new(options)?) } else { None };

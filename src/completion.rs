@@ -30,7 +30,7 @@ pub fn run(args: &[String]) -> Report {
                 .first()
                 .map_or("completion needs a shell".to_owned(), |shell| format!("no completion for {}", quote(shell)));
             let hint = format!("choose one of {}, as in: source <(forebay completion bash)", SHELLS.join(", "));
-            Report { status: 2, problems: vec![Problem::new(text).hint(hint)], ..Report::default() }
+            Report::failed(2, vec![Problem::new(text).hint(hint)])
         }
     }
 }

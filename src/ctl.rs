@@ -3,13 +3,13 @@
 use std::{env, ffi::OsString, io, process::ExitCode, sync::Arc};
 
 use forebay_ctl::{Connection, Dial, Discovered, HostFunctions, TlsFiles, go};
-use forebay_edge::tls::{ClientOptions, Connector, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::{ClientOptions, Connector, KeyPair};
 use forebay_gateway::upstream::{self, Address, TcpConnector};
 use tokio::net::UnixStream;
 
 use crate::{
     discovery::{Discovery, dns::Resolver},
-    flags::{Environment, url::Url},
+    flags::{Environment, tls, url::Url},
     version,
 };
 
@@ -76,17 +76,8 @@ fn connector(files: &TlsFiles, protocol: &'static str) -> Result<Connector, Stri
     for path in [cert, key, cacert].into_iter().filter(|path| !path.is_empty()) {
         std::fs::File::open(path).map_err(|error| format!("open {path}: {}", go::reason(&error)))?;
     }
-    let verify = match cacert.as_str() {
-        _ if *is_insecure => ServerVerification::InsecureSkip,
-        "" => ServerVerification::System,
-        path => ServerVerification::Authorities(path.into()),
-    };
-    let options = ClientOptions {
-        verify,
-        identity: (!cert.is_empty()).then(|| KeyPair { certificate: cert.into(), key: key.into() }),
-        server_name: Some(server_name.clone()).filter(|name| !name.is_empty()),
-        protocol: Protocol::default(),
-        speaks: vec![protocol],
-    };
+    let identity = (!cert.is_empty()).then(|| KeyPair { certificate: cert.into(), key: key.into() });
+    let server_name = Some(server_name.clone()).filter(|name| !name.is_empty());
+    let options = ClientOptions { server_name, ..tls::client_options(cacert, *is_insecure, identity, protocol) };
     Connector::new(options).map_err(|error| error.to_string())
 }

@@ -41,7 +41,7 @@ pub fn run(args: &[String]) -> Report {
 }
 
 fn wrong(text: String) -> Report {
-    Report { status: 2, problems: vec![Problem::new(text).hint(USAGE)], ..Report::default() }
+    Report::failed(2, vec![Problem::new(text).hint(USAGE)])
 }
 
 fn export(words: &[String]) -> Report {
@@ -73,7 +73,7 @@ fn export(words: &[String]) -> Report {
         }
         Err(error) => {
             let problem = Problem::new(format!("cannot write to {dir}: {error}")).hint("name a folder with --dir");
-            Report { status: 1, problems: vec![problem], ..Report::default() }
+            Report::failed(1, vec![problem])
         }
     }
 }

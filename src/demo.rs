@@ -19,8 +19,8 @@ use self::{
 };
 use crate::{
     flags::{
-        Problem, go, syntax,
-        syntax::{Given, UsageError},
+        Problem, go,
+        syntax::{self, Given},
         table::{Flag, Slot},
     },
     report::Report,
@@ -98,11 +98,10 @@ pub fn run(args: &[String]) -> Report {
     if help {
         return Report::page(crate::help::demo());
     }
-    let mut problems: Vec<Problem> =
-        errors.into_iter().map(|UsageError { text, hint }| Problem { text, hint }).collect();
+    let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{} is not a flag", go::quote(word)))));
     if !problems.is_empty() {
-        return Report { problems, status: 2, ..Report::default() };
+        return Report::failed(2, problems);
     }
     let shown = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -111,7 +110,7 @@ pub fn run(args: &[String]) -> Report {
         .and_then(|runtime| runtime.block_on(show(&settings)));
     match shown {
         Ok(()) => Report::default(),
-        Err(error) => Report { problems: vec![Problem::new(format!("{error:#}"))], status: 1, ..Report::default() },
+        Err(error) => Report::failed(1, vec![Problem::new(format!("{error:#}"))]),
     }
 }
 

@@ -20,7 +20,7 @@ mod text;
 
 use std::{fmt::Write as _, path::PathBuf};
 
-use forebay_edge::tls::{ClientOptions, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::{ClientOptions, KeyPair};
 
 use self::{
     ask::Target,
@@ -30,9 +30,10 @@ use self::{
 };
 use crate::{
     flags::{
-        Problem, go, syntax,
-        syntax::{Given, UsageError},
+        Problem, go,
+        syntax::{self, Given},
         table::{Flag, Slot},
+        tls,
     },
     report::Report,
 };
@@ -106,11 +107,10 @@ pub fn run(args: &[String]) -> Report {
     if help {
         return Report::page(crate::help::doctor());
     }
-    let mut problems: Vec<Problem> =
-        errors.into_iter().map(|UsageError { text, hint }| Problem { text, hint }).collect();
+    let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{} is not a flag", go::quote(word)))));
     if !problems.is_empty() {
-        return Report { problems, status: 2, ..Report::default() };
+        return Report::failed(2, problems);
     }
     let names_endpoints = set.iter().any(|&index| flags[index].name == "endpoints");
     if !settings.data_dir.is_empty() && !names_endpoints {
@@ -123,7 +123,7 @@ pub fn run(args: &[String]) -> Report {
             let page = if settings.output == "json" { json(&findings) } else { table(&findings) };
             Report { page, status: worst.exit_status(), ..Report::default() }
         }
-        Err(error) => Report { problems: vec![Problem::new(format!("{error:#}"))], status: 2, ..Report::default() },
+        Err(error) => Report::failed(2, vec![Problem::new(format!("{error:#}"))]),
     }
 }
 
@@ -133,10 +133,10 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     let is_tls = !settings.cacert.is_empty() || !settings.cert.is_empty() || settings.insecure_skip_tls_verify;
     let mut targets = Vec::new();
     for endpoint in &settings.endpoints {
-        targets.push(Target::parse(endpoint, is_tls, Some(&tls(settings)), timeout)?);
+        targets.push(Target::parse(endpoint, is_tls, Some(&client_options(settings)), timeout)?);
     }
     let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(absolute(text)));
-    let tls = tls(settings);
+    let tls = client_options(settings);
     let find = |url: &str| Target::parse(url, is_tls, Some(&tls), timeout).ok();
     let facts = Facts {
         endpoints: runtime.block_on(facts::ask(&targets, find, &settings.user)),
@@ -159,15 +159,10 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     Ok(checks::examine(&facts))
 }
 
-fn tls(settings: &Settings) -> ClientOptions {
-    let verify = match settings.insecure_skip_tls_verify {
-        true => ServerVerification::InsecureSkip,
-        false if settings.cacert.is_empty() => ServerVerification::System,
-        false => ServerVerification::Authorities(settings.cacert.clone().into()),
-    };
+fn client_options(settings: &Settings) -> ClientOptions {
     let identity = (!settings.cert.is_empty())
         .then(|| KeyPair { certificate: settings.cert.clone().into(), key: settings.key.clone().into() });
-    ClientOptions { verify, identity, server_name: None, protocol: Protocol::default(), speaks: vec!["http/1.1"] }
+    tls::client_options(&settings.cacert, settings.insecure_skip_tls_verify, identity, "http/1.1")
 }
 
 /// Writes one line for each check, and the suggested command below it.

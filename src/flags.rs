@@ -22,7 +22,7 @@ pub mod url;
 
 pub use forebay_ctl::go;
 
-use crate::logging::Level;
+use crate::{logging::Level, suggest};
 
 /// Environment variables as name and value, in no particular order.
 pub type Environment = [(String, String)];
@@ -62,6 +62,14 @@ impl Problem {
     pub fn hint(mut self, hint: impl Into<String>) -> Problem {
         self.hint = Some(hint.into());
         self
+    }
+
+    /// Adds a hint with the choice that is most similar to `word`, or with all choices if none is similar.
+    pub fn suggest(self, word: &str, choices: &[&str]) -> Problem {
+        self.hint(match suggest::nearest(word, choices.iter().copied()) {
+            Some(near) => format!("did you mean {near}?"),
+            None => format!("choose one of {}", choices.join(", ")),
+        })
     }
 }
 

@@ -20,14 +20,14 @@ pub fn run(args: &[String]) -> Report {
         [word, ..] => {
             let problem =
                 Problem::new(format!("unexpected {}", quote(word))).hint("`forebay man --dir DIR` writes the pages");
-            return Report { status: 2, problems: vec![problem], ..Report::default() };
+            return Report::failed(2, vec![problem]);
         }
     };
     match write(Path::new(dir)) {
         Ok(names) => Report::page(names.iter().map(|name| format!("{dir}/{name}\n")).collect::<String>()),
         Err(error) => {
             let problem = Problem::new(format!("cannot write to {dir}: {error}"));
-            Report { status: 1, problems: vec![problem], ..Report::default() }
+            Report::failed(1, vec![problem])
         }
     }
 }

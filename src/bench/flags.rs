@@ -18,13 +18,10 @@ use forebay_loadtest::{
 };
 use forebay_proto::prefix_end;
 
-use crate::{
-    flags::{
-        Problem, go,
-        syntax::{self, Given, UsageError},
-        table::{Flag, Kind, Slot},
-    },
-    suggest,
+use crate::flags::{
+    Problem, go,
+    syntax::{self, Given},
+    table::{Flag, Kind, Slot},
 };
 
 /// The values of the flags, not validated.
@@ -254,7 +251,7 @@ pub fn read(args: &[String]) -> Result<Invocation, Vec<Problem>> {
         if help {
             return Ok(Invocation::Help);
         }
-        problems.extend(errors.into_iter().map(|UsageError { text, hint }| Problem { text, hint }));
+        problems.extend(errors);
         let Some((word, after)) = after.split_first() else { break };
         words.push(word.clone());
         rest = after.to_vec();
@@ -417,11 +414,8 @@ impl Settings {
         }
         let named = |word: &String| {
             Abuse::named(word).ok_or_else(|| {
-                let names = Abuse::ALL.map(Abuse::name);
-                let near = suggest::nearest(word, names);
-                let hint = near
-                    .map_or_else(|| format!("choose one of {}", names.join(", ")), |n| format!("did you mean {n}?"));
-                Problem::new(format!("unknown kind of abuse {}", go::quote(word))).hint(hint)
+                Problem::new(format!("unknown kind of abuse {}", go::quote(word)))
+                    .suggest(word, &Abuse::ALL.map(Abuse::name))
             })
         };
         let mut entries = words[1..].iter().map(named).collect::<Result<Vec<_>, _>>()?;
@@ -474,19 +468,14 @@ const OBJECTS_OF_ABUSE: f64 = 20_000.0;
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
 fn scenario(words: &[String], stream: bool) -> Result<Scenario, Problem> {
-    let names = || SCENARIOS.map(|(name, _)| name).join(", ");
+    let names = SCENARIOS.map(|(name, _)| name);
     let Some(word) = words.first() else {
-        return Err(Problem::new("bench needs the name of a load").hint(format!("write one of {}", names())));
+        return Err(Problem::new("bench needs the name of a load").hint(format!("write one of {}", names.join(", "))));
     };
     match word.parse() {
         Ok(Scenario::Range) if stream => Ok(Scenario::RangeStream),
         Ok(scenario) => Ok(scenario),
-        Err(error) => {
-            let near = suggest::nearest(word, SCENARIOS.map(|(name, _)| name));
-            let hint =
-                near.map_or_else(|| format!("choose one of {}", names()), |near| format!("did you mean {near}?"));
-            Err(Problem::new(error).hint(hint))
-        }
+        Err(error) => Err(Problem::new(error).suggest(word, &names)),
     }
 }
 

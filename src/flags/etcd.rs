@@ -25,7 +25,7 @@ pub fn load(
     let mut settings = Settings::default();
     let parsed = syntax::parse(&flags, &mut settings, args);
     if !parsed.errors.is_empty() {
-        let problems = parsed.errors.into_iter().map(|error| Problem { text: error.text, hint: error.hint }).collect();
+        let problems = parsed.errors;
         return Err(fail(FailureKind::Usage, problems, Vec::new()));
     }
     if parsed.help {

@@ -77,7 +77,7 @@ pub fn load<S: Default>(
     let mut settings = S::default();
     let given = syntax::parse(flags, &mut settings, args);
     if !given.errors.is_empty() {
-        let problems = given.errors.into_iter().map(|error| Problem { text: error.text, hint: error.hint }).collect();
+        let problems = given.errors;
         return Err(Box::new(Failure { problems, notices, kind: FailureKind::Usage }));
     }
     if let Some(word) = given.rest.first() {

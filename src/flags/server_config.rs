@@ -100,10 +100,3 @@ pub struct TlsFiles {
     /// Create a certificate at start if none is given.
     pub auto_tls: bool,
 }
-
-impl TlsFiles {
-    /// Returns true if a certificate or a key is given.
-    pub fn has_certificate(&self) -> bool {
-        self.cert_file.is_some() || self.key_file.is_some()
-    }
-}

@@ -16,23 +16,8 @@ pub struct Given {
     pub rest: Vec<String>,
     /// True after `-h` or `--help`. Arguments after it are not read.
     pub help: bool,
-    /// All errors. The first is the one that etcd would report.
-    pub errors: Vec<UsageError>,
-}
-
-/// One error in a command line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UsageError {
-    /// The error in Go's words.
-    pub text: String,
-    /// How to correct it.
-    pub hint: Option<String>,
-}
-
-impl From<UsageError> for Problem {
-    fn from(UsageError { text, hint }: UsageError) -> Problem {
-        Problem { text, hint }
-    }
+    /// All errors, in Go's words. The first is the one that etcd would report.
+    pub errors: Vec<Problem>,
 }
 
 /// Parses `args` into `settings`.
@@ -50,7 +35,7 @@ pub fn parse<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> Given {
         }
         let body = body.strip_prefix('-').unwrap_or(body);
         if body.starts_with(['-', '=']) {
-            given.errors.push(UsageError { text: format!("bad flag syntax: {}", one_line(arg)), hint: None });
+            given.errors.push(Problem { text: format!("bad flag syntax: {}", one_line(arg)), hint: None });
             continue;
         }
         let (name, value) = match body.split_once('=') {
@@ -76,7 +61,7 @@ pub fn parse<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> Given {
             (None, false) => match args.next() {
                 Some(value) => value,
                 None => {
-                    given.errors.push(UsageError {
+                    given.errors.push(Problem {
                         text: format!("flag needs an argument: -{name}"),
                         hint: Some(format!("write --{name}=VALUE")),
                     });
@@ -136,19 +121,19 @@ pub fn with_aliases(args: &[String], aliases: &[(&str, &str)]) -> Vec<String> {
     renamed.collect()
 }
 
-fn unknown<S>(flags: &[Flag<S>], name: &str) -> UsageError {
+fn unknown<S>(flags: &[Flag<S>], name: &str) -> Problem {
     let near = suggest::nearest(name, flags.iter().filter(|flag| flag.replacement.is_none()).map(|flag| flag.name));
     let hint = near.map(|near| format!("did you mean --{near}?"));
-    UsageError { text: format!("flag provided but not defined: -{}", one_line(name)), hint }
+    Problem { text: format!("flag provided but not defined: -{}", one_line(name)), hint }
 }
 
-fn wrong_value<S>(flag: &Flag<S>, value: &str, reason: &str) -> UsageError {
+fn wrong_value<S>(flag: &Flag<S>, value: &str, reason: &str) -> Problem {
     let what = if matches!(flag.slot, Slot::Bool(_) | Slot::Other(Kind::Bool, _) | Slot::Unused(Kind::Bool, _)) {
         format!("invalid boolean value {} for -{}: {reason}", go::quote(value), flag.name)
     } else {
         format!("invalid value {} for flag -{}: {reason}", go::quote(value), flag.name)
     };
-    UsageError { text: what, hint: value_hint(&flag.slot) }
+    Problem { text: what, hint: value_hint(&flag.slot) }
 }
 
 /// Describes the values that a slot accepts.

@@ -1,4 +1,6 @@
-//! Validation that the TLS flags of all roles share.
+//! Code that the TLS flags of all roles and client commands share.
+
+use forebay_edge::tls::{ClientOptions, KeyPair, Protocol, ServerVerification};
 
 use super::{Notice, Problem, go, server_config::TlsVersion};
 use crate::logging::Level;
@@ -57,4 +59,15 @@ pub fn without_authority(prefix: &str, restrictions: &[(&str, bool)], problems: 
                 .hint(format!("set --{prefix}trusted-ca-file to the CA that signs the certificates")),
         );
     }
+}
+
+/// Returns a client's options for `--cacert`, `--insecure-skip-tls-verify` and its certificate. `alpn` is the HTTP
+/// version to offer.
+pub fn client_options(cacert: &str, skip_verify: bool, identity: Option<KeyPair>, alpn: &'static str) -> ClientOptions {
+    let verify = match cacert {
+        _ if skip_verify => ServerVerification::InsecureSkip,
+        "" => ServerVerification::System,
+        path => ServerVerification::Authorities(path.into()),
+    };
+    ClientOptions { verify, identity, server_name: None, protocol: Protocol::default(), speaks: vec![alpn] }
 }

@@ -109,7 +109,7 @@ impl Arguments {
         let mut settings = Settings::default();
         let Given { rest, errors, .. } = syntax::parse(&flags(), &mut settings, &words);
         if let Some(error) = errors.into_iter().next() {
-            return Err(error.into());
+            return Err(error);
         }
         if let Some(word) = rest.first() {
             return Err(Problem::new(format!("unexpected {}", go::quote(word))).hint("this command takes only flags"));

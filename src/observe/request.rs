@@ -12,7 +12,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a GET and returns the whole response.
 pub(super) fn get(endpoint: &str, page: &str) -> Result<String, Problem> {
-    let mut reader = open(endpoint, page, Some(CONNECT_TIMEOUT))?;
+    let mut reader = exchange(endpoint, "GET", page, "", Some(CONNECT_TIMEOUT))?;
     let mut text = String::new();
     reader.read_to_string(&mut text).map_err(|error| failed(endpoint, &error.to_string()))?;
     Ok(text)
@@ -31,11 +31,7 @@ pub(super) fn post(endpoint: &str, page: &str, text: &str) -> Result<String, Pro
 
 /// Sends a GET and returns the response as a stream.
 pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<TcpStream>, Problem> {
-    open(endpoint, page, None)
-}
-
-fn open(endpoint: &str, page: &str, timeout: Option<Duration>) -> Result<BufReader<TcpStream>, Problem> {
-    exchange(endpoint, "GET", page, "", timeout)
+    exchange(endpoint, "GET", page, "", None)
 }
 
 fn exchange(

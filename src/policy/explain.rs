@@ -8,7 +8,7 @@ use super::files::read;
 use crate::{
     flags::{
         Problem,
-        syntax::{self, Given, UsageError},
+        syntax::{self, Given},
         table::{Flag, Slot},
     },
     report::Report,
@@ -85,8 +85,7 @@ pub fn explain(path: &str, args: &[String]) -> Report {
     if help {
         return Report::page(crate::help::policy());
     }
-    let mut problems: Vec<Problem> =
-        errors.into_iter().map(|UsageError { text, hint }| Problem { text, hint }).collect();
+    let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{word:?} is not a flag"))));
     let client = settings.client.iter().try_fold(Client::default(), |client, attribute| client.with(attribute));
     let rpc = settings.rpc.parse::<Rpc>();

@@ -7,7 +7,7 @@ use forebay_utl::table::Shape;
 use super::outcome::Failure;
 use crate::flags::{
     Problem,
-    syntax::{self, Given, UsageError},
+    syntax::{self, Given},
     table::Flag,
 };
 
@@ -47,8 +47,7 @@ pub(super) fn read<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> R
             return Err(Failure::usage("missing arguments"));
         }
         if !errors.is_empty() {
-            let problem = |UsageError { text, hint }| Problem { text, hint };
-            return Err(Failure::Usage(errors.into_iter().map(problem).collect()));
+            return Err(Failure::Usage(errors));
         }
         let Some((word, after)) = left.split_first() else { return Ok(words) };
         words.push(word.clone());

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use forebay_ctl::snapshot::{self, Saved};
-use forebay_edge::tls::{ClientOptions, KeyPair, Protocol, ServerVerification};
+use forebay_edge::tls::KeyPair;
 use forebay_gateway::upstream::{self, Address, Connector, TcpConnector, TlsConnector};
 use forebay_proto::etcdserverpb::{
     AuthenticateRequest, SnapshotRequest, auth_client::AuthClient, maintenance_client::MaintenanceClient,
@@ -15,7 +15,10 @@ use tonic::{
     transport::Channel,
 };
 
-use crate::flags::table::{Flag, Slot};
+use crate::flags::{
+    table::{Flag, Slot},
+    tls,
+};
 
 /// The member's endpoints, and how to connect to them.
 #[derive(Clone, Debug, Default)]
@@ -151,15 +154,9 @@ impl Settings {
         if endpoint.scheme == http::uri::Scheme::HTTP {
             return Ok(Arc::new(TcpConnector));
         }
-        let verify = match (&self.cacert[..], self.insecure_skip_tls_verify) {
-            (_, true) => ServerVerification::InsecureSkip,
-            ("", false) => ServerVerification::System,
-            (authority, false) => ServerVerification::Authorities(authority.into()),
-        };
         let given = !self.cert.is_empty() && !self.key.is_empty();
         let identity = given.then(|| KeyPair { certificate: (&self.cert).into(), key: (&self.key).into() });
-        let options =
-            ClientOptions { verify, identity, server_name: None, protocol: Protocol::default(), speaks: vec!["h2"] };
+        let options = tls::client_options(&self.cacert, self.insecure_skip_tls_verify, identity, "h2");
         let connector = forebay_edge::tls::Connector::new(options).context("cannot set up TLS")?;
         Ok(Arc::new(TlsConnector(connector)))
     }

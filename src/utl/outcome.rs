@@ -4,10 +4,7 @@ use std::io;
 
 use forebay_utl::Error;
 
-use crate::{
-    flags::{Problem, go::quote},
-    suggest,
-};
+use crate::flags::{Problem, go::quote};
 
 /// Why a command ends without a result.
 #[derive(Debug)]
@@ -57,9 +54,5 @@ pub(super) type Out<'o> = &'o mut dyn io::Write;
 
 /// Returns an error for an unknown word, with the most similar known word.
 pub(super) fn unknown(what: &str, word: &str, words: &[&str]) -> Failure {
-    let hint = match suggest::nearest(word, words.iter().copied()) {
-        Some(near) => format!("did you mean {near}?"),
-        None => format!("choose one of {}", words.join(", ")),
-    };
-    Failure::Usage(vec![Problem::new(format!("unknown {what} {}", quote(word))).hint(hint)])
+    Failure::Usage(vec![Problem::new(format!("unknown {what} {}", quote(word))).suggest(word, words)])
 }
