@@ -65,6 +65,11 @@ impl Target {
         self.endpoints.join(",")
     }
 
+    /// Opens one connection.
+    pub async fn connect_one(&self) -> anyhow::Result<Connection> {
+        Ok(self.connect(1).await?.remove(0))
+    }
+
     /// Opens `count` separate connections.
     pub async fn connect(&self, count: usize) -> anyhow::Result<Vec<Connection>> {
         let mut token = Token(None);

@@ -75,12 +75,22 @@ impl Process {
 
 /// Returns the user and system CPU time of a process so far.
 pub fn cpu_of(process: u32) -> anyhow::Result<Duration> {
+    cpu_in_stat(process, 11)
+}
+
+/// Returns the user and system CPU time of all child processes that have ended.
+pub fn children_cpu() -> anyhow::Result<Duration> {
+    cpu_in_stat(std::process::id(), 13)
+}
+
+/// Adds the user time in this field of `/proc/PID/stat` and the system time in the next field.
+fn cpu_in_stat(process: u32, field: usize) -> anyhow::Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
     // The command name may contain spaces, so the fields are counted from its closing parenthesis.
     let fields: Vec<&str> = stat.rsplit_once(')').context("no command in stat")?.1.split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).context("stat is too short")?.parse::<u64>().context("stat");
     // Linux always reports CPU time to user space in 100 ticks a second.
-    Ok(Duration::from_millis(10 * (ticks(11)? + ticks(12)?)))
+    Ok(Duration::from_millis(10 * (ticks(field)? + ticks(field + 1)?)))
 }
 
 /// Returns the resident memory of a process in bytes.

@@ -24,7 +24,7 @@ const PREFIX: usize = 5;
 
 /// Sends a request and waits for the end of the response stream.
 pub async fn call(connection: &Connection, path: &'static str, request: &impl Message) -> Result<(), Status> {
-    let response = connection.clone().oneshot(head(path, frame(request))).await;
+    let response = connection.clone().oneshot(http_request(path, request)).await;
     let (head, mut body) = response.map_err(|error| Status::from_error(Box::new(error)))?.into_parts();
     // If a call fails before its first message, the status is in the headers.
     let mut end = Status::from_header_map(&head.headers);
@@ -50,12 +50,13 @@ fn frame(request: &impl Message) -> Bytes {
     frame.freeze()
 }
 
-fn head(path: &'static str, frame: Bytes) -> http::Request<Body> {
+/// Returns the HTTP request of a call with one message.
+pub fn http_request(path: &'static str, message: &impl Message) -> http::Request<Body> {
     let request = http::Request::builder()
         .method(Method::POST)
         .version(Version::HTTP_2)
         .uri(path)
         .header(header::TE, "trailers")
         .header(header::CONTENT_TYPE, "application/grpc");
-    request.body(Body::new(Full::new(frame))).expect("these are a head")
+    request.body(Body::new(Full::new(frame(message)))).expect("these are a head")
 }

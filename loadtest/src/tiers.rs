@@ -54,6 +54,12 @@ pub fn gateway(
     Process::start(forebay, &args, address, scratch.join(format!("{name}.log")))
 }
 
+/// Starts the [empty server](crate::empty), which the program `versus` contains.
+pub fn empty_server(versus: &Path, scratch: &Path) -> anyhow::Result<Process> {
+    let address = free_address()?;
+    Process::start(versus, &["empty-server".to_owned(), address.to_string()], address, scratch.join("empty.log"))
+}
+
 /// Waits until a gateway serves reads from its mirror.
 pub async fn mirrored(gateway: SocketAddr) -> anyhow::Result<()> {
     let filled = async {

@@ -102,7 +102,7 @@ async fn h8_answers_and_streams_that_nobody_reads_take_no_more_than_their_budget
     let dir = tempfile::tempdir().unwrap();
     let server = Arc::new(server(dir.path()));
     let gateway = Arc::new(gateway(dir.path(), &server));
-    let channel = Target::at(server.address).connect(1).await.unwrap().remove(0);
+    let channel = Target::at(server.address).connect_one().await.unwrap();
     for n in 0..VALUES {
         let value = vec![b'v'; 1 << 20].into();
         KvClient::new(channel.clone())
@@ -141,7 +141,7 @@ async fn h8_answers_and_streams_that_nobody_reads_take_no_more_than_their_budget
             println!("{kind}, a thousand of {path} that nobody reads: memory +{} MiB", growth >> 20);
             assert!(growth <= UNREAD_MAX, "{kind}, {path}: {growth} bytes");
             // A client with small requests is still served.
-            let mut normal = KvClient::new(normal.connect(1).await.unwrap().remove(0));
+            let mut normal = KvClient::new(normal.connect_one().await.unwrap());
             let put = PutRequest { key: "small".into(), ..Default::default() };
             tokio::time::timeout(Duration::from_secs(10), normal.put(put)).await.expect("in bearable time").unwrap();
         }
@@ -196,7 +196,7 @@ async fn h10_who_guesses_passwords_is_held_back_and_a_client_beside_him_is_serve
     let server = server(dir.path());
     let gateway = gateway(dir.path(), &server);
     let root = || "root".to_owned();
-    let mut auth = AuthClient::new(Target::at(server.address).connect(1).await.unwrap().remove(0));
+    let mut auth = AuthClient::new(Target::at(server.address).connect_one().await.unwrap());
     let add = AuthUserAddRequest { name: root(), password: "right".into(), ..Default::default() };
     auth.user_add(add).await.unwrap();
     auth.role_add(AuthRoleAddRequest { name: root() }).await.unwrap();
@@ -205,7 +205,7 @@ async fn h10_who_guesses_passwords_is_held_back_and_a_client_beside_him_is_serve
     for (kind, front) in [("server", &server), ("gateway", &gateway)] {
         let user = Some((root(), "right".to_owned()));
         let normal = Target { user, ..Target::at(front.address) };
-        let mut normal = KvClient::new(normal.connect(1).await.unwrap().remove(0));
+        let mut normal = KvClient::new(normal.connect_one().await.unwrap());
         let alone = p99_of_puts(&mut normal).await;
         let there = Target { source: Some(Ipv4Addr::new(127, 0, 0, 7)), ..Target::at(front.address) };
         let (elsewhere, guesses, began) =

@@ -73,7 +73,7 @@ async fn connections_of_clients_have_the_stated_limits() {
 async fn requests_have_the_stated_limit() {
     let dir = tempfile::tempdir().unwrap();
     let (_member, gateway) = both(&dir);
-    let connection = Target::at(([127, 0, 0, 1], gateway.port).into()).connect(1).await.unwrap().remove(0);
+    let connection = Target::at(([127, 0, 0, 1], gateway.port).into()).connect_one().await.unwrap();
     let put = async |bytes: usize| {
         let request = PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() };
         KvClient::new(connection.clone()).put(request).await

@@ -8,7 +8,7 @@ use std::{
 };
 
 use forebay_edge::tls::Connector;
-use forebay_loadtest::process::free_address;
+use forebay_loadtest::process::{cpu_of, free_address};
 use rustix::process::{Pid, Signal};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -82,8 +82,7 @@ impl Role {
 
     /// Returns the CPU time of the process.
     pub fn cpu_time(&self) -> Duration {
-        let ticks = |field: usize| self.stat()[field].parse::<u64>().unwrap();
-        Duration::from_millis(10 * (ticks(11) + ticks(12)))
+        cpu_of(self.child.id()).unwrap()
     }
 
     /// Sends SIGTERM `signals` times and waits for the process to end. Returns how long that took.

@@ -67,7 +67,7 @@ impl Counts {
 
 /// Writes the keys that the abuse lists and watches.
 pub async fn preload(target: &Target, size: f64) -> anyhow::Result<()> {
-    let mut client = KvClient::new(target.connect(1).await?.remove(0));
+    let mut client = KvClient::new(target.connect_one().await?);
     let count = scaled(size, 20_000);
     for from in (0..count).step_by(100) {
         let puts = (from..(from + 100).min(count)).map(|n| put_op(format!("{PREFIX}default/job-{n:06}"), KIB));

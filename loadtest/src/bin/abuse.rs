@@ -21,8 +21,8 @@ use clap::Parser;
 use forebay_loadtest::{
     abuse::{self, Abuse, BystanderFigures, Plan, Report},
     client::Target as Behind,
-    process::{Process, etcd_flags, free_address},
-    separate_cores,
+    process::Process,
+    separate_cores, tiers,
 };
 use tokio::time;
 
@@ -162,12 +162,7 @@ struct Target {
 
 impl Target {
     fn start(kind: Kind, options: &Options, scratch: &Path) -> anyhow::Result<Option<Target>> {
-        let store = |program: &Path, command: &[&str]| {
-            let (client, peer) = (free_address()?, free_address()?);
-            let mut args: Vec<String> = command.iter().map(|&word| word.to_owned()).collect();
-            args.extend(etcd_flags(&scratch.join("data"), "http", client, peer));
-            Process::start(program, &args, client, scratch.join("store.log"))
-        };
+        let store = |program: &Path, command: &[&str]| tiers::store("store", program, command, "http", scratch);
         let (etcd, forebay) = (options.etcd.as_deref(), options.forebay.as_deref());
         let policy = options.policy.as_ref().map(|policy| format!("--policy={}", policy.display()));
         Ok(match (kind, etcd, forebay) {
@@ -176,15 +171,8 @@ impl Target {
                 Some(Target { behind: front.address, front, _store: None })
             }
             (Kind::Gateway, Some(etcd), Some(forebay)) => {
-                let (store, address) = (store(etcd, &[])?, free_address()?);
-                let mut args = vec![
-                    "gateway".to_owned(),
-                    format!("--endpoints={}", store.address),
-                    format!("--listen-client-urls=http://{address}"),
-                    "--log-level=error".to_owned(),
-                ];
-                args.extend(policy);
-                let front = Arc::new(Process::start(forebay, &args, address, scratch.join("gateway.log"))?);
+                let store = store(etcd, &[])?;
+                let front = Arc::new(tiers::gateway("gateway", forebay, store.address, policy.as_slice(), scratch)?);
                 Some(Target { front, behind: store.address, _store: Some(store) })
             }
             (Kind::Up, _, Some(forebay)) => {

@@ -10,7 +10,6 @@
 //! request each to a gateway. The program fails if a result misses its goal.
 
 use std::{
-    fs,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -19,7 +18,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use clap::Parser;
-use forebay_loadtest::process::{Process, etcd_flags, free_address};
+use forebay_loadtest::{
+    process::{children_cpu, free_address},
+    tiers,
+};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -67,15 +69,6 @@ async fn main() -> anyhow::Result<()> {
     scrape(&options).await
 }
 
-/// Returns the user and system CPU time of all child processes that have ended.
-fn children_cpu() -> anyhow::Result<Duration> {
-    let stat = fs::read_to_string("/proc/self/stat")?;
-    let fields: Vec<&str> = stat.rsplit_once(')').context("no command in stat")?.1.split_whitespace().collect();
-    let ticks = |index: usize| fields.get(index).context("stat is too short")?.parse::<u64>().context("stat");
-    // Linux always reports CPU time to user space in 100 ticks a second.
-    Ok(Duration::from_millis(10 * (ticks(13)? + ticks(14)?)))
-}
-
 /// Runs a tool. Returns its requests for each second of CPU time, and its output.
 fn run(program: &Path, args: &[String], total: u32) -> anyhow::Result<(f64, String)> {
     let before = children_cpu()?;
@@ -87,15 +80,13 @@ fn run(program: &Path, args: &[String], total: u32) -> anyhow::Result<(f64, Stri
 
 fn harness(options: &Options, benchmark: &Path) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
-    let address = free_address()?;
-    let server = ["empty-server".to_owned(), address.to_string()];
     let beside = || std::env::current_exe().map(|program| program.with_file_name("versus"));
     let versus = options.versus.clone().map_or_else(beside, Ok)?;
-    let _server = Process::start(&versus, &server, address, scratch.path().join("empty.log"))?;
+    let server = tiers::empty_server(&versus, scratch.path())?;
     let shared: Vec<String> = ["--conns=10", "--clients=100", "--key-size=16", "--val-size=256"]
         .into_iter()
         .map(str::to_owned)
-        .chain([format!("--endpoints={address}"), format!("--total={}", options.total)])
+        .chain([format!("--endpoints={}", server.address), format!("--total={}", options.total)])
         .collect();
     let theirs = [&["put".to_owned(), "--key-space-size=10000".to_owned()][..], &shared].concat();
     let ours: Vec<String> = ["bench", "put", "--closed-loop", "--quiet", "--output=json"].map(str::to_owned).into();
@@ -142,19 +133,11 @@ async fn from(client: u32, gateway: SocketAddr) -> anyhow::Result<TcpStream> {
 
 async fn scrape(options: &Options) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
-    let (client, peer) = (free_address()?, free_address()?);
-    let mut args = vec!["server".to_owned()];
-    args.extend(etcd_flags(&scratch.path().join("data"), "http", client, peer));
-    let store = Process::start(&options.forebay, &args, client, scratch.path().join("store.log"))?;
-    let (address, metrics) = (free_address()?, free_address()?);
-    let args = [
-        "gateway".to_owned(),
-        format!("--endpoints={}", store.address),
-        format!("--listen-client-urls=http://{address}"),
-        format!("--listen-metrics-urls=http://{metrics}"),
-        "--log-level=error".to_owned(),
-    ];
-    let _gateway = Process::start(&options.forebay, &args, address, scratch.path().join("gateway.log"))?;
+    let store = tiers::store("store", &options.forebay, &["server"], "http", scratch.path())?;
+    let metrics = free_address()?;
+    let flags = [format!("--listen-metrics-urls=http://{metrics}")];
+    let gateway = tiers::gateway("gateway", &options.forebay, store.address, &flags, scratch.path())?;
+    let address = gateway.address;
     let asking = futures::stream::iter(0..options.clients).map(|client| async move {
         // The clients use different prefixes as well.
         let key = format!(r#"{{"key":"{}"}}"#, ["L2Ev", "L2Iv", "L2Mv", "L2Qv"][client as usize % 4]);

@@ -82,7 +82,7 @@ pub(crate) async fn quota(
         acknowledged += done??;
     }
     let lasted = began.elapsed();
-    let direct = Target::at(store.address).connect(1).await?.remove(0);
+    let direct = Target::at(store.address).connect_one().await?;
     let range = RangeRequest { key: "/q/".into(), range_end: "/q0".into(), ..RangeRequest::default() };
     let found = KvClient::new(direct).max_decoding_message_size(usize::MAX).range(range).await?.into_inner();
     let largest = found.kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).max().unwrap_or(0);

@@ -100,7 +100,7 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
         let first = random.random_range(0..keys - LIST_KEYS);
         RangeRequest { range_end: get(first + LIST_KEYS).key, ..get(first) }
     };
-    let apart = Target::at(process.address).connect(1).await?.remove(0);
+    let apart = Target::at(process.address).connect_one().await?;
     let (p99, lists) = puts_during(&channel, reads(&apart, LISTERS, 4, list)).await?;
     note("cold lists of 500/s", lists?);
     note("put p99 beside cold lists, ms", millis(p99));

@@ -230,7 +230,7 @@ async fn save_beside_puts(
     scratch: &Path,
 ) -> anyhow::Result<Figures> {
     // A connection of its own, as a real backup has, so that no put waits behind the snapshot.
-    let apart = Target::at(server.address).connect(1).await?.remove(0);
+    let apart = Target::at(server.address).connect_one().await?;
     rest().await;
     let idle_p99 = puts_during(channel, tokio::time::sleep(IDLE)).await?.0;
     let (received_p99, received) = puts_during(channel, receive(apart)).await?;
@@ -378,7 +378,7 @@ fn millis(time: Duration) -> f64 {
 async fn ready(server: &Process) -> anyhow::Result<Connection> {
     let deadline = Instant::now() + Duration::from_secs(1800);
     loop {
-        let channel = Target::at(server.address).connect(1).await?.remove(0);
+        let channel = Target::at(server.address).connect_one().await?;
         match revision(&channel).await {
             Ok(_) => return Ok(channel),
             Err(status) => anyhow::ensure!(Instant::now() < deadline, "the server is not ready: {status}"),

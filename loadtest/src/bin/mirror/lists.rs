@@ -7,11 +7,11 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use forebay_loadtest::{
     client::Connection,
+    raw,
     work::{Counted, Keys},
 };
 use forebay_proto::etcdserverpb::RangeRequest;
-use http_body_util::{BodyExt as _, Full};
-use prost::Message as _;
+use http_body_util::BodyExt as _;
 use tokio::task::JoinSet;
 use tower::{Service as _, ServiceExt as _};
 
@@ -71,14 +71,8 @@ async fn all(channels: &[Connection], duration: Duration) -> anyhow::Result<Coun
 }
 
 async fn list(connection: &mut Connection) -> anyhow::Result<()> {
-    let message = RangeRequest { key: "key/".into(), range_end: "key0".into(), ..Default::default() }.encode_to_vec();
-    let mut frame = vec![0];
-    frame.extend(u32::try_from(message.len())?.to_be_bytes());
-    frame.extend(message);
-    let request = http::Request::post("/etcdserverpb.KV/Range")
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(tonic::body::Body::new(Full::new(Bytes::from(frame))))?;
+    let list = RangeRequest { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
+    let request = raw::http_request(raw::RANGE, &list);
     let mut body = connection.ready().await?.call(request).await?.into_body();
     let (mut bytes, mut is_whole) = (0, false);
     while let Some(part) = body.frame().await {

@@ -70,13 +70,9 @@ impl Options {
     }
 }
 
-fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(measure(&options))
-}
-
-async fn measure(options: &Options) -> anyhow::Result<()> {
+#[tokio::main(worker_threads = 2)]
+async fn main() -> anyhow::Result<()> {
+    let options = &Options::parse();
     if [Rows::Get, Rows::List, Rows::Latency, Rows::FanOut].into_iter().any(|row| options.runs(row)) {
         let fronts = Fronts::start(options, true).await?;
         KEYS.load(&fronts.direct().channels, "key/").await.context("loading")?;

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use anyhow::Context as _;
 use forebay_loadtest::{
     client::{self, Connection, trusting},
-    process::{Process, free_address, own_certificate},
+    process::{Process, own_certificate},
     tiers,
 };
 
@@ -79,9 +79,7 @@ pub async fn start(options: &Options, scratch: &Path) -> anyhow::Result<Vec<Targ
         starter.gateway("gateway", forebay, store, &[], &["forebay"]).await?;
         starter.server("up", forebay, &["up"], Kind::Front, &["forebay"]).await?;
     }
-    let address = free_address()?;
-    let args = ["empty-server".to_owned(), address.to_string()];
-    let empty = Arc::new(Process::start(&std::env::current_exe()?, &args, address, scratch.join("empty.log"))?);
+    let empty = Arc::new(tiers::empty_server(&std::env::current_exe()?, scratch)?);
     starter.add("empty", Kind::Empty, &[], empty, None, None).await?;
     Ok(starter.targets)
 }
