@@ -1,5 +1,6 @@
 //! `forebay bench`: load tests for any etcd, with throughput and latency.
 
+mod config;
 pub mod flags;
 
 use std::{fs, path::Path, process::ExitCode, sync::Arc, time::SystemTime};
@@ -11,12 +12,12 @@ use forebay_loadtest::{
         self,
         fleet::Fleet,
         report::{self, Report, TargetReport},
-        view::View,
+        view::ProgressView,
     },
     client::{Stream, Target, Tls},
 };
 
-use self::flags::{Bench, Settings};
+use self::{config::BenchConfig, flags::BenchSettings};
 use crate::{
     doctor::identify::identify,
     flags::{Problem, tls},
@@ -26,9 +27,9 @@ use crate::{
 
 /// Runs `forebay bench` with its arguments.
 pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
-    let bench = match flags::read(args).map_err(|problems| (2, problems))? {
-        flags::Invocation::Help => return Ok(print(&crate::help::bench())),
-        flags::Invocation::Run(bench) => bench,
+    let bench = match config::read(args).map_err(|problems| (2, problems))? {
+        config::Invocation::Help => return Ok(print(&crate::help::bench())),
+        config::Invocation::Run(bench) => bench,
     };
     let failed = |error: anyhow::Error| (1, vec![Problem::new(format!("{error:#}"))]);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -36,7 +37,7 @@ pub fn run(args: &[String]) -> Result<ExitCode, (u8, Vec<Problem>)> {
     ended.map_err(failed)
 }
 
-async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
+async fn load(bench: &BenchConfig, args: &[String]) -> anyhow::Result<ExitCode> {
     let began = prost_types::Timestamp::from(SystemTime::now());
     let tls = tls_connector(&bench.settings)?;
     let target = |endpoints: &Vec<String>| Target {
@@ -58,7 +59,7 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
         Ok(Fleet { program, arguments, processes: bench.processes })
     });
     let fleet = fleet.transpose()?;
-    let mut view = View::new(bench.settings.quiet);
+    let mut view = ProgressView::new(bench.settings.quiet);
     if let Some(recording) = &bench.plan.shape.recording {
         let (clients, sent) = (recording.clients, recording.times().count());
         view.say(&format!(
@@ -72,10 +73,10 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
     report.date = prost_types::Timestamp { nanos: 0, ..began }.to_string();
     report.machine = machine();
     name_targets(&mut report, &bench.settings).await;
-    let printed = print(&shown(&report, &bench.settings.output)?);
+    let printed = print(&render(&report, &bench.settings.output)?);
     for path in &bench.settings.report {
         let form = Path::new(path).extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-        fs::write(path, shown(&report, form)?).with_context(|| format!("cannot write {path}"))?;
+        fs::write(path, render(&report, form)?).with_context(|| format!("cannot write {path}"))?;
     }
     let mut all_hold = true;
     for target in &report.targets {
@@ -90,7 +91,7 @@ async fn load(bench: &Bench, args: &[String]) -> anyhow::Result<ExitCode> {
 }
 
 /// Names each target and its version. A name on the command line is used first.
-async fn name_targets(report: &mut Report, settings: &Settings) {
+async fn name_targets(report: &mut Report, settings: &BenchSettings) {
     let labels = settings.labels();
     let options = client_options(settings);
     for (index, target) in report.targets.iter_mut().enumerate() {
@@ -127,7 +128,7 @@ fn machine() -> String {
 }
 
 /// Writes the report in the requested format.
-fn shown(report: &Report, form: &str) -> anyhow::Result<String> {
+fn render(report: &Report, form: &str) -> anyhow::Result<String> {
     Ok(match form {
         "json" => format!("{:#}\n", report.json()),
         "html" => report::html(report),
@@ -139,14 +140,14 @@ fn shown(report: &Report, form: &str) -> anyhow::Result<String> {
     })
 }
 
-fn client_options(settings: &Settings) -> ClientOptions {
+fn client_options(settings: &BenchSettings) -> ClientOptions {
     let identity = (!settings.cert.is_empty())
         .then(|| KeyPair { certificate: settings.cert.clone().into(), key: settings.key_file().into() });
     tls::client_options(&settings.cacert, settings.insecure_skip_tls_verify, identity, "http/1.1")
 }
 
 /// Sets up TLS for all connections. Certificate files are read only if an endpoint uses https.
-fn tls_connector(settings: &Settings) -> anyhow::Result<Tls> {
+fn tls_connector(settings: &BenchSettings) -> anyhow::Result<Tls> {
     let options = ClientOptions { speaks: vec!["h2"], ..client_options(settings) };
     let needed = settings.targets().iter().flatten().any(|endpoint| endpoint.starts_with("https://"));
     let connector = if needed { Some(Connector::new(options)?) } else { None };

@@ -18,7 +18,7 @@ use crate::{
     manual, observe, openapi, policy,
     report::{Report, print},
     roles,
-    roles::Ended,
+    roles::RoleExit,
     signals, suggest, utl, version,
 };
 
@@ -39,13 +39,13 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
             Some(args) => start(&PROXY, gateway::proxy::load(&args, env), |c| &c.log, roles::gateway),
             None => start(&FORWARD, forward::load(&args, env), |c| &c.log, roles::forward),
         },
-        Ok(Command::Top(args)) => ask("top", args, observe::top),
-        Ok(Command::Quota(args)) => ask("quota", args, observe::quota),
-        Ok(Command::Tap(args)) => ask("tap", args, observe::tap),
-        Ok(Command::Ctl(program, args)) => ctl::run(program, args, env, files),
-        Ok(Command::Utl(args)) => files(&args),
+        Ok(Command::Top(args)) => query_gateway("top", args, observe::top),
+        Ok(Command::Quota(args)) => query_gateway("quota", args, observe::quota),
+        Ok(Command::Tap(args)) => query_gateway("tap", args, observe::tap),
+        Ok(Command::Ctl(program, args)) => ctl::run(program, args, env, run_utl),
+        Ok(Command::Utl(args)) => run_utl(&args),
         Ok(Command::Bench(args)) => bench::run(args).unwrap_or_else(|(status, problems)| {
-            complain("bench", &problems);
+            print_problems("bench", &problems);
             ExitCode::from(status)
         }),
         Ok(Command::Policy(args)) => print_report("policy", &policy::run(args)),
@@ -64,20 +64,20 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
                     Some(near) => format!("did you mean `forebay help {near}`?"),
                     None => format!("choose one of {}", help::TOPICS.join(", ")),
                 };
-                complain("forebay", &[Problem::new(format!("no help on {}", quote(topic))).hint(hint)]);
+                print_problems("forebay", &[Problem::new(format!("no help on {}", quote(topic))).hint(hint)]);
                 ExitCode::from(2)
             }
         },
         Err((status, problem)) => {
-            complain("forebay", &[problem]);
+            print_problems("forebay", &[problem]);
             ExitCode::from(status)
         }
     }
 }
 
 /// Runs `forebay utl`. `forebay ctl` uses it too, because etcdctl once had some of its commands.
-fn files(args: &[String]) -> ExitCode {
-    utl::run(args, |problems| complain("utl", problems))
+fn run_utl(args: &[String]) -> ExitCode {
+    utl::run(args, |problems| print_problems("utl", problems))
 }
 
 /// How a role reports errors before it runs.
@@ -94,7 +94,7 @@ const GATEWAY: Role = Role { name: "gateway", help: help::gateway, logs_refusals
 const PROXY: Role = Role { name: "grpc-proxy", help: help::grpc_proxy, logs_refusals: false };
 const FORWARD: Role = Role { name: "gateway", help: help::gateway_start, logs_refusals: false };
 
-fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
+fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
     role: &Role,
     parsed: Result<Invocation<C>, Box<Failure>>,
     log_of: fn(&C) -> &LogConfig,
@@ -105,14 +105,14 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
         Ok(Invocation::Version) => return print(&version::page()),
         Ok(Invocation::Print(text)) => return print(&text),
         Ok(Invocation::Run(ready)) => ready,
-        Err(failure) => return refuse(role, *failure),
+        Err(failure) => return report_failure(role, *failure),
     };
     let logger = match Logger::open(log_of(&ready.config)) {
         Ok(logger) => logger,
         Err(error) => {
             let problem = Problem::new(error).hint("--log-outputs takes stderr, stdout and files");
             let failure = Failure { problems: vec![problem], notices: ready.notices, kind: FailureKind::Invalid };
-            return refuse(role, failure);
+            return report_failure(role, failure);
         }
     };
     logger.install();
@@ -141,8 +141,8 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
     // All remaining tasks have been told to stop. A task that blocks must not delay the end of the process.
     runtime.shutdown_background();
     match ended {
-        Ok(Ended::Stopped) => ExitCode::SUCCESS,
-        Ok(Ended::Signalled(stop)) => signals::end_by(stop),
+        Ok(RoleExit::Stopped) => ExitCode::SUCCESS,
+        Ok(RoleExit::Signalled(stop)) => signals::end_by(stop),
         Err(error) => {
             logger.write(Level::Fatal, &format!("{} failed", role.name), &[("error", format!("{error:#}"))]);
             ExitCode::FAILURE
@@ -153,26 +153,26 @@ fn start<C, F: Future<Output = anyhow::Result<Ended>>>(
 /// Prints the report of a command and returns its exit status.
 fn print_report(name: &str, report: &Report) -> ExitCode {
     let printed = print(&report.page);
-    complain(name, &report.problems);
+    print_problems(name, &report.problems);
     if report.status == 0 { printed } else { ExitCode::from(report.status) }
 }
 
 /// Runs a command that queries a gateway. If it fails, its error is printed.
-fn ask(name: &str, args: &[String], run: fn(&[String]) -> Result<ExitCode, Problem>) -> ExitCode {
+fn query_gateway(name: &str, args: &[String], run: fn(&[String]) -> Result<ExitCode, Problem>) -> ExitCode {
     let parsed = observe::check(args).map_err(|problem| (problem, ExitCode::from(2)));
     let answered = parsed.and_then(|()| run(args).map_err(|problem| (problem, ExitCode::FAILURE)));
     answered.unwrap_or_else(|(problem, status)| {
-        complain(name, &[problem]);
+        print_problems(name, &[problem]);
         status
     })
 }
 
 /// Reports why a role does not run, and returns the exit status.
-fn refuse(role: &Role, failure: Failure) -> ExitCode {
+fn report_failure(role: &Role, failure: Failure) -> ExitCode {
     let status = ExitCode::from(failure.kind.exit_status());
     if !role.logs_refusals || failure.kind == FailureKind::Usage {
         let name = if failure.kind == FailureKind::Usage && role.logs_refusals { "" } else { role.name };
-        complain(name, &failure.problems);
+        print_problems(name, &failure.problems);
         if failure.kind == FailureKind::Usage {
             print_error(&format!("`forebay help {}` lists every flag.\n", role.name));
         }
@@ -195,12 +195,12 @@ fn refuse(role: &Role, failure: Failure) -> ExitCode {
 }
 
 /// Prints one line for each problem, and its hint in the next line.
-fn complain(who: &str, problems: &[Problem]) {
-    print_error(&sentences(who, problems));
+fn print_problems(who: &str, problems: &[Problem]) {
+    print_error(&format_problems(who, problems));
 }
 
 /// Control characters in arguments and variables are escaped, so that they cannot begin a line or move the cursor.
-fn sentences(who: &str, problems: &[Problem]) -> String {
+fn format_problems(who: &str, problems: &[Problem]) -> String {
     let prefix = if who.is_empty() { String::new() } else { format!("{who}: ") };
     let mut sentences = String::new();
     for Problem { text, hint } in problems {
@@ -224,6 +224,6 @@ mod tests {
     #[test]
     fn a_problem_is_one_line_and_its_hint_another() {
         let problem = Problem::new("no \u{1b}[31msuch\nflag: é").hint("try\r\nthis");
-        assert_eq!(sentences("up", &[problem]), "up: no \\u{1b}[31msuch\\nflag: é\n  try\\r\\nthis\n");
+        assert_eq!(format_problems("up", &[problem]), "up: no \\u{1b}[31msuch\\nflag: é\n  try\\r\\nthis\n");
     }
 }

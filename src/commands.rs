@@ -34,7 +34,7 @@ pub struct FlagDescription {
     pub default: String,
 }
 
-fn described<S: Default>(flags: &[Flag<S>]) -> Vec<FlagDescription> {
+fn describe<S: Default>(flags: &[Flag<S>]) -> Vec<FlagDescription> {
     let mut defaults = S::default();
     let known = flags.iter().filter(|flag| flag.is_offered());
     known
@@ -69,7 +69,7 @@ fn plain(names: &'static [&'static str]) -> Vec<FlagDescription> {
 
 /// The flags of all commands of `forebay ctl`, without duplicates.
 fn ctl_flags() -> Vec<FlagDescription> {
-    let flag = |flag: forebay_ctl::FlagFacts| FlagDescription {
+    let flag = |flag: forebay_ctl::FlagSummary| FlagDescription {
         name: flag.name,
         help: flag.help,
         is_switch: flag.is_switch,
@@ -83,14 +83,14 @@ fn ctl_flags() -> Vec<FlagDescription> {
 /// The flags of all commands of `forebay utl`, without duplicates.
 fn utl_flags() -> Vec<FlagDescription> {
     use crate::utl::{dump_db, dump_logs, heal, offline, snapshot, space};
-    let mut flags = described(&snapshot::flags());
+    let mut flags = describe(&snapshot::flags());
     let more = [
-        described(&snapshot::verify_flags()),
-        described(&dump_logs::flags()),
-        described(&dump_db::flags()),
-        described(&space::flags()),
-        described(&heal::flags()),
-        described(&offline::flags()),
+        describe(&snapshot::verify_flags()),
+        describe(&dump_logs::flags()),
+        describe(&dump_db::flags()),
+        describe(&space::flags()),
+        describe(&heal::flags()),
+        describe(&offline::flags()),
     ];
     for flag in more.into_iter().flatten() {
         if flags.iter().all(|known| known.name != flag.name) {
@@ -104,23 +104,23 @@ fn utl_flags() -> Vec<FlagDescription> {
 pub fn all() -> Vec<Command> {
     let command = |name, summary, words, flags| Command { name, summary, words, flags };
     vec![
-        command("up", "a server and the gateway in one process", &[], described(&up::flags())),
-        command("server", "the server alone, with etcd's flags", &[], described(&server::flags())),
-        command("gateway", "the gateway alone, in front of any etcd 3.4 to 3.7", &[], described(&gateway::flags())),
+        command("up", "a server and the gateway in one process", &[], describe(&up::flags())),
+        command("server", "the server alone, with etcd's flags", &[], describe(&server::flags())),
+        command("gateway", "the gateway alone, in front of any etcd 3.4 to 3.7", &[], describe(&gateway::flags())),
         command(
             "grpc-proxy",
             "the gateway with the flags of etcd's gRPC proxy",
             &["start"],
-            described(&gateway::proxy::flags()),
+            describe(&gateway::proxy::flags()),
         ),
-        command("top", "the load on a local gateway, by client", &[], described(&observe::flags())),
-        command("quota", "a gateway's quotas and their usage", &[], described(&observe::flags())),
-        command("tap", "print each request of a gateway when it completes", &[], described(&observe::flags())),
+        command("top", "the load on a local gateway, by client", &[], describe(&observe::flags())),
+        command("quota", "a gateway's quotas and their usage", &[], describe(&observe::flags())),
+        command("tap", "print each request of a gateway when it completes", &[], describe(&observe::flags())),
         command(
             "policy",
             "check, explain and compare policy files",
             &["check", "explain", "diff", "try", "apply", "status", "default", "schema"],
-            described(&explain::flags()),
+            describe(&explain::flags()),
         ),
         command(
             "ctl",
@@ -152,10 +152,10 @@ pub fn all() -> Vec<Command> {
                 "abuse",
                 "replay",
             ],
-            described(&bench::flags::flags()),
+            describe(&bench::flags::flags()),
         ),
-        command("doctor", "diagnose an etcd and suggest what to run next", &[], described(&doctor::flags())),
-        command("demo", "show a list storm on a cluster, without and with a policy", &[], described(&demo::flags())),
+        command("doctor", "diagnose an etcd and suggest what to run next", &[], describe(&doctor::flags())),
+        command("demo", "show a list storm on a cluster, without and with a policy", &[], describe(&demo::flags())),
         command(
             "dashboards",
             "Grafana dashboards and Prometheus rules",

@@ -2,7 +2,7 @@
 
 use std::{env, ffi::OsString, io, process::ExitCode, sync::Arc};
 
-use forebay_ctl::{Connection, Dial, Discovered, HostFunctions, TlsFiles, go};
+use forebay_ctl::{Connection, Dial, DiscoveryFuture, HostFunctions, TlsFiles, go};
 use forebay_edge::tls::{ClientOptions, Connector, KeyPair};
 use forebay_gateway::upstream::{self, Address, TcpConnector};
 use tokio::net::UnixStream;
@@ -18,7 +18,7 @@ pub fn run(program: &str, words: &[String], environment: &Environment, utl: fn(&
     // A key may contain any bytes. `words` has lost bytes that are not UTF-8, so the original arguments are used.
     let all: Vec<OsString> = env::args_os().collect();
     let words = all[all.len().saturating_sub(words.len())..].to_vec();
-    let means = HostFunctions {
+    let host = HostFunctions {
         program: program.to_owned(),
         versions: [version::ETCD_VERSION, version::API_VERSION],
         dial,
@@ -26,10 +26,10 @@ pub fn run(program: &str, words: &[String], environment: &Environment, utl: fn(&
         check_urls: |urls| Url::parse_list(urls).map(drop),
         utl,
     };
-    forebay_ctl::run(words, environment, means)
+    forebay_ctl::run(words, environment, host)
 }
 
-fn discover(domain: String, service_name: String) -> Discovered {
+fn discover(domain: String, service_name: String) -> DiscoveryFuture {
     Box::pin(async move {
         let Some(discovery) = Discovery::new(domain, service_name) else { return Ok(Vec::new()) };
         discovery.endpoints(&Resolver::system()).await.map_err(|error| format!("{error:#}"))

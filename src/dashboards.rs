@@ -35,12 +35,12 @@ pub fn run(args: &[String]) -> Report {
         Some((verb, _)) if ["-h", "--help", "-help", "help"].contains(&verb.as_str()) => {
             Report::page(crate::help::topic("dashboards").expect("invariant: every command has a page"))
         }
-        Some((verb, _)) => wrong(format!("unknown verb {}", quote(verb))),
-        None => wrong("dashboards needs a verb".to_owned()),
+        Some((verb, _)) => usage_error(format!("unknown verb {}", quote(verb))),
+        None => usage_error("dashboards needs a verb".to_owned()),
     }
 }
 
-fn wrong(text: String) -> Report {
+fn usage_error(text: String) -> Report {
     Report::failed(2, vec![Problem::new(text).hint(USAGE)])
 }
 
@@ -53,7 +53,7 @@ fn export(words: &[String]) -> Report {
             None => (word.as_str(), None),
         };
         let Some(value) = given.or_else(|| words.next().cloned()) else {
-            return wrong(format!("{flag} needs a value"));
+            return usage_error(format!("{flag} needs a value"));
         };
         match flag {
             "--dir" => dir = value,
@@ -61,7 +61,7 @@ fn export(words: &[String]) -> Report {
             other => {
                 let near = suggest::nearest(other, ["--dir", "--datasource"]);
                 let near = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
-                return wrong(format!("unknown flag {}{near}", quote(other)));
+                return usage_error(format!("unknown flag {}{near}", quote(other)));
             }
         }
     }

@@ -5,8 +5,8 @@
 //! member, then through a gateway whose policy limits the controller. A table compares the API server's latencies.
 
 mod cluster;
+mod comparison;
 mod load;
-mod verdict;
 
 use std::{fs, io::Write as _, time::Duration};
 
@@ -14,13 +14,13 @@ use anyhow::Context as _;
 
 use self::{
     cluster::Cluster,
+    comparison::{Comparison, PhaseResult},
     load::ApiServerStats,
-    verdict::{Outcome, Verdict},
 };
 use crate::{
     flags::{
         Problem, go,
-        syntax::{self, Given},
+        syntax::{self, ParsedFlags},
         table::{Flag, Slot},
     },
     report::Report,
@@ -28,7 +28,7 @@ use crate::{
 
 /// The settings of the demo.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DemoSettings {
     objects: u64,
     object_bytes: u64,
     listers: u64,
@@ -38,9 +38,9 @@ pub struct Settings {
     json: bool,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for DemoSettings {
+    fn default() -> DemoSettings {
+        DemoSettings {
             objects: 20_000,
             object_bytes: 1024,
             listers: 8,
@@ -53,9 +53,9 @@ impl Default for Settings {
 }
 
 #[rustfmt::skip] // keeps one flag per row
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<DemoSettings>> {
     use Slot::{Bool, Uint};
-    let flag = Flag::<Settings>::new;
+    let flag = Flag::<DemoSettings>::new;
     vec![
         flag("Storm", "objects", Uint(|s| &mut s.objects), "Number of objects to list; the real cluster that the demo imitates had 320186."),
         flag("Storm", "object-bytes", Uint(|s| &mut s.object_bytes), "Their size."),
@@ -93,8 +93,8 @@ spec:
 
 /// Runs `forebay demo` with its arguments.
 pub fn run(args: &[String]) -> Report {
-    let mut settings = Settings::default();
-    let Given { rest, help, errors, .. } = syntax::parse(&flags(), &mut settings, args);
+    let mut settings = DemoSettings::default();
+    let ParsedFlags { rest, help, errors, .. } = syntax::parse(&flags(), &mut settings, args);
     if help {
         return Report::page(crate::help::demo());
     }
@@ -120,7 +120,7 @@ fn print_progress(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-async fn show(settings: &Settings) -> anyhow::Result<()> {
+async fn show(settings: &DemoSettings) -> anyhow::Result<()> {
     let dir = tempfile::TempDir::with_prefix("forebay-demo-")?;
     print_progress("starting three members");
     let mut cluster = Cluster::start(dir.path()).await?;
@@ -129,16 +129,16 @@ async fn show(settings: &Settings) -> anyhow::Result<()> {
 
     let duration = settings.duration.to_std();
     print_progress(&format!("{} clients list all of them at a member, for {duration:?}", settings.listers));
-    let bare = half(settings, &cluster, &cluster.members[0].clone(), duration).await?;
+    let bare = run_phase(settings, &cluster, &cluster.members[0].clone(), duration).await?;
 
     let policy = dir.path().join("policy.yaml");
     fs::write(&policy, POLICY)?;
     print_progress("starting a gateway with a policy, and the same again through it");
     let gateway = cluster.gateway(dir.path(), &policy).await?;
-    let guarded = half(settings, &cluster, &gateway, duration).await?;
+    let guarded = run_phase(settings, &cluster, &gateway, duration).await?;
 
-    let verdict = Verdict { bare, guarded };
-    let page = if settings.json { format!("{:#}\n", verdict.json()) } else { verdict.to_string() };
+    let comparison = Comparison { bare, guarded };
+    let page = if settings.json { format!("{:#}\n", comparison.json()) } else { comparison.to_string() };
     let mut out = std::io::stdout().lock();
     // If stdout is closed, the reader needs no more output.
     let _ = out.write_all(page.as_bytes()).and_then(|()| out.flush());
@@ -155,7 +155,12 @@ async fn show(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Runs the load against one address and returns what the API server measured.
-async fn half(settings: &Settings, cluster: &Cluster, at: &str, duration: Duration) -> anyhow::Result<Outcome> {
+async fn run_phase(
+    settings: &DemoSettings,
+    cluster: &Cluster,
+    at: &str,
+    duration: Duration,
+) -> anyhow::Result<PhaseResult> {
     if let Err(error) = cluster.forget_memory_peak() {
         print_progress(&format!("{error:#}: peak memory is measured from the start of the processes"));
     }
@@ -164,7 +169,7 @@ async fn half(settings: &Settings, cluster: &Cluster, at: &str, duration: Durati
     let ApiServerStats { mut latencies, failed, lease_kept } = stats?;
     latencies.sort_unstable();
     let (answered, refused) = lists?;
-    Ok(Outcome {
+    Ok(PhaseResult {
         writes: latencies.len() - failed,
         failed,
         lease_kept,

@@ -6,16 +6,16 @@
 //! of a stopped member. [`checks`] judges the facts without any I/O, so a test can state any condition. [`live`] lets a
 //! running process judge itself in the same way, for the console and the health pages.
 
-mod ask;
 pub mod backups;
 mod checks;
 mod command;
 mod data_dir;
 mod facts;
+mod http_client;
 pub mod identify;
 pub mod live;
 mod log;
-mod page;
+mod metrics_page;
 mod text;
 
 use std::{fmt::Write as _, path::PathBuf};
@@ -23,15 +23,15 @@ use std::{fmt::Write as _, path::PathBuf};
 use forebay_edge::tls::{ClientOptions, KeyPair};
 
 use self::{
-    ask::Target,
-    checks::{Finding, Verdict},
+    checks::{CheckStatus, Finding},
     facts::{Access, Facts},
+    http_client::Target,
     text::absolute,
 };
 use crate::{
     flags::{
         Problem, go,
-        syntax::{self, Given},
+        syntax::{self, ParsedFlags},
         table::{Flag, Slot},
         tls,
     },
@@ -40,7 +40,7 @@ use crate::{
 
 /// The values of the flags, not validated.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DoctorSettings {
     endpoints: Vec<String>,
     data_dir: String,
     log: String,
@@ -55,9 +55,9 @@ pub struct Settings {
     output: String,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for DoctorSettings {
+    fn default() -> DoctorSettings {
+        DoctorSettings {
             endpoints: vec!["127.0.0.1:2379".to_owned()],
             data_dir: String::new(),
             log: String::new(),
@@ -79,9 +79,9 @@ const HOW: &str = "Connection and output";
 
 /// The flags. Where etcdctl has the same flag, the name is the same.
 #[rustfmt::skip] // keeps one flag per row
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<DoctorSettings>> {
     use Slot::{Bool, Choice, List, Text};
-    let flag = Flag::<Settings>::new;
+    let flag = Flag::<DoctorSettings>::new;
     vec![
         flag(WHAT, "endpoints", List(|s| &mut s.endpoints), "Members or gateways, separated by commas. Metrics are read from the same ports."),
         flag(WHAT, "data-dir", Text(|s| &mut s.data_dir), "The data directory of a stopped member."),
@@ -100,10 +100,10 @@ pub fn flags() -> Vec<Flag<Settings>> {
 
 /// Runs `forebay doctor` with its arguments.
 pub fn run(args: &[String]) -> Report {
-    let mut settings = Settings::default();
+    let mut settings = DoctorSettings::default();
     let args = syntax::with_aliases(args, &[("endpoint", "endpoints")]);
     let flags = flags();
-    let Given { rest, help, errors, set } = syntax::parse(&flags, &mut settings, &args);
+    let ParsedFlags { rest, help, errors, set } = syntax::parse(&flags, &mut settings, &args);
     if help {
         return Report::page(crate::help::doctor());
     }
@@ -119,7 +119,7 @@ pub fn run(args: &[String]) -> Report {
     }
     match examine(&settings) {
         Ok(findings) => {
-            let worst = findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Pass);
+            let worst = findings.iter().map(|finding| finding.verdict).max().unwrap_or(CheckStatus::Pass);
             let page = if settings.output == "json" { json(&findings) } else { table(&findings) };
             Report { page, status: worst.exit_status(), ..Report::default() }
         }
@@ -127,7 +127,7 @@ pub fn run(args: &[String]) -> Report {
     }
 }
 
-fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
+fn examine(settings: &DoctorSettings) -> anyhow::Result<Vec<Finding>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let timeout = settings.timeout.to_std();
     let is_tls = !settings.cacert.is_empty() || !settings.cert.is_empty() || settings.insecure_skip_tls_verify;
@@ -149,7 +149,7 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
         },
         machine: facts::machine(&targets),
         log: path(&settings.log).map(|path| log::read(&path)),
-        data_dir: path(&settings.data_dir).map(|path| data_dir::look(&path)),
+        data_dir: path(&settings.data_dir).map(|path| data_dir::inspect(&path)),
         policy: path(&settings.policy).map(|path| {
             let report = crate::policy::run(&["check".to_owned(), path.display().to_string()]);
             (path, report.problems.len(), report.status)
@@ -159,7 +159,7 @@ fn examine(settings: &Settings) -> anyhow::Result<Vec<Finding>> {
     Ok(checks::examine(&facts))
 }
 
-fn client_options(settings: &Settings) -> ClientOptions {
+fn client_options(settings: &DoctorSettings) -> ClientOptions {
     let identity = (!settings.cert.is_empty())
         .then(|| KeyPair { certificate: settings.cert.clone().into(), key: settings.key.clone().into() });
     tls::client_options(&settings.cacert, settings.insecure_skip_tls_verify, identity, "http/1.1")
@@ -178,10 +178,10 @@ fn table(findings: &[Finding]) -> String {
     let _ = writeln!(
         page,
         "\n{} passed, {} warnings, {} failures, {} skipped",
-        count(Verdict::Pass),
-        count(Verdict::Warn),
-        count(Verdict::Fail),
-        count(Verdict::Skip)
+        count(CheckStatus::Pass),
+        count(CheckStatus::Warn),
+        count(CheckStatus::Fail),
+        count(CheckStatus::Skip)
     );
     page
 }
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn a_finding_is_one_line_and_its_next_command_another() {
         let finding = Finding {
-            verdict: Verdict::Warn,
+            verdict: CheckStatus::Warn,
             check: "space",
             evidence: "a\nb".to_owned(),
             next: Some("forebay ctl defrag".to_owned()),
@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn suggested_commands_have_absolute_paths() {
-        let settings = Settings { endpoints: Vec::new(), backups: "no-backups".to_owned(), ..Settings::default() };
+        let settings =
+            DoctorSettings { endpoints: Vec::new(), backups: "no-backups".to_owned(), ..DoctorSettings::default() };
         let findings = examine(&settings).expect("findings");
         let next = findings.into_iter().find(|finding| finding.check == "backups").and_then(|finding| finding.next);
         let dir = std::env::current_dir().expect("a directory").join("no-backups");

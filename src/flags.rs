@@ -114,12 +114,12 @@ pub enum Invocation<C> {
     /// Print this text and exit.
     Print(String),
     /// Run with this configuration.
-    Run(Box<Ready<C>>),
+    Run(Box<ValidConfig<C>>),
 }
 
 /// A valid configuration, and log lines to write first.
 #[derive(Debug)]
-pub struct Ready<C> {
+pub struct ValidConfig<C> {
     pub config: C,
     pub notices: Vec<Notice>,
 }

@@ -88,7 +88,7 @@ pub fn up() -> String {
 A server and the gateway in one process. Clients connect at http://127.0.0.1:2379, data is kept in
 ./default.etcd. A flag overrides its FOREBAY_ or ETCD_ variable, which overrides the configuration file.
 ";
-    page(usage, &up_flags::flags(), server_flags::Settings::default())
+    page(usage, &up_flags::flags(), server_flags::ServerSettings::default())
 }
 
 pub fn server() -> String {
@@ -97,7 +97,7 @@ pub fn server() -> String {
 The server alone, with every flag of etcd 3.7. Each can be given as a flag or as an ETCD_ variable, but
 not both. With --config-file (or ETCD_CONFIG_FILE), all other flags and variables are ignored.
 ";
-    page(usage, &server_flags::flags(), server_flags::Settings::default())
+    page(usage, &server_flags::flags(), server_flags::ServerSettings::default())
 }
 
 pub fn gateway() -> String {
@@ -107,7 +107,7 @@ The gateway alone, in front of an etcd. A flag overrides its FOREBAY_ variable, 
 configuration file. ETCDCTL_ENDPOINTS and etcdctl's timeout variables are read too. For a plain TCP proxy
 like `etcd gateway start`, use `forebay gateway start`.
 ";
-    page(usage, &gateway_flags::flags(), gateway_flags::Settings::default())
+    page(usage, &gateway_flags::flags(), gateway_flags::GatewaySettings::default())
 }
 
 pub fn grpc_proxy() -> String {
@@ -117,7 +117,7 @@ pub fn grpc_proxy() -> String {
 The gateway with the flags of etcd's gRPC proxy, 3.4 to 3.7. The other flags of `forebay gateway` work too.
 TLS files are ignored for a side, clients or endpoints, that does not use TLS.
 ";
-    page(usage, &gateway_flags::proxy::flags(), gateway_flags::Settings::default())
+    page(usage, &gateway_flags::proxy::flags(), gateway_flags::GatewaySettings::default())
 }
 
 pub fn gateway_start() -> String {
@@ -128,7 +128,7 @@ Forwards TCP connections to an etcd, with the flags of etcd's gateway. TLS passe
 certificate is needed. If all endpoints are given as http://, requests can be read, so it acts as
 `forebay grpc-proxy start`.
 ";
-    page(usage, &forward::flags(), forward::Settings::default())
+    page(usage, &forward::flags(), forward::ForwardSettings::default())
 }
 
 fn observe() -> String {
@@ -143,7 +143,7 @@ tap prints a line for each request when it completes. If tap falls behind, it sa
 
 Exit status: 0; 1 if the gateway does not answer; 2 if the command line is invalid.
 ";
-    page(usage, &observe_command::flags(), observe_command::Settings::default())
+    page(usage, &observe_command::flags(), observe_command::ObserveSettings::default())
 }
 
 pub fn policy() -> String {
@@ -167,7 +167,7 @@ starting point for your own.
 
 Exit status: 0; 1 if a file is invalid, or `diff` found a difference; 2 if the command line is invalid.
 ";
-    page(usage, &policy_command::explain::flags(), policy_command::explain::Settings::default())
+    page(usage, &policy_command::explain::flags(), policy_command::explain::ExplainSettings::default())
 }
 
 pub fn utl() -> String {
@@ -201,13 +201,13 @@ A single member cannot be healed: restore a snapshot.
 Exit status: 0; 1 on failure (the last lines give the cause and the fix); 2 if the command line is invalid.
 ";
     [
-        page(usage, &snapshot::flags(), snapshot::Settings::default()),
+        page(usage, &snapshot::flags(), snapshot::RestoreSettings::default()),
         page("", &snapshot::verify_flags(), snapshot::VerifySettings::default()),
-        page("", &dump_logs::flags(), dump_logs::Settings::default()),
-        page("", &dump_db::flags(), dump_db::Settings::default()),
-        page("", &heal::flags(), heal::Settings::default()),
-        page("", &space::flags(), space::Settings::default()),
-        page("", &offline::flags(), offline::Settings::default()),
+        page("", &dump_logs::flags(), dump_logs::DumpLogsSettings::default()),
+        page("", &dump_db::flags(), dump_db::DumpDbSettings::default()),
+        page("", &heal::flags(), heal::HealSettings::default()),
+        page("", &space::flags(), space::SpaceSettings::default()),
+        page("", &offline::flags(), offline::OfflineSettings::default()),
     ]
     .concat()
 }
@@ -229,7 +229,7 @@ server stalls show in the results. Works against any etcd; etcd's benchmark tool
 
 Exit status: 0; 1 if it could not run, or a condition does not hold; 2 if the command line is invalid.
 ";
-    page(usage, &bench_flags::flags(), bench_flags::Settings::default())
+    page(usage, &bench_flags::flags(), bench_flags::BenchSettings::default())
 }
 
 pub fn doctor() -> String {
@@ -242,7 +242,7 @@ run next. Nothing is changed. For a gateway with --admin-token-file, set FOREBAY
 
 Exit status: 0 if all passed; 1 with warnings; 2 with failures, or if nothing could be examined.
 ";
-    page(usage, &doctor_command::flags(), doctor_command::Settings::default())
+    page(usage, &doctor_command::flags(), doctor_command::DoctorSettings::default())
 }
 
 pub fn demo() -> String {
@@ -252,7 +252,7 @@ Runs three members and a gateway on this machine, in a temporary folder. Several
 all its objects at once, while an API server writes at a steady rate and keeps a lease alive. The load goes first
 to a member, then through a gateway whose policy limits the lists. A table compares the API server's latency.
 ";
-    page(usage, &demo_command::flags(), demo_command::Settings::default())
+    page(usage, &demo_command::flags(), demo_command::DemoSettings::default())
 }
 
 const DASHBOARDS: &str = "Usage: forebay dashboards export [--dir dashboards] [--datasource UID]

@@ -37,7 +37,7 @@ pub fn run(args: &[String]) -> Report {
         ("default", [flag, purpose]) if flag == "--for" => default_for(purpose),
         ("schema", []) => Report::page(SCHEMA),
         ("status", flags) => match observe::check(flags) {
-            Ok(()) => answered(observe::policy_status(flags)),
+            Ok(()) => into_report(observe::policy_status(flags)),
             Err(problem) => Report::failed(2, vec![problem]),
         },
         ("try", rest) => try_policy("try", rest),
@@ -70,7 +70,7 @@ fn default_for(purpose: &str) -> Report {
     }
 }
 
-fn answered(answer: Result<String, Problem>) -> Report {
+fn into_report(answer: Result<String, Problem>) -> Report {
     match answer {
         Ok(page) => Report::page(page),
         Err(problem) => Report::failed(1, vec![problem]),
@@ -112,7 +112,7 @@ fn try_policy(command: &str, rest: &[String]) -> Report {
         Ok(((loaded, _), text)) => (loaded, text),
         Err(problems) => return Report::failed(1, problems),
     };
-    answered(match recording {
+    into_report(match recording {
         Some(recording) => observe::policy_trial_offline(&loaded.policy, recording, &flags),
         None => observe::policy_trial(&text, &flags),
     })

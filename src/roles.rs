@@ -1,17 +1,14 @@
 //! The roles as async functions. Each takes a validated configuration and returns when the role has ended.
 
+mod announce;
+mod discover;
 mod forward;
 mod ports;
 mod quotas;
 mod settings;
 mod tls;
 
-use std::{
-    io::{self, Write as _},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use forebay_edge::{
@@ -32,7 +29,6 @@ use prometheus::Registry;
 pub use self::forward::forward;
 use self::ports::{BoundPorts, PortHandlers, Ports};
 use crate::{
-    discovery::dns::Resolver,
     doctor::{backups, live::LiveDoctor},
     flags::{
         gateway::GatewayConfig,
@@ -40,7 +36,7 @@ use crate::{
         url::Url,
     },
     notify,
-    signals::{self, Stop},
+    signals::{self, StopSignal},
     traces::Traces,
 };
 
@@ -52,15 +48,15 @@ const GATEWAY_STOP_MAX: Duration = Duration::from_secs(8);
 
 /// How a role ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum RoleExit {
     /// The role ended itself, as a member does that was removed from its cluster.
     Stopped,
     /// A signal stopped the role.
-    Signalled(Stop),
+    Signalled(StopSignal),
 }
 
 /// Runs the bundled server and the gateway in one process.
-pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
+pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
     let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
     let gateway_config = Config {
@@ -84,7 +80,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
         bound,
         tls,
         Services {
-            grpc: measured(traces.of("forebay.gateway", gateway.api()), &registry)?,
+            grpc: with_metrics(traces.of("forebay.gateway", gateway.api()), &registry)?,
             admission: Some(gateway.admission().clone()),
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
             upstream_tls: None,
@@ -94,8 +90,8 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
         settings::member_http(&config),
         &settings::member_limits(&config),
     )?;
-    ready(&config.listen_client_urls);
-    print_greeting(&config);
+    announce::ready(&config.listen_client_urls);
+    announce::print_greeting(&config);
     let ended = wait_for_signal_or_failure(&member).await;
     notify::stopping();
     tokio::join!(gateway.drain(GRACE), ports.close());
@@ -105,12 +101,12 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<Ended> {
 }
 
 /// Runs the bundled server alone.
-pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
+pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
     if let Some(path) = &config.policy {
         let file = PolicyFile::new(path.clone(), false);
         let policy = file.load()?;
-        tokio::spawn(quotas::hold(member.clone(), file, policy));
+        tokio::spawn(quotas::keep_in_sync(member.clone(), file, policy));
     }
     let traces = Traces::start(config.tracing.as_ref())?;
     let api = traces.of("forebay.server", member.api());
@@ -119,7 +115,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
         bound,
         tls,
         Services {
-            grpc: measured(api, &registry)?,
+            grpc: with_metrics(api, &registry)?,
             admission: None,
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
             upstream_tls: None,
@@ -129,7 +125,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
         settings::member_http(&config),
         &settings::member_limits(&config),
     )?;
-    ready(&config.listen_client_urls);
+    announce::ready(&config.listen_client_urls);
     let ended = wait_for_signal_or_failure(&member).await;
     notify::stopping();
     member.drain();
@@ -140,8 +136,8 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<Ended> {
 }
 
 /// Runs the gateway alone.
-pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
-    let config = discover_endpoints(config).await?;
+pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
+    let config = discover::endpoints(config).await?;
     let bound = BoundPorts::new(&config.listen_client_urls, &[], &config.listen_metrics_urls, false).await?;
     settings::warn_beyond_machine(&config);
     let registry = registry(config.backups.as_deref())?;
@@ -192,21 +188,21 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<Ended> {
     let traces = Traces::start(config.tracing.as_ref())?;
     let api = traces.of("forebay.gateway", gateway.api());
     let served = Services {
-        grpc: measured(api, &registry)?,
+        grpc: with_metrics(api, &registry)?,
         admission: Some(gateway.admission().clone()),
         url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
         upstream_tls,
     };
     let ports = serve(bound, tls, served, Arc::new(probes), &registry, settings::gateway_http(&config), &limits)?;
-    ready(&config.listen_client_urls);
+    announce::ready(&config.listen_client_urls);
     if config.serves_as_proxy {
-        proxy_ready(&config);
+        announce::proxy_ready(&config);
     }
     let stop = signals::stop(Some(GATEWAY_STOP_MAX)).await?;
     notify::stopping();
     tokio::join!(gateway.drain(GRACE), ports.close());
     traces.stop().await;
-    Ok(Ended::Signalled(stop))
+    Ok(RoleExit::Signalled(stop))
 }
 
 /// Reads the policy file, or returns the built-in policy without one.
@@ -231,7 +227,7 @@ struct StartedMember {
 /// Binds the ports before it starts the member, so that a port in use is reported before the member writes its files.
 async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let mut member_config = config.member.clone();
-    if let Some(members) = discover_cluster(config).await? {
+    if let Some(members) = discover::cluster(config).await? {
         member_config.initial_cluster = server_config::initial_cluster(members);
     }
     if config.memory_mlock {
@@ -253,48 +249,6 @@ fn lock_memory() -> anyhow::Result<()> {
     rustix::mm::mlockall(flags).context("--memory-mlock: failed to lock the memory; raise `ulimit -l`, or leave it out")
 }
 
-/// Returns the members that DNS lists, if discovery is configured. A member with a WAL already knows its cluster.
-async fn discover_cluster(config: &ServerConfig) -> anyhow::Result<Option<Vec<(String, Vec<Url>)>>> {
-    if config.member.wal_path().read_dir().is_ok_and(|mut files| files.next().is_some()) {
-        return Ok(None);
-    }
-    if let Some(flag) = config.discovery_service {
-        anyhow::bail!(
-            "--{flag} names a discovery service, which is not built in: list the members of the new cluster in \
-             --initial-cluster, or use DNS with --discovery-srv"
-        );
-    }
-    let Some(discovery) = &config.discovery else { return Ok(None) };
-    let own = &config.initial_advertise_peer_urls;
-    let members = discovery.cluster(&Resolver::system(), &config.member.name, own).await?;
-    let shown: Vec<String> =
-        members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}"))).collect();
-    tracing::info!(cluster = shown.join(","), domain = discovery.domain, "found the cluster by DNS");
-    Ok(Some(members))
-}
-
-/// Runs DNS discovery for the gateway's endpoints, if it is configured.
-async fn discover_endpoints(mut config: GatewayConfig) -> anyhow::Result<GatewayConfig> {
-    let Some(discovery) = &config.discovery else { return Ok(config) };
-    let mut found = discovery.endpoints(&Resolver::system()).await?;
-    if !config.insecure_discovery {
-        // An attacker who can forge DNS responses could name any host. Without TLS, nothing would reveal the wrong
-        // host.
-        let (verified, rest): (Vec<String>, Vec<String>) =
-            found.into_iter().partition(|endpoint| endpoint.starts_with("https:"));
-        for endpoint in rest {
-            tracing::warn!(endpoint, "skipped an endpoint without TLS; --insecure-discovery would accept it");
-        }
-        found = verified;
-    }
-    anyhow::ensure!(!found.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
-    tracing::info!(endpoints = found.join(","), domain = discovery.domain, "found the endpoints by DNS");
-    // The endpoints' certificates must be valid for the configured domain, not for the host names from DNS.
-    config.tls.upstream.server_name.get_or_insert_with(|| discovery.domain.clone());
-    config.endpoints = found;
-    Ok(config)
-}
-
 /// Creates a metrics registry with the operating system's metrics of this process, and the age of the backups.
 fn registry(backups: Option<&Path>) -> anyhow::Result<Registry> {
     let registry = Registry::new();
@@ -306,7 +260,7 @@ fn registry(backups: Option<&Path>) -> anyhow::Result<Registry> {
 }
 
 /// Adds metrics to an API.
-fn measured(api: Api, registry: &Registry) -> anyhow::Result<Api> {
+fn with_metrics(api: Api, registry: &Registry) -> anyhow::Result<Api> {
     Ok(Api::new(MeteredApi::new(api, registry)?))
 }
 
@@ -349,59 +303,16 @@ fn serve(
 }
 
 /// Waits for a signal, or until the member ends by itself.
-async fn wait_for_signal_or_failure(member: &Member) -> anyhow::Result<Ended> {
+async fn wait_for_signal_or_failure(member: &Member) -> anyhow::Result<RoleExit> {
     tokio::select! {
         // No time limit: a member may need long to write its data.
-        stop = signals::stop(None) => Ok(Ended::Signalled(stop?)),
+        stop = signals::stop(None) => Ok(RoleExit::Signalled(stop?)),
         reason = member.ended() => match reason {
             forebay_server::MemberEnd::Removed => {
                 tracing::warn!("the member was removed from its cluster; exiting");
-                Ok(Ended::Stopped)
+                Ok(RoleExit::Stopped)
             }
             forebay_server::MemberEnd::Failed(reason) => Err(anyhow::anyhow!(reason)),
         }
     }
-}
-
-/// Logs that clients are served, in the words that etcd's tools wait for, and tells systemd.
-fn ready(urls: &[Url]) {
-    for url in urls {
-        tracing::info!(address = url.as_str(), "ready to serve client requests");
-    }
-    notify::ready("serving clients");
-    notify::watch();
-}
-
-/// Logs the lines that scripts for etcd's grpc-proxy wait for.
-fn proxy_ready(config: &GatewayConfig) {
-    for url in &config.listen_metrics_urls {
-        tracing::info!(address = url.as_str(), "gRPC proxy listening for metrics");
-    }
-    for url in &config.listen_client_urls {
-        let address = url.as_str().split_once("://").map_or(url.as_str(), |(_, address)| address);
-        tracing::info!(address, "listening for gRPC proxy client requests");
-        tracing::info!(address, "started gRPC proxy");
-    }
-    tracing::info!(endpoints = ?config.endpoints, "ready to proxy client requests");
-}
-
-/// Prints commands for a first try.
-fn print_greeting(config: &ServerConfig) {
-    // The advertised URL is used, because clients cannot connect to a listen address such as 0.0.0.0.
-    let Some(url) = config.advertise_client_urls.first() else { return };
-    let endpoint = url.as_str();
-    let is_default = ["http://localhost:2379", "http://127.0.0.1:2379"].contains(&endpoint);
-    let endpoints = if is_default { String::new() } else { format!(" --endpoints {endpoint}") };
-    let program = std::env::args().next().unwrap_or_else(|| "forebay".to_owned());
-    let text = format!(
-        "\nforebay listens on {endpoint}, data in {}. Try, from another terminal:\n\
-         \n  {program} ctl{endpoints} put greeting hello\
-         \n  {program} ctl{endpoints} watch --prefix greet\
-         \n  curl -s {endpoint}/v3/kv/range -d '{{\"key\":\"Z3JlZXRpbmc=\"}}'\n\
-         \nThe console is at {endpoint}/console/.\n\
-         \nCtrl-C stops it.\n",
-        config.member.data_dir.display()
-    );
-    // If stdout is closed, nobody reads the text.
-    let _ = io::stdout().lock().write_all(text.as_bytes());
 }

@@ -7,17 +7,17 @@ use tokio::sync::oneshot;
 
 /// A signal that asks the process to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopSignal {
     Interrupt,
     Terminate,
 }
 
-impl Stop {
+impl StopSignal {
     /// The signal's name as Go prints it.
     pub fn as_str(self) -> &'static str {
         match self {
-            Stop::Interrupt => "interrupt",
-            Stop::Terminate => "terminated",
+            StopSignal::Interrupt => "interrupt",
+            StopSignal::Terminate => "terminated",
         }
     }
 }
@@ -26,13 +26,13 @@ impl Stop {
 /// once if it still runs after `at_most`.
 ///
 /// The signals have a thread of their own, because the tasks that delay the shutdown may block all other threads.
-pub async fn stop(at_most: Option<Duration>) -> io::Result<Stop> {
+pub async fn stop(at_most: Option<Duration>) -> io::Result<StopSignal> {
     let mut signals = Signals::new([signal::SIGINT, signal::SIGTERM])?;
     let (sender, receiver) = oneshot::channel();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut stops = signals.forever().map(|signal| match signal {
-            signal::SIGINT => Stop::Interrupt,
-            _ => Stop::Terminate,
+            signal::SIGINT => StopSignal::Interrupt,
+            _ => StopSignal::Terminate,
         });
         let Some(first) = stops.next() else { return };
         if sender.send(first).is_err() {
@@ -54,10 +54,10 @@ pub async fn stop(at_most: Option<Duration>) -> io::Result<Stop> {
 /// Ends the process by the signal itself, as etcd does, so that the parent process sees the reason.
 ///
 /// The first process of a container cannot be ended by its own signal, so it exits with 0.
-pub fn end_by(stop: Stop) -> ! {
+pub fn end_by(stop: StopSignal) -> ! {
     let signal = match stop {
-        Stop::Interrupt => signal::SIGINT,
-        Stop::Terminate => signal::SIGTERM,
+        StopSignal::Interrupt => signal::SIGINT,
+        StopSignal::Terminate => signal::SIGTERM,
     };
     if std::process::id() != 1 {
         // Returns only if the parent process had blocked the signal.

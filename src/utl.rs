@@ -17,7 +17,7 @@ use std::{
     process::ExitCode,
 };
 
-use self::outcome::{Done, Failure, Out, unknown};
+use self::outcome::{CommandResult, Failure, Out, unknown};
 use crate::{flags::Problem, help, version};
 
 const COMMANDS: [&str; 10] =
@@ -28,7 +28,7 @@ pub fn run(args: &[String], complain: impl Fn(&[Problem])) -> ExitCode {
     let mut out = BufWriter::new(io::stdout().lock());
     let done = dispatch(args, &mut out).and_then(|()| Ok(out.flush()?));
     match done {
-        Ok(()) | Err(Failure::Unread) => ExitCode::SUCCESS,
+        Ok(()) | Err(Failure::BrokenPipe) => ExitCode::SUCCESS,
         Err(Failure::Usage(problems)) => {
             complain(&problems);
             ExitCode::from(2)
@@ -42,8 +42,8 @@ pub fn run(args: &[String], complain: impl Fn(&[Problem])) -> ExitCode {
     }
 }
 
-fn dispatch(args: &[String], out: Out<'_>) -> Done {
-    let (shape, args) = arguments::shape(args)?;
+fn dispatch(args: &[String], out: Out<'_>) -> CommandResult {
+    let (shape, args) = arguments::take_output_format(args)?;
     let Some((command, rest)) = args.split_first() else { return Err(Failure::usage("utl needs a command")) };
     match command.as_str() {
         "-h" | "--help" | "-help" | "help" => Ok(out.write_all(help::utl().as_bytes())?),

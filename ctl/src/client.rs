@@ -46,7 +46,7 @@ const API_VERSION: &str = "3.7";
 
 /// The settings of a client.
 #[derive(Clone)]
-pub struct Settings {
+pub struct ClientSettings {
     /// The endpoints, as the user gave them. Requests use them in turn.
     pub endpoints: Vec<String>,
     pub dial: Dial,
@@ -67,14 +67,14 @@ pub struct Settings {
 /// The identity of the client.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Login {
-    Nobody,
+    Anonymous,
     User { name: String, password: String },
     Token(String),
 }
 
 /// Says if a request may be sent again when its result is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeat {
+pub enum RetryPolicy {
     /// The request may be sent again, because it changes nothing, or has the same effect when it is executed twice.
     Safe,
     /// The request is a write, and must not be executed twice.
@@ -82,21 +82,21 @@ pub enum Repeat {
 }
 
 /// A stream of responses.
-pub struct Answers<A> {
+pub struct ResponseStream<A> {
     link: usize,
     stream: Streaming<A>,
 }
 
 /// A client of a cluster.
 pub struct Client {
-    pub settings: Settings,
+    pub settings: ClientSettings,
     links: Links,
     token: RefCell<Option<MetadataValue<Ascii>>>,
 }
 
 impl Client {
     /// Starts to connect to all endpoints, and logs in if the settings have a user.
-    pub async fn new(settings: Settings) -> Result<Rc<Client>, Error> {
+    pub async fn new(settings: ClientSettings) -> Result<Rc<Client>, Error> {
         if settings.endpoints.is_empty() {
             return Err(Error::Local("etcdclient: no available endpoints".to_owned()));
         }
@@ -109,12 +109,12 @@ impl Client {
     /// Gets a token for the user of the settings.
     async fn log_in(&self, until: Option<Instant>) -> Result<(), Error> {
         let token = match &self.settings.login {
-            Login::Nobody => return Ok(()),
+            Login::Anonymous => return Ok(()),
             Login::User { name, password } if name.is_empty() || password.is_empty() => return Ok(()),
             Login::Token(token) => token.clone(),
             Login::User { name, password } => {
                 let ask = AuthenticateRequest { name: name.clone(), password: password.clone() };
-                let answered = Box::pin(self.attempts(Repeat::Never, until, ask, async |channel, ask| {
+                let answered = Box::pin(self.attempts(RetryPolicy::Never, until, ask, async |channel, ask| {
                     AuthClient::new(channel).authenticate(ask).await
                 }));
                 match answered.await {
@@ -130,19 +130,19 @@ impl Client {
     }
 
     /// Opens a stream of responses on any connection. If this fails, it is not tried again.
-    pub async fn open<Q, A, S>(&self, until: Option<Instant>, ask: Q, send: S) -> Result<Answers<A>, Error>
+    pub async fn open<Q, A, S>(&self, until: Option<Instant>, ask: Q, send: S) -> Result<ResponseStream<A>, Error>
     where
         S: AsyncFnOnce(Channel, Request<Q>) -> Result<Response<Streaming<A>>, Status>,
     {
         let (link, channel) = self.links.ready(until).await?;
         match within(until, send(channel, self.request(ask))).await? {
-            Ok(answer) => Ok(Answers { link, stream: answer.into_inner() }),
+            Ok(answer) => Ok(ResponseStream { link, stream: answer.into_inner() }),
             Err(status) => Err(self.failed(link, &status)),
         }
     }
 
     /// Returns the next message of a stream, or `None` at its end.
-    pub async fn next<A>(&self, answers: &mut Answers<A>) -> Result<Option<A>, Error> {
+    pub async fn next<A>(&self, answers: &mut ResponseStream<A>) -> Result<Option<A>, Error> {
         answers.stream.message().await.map_err(|status| self.failed(answers.link, &status))
     }
 
@@ -168,7 +168,7 @@ impl Client {
     }
 
     /// Sends a request. Repeats it until there is a response, the deadline is reached, or it must not be sent again.
-    pub async fn call<Q, A, S>(&self, repeat: Repeat, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>
+    pub async fn call<Q, A, S>(&self, repeat: RetryPolicy, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>
     where
         Q: Message + Clone,
         S: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
@@ -191,7 +191,7 @@ impl Client {
         is_user && [Known::UserEmpty, Known::InvalidAuthToken, Known::AuthOldRevision].iter().any(|old| error.is(*old))
     }
 
-    async fn attempts<Q, A, S>(&self, repeat: Repeat, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>
+    async fn attempts<Q, A, S>(&self, repeat: RetryPolicy, until: Option<Instant>, ask: Q, send: S) -> Result<A, Error>
     where
         Q: Message + Clone,
         S: AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
@@ -210,7 +210,7 @@ impl Client {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) => match LostRequest::new(&status) {
                     LostRequest::Unsent(why) => {
-                        self.tell(attempt, &why);
+                        self.log_retry(attempt, &why);
                         self.links.lost(link);
                         continue;
                     }
@@ -221,11 +221,11 @@ impl Client {
                     LostRequest::Refused(error) => error,
                 },
             };
-            self.tell(attempt, &error.to_string());
+            self.log_retry(attempt, &error.to_string());
             attempt += 1;
             // A learner supports few requests. If there are other endpoints, one of them may not be a learner.
             let is_learner = error.is(Known::NotSupportedForLearner) && self.settings.endpoints.len() > 1;
-            if attempt == ATTEMPTS || !(is_learner || repeat == Repeat::Safe && error.is_unavailable()) {
+            if attempt == ATTEMPTS || !(is_learner || repeat == RetryPolicy::Safe && error.is_unavailable()) {
                 return Err(error);
             }
             if attempt % majority == 0 {
@@ -234,9 +234,9 @@ impl Client {
         }
     }
 
-    fn tell(&self, attempt: usize, why: &str) {
+    fn log_retry(&self, attempt: usize, why: &str) {
         if self.settings.is_verbose {
-            crate::screen::complain(&format!("attempt {attempt} failed: {why}"));
+            crate::screen::print_error(&format!("attempt {attempt} failed: {why}"));
         }
     }
 }

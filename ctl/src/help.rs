@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use crate::words::{Command, Flag, Kind, Path};
+use crate::spec::{Command, CommandPath, Flag, FlagType};
 
 /// Returns the usage, the commands and the flags.
-pub fn usage(program: &str, path: &Path) -> String {
+pub fn usage(program: &str, path: &CommandPath) -> String {
     let called = path.full_name(program);
     let mut page = format!("Usage:\n  {}\n", format!("{called} {}", path.usage).trim_end());
     let commands: Vec<&Command> = path.commands.iter().filter(|command| !command.is_hidden).collect();
@@ -23,7 +23,7 @@ pub fn usage(program: &str, path: &Path) -> String {
 }
 
 /// Returns the help page of a command.
-pub fn page(program: &str, path: &Path) -> String {
+pub fn page(program: &str, path: &CommandPath) -> String {
     let more = if path.more.is_empty() { String::new() } else { format!("{}\n\n", path.more) };
     format!(
         "{}.\n\n{more}{}\n`{program} options` lists the flags that every command has.\n",
@@ -33,7 +33,7 @@ pub fn page(program: &str, path: &Path) -> String {
 }
 
 /// Returns the flags that every command has.
-pub fn options(program: &str, path: &Path) -> String {
+pub fn options(program: &str, path: &CommandPath) -> String {
     let shared: Vec<&Flag> = path.global_flags().iter().collect();
     format!(
         "Flags that every command of {program} has, with - for _ and in capitals also as variables: ETCDCTL_ENDPOINTS.\n\n{}",
@@ -45,14 +45,14 @@ fn flags(flags: &[&Flag]) -> String {
     let lines = flags.iter().filter(|flag| !flag.is_hidden).map(|flag| {
         let short = flag.short.map_or("    ".to_owned(), |short| format!("-{short}, "));
         let value = match flag.kind {
-            Kind::Switch => "",
-            Kind::Text => " text",
-            Kind::Int | Kind::Uint => " number",
-            Kind::Duration => " duration",
-            Kind::List => " list",
+            FlagType::Switch => "",
+            FlagType::Text => " text",
+            FlagType::Int | FlagType::Uint => " number",
+            FlagType::Duration => " duration",
+            FlagType::List => " list",
         };
         let default = match (flag.kind, flag.default) {
-            (Kind::Switch, "false") | (_, "" | "0") => String::new(),
+            (FlagType::Switch, "false") | (_, "" | "0") => String::new(),
             (_, default) => format!(" ({default})"),
         };
         (format!("  {short}--{}{value}", flag.name), format!("{}{default}", flag.help))
@@ -67,10 +67,10 @@ mod tests {
     use super::*;
     use crate::commands::ROOT;
 
-    fn each(command: &'static Command, inside: &Path, seen: &mut impl FnMut(&Path)) {
+    fn each(command: &'static Command, inside: &CommandPath, seen: &mut impl FnMut(&CommandPath)) {
         seen(inside);
         for inner in command.commands {
-            let (path, rest) = Path::root(&ROOT)
+            let (path, rest) = CommandPath::root(&ROOT)
                 .find(inside.names()[1..].iter().chain([&inner.name]).map(|name| bytes::Bytes::from(*name)).collect());
             assert!(rest.is_empty());
             each(inner, &path, seen);
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn every_command_has_a_page_and_no_flag_twice() {
         let mut count = 0;
-        each(&ROOT, &Path::root(&ROOT), &mut |path| {
+        each(&ROOT, &CommandPath::root(&ROOT), &mut |path| {
             count += 1;
             let page = page("etcdctl", path);
             assert!(page.contains("Usage:") && page.contains("--help") && !page.contains('\x1b'), "{page}");

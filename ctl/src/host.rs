@@ -23,7 +23,7 @@ pub struct TlsFiles {
 pub type DialWith = fn(&TlsFiles, bool, &'static str) -> Result<Dial, String>;
 
 /// Endpoints that are found through DNS.
-pub type Discovered = BoxFuture<'static, Result<Vec<String>, String>>;
+pub type DiscoveryFuture = BoxFuture<'static, Result<Vec<String>, String>>;
 
 /// Functions and names that the caller provides.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub struct HostFunctions {
     pub versions: [&'static str; 2],
     pub dial: DialWith,
     /// Finds the endpoints of a domain. The second argument is the suffix of the service name.
-    pub discover: fn(String, String) -> Discovered,
+    pub discover: fn(String, String) -> DiscoveryFuture,
     /// Checks if members can have these URLs, which are separated by commas. Returns the reason if not.
     pub check_urls: fn(&str) -> Result<(), String>,
     /// Runs `forebay utl` with these arguments. Returns the exit status.

@@ -1,10 +1,12 @@
 //! `forebay ctl`: etcdctl's commands for any etcd, with its flags, variables, output and exit statuses.
 //!
-//! The modules in reading order: [`words`] reads a command line with the help of the table in `commands::table`.
-//! `commands` has a file for each group of commands. [`client`] sends requests to the cluster, and [`print`] prints the
-//! responses. The caller passes in TLS, DNS and the tools for files as [`HostFunctions`], because other parts of
-//! Forebay use them too.
+//! The modules in reading order: [`spec`] finds the command in `commands::table`, and [`arguments`] parses its flags.
+//! `commands` has a file for each group of commands, which get a [`Call`]. [`client`] sends requests to the cluster,
+//! and [`print`] prints the responses. The caller passes in TLS, DNS and the tools for files as [`HostFunctions`],
+//! because other parts of Forebay use them too.
 
+mod arguments;
+mod call;
 mod client;
 mod commands;
 pub mod go;
@@ -17,7 +19,7 @@ mod print;
 mod process;
 mod screen;
 pub mod snapshot;
-mod words;
+mod spec;
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode, rc::Rc, sync::LazyLock};
 
@@ -25,15 +27,17 @@ use bytes::Bytes;
 
 pub use self::client::{Connection, Dial};
 use self::{
-    commands::{Call, ROOT},
-    outcome::{Done, Failure, status},
+    arguments::ParsedArguments,
+    call::Call,
+    commands::ROOT,
+    outcome::{CommandResult, Failure, status},
     screen::{Colour, Page, Style},
-    words::{Kind, ParsedArguments, Path},
+    spec::{CommandPath, FlagType},
 };
-pub use crate::host::{DialWith, Discovered, HostFunctions, TlsFiles};
+pub use crate::host::{DialWith, DiscoveryFuture, HostFunctions, TlsFiles};
 
 /// A description of a flag.
-pub struct FlagFacts {
+pub struct FlagSummary {
     pub name: &'static str,
     pub help: &'static str,
     pub is_switch: bool,
@@ -50,16 +54,16 @@ pub fn command_names() -> &'static [&'static str] {
 }
 
 /// Returns all flags, without repetitions.
-pub fn flags() -> Vec<FlagFacts> {
-    let mut facts: Vec<FlagFacts> = Vec::new();
+pub fn flags() -> Vec<FlagSummary> {
+    let mut facts: Vec<FlagSummary> = Vec::new();
     let mut commands = vec![&ROOT];
     while let Some(command) = commands.pop() {
         commands.extend(command.commands.iter().filter(|inner| !inner.is_hidden));
         for flag in command.shared.iter().chain(command.flags).filter(|flag| !flag.is_hidden) {
             if facts.iter().all(|known| known.name != flag.name) {
-                let is_switch = flag.kind == Kind::Switch;
-                let words::Flag { name, help, choices, default, .. } = *flag;
-                facts.push(FlagFacts { name, help, is_switch, choices, default });
+                let is_switch = flag.kind == FlagType::Switch;
+                let spec::Flag { name, help, choices, default, .. } = *flag;
+                facts.push(FlagSummary { name, help, is_switch, choices, default });
             }
         }
     }
@@ -68,64 +72,64 @@ pub fn flags() -> Vec<FlagFacts> {
 
 /// Returns the help page of the program.
 pub fn overview(program: &str) -> String {
-    help::page(program, &Path::root(&ROOT))
+    help::page(program, &CommandPath::root(&ROOT))
 }
 
 /// Runs the command line. `words` are the arguments after the program's name.
 pub fn run(
     words: impl IntoIterator<Item = OsString>,
     environment: &[(String, String)],
-    means: HostFunctions,
+    host: HostFunctions,
 ) -> ExitCode {
     let words: Vec<Bytes> = words.into_iter().map(|word| word.into_vec().into()).collect();
-    let program = means.program.clone();
-    let done = dispatch(words, environment, means);
+    let program = host.program.clone();
+    let done = dispatch(words, environment, host);
     match done {
-        Ok(()) | Err(Failure::Unread) => ExitCode::SUCCESS,
-        Err(Failure::Ended(status)) => status,
+        Ok(()) | Err(Failure::BrokenPipe) => ExitCode::SUCCESS,
+        Err(Failure::Exit(status)) => status,
         Err(Failure::Usage { text, path, shows_usage }) => {
-            complain(&text);
+            print_error(&text);
             match shows_usage {
-                true => screen::complain(&help::usage(&program, &path)),
-                false => screen::complain(&format!("Run '{} --help' for usage.", path.full_name(&program))),
+                true => screen::print_error(&help::usage(&program, &path)),
+                false => screen::print_error(&format!("Run '{} --help' for usage.", path.full_name(&program))),
             }
             ExitCode::from(status::ERROR)
         }
         Err(Failure::Failed { status, text, hint }) => {
-            complain(&text);
+            print_error(&text);
             if let Some(hint) = hint {
-                screen::remark(&hint);
+                screen::print_hint(&hint);
             }
             ExitCode::from(status)
         }
     }
 }
 
-fn complain(text: &str) {
+fn print_error(text: &str) {
     let mut page = Page::new(Style::stderr());
     page.paint(Colour::Bad, b"Error:");
     page.line(format!(" {text}"));
-    page.complain();
+    page.print_error();
 }
 
-fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], means: HostFunctions) -> Done {
-    let (path, rest) = Path::root(&ROOT).find(words);
+fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunctions) -> CommandResult {
+    let (path, rest) = CommandPath::root(&ROOT).find(words);
     let mut given = ParsedArguments::read(path, &rest)?;
     // As in etcdctl, an unknown first word is an error even with --help. Scripts ask in this way whether a command exists.
     let is_unknown = given.path.name == ROOT.name && !given.words.is_empty();
     if given.is("help") && !is_unknown {
-        return Ok(screen::say(help::page(&means.program, &given.path).trim_end())?);
+        return Ok(screen::print_line(help::page(&host.program, &given.path).trim_end())?);
     }
     let Some(run) = given.path.run else {
         return match given.words.first() {
-            Some(word) => Err(Failure::unknown(&means.program, &given.path, &String::from_utf8_lossy(word))),
-            None => Ok(screen::say(help::page(&means.program, &given.path).trim_end())?),
+            Some(word) => Err(Failure::unknown(&host.program, &given.path, &String::from_utf8_lossy(word))),
+            None => Ok(screen::print_line(help::page(&host.program, &given.path).trim_end())?),
         };
     };
     if !["completion", "__complete", "options", "version", "help"].contains(&given.path.name) {
         take_variables(&mut given, environment)?;
     }
-    let call = Rc::new(Call { given, means, environment: environment.to_vec() });
+    let call = Rc::new(Call { given, host, environment: environment.to_vec() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = tokio::task::LocalSet::new().block_on(&runtime, run(call));
     // Do not wait for threads that still read standard input or connect.
@@ -134,7 +138,7 @@ fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], means: HostFunc
 }
 
 /// Sets flags from environment variables, if the command line does not set them.
-fn take_variables(given: &mut ParsedArguments, environment: &[(String, String)]) -> Done {
+fn take_variables(given: &mut ParsedArguments, environment: &[(String, String)]) -> CommandResult {
     // `watch` reads the second and the third variable. Until 3.5, the first one selected the version of the API.
     const OTHERS: [(&str, Option<&str>); 3] =
         [("ETCDCTL_API", Some("3")), ("ETCDCTL_WATCH_KEY", None), ("ETCDCTL_WATCH_RANGE_END", None)];
@@ -155,11 +159,14 @@ fn take_variables(given: &mut ParsedArguments, environment: &[(String, String)])
             Some(_) if value.is_empty() => {}
             Some(flag) => {
                 if !given.preset(flag, value) {
-                    screen::complain(&format!("Warning: {name}={value} is no value of --{}, and not used", flag.name));
+                    screen::print_error(&format!(
+                        "Warning: {name}={value} is no value of --{}, and not used",
+                        flag.name
+                    ));
                 }
             }
             None if OTHERS.iter().any(|(other, only)| other == name && only.is_none_or(|only| only == value)) => {}
-            None => screen::complain(&format!("Warning: unrecognized environment variable {name}={value}")),
+            None => screen::print_error(&format!("Warning: unrecognized environment variable {name}={value}")),
         }
     }
     if given.is("debug") {
@@ -167,7 +174,7 @@ fn take_variables(given: &mut ParsedArguments, environment: &[(String, String)])
             let name = flag.name.to_uppercase().replace('-', "_");
             let is_secret = ["password", "auth-jwt-token", "user"].contains(&flag.name) && given.has(flag.name);
             let value = if is_secret { "(not shown)".to_owned() } else { given.text(flag.name) };
-            screen::complain(&format!("ETCDCTL_{name}={value}"));
+            screen::print_error(&format!("ETCDCTL_{name}={value}"));
         }
     }
     Ok(())

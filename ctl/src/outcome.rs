@@ -4,7 +4,7 @@ use std::{io, process::ExitCode};
 
 use forebay_proto::suggest;
 
-use crate::{client::Error, words::Path};
+use crate::{client::Error, spec::CommandPath};
 
 /// etcdctl's exit statuses.
 pub mod status {
@@ -28,7 +28,7 @@ pub enum Failure {
     Usage {
         text: String,
         /// The command, as far as it was recognised.
-        path: Path,
+        path: CommandPath,
         /// True if the usage is printed. It is not printed after a suggestion, because it would hide the suggestion.
         shows_usage: bool,
     },
@@ -40,12 +40,12 @@ pub enum Failure {
         hint: Option<String>,
     },
     /// The error was already printed.
-    Ended(ExitCode),
+    Exit(ExitCode),
     /// The reader of the output has closed the pipe.
-    Unread,
+    BrokenPipe,
 }
 
-pub type Done = Result<(), Failure>;
+pub type CommandResult = Result<(), Failure>;
 
 /// Old names of commands, from version 2 of the API and from other tools, with the current names.
 const OLD_NAMES: [(&str, &str); 10] = [
@@ -62,12 +62,12 @@ const OLD_NAMES: [(&str, &str); 10] = [
 ];
 
 impl Failure {
-    pub fn usage(text: String, path: &Path) -> Failure {
+    pub fn usage(text: String, path: &CommandPath) -> Failure {
         Failure::Usage { text, path: path.clone(), shows_usage: true }
     }
 
     /// The failure for an unknown command. It suggests commands with similar names.
-    pub fn unknown(program: &str, path: &Path, word: &str) -> Failure {
+    pub fn unknown(program: &str, path: &CommandPath, word: &str) -> Failure {
         let is_near = |name: &str| {
             let typed = word.to_lowercase();
             suggest::distance(&typed, name) <= 2 || name.starts_with(&typed) || OLD_NAMES.contains(&(&typed, name))
@@ -82,8 +82,8 @@ impl Failure {
     }
 
     /// The failure of a command that has already printed its error.
-    pub fn told() -> Failure {
-        Failure::Ended(ExitCode::from(status::ERROR))
+    pub fn already_printed() -> Failure {
+        Failure::Exit(ExitCode::from(status::ERROR))
     }
 
     pub fn new(status: u8, text: impl Into<String>) -> Failure {
@@ -120,7 +120,7 @@ impl From<Error> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Failure::Unread,
+            io::ErrorKind::BrokenPipe => Failure::BrokenPipe,
             _ => Failure::new(status::ERROR, format!("cannot write the output: {error}")),
         }
     }

@@ -10,22 +10,22 @@ use crate::outcome::Failure;
 const INTERRUPT: u8 = 3;
 
 /// Hides the input of a terminal until the value is dropped.
-struct Hidden(Termios);
+struct EchoGuard(Termios);
 
-impl Hidden {
+impl EchoGuard {
     /// Hides the input. Returns `None` if standard input is not a terminal, because there is nothing to hide.
-    fn begin() -> Option<Hidden> {
+    fn begin() -> Option<EchoGuard> {
         let shown = tcgetattr(io::stdin()).ok()?;
         let mut hidden = shown.clone();
         // Ctrl-C would end the process, and the terminal would stay in this mode. So it only ends the line.
         hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
         hidden.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
         tcsetattr(io::stdin(), OptionalActions::Now, &hidden).ok()?;
-        Some(Hidden(shown))
+        Some(EchoGuard(shown))
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         // Ignore an error, because nothing can be done about it here.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
@@ -37,7 +37,7 @@ pub fn ask(prompt: &str) -> io::Result<String> {
     let mut out = io::stdout();
     out.write_all(prompt.as_bytes())?;
     out.flush()?;
-    let hidden = Hidden::begin();
+    let hidden = EchoGuard::begin();
     let mut line = Vec::new();
     for byte in io::stdin().lock().bytes() {
         match byte? {

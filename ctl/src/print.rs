@@ -9,18 +9,18 @@ mod lease;
 
 pub use self::{
     auth::{Permissions, Roles},
-    cluster::{Changed, HeaderOnly, environment},
-    endpoint::{Hash, Health, State},
+    cluster::{ChangeResponse, HeaderOnly, environment},
+    endpoint::{EndpointHash, EndpointHealth, EndpointStatus},
     kv::kind as event,
-    lease::Remaining,
+    lease::LeaseTimeToLive,
 };
 use forebay_proto::etcdserverpb::ResponseHeader;
 use forebay_utl::{gotext::quote, table::boxed};
 
 use crate::{
-    outcome::{Done, Failure, status},
+    arguments::ParsedArguments,
+    outcome::{CommandResult, Failure, status},
     screen::{Page, Style},
-    words::ParsedArguments,
 };
 
 /// `--write-out`.
@@ -60,7 +60,7 @@ pub struct Printer {
 }
 
 /// An answer in its shapes.
-pub trait Answer {
+pub trait Printable {
     fn simple(&self, page: &mut Page, printer: &Printer);
 
     /// Lines of names and values; `false` if it has none.
@@ -91,12 +91,12 @@ impl Printer {
     }
 
     /// To standard output.
-    pub fn print(&self, answer: &impl Answer) -> Done {
+    pub fn print(&self, answer: &impl Printable) -> CommandResult {
         Ok(self.page(answer, Style::stdout())?.print()?)
     }
 
     /// An answer in the format that was asked for.
-    pub fn page(&self, answer: &impl Answer, style: Style) -> Result<Page, Failure> {
+    pub fn page(&self, answer: &impl Printable, style: Style) -> Result<Page, Failure> {
         let mut page = Page::new(style);
         let is_supported = match self.format {
             Format::Simple => {

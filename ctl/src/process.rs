@@ -11,33 +11,33 @@ use bytes::Bytes;
 
 /// The failure of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
+pub struct ProcessFailure {
     pub text: String,
     /// The exit status; `None` if the program could not be started.
     pub status: Option<u8>,
 }
 
 /// Runs a program and waits for its end. It gets additional environment variables and an empty standard input.
-pub async fn run(command: &[Bytes], variables: Vec<(&'static str, OsString)>) -> Result<(), Ended> {
+pub async fn run(command: &[Bytes], variables: Vec<(&'static str, OsString)>) -> Result<(), ProcessFailure> {
     let mut words = command.iter().map(|word| OsString::from_vec(word.to_vec()));
     let program = words.next().unwrap_or_default();
     let mut process = Command::new(&program);
     process.args(words).envs(variables).stdin(Stdio::null());
     let ended = tokio::task::spawn_blocking(move || process.status()).await.expect("waiting does not panic");
     match ended {
-        Ok(status) => ended_as(status),
-        Err(error) => Err(Ended { text: not_run(&program.to_string_lossy(), &error), status: None }),
+        Ok(status) => check_exit(status),
+        Err(error) => Err(ProcessFailure { text: not_run(&program.to_string_lossy(), &error), status: None }),
     }
 }
 
-fn ended_as(status: ExitStatus) -> Result<(), Ended> {
+fn check_exit(status: ExitStatus) -> Result<(), ProcessFailure> {
     let text = match (status.code(), status.signal()) {
         (Some(0), _) => return Ok(()),
         (Some(code), _) => format!("exit status {code}"),
         (None, signal) => format!("signal: {}", signal_name(signal.unwrap_or(0))),
     };
     // If a signal ended the program, etcdctl's exit status is -1.
-    Err(Ended { text, status: Some(status.code().map_or(u8::MAX, |code| (code & 0xff) as u8)) })
+    Err(ProcessFailure { text, status: Some(status.code().map_or(u8::MAX, |code| (code & 0xff) as u8)) })
 }
 
 fn not_run(program: &str, error: &io::Error) -> String {
@@ -79,10 +79,10 @@ mod tests {
             run(&command, vec![("ANSWER", "42".into())]).await
         };
         assert_eq!(run("exit $((ANSWER - 42))").await, Ok(()));
-        assert_eq!(run("exit 3").await, Err(Ended { text: "exit status 3".into(), status: Some(3) }));
-        assert_eq!(run("kill -9 $$").await, Err(Ended { text: "signal: killed".into(), status: Some(255) }));
+        assert_eq!(run("exit 3").await, Err(ProcessFailure { text: "exit status 3".into(), status: Some(3) }));
+        assert_eq!(run("kill -9 $$").await, Err(ProcessFailure { text: "signal: killed".into(), status: Some(255) }));
         let missing = super::run(&["no-such-program".into()], Vec::new()).await;
         let text = "exec: \"no-such-program\": executable file not found in $PATH".into();
-        assert_eq!(missing, Err(Ended { text, status: None }));
+        assert_eq!(missing, Err(ProcessFailure { text, status: None }));
     }
 }

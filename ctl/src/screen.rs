@@ -104,34 +104,34 @@ impl Page {
     }
 
     /// Prints the text to standard error. Errors are ignored.
-    pub fn complain(&self) {
+    pub fn print_error(&self) {
         let _ = io::stderr().lock().write_all(&self.bytes);
     }
 }
 
 /// Prints a line.
-pub fn say(text: &str) -> io::Result<()> {
+pub fn print_line(text: &str) -> io::Result<()> {
     let mut page = Page::new(Style::stdout());
     page.line(text);
     page.print()
 }
 
 /// Prints a line to standard error.
-pub fn complain(text: &str) {
+pub fn print_error(text: &str) {
     let mut page = Page::new(Style::stderr());
     page.line(text);
-    page.complain();
+    page.print_error();
 }
 
 /// Prints a line for people to standard error. If standard error is not a terminal, nothing is printed, so scripts do
 /// not see it.
-pub fn remark(text: &str) {
+pub fn print_hint(text: &str) {
     let style = Style::stderr();
     if style.is_terminal {
         let mut page = Page::new(style);
         page.paint(Colour::Quiet, text.as_bytes());
         page.line("");
-        page.complain();
+        page.print_error();
     }
 }
 

@@ -24,7 +24,7 @@ const PIECES_WAITING: usize = 64;
 
 /// A saved snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Saved {
+pub struct SavedSnapshot {
     /// The size of the file, including the digest.
     pub size: u64,
     /// The storage version that the member reports. It is empty before 3.6.
@@ -62,7 +62,7 @@ pub async fn save<E>(
     path: &Path,
     mut next: impl AsyncFnMut() -> Result<Option<SnapshotResponse>, E>,
     progress: impl FnMut(u64, u64),
-) -> Result<Saved, SaveError<E>> {
+) -> Result<SavedSnapshot, SaveError<E>> {
     // This often runs on the same machine as the member, whose writes are more important. If the priority cannot be
     // changed, continue without that.
     let _ = nice(PRIORITY);
@@ -85,7 +85,7 @@ async fn receive<E>(
     part: &Path,
     next: &mut impl AsyncFnMut() -> Result<Option<SnapshotResponse>, E>,
     mut progress: impl FnMut(u64, u64),
-) -> Result<Saved, SaveError<E>> {
+) -> Result<SavedSnapshot, SaveError<E>> {
     let failed = |what: &str| {
         let what = format!("could not {what} {}", part.display());
         |error| SaveError::Io(what, error)
@@ -94,7 +94,7 @@ async fn receive<E>(
     // One thread writes pieces, while the next ones are received and hashed.
     let (sender, blobs) = tokio::sync::mpsc::channel(PIECES_WAITING);
     let writing = tokio::task::spawn_blocking(move || write(blobs, file));
-    let (mut received, mut version) = (Received::default(), String::new());
+    let (mut received, mut version) = (PartialSnapshot::default(), String::new());
     while let Some(piece) = next().await.map_err(SaveError::Receive)? {
         received.take(&piece.blob, piece.remaining_bytes);
         progress(received.size, received.promised.unwrap_or(0));
@@ -106,7 +106,7 @@ async fn receive<E>(
     }
     drop(sender);
     writing.await.expect("writing does not panic").map_err(failed("write"))?;
-    Ok(Saved { size: received.finish()?, version })
+    Ok(SavedSnapshot { size: received.finish()?, version })
 }
 
 /// Creates a file that only its owner can read, because a snapshot contains all secrets of the cluster. A file of an
@@ -127,7 +127,7 @@ fn write(mut blobs: Receiver<Bytes>, mut file: DirectFile) -> io::Result<()> {
 
 /// The received part of a snapshot: a db file, followed by its digest.
 #[derive(Default)]
-struct Received {
+struct PartialSnapshot {
     size: u64,
     /// The size of the db file without the digest, according to the first piece.
     promised: Option<u64>,
@@ -135,7 +135,7 @@ struct Received {
     digest: Vec<u8>,
 }
 
-impl Received {
+impl PartialSnapshot {
     fn take(&mut self, blob: &[u8], remaining: u64) {
         let len = blob.len() as u64;
         let promised = *self.promised.get_or_insert(len.saturating_add(remaining));
@@ -170,7 +170,7 @@ mod tests {
         let whole = [&db[..], &Sha256::digest(db)[..]].concat();
         // The pieces may have any size. One may contain the end of the db file and the beginning of the digest.
         let received = |bytes: &[u8], piece: usize| {
-            let mut received = Received::default();
+            let mut received = PartialSnapshot::default();
             let mut left = db.len();
             for blob in bytes.chunks(piece) {
                 left = left.saturating_sub(blob.len());

@@ -100,13 +100,13 @@ impl Target {
 
     /// Opens a TCP connection without sending anything.
     pub async fn dial(&self) -> anyhow::Result<TcpStream> {
-        let (_, address) = located(self.endpoints.first().context("a target has an endpoint")?)?;
+        let (_, address) = parse_endpoint(self.endpoints.first().context("a target has an endpoint")?)?;
         Ok(dial(address, self.source).await?)
     }
 
     /// Opens a connection, with TLS if the endpoint uses it.
     pub async fn dial_ready(&self) -> anyhow::Result<Stream> {
-        let (url, address) = located(self.endpoints.first().context("a target has an endpoint")?)?;
+        let (url, address) = parse_endpoint(self.endpoints.first().context("a target has an endpoint")?)?;
         Ok(begin(address, self.source, self.tls_of(&url)?).await?)
     }
 
@@ -120,7 +120,7 @@ impl Target {
     }
 
     async fn open(&self, endpoint: &str) -> anyhow::Result<Channel> {
-        let (url, address) = located(endpoint)?;
+        let (url, address) = parse_endpoint(endpoint)?;
         let authority = url.authority().context("an address has a host and a port")?;
         let tls = self.tls_of(&url)?;
         // The scheme is always http, because the connector below adds TLS.
@@ -139,7 +139,7 @@ impl Target {
 }
 
 /// Splits an endpoint into its URL, and its host and port.
-fn located(endpoint: &str) -> anyhow::Result<(Uri, (String, u16))> {
+fn parse_endpoint(endpoint: &str) -> anyhow::Result<(Uri, (String, u16))> {
     let url = if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") };
     let url: Uri = url.parse().context("this is no address")?;
     let authority = url.authority().context("an address has a host and a port")?;

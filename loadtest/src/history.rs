@@ -93,7 +93,7 @@ impl Recorder {
         self.is_final.load(Ordering::SeqCst)
     }
 
-    fn saw(&self, revision: i64) {
+    fn observe_revision(&self, revision: i64) {
         self.revision.fetch_max(revision, Ordering::SeqCst);
     }
 

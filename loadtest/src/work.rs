@@ -21,7 +21,7 @@ use crate::{
 
 /// The result of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Counted {
+pub struct WorkResult {
     /// Successful operations.
     pub operations: u64,
     /// The time from the first request to the last response.
@@ -109,7 +109,7 @@ impl Work {
         clients: usize,
         keys: Keys,
         duration: Duration,
-    ) -> anyhow::Result<Counted> {
+    ) -> anyhow::Result<WorkResult> {
         let begin = Instant::now();
         let end = begin + duration;
         let mut tasks = JoinSet::new();
@@ -132,7 +132,7 @@ impl Work {
                 anyhow::Ok((operations, latencies))
             });
         }
-        let mut counted = Counted::default();
+        let mut counted = WorkResult::default();
         while let Some(done) = tasks.join_next().await {
             let (operations, latencies) = done??;
             counted.operations += operations;
@@ -239,7 +239,7 @@ impl FanOut {
     }
 
     /// Writes keys with the prefix, and counts the received events.
-    pub async fn run(&self, keys: Keys, duration: Duration) -> anyhow::Result<Counted> {
+    pub async fn run(&self, keys: Keys, duration: Duration) -> anyhow::Result<WorkResult> {
         let before = self.received.load(Ordering::Relaxed);
         let count = || self.received.load(Ordering::Relaxed) - before;
         let mut kv = KvClient::new(self.writer.clone());
@@ -263,6 +263,6 @@ impl FanOut {
             anyhow::ensure!(Instant::now() < deadline, "{} of {all} events arrived", count());
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        Ok(Counted { operations: all, elapsed: begin.elapsed(), latencies: Vec::new() })
+        Ok(WorkResult { operations: all, elapsed: begin.elapsed(), latencies: Vec::new() })
     }
 }

@@ -1,89 +1,70 @@
 //! The flags of `forebay bench`. Flags that etcd's benchmark has too have the same names.
 
-use std::{fs::File, io::BufReader, sync::Arc, time::Duration};
-
-use bytes::Bytes;
-use forebay_loadtest::{
-    abuse::Abuse,
-    bench::{
-        assertion::Assertion,
-        fleet::Share,
-        misuse::Misuse,
-        replay::Recording,
-        run::Plan,
-        scenario::{SCENARIOS, Scenario, Shape},
-        schedule::Rate,
-    },
-    history::Setup,
-};
-use forebay_proto::prefix_end;
-
 use crate::flags::{
-    Problem, go,
-    syntax::{self, Given},
-    table::{Flag, Kind, Slot},
+    go,
+    table::{Flag, Slot, ValueSyntax},
 };
 
 /// The values of the flags, not validated.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    endpoints: Vec<String>,
-    compare: Vec<String>,
+pub struct BenchSettings {
+    pub(super) endpoints: Vec<String>,
+    pub(super) compare: Vec<String>,
     pub(super) cacert: String,
     pub(super) cert: String,
-    key: String,
+    pub(super) key: String,
     pub(super) insecure_skip_tls_verify: bool,
-    user: String,
-    password: String,
+    pub(super) user: String,
+    pub(super) password: String,
     pub(super) dial_timeout: go::Duration,
-    timeout: go::Duration,
-    conns: u64,
-    clients: u64,
-    processes: u64,
-    rate: String,
-    closed_loop: bool,
-    duration: go::Duration,
-    total: u64,
-    warm_up: go::Duration,
-    rounds: u64,
-    seed: u64,
+    pub(super) timeout: go::Duration,
+    pub(super) conns: u64,
+    pub(super) clients: u64,
+    pub(super) processes: u64,
+    pub(super) rate: String,
+    pub(super) closed_loop: bool,
+    pub(super) duration: go::Duration,
+    pub(super) total: u64,
+    pub(super) warm_up: go::Duration,
+    pub(super) rounds: u64,
+    pub(super) seed: u64,
     pub(super) output: String,
     pub(super) report: Vec<String>,
     pub(super) quiet: bool,
     pub(super) check: bool,
-    check_rate: u64,
-    assert: Vec<String>,
-    key_prefix: String,
-    key_size: u64,
-    key_space_size: u64,
-    val_size: u64,
-    sequential_keys: bool,
-    prefix: bool,
-    limit: i64,
-    keys_only: bool,
-    count_only: bool,
-    consistency: String,
-    stream: bool,
-    txn_ops: u64,
-    rw_ratio: String,
-    streams: u64,
-    watch_per_stream: u64,
-    watched_key_total: u64,
-    prev_kv: bool,
-    keys_per_txn: u64,
-    write_percent: u64,
-    objects: u64,
-    bystander_rate: u64,
-    all: bool,
-    speed: String,
-    share: String,
+    pub(super) check_rate: u64,
+    pub(super) assert: Vec<String>,
+    pub(super) key_prefix: String,
+    pub(super) key_size: u64,
+    pub(super) key_space_size: u64,
+    pub(super) val_size: u64,
+    pub(super) sequential_keys: bool,
+    pub(super) prefix: bool,
+    pub(super) limit: i64,
+    pub(super) keys_only: bool,
+    pub(super) count_only: bool,
+    pub(super) consistency: String,
+    pub(super) stream: bool,
+    pub(super) txn_ops: u64,
+    pub(super) rw_ratio: String,
+    pub(super) streams: u64,
+    pub(super) watch_per_stream: u64,
+    pub(super) watched_key_total: u64,
+    pub(super) prev_kv: bool,
+    pub(super) keys_per_txn: u64,
+    pub(super) write_percent: u64,
+    pub(super) objects: u64,
+    pub(super) bystander_rate: u64,
+    pub(super) all: bool,
+    pub(super) speed: String,
+    pub(super) share: String,
 }
 
 const SECOND: i64 = 1_000_000_000;
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for BenchSettings {
+    fn default() -> BenchSettings {
+        BenchSettings {
             endpoints: vec!["127.0.0.1:2379".to_owned()],
             compare: Vec::new(),
             cacert: String::new(),
@@ -149,7 +130,7 @@ const STORM: &str = "storm, abuse";
 const REPLAY: &str = "replay";
 
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<BenchSettings>> {
     use Slot::{Bool, Choice, Int, List, Text, Uint, Unused};
     let flag = Flag::new;
     vec![
@@ -207,12 +188,12 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(STORM, "bystander-rate", Uint(|s| &mut s.bystander_rate), "Puts per second of another client, which the load should not disturb."),
         flag(STORM, "all", Bool(|s| &mut s.all), "Run all kinds of abuse, one after the other. This is the default."),
         flag(REPLAY, "speed", Text(|s| &mut s.speed), "Speed of the replay, as a multiple of the recording's."),
-        flag("", "sample", Unused(Kind::Bool, SECONDS), ""),
-        flag("", "precise", Unused(Kind::Bool, DIGITS), ""),
-        flag("", "report-perfdash", Unused(Kind::Bool, JSON), ""),
-        flag("", "auto-sync-interval", Unused(Kind::Duration, "only the given endpoints are used"), ""),
-        flag("", "isolation", Unused(Kind::Choice(&["c", "r", "s", "ss"]), "stm transactions always compare everything they read"), ""),
-        flag("", "stm-locker", Unused(Kind::Choice(&["stm", "lock-client", "lock-rpc"]), "stm transactions always compare everything they read"), ""),
+        flag("", "sample", Unused(ValueSyntax::Bool, SECONDS), ""),
+        flag("", "precise", Unused(ValueSyntax::Bool, DIGITS), ""),
+        flag("", "report-perfdash", Unused(ValueSyntax::Bool, JSON), ""),
+        flag("", "auto-sync-interval", Unused(ValueSyntax::Duration, "only the given endpoints are used"), ""),
+        flag("", "isolation", Unused(ValueSyntax::Choice(&["c", "r", "s", "ss"]), "stm transactions always compare everything they read"), ""),
+        flag("", "stm-locker", Unused(ValueSyntax::Choice(&["stm", "lock-client", "lock-rpc"]), "stm transactions always compare everything they read"), ""),
         flag("", "share", Slot::Text(|s| &mut s.share), ""),
     ]
 }
@@ -220,338 +201,3 @@ pub fn flags() -> Vec<Flag<Settings>> {
 const SECONDS: &str = "the report always has a sample for every second";
 const DIGITS: &str = "figures always have full precision";
 const JSON: &str = "-o json has every figure";
-
-/// The validated settings of a run.
-pub struct Bench {
-    pub plan: Plan,
-    pub settings: Settings,
-    /// The endpoints of each target.
-    pub targets: Vec<Vec<String>>,
-    pub user: Option<(String, String)>,
-    pub rounds: usize,
-    pub processes: usize,
-    pub assertions: Vec<Assertion>,
-    /// Set if this process is one of several.
-    pub share: Option<Share>,
-}
-
-/// The request of a command line: to print the help page, or to run a load.
-pub enum Invocation {
-    Help,
-    Run(Box<Bench>),
-}
-
-/// Parses the arguments after `forebay bench`. Flags may stand before, between and after other arguments.
-pub fn read(args: &[String]) -> Result<Invocation, Vec<Problem>> {
-    let table = flags();
-    let (mut settings, mut problems, mut words) = (Settings::default(), Vec::new(), Vec::new());
-    let mut rest = syntax::with_aliases(args, &[("endpoint", "endpoints")]);
-    loop {
-        let Given { rest: after, help, errors, .. } = syntax::parse(&table, &mut settings, &rest);
-        if help {
-            return Ok(Invocation::Help);
-        }
-        problems.extend(errors);
-        let Some((word, after)) = after.split_first() else { break };
-        words.push(word.clone());
-        rest = after.to_vec();
-    }
-    if !problems.is_empty() {
-        return Err(problems);
-    }
-    settings.bench(&words).map(|bench| Invocation::Run(Box::new(bench)))
-}
-
-/// Splits `NAME=HOST:PORT`. The name is empty if there is none.
-fn split_label(target: &str) -> (&str, &str) {
-    target.split_once('=').unwrap_or(("", target))
-}
-
-impl Settings {
-    /// Returns the settings for recording a history, if `--check` is given.
-    pub(super) fn history(&self) -> Option<Setup> {
-        let mut setup = Setup { seed: self.seed, ..Setup::default() };
-        if self.check_rate > 0 {
-            setup.pause = Duration::from_secs_f64(setup.clients as f64 / self.check_rate as f64);
-        }
-        self.check.then_some(setup)
-    }
-
-    /// Returns the path of the client certificate's key.
-    pub(super) fn key_file(&self) -> &str {
-        if self.key.is_empty() { &self.cert } else { &self.key }
-    }
-
-    /// Returns the endpoints of each target.
-    pub(super) fn targets(&self) -> Vec<Vec<String>> {
-        if self.compare.is_empty() {
-            return vec![self.endpoints.clone()];
-        }
-        self.compare.iter().map(|target| vec![split_label(target).1.to_owned()]).collect()
-    }
-
-    /// Returns the names that `--compare` gives to targets. A target without a name has an empty one.
-    pub(super) fn labels(&self) -> Vec<String> {
-        self.compare.iter().map(|target| split_label(target).0.to_owned()).collect()
-    }
-
-    fn bench(self, words: &[String]) -> Result<Bench, Vec<Problem>> {
-        let mut problems = Vec::new();
-        let mut wrong = |problem: Problem| problems.push(problem);
-        let scenario = scenario(words, self.stream).map_err(&mut wrong).unwrap_or(Scenario::Put);
-        let range = self.range(scenario, words).map_err(&mut wrong).unwrap_or_default();
-        let parsed_rate: Result<Rate, String> = self.rate.parse();
-        let rate = parsed_rate.map_err(|error| wrong(Problem::new(error))).ok();
-        let ratio = self.rw_ratio.parse::<f64>().ok().filter(|ratio| ratio.is_finite() && *ratio >= 0.0);
-        if ratio.is_none() {
-            wrong(
-                Problem::new(format!("--rw-ratio={} is not a valid ratio", self.rw_ratio))
-                    .hint("write a number such as 0.5"),
-            );
-        }
-        let assertions = self
-            .assert
-            .iter()
-            .filter_map(|text| text.parse::<Assertion>().map_err(|error| wrong(Problem::new(error))).ok());
-        let assertions: Vec<Assertion> = assertions.collect();
-        let share = match self.share.as_str() {
-            "" => None,
-            text => text.parse::<Share>().map_err(|error| wrong(Problem::new(error))).ok(),
-        };
-        for (flag, count) in [("conns", self.conns), ("clients", self.clients), ("processes", self.processes)] {
-            if count == 0 || count > 1_000_000 {
-                wrong(Problem::new(format!("--{flag}={count} is not between 1 and 1000000")));
-            }
-        }
-        for (flag, size) in [("val-size", self.val_size), ("key-size", self.key_size)] {
-            if size > 64 << 20 {
-                wrong(Problem::new(format!("--{flag}={size} is more than 64 MiB")));
-            }
-        }
-        let misuse = self.misuse(scenario, words).map_err(&mut wrong).unwrap_or_default();
-        let recording = self.recording(scenario, words).map_err(&mut wrong).unwrap_or_default();
-        if !problems.is_empty() {
-            return Err(problems);
-        }
-        let user = match self.user.split_once(':') {
-            _ if self.user.is_empty() => None,
-            Some((name, password)) => Some((name.to_owned(), password.to_owned())),
-            None => Some((self.user.clone(), self.password.clone())),
-        };
-        let is_replay = scenario == Scenario::Replay;
-        let recorded = recording.iter().flat_map(|recording| recording.times()).max().unwrap_or_default();
-        let is_closed = self.closed_loop || rate.as_ref().is_none_or(Rate::is_zero);
-        let plan = Plan {
-            scenario,
-            shape: Arc::new(Shape { recording, ..self.shape(scenario, range, ratio.unwrap_or(1.0)) }),
-            connections: usize::try_from(self.conns).expect("checked above"),
-            clients: usize::try_from(self.clients).expect("checked above"),
-            rate: rate.filter(|_| !is_closed),
-            // With a number of requests, the run has no time limit and measures all of them. A replay measures
-            // everything too.
-            warm_up: if self.total > 0 || is_replay { Duration::ZERO } else { self.warm_up.to_std() },
-            duration: match misuse.entries.len() {
-                0 if self.total > 0 => FOREVER,
-                0 if is_replay => recorded,
-                // Each kind of abuse runs for the whole duration.
-                entries => self.duration.to_std() * u32::try_from(entries.max(1)).expect("there are few"),
-            },
-            misuse,
-            total: if self.total > 0 { self.total } else { u64::MAX },
-            timeout: self.timeout.to_std(),
-            seed: self.seed,
-            begin: None,
-        };
-        let rounds = match (self.rounds, self.compare.is_empty()) {
-            (0, true) => 1,
-            (0, false) => 3,
-            (rounds, _) => usize::try_from(rounds).unwrap_or(usize::MAX),
-        };
-        let processes = usize::try_from(self.processes).expect("checked above");
-        Ok(Bench { plan, targets: self.targets(), settings: self, user, rounds, processes, assertions, share })
-    }
-
-    fn shape(&self, scenario: Scenario, range: Option<(Bytes, Bytes)>, ratio: f64) -> Shape {
-        let size = |size: u64| usize::try_from(size).unwrap_or(usize::MAX);
-        Shape {
-            prefix: self.key_prefix.clone(),
-            key_size: size(self.key_size),
-            value_size: size(self.val_size),
-            key_space: self.key_space_size,
-            sequential: self.sequential_keys,
-            range,
-            limit: self.limit,
-            serializable: self.consistency == "s",
-            keys_only: self.keys_only,
-            count_only: self.count_only,
-            txn_ops: size(self.txn_ops),
-            read_write_ratio: ratio,
-            streams: size(self.streams),
-            watchers_per_stream: match (self.watch_per_stream, scenario) {
-                (0, Scenario::WatchLatency) => 10,
-                (0, _) => 100,
-                (given, _) => size(given),
-            },
-            watched_keys: self.watched_key_total,
-            prev_kv: self.prev_kv,
-            keys_per_txn: size(self.keys_per_txn),
-            write_percent: u32::try_from(self.write_percent.min(100)).expect("a percentage"),
-            objects: self.objects,
-            bystander_rate: self.bystander_rate as f64,
-            recording: None,
-        }
-    }
-
-    /// Returns the kinds of abuse that the arguments name.
-    fn misuse(&self, scenario: Scenario, words: &[String]) -> Result<Misuse, Problem> {
-        if scenario != Scenario::Abuse {
-            return Ok(Misuse::default());
-        }
-        if self.total > 0 {
-            return Err(
-                Problem::new("--total does not apply to abuse").hint("use --duration to set how long each kind runs")
-            );
-        }
-        let named = |word: &String| {
-            Abuse::named(word).ok_or_else(|| {
-                Problem::new(format!("unknown kind of abuse {}", go::quote(word)))
-                    .suggest(word, &Abuse::ALL.map(Abuse::name))
-            })
-        };
-        let mut entries = words[1..].iter().map(named).collect::<Result<Vec<_>, _>>()?;
-        if self.all || entries.is_empty() {
-            entries = Abuse::ALL.to_vec();
-        }
-        Ok(Misuse { entries, size: self.objects as f64 / OBJECTS_OF_ABUSE })
-    }
-
-    /// Reads the recording that the arguments name.
-    fn recording(&self, scenario: Scenario, words: &[String]) -> Result<Option<Arc<Recording>>, Problem> {
-        if scenario != Scenario::Replay {
-            return Ok(None);
-        }
-        let [_, path] = words else {
-            return Err(Problem::new("replay needs a recording")
-                .hint("write replay FILE, with a file that `forebay tap -o json > FILE` wrote"));
-        };
-        if self.closed_loop {
-            return Err(Problem::new("a replay runs at the rate of its recording")
-                .hint("use --speed, such as --speed 10 for ten times as fast"));
-        }
-        let speed = self.speed.parse::<f64>().ok().filter(|speed| speed.is_finite() && *speed > 0.0);
-        let speed = speed.ok_or_else(|| Problem::new(format!("--speed={} is not a valid speed", self.speed)))?;
-        let file = File::open(path).map_err(|error| Problem::new(format!("cannot read {path}: {error}")))?;
-        let recording = Recording::read(BufReader::new(file)).map_err(|error| {
-            Problem::new(format!("{path}: {error:#}")).hint("create a recording with `forebay tap -o json`")
-        })?;
-        Ok(Some(Arc::new(recording.at_speed(speed))))
-    }
-
-    /// Returns the range that the arguments name: a key and a range end, as in etcd's benchmark.
-    fn range(&self, scenario: Scenario, words: &[String]) -> Result<Option<(Bytes, Bytes)>, Problem> {
-        let takes_range = matches!(scenario, Scenario::Range | Scenario::RangeStream);
-        match words.get(1..).unwrap_or_default() {
-            [] => Ok(None),
-            _ if matches!(scenario, Scenario::Abuse | Scenario::Replay) => Ok(None),
-            [key] if takes_range && self.prefix => Ok(Some((key.clone().into(), prefix_end(key)))),
-            [key] if takes_range => Ok(Some((key.clone().into(), Bytes::new()))),
-            [key, end] if takes_range => Ok(Some((key.clone().into(), end.clone().into()))),
-            [.., word] => Err(Problem::new(format!("{scenario} does not take the argument {}", go::quote(word)))),
-        }
-    }
-}
-
-/// The number of listed objects at which the abuse has its full scale.
-const OBJECTS_OF_ABUSE: f64 = 20_000.0;
-
-/// No time limit.
-const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-
-fn scenario(words: &[String], stream: bool) -> Result<Scenario, Problem> {
-    let names = SCENARIOS.map(|(name, _)| name);
-    let Some(word) = words.first() else {
-        return Err(Problem::new("bench needs the name of a load").hint(format!("write one of {}", names.join(", "))));
-    };
-    match word.parse() {
-        Ok(Scenario::Range) if stream => Ok(Scenario::RangeStream),
-        Ok(scenario) => Ok(scenario),
-        Err(error) => Err(Problem::new(error).suggest(word, &names)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn bench(line: &str) -> Result<Bench, Vec<Problem>> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        match read(&words)? {
-            Invocation::Run(bench) => Ok(*bench),
-            Invocation::Help => panic!("{line} asks for no help"),
-        }
-    }
-
-    #[test]
-    fn a_line_of_etcds_benchmark_is_understood() {
-        let bench = bench(
-            "--endpoints=a:1,b:2 --conns=5 --clients=50 --precise put --key-size=8 --sequential-keys --total=1000 \
-             --val-size=64 --rate 300 --key-space-size 77",
-        )
-        .unwrap_or_else(|problems| panic!("{problems:?}"));
-        assert_eq!((bench.plan.scenario, bench.plan.connections, bench.plan.clients), (Scenario::Put, 5, 50));
-        assert_eq!((bench.plan.total, bench.plan.shape.key_space, bench.plan.shape.value_size), (1000, 77, 64));
-        assert!(
-            bench.plan.warm_up.is_zero() && bench.plan.duration == FOREVER,
-            "all are counted, however long it takes"
-        );
-        assert_eq!(bench.targets, [["a:1", "b:2"]]);
-        assert!(bench.plan.shape.sequential && bench.plan.rate.is_some());
-    }
-
-    #[test]
-    fn targets_to_compare_take_three_turns() {
-        let bench = bench("put --compare a:1,b:2").unwrap_or_else(|problems| panic!("{problems:?}"));
-        assert_eq!((bench.targets.len(), bench.rounds), (2, 3));
-    }
-
-    #[test]
-    fn a_range_is_named_by_words() {
-        let range = |line: &str| bench(line).map(|bench| bench.plan.shape.range.clone()).ok().flatten();
-        let pair = |key: &'static str, end: &'static str| Some((Bytes::from(key), Bytes::from(end)));
-        assert_eq!(range("range a"), pair("a", ""));
-        assert_eq!(range("range a z"), pair("a", "z"));
-        assert_eq!(range("range --prefix a/ "), pair("a/", "a0"));
-        assert_eq!(range("range"), None);
-    }
-
-    #[test]
-    fn kinds_of_abuse_are_named_by_words_and_each_has_its_time() {
-        let some = bench("abuse list-all key-spray --duration 5s --objects 5000")
-            .unwrap_or_else(|problems| panic!("{problems:?}"));
-        assert_eq!(some.plan.misuse, Misuse { entries: vec![Abuse::ListAll, Abuse::KeySpray], size: 0.25 });
-        assert_eq!(some.plan.duration, Duration::from_secs(10));
-        let all = bench("abuse --all").unwrap_or_else(|problems| panic!("{problems:?}"));
-        assert_eq!(all.plan.misuse.entries, Abuse::ALL);
-        let problems = bench("abuse list-al").err().expect("there is none");
-        assert_eq!(problems[0].hint.as_deref(), Some("did you mean list-all?"));
-        assert!(bench("abuse --total 5").is_err());
-    }
-
-    #[test]
-    fn a_replay_takes_the_time_of_its_recording() {
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        let line = |at: u32| format!(r#"{{"atMicros": {at}, "rpc": "Range", "request": {{"key": "YQ=="}}}}"#);
-        std::fs::write(file.path(), format!("{}\n{}\n", line(1_000_000), line(9_000_000))).expect("it is written");
-        let replay = |flags: &str| bench(&format!("replay {} {flags}", file.path().display()));
-        let plan = replay("--speed 2").unwrap_or_else(|problems| panic!("{problems:?}")).plan;
-        assert_eq!((plan.duration, plan.warm_up), (Duration::from_secs(4), Duration::ZERO));
-        assert!(replay("--speed 0").is_err() && replay("--closed-loop").is_err() && bench("replay").is_err());
-    }
-
-    #[test]
-    fn all_problems_are_reported_at_once() {
-        let problems = bench("ptu --rate fast --conns 0 --assert p99").err().expect("four things are wrong");
-        assert_eq!(problems.len(), 4, "{problems:?}");
-        assert_eq!(problems[0].hint.as_deref(), Some("did you mean put?"));
-    }
-}

@@ -50,7 +50,7 @@ impl Cluster {
             cluster.spawn(command, &dir.join(format!("m{number}.log")))?;
         }
         for member in &cluster.members {
-            answers(member, dir).await?;
+            wait_until_ready(member, dir).await?;
         }
         Ok(cluster)
     }
@@ -65,7 +65,7 @@ impl Cluster {
         let mut command = forebay("gateway")?;
         command.args(["--endpoints", &self.members.join(","), "--listen-client-urls", &url, "--policy"]).arg(policy);
         self.spawn(command, &dir.join("gateway.log"))?;
-        answers(&url, dir).await?;
+        wait_until_ready(&url, dir).await?;
         Ok(url)
     }
 
@@ -119,7 +119,7 @@ fn forebay(role: &str) -> anyhow::Result<Command> {
 }
 
 /// Waits until the server responds to a linearizable read.
-async fn answers(url: &str, dir: &Path) -> anyhow::Result<()> {
+async fn wait_until_ready(url: &str, dir: &Path) -> anyhow::Result<()> {
     let mut kv = KvClient::new(Endpoint::from_shared(url.to_owned())?.connect_lazy());
     let began = Instant::now();
     loop {

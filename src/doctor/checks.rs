@@ -13,11 +13,11 @@ use self::{
 };
 use super::{
     facts::{Endpoint, Facts, Status},
-    text::shown,
+    text::format_duration,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Verdict {
+pub(super) enum CheckStatus {
     /// The check was not requested, or its facts are missing.
     Skip,
     Pass,
@@ -25,21 +25,21 @@ pub(super) enum Verdict {
     Fail,
 }
 
-impl Verdict {
+impl CheckStatus {
     pub(super) fn word(self) -> &'static str {
         match self {
-            Verdict::Skip => "SKIP",
-            Verdict::Pass => "PASS",
-            Verdict::Warn => "WARN",
-            Verdict::Fail => "FAIL",
+            CheckStatus::Skip => "SKIP",
+            CheckStatus::Pass => "PASS",
+            CheckStatus::Warn => "WARN",
+            CheckStatus::Fail => "FAIL",
         }
     }
 
     pub(super) fn exit_status(self) -> u8 {
         match self {
-            Verdict::Skip | Verdict::Pass => 0,
-            Verdict::Warn => 1,
-            Verdict::Fail => 2,
+            CheckStatus::Skip | CheckStatus::Pass => 0,
+            CheckStatus::Warn => 1,
+            CheckStatus::Fail => 2,
         }
     }
 }
@@ -47,7 +47,7 @@ impl Verdict {
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Finding {
-    pub(super) verdict: Verdict,
+    pub(super) verdict: CheckStatus,
     pub(super) check: &'static str,
     pub(super) evidence: String,
     /// A shell command that shows details or solves the problem. Nothing has to be filled in.
@@ -55,19 +55,19 @@ pub(super) struct Finding {
 }
 
 fn pass(check: &'static str, evidence: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Pass, check, evidence: evidence.into(), next: None }
+    Finding { verdict: CheckStatus::Pass, check, evidence: evidence.into(), next: None }
 }
 
 fn skip(check: &'static str, evidence: impl Into<String>, next: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Skip, check, evidence: evidence.into(), next: Some(next.into()) }
+    Finding { verdict: CheckStatus::Skip, check, evidence: evidence.into(), next: Some(next.into()) }
 }
 
 fn warn(check: &'static str, evidence: impl Into<String>, next: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Warn, check, evidence: evidence.into(), next: Some(next.into()) }
+    Finding { verdict: CheckStatus::Warn, check, evidence: evidence.into(), next: Some(next.into()) }
 }
 
 fn fail(check: &'static str, evidence: impl Into<String>, next: impl Into<String>) -> Finding {
-    Finding { verdict: Verdict::Fail, check, evidence: evidence.into(), next: Some(next.into()) }
+    Finding { verdict: CheckStatus::Fail, check, evidence: evidence.into(), next: Some(next.into()) }
 }
 
 /// Runs all checks, in the order in which an operator debugs.
@@ -134,7 +134,7 @@ fn statuses(facts: &Facts) -> impl Iterator<Item = (&Endpoint, &Status)> {
 
 fn seconds(seconds: f64) -> String {
     if seconds.is_finite() {
-        shown(Duration::from_secs_f64(seconds))
+        format_duration(Duration::from_secs_f64(seconds))
     } else {
         "more than the largest bucket".to_owned()
     }

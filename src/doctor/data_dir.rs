@@ -25,7 +25,7 @@ pub(super) struct DataDir {
     pub(super) is_in_use: bool,
     /// Why the db file cannot be read.
     pub(super) db_error: Option<String>,
-    pub(super) db: Option<Content>,
+    pub(super) db: Option<DbContent>,
     pub(super) wal_segments: usize,
     /// Free bytes on the disk of the directory.
     pub(super) free_bytes: Option<u64>,
@@ -33,7 +33,7 @@ pub(super) struct DataDir {
 
 /// The content of the db file.
 #[derive(Clone, Debug)]
-pub(super) struct Content {
+pub(super) struct DbContent {
     pub(super) size: u64,
     pub(super) in_use: u64,
     pub(super) keys: usize,
@@ -41,7 +41,7 @@ pub(super) struct Content {
     pub(super) alarms: usize,
 }
 
-pub(super) fn look(path: &Path) -> DataDir {
+pub(super) fn inspect(path: &Path) -> DataDir {
     let mut found = DataDir { path: path.to_owned(), ..DataDir::default() };
     let (wal, db) = (path.join("member/wal"), path.join("member/snap/db"));
     match fs::metadata(&db) {
@@ -82,10 +82,10 @@ fn is_forbidden(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::PermissionDenied
 }
 
-fn content(db: &Db) -> Result<Content, schema::Error> {
+fn content(db: &Db) -> Result<DbContent, schema::Error> {
     let txn = db.begin_read();
     let status = schema::read_status(&txn)?;
-    Ok(Content {
+    Ok(DbContent {
         size: db.size(),
         in_use: db.size_in_use(),
         keys: status.total_keys,

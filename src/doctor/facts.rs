@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{ask::Target, data_dir::DataDir, log::Log, page::Page};
+use super::{data_dir::DataDir, http_client::Target, log::LogSummary, metrics_page::MetricsPage};
 
 /// Number of timed reads on each endpoint.
 const READS: usize = 10;
@@ -20,7 +20,7 @@ pub(super) struct Facts {
     /// How the endpoints were reached. The suggested commands reach them in the same way.
     pub(super) access: Access,
     pub(super) machine: Option<Machine>,
-    pub(super) log: Option<Log>,
+    pub(super) log: Option<LogSummary>,
     pub(super) data_dir: Option<DataDir>,
     /// The policy file, the number of its problems, and the exit status of `policy check`.
     pub(super) policy: Option<(PathBuf, usize, u8)>,
@@ -51,7 +51,7 @@ pub(super) struct Endpoint {
     pub(super) status: Option<Status>,
     pub(super) members: Vec<Member>,
     pub(super) alarms: Vec<String>,
-    pub(super) page: Option<Page>,
+    pub(super) page: Option<MetricsPage>,
     /// Latencies of linearizable reads of one key, shortest first.
     pub(super) reads: Vec<Duration>,
     /// The gateway's load by client; `None` for a member.
@@ -168,7 +168,7 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
         if let Err(error) = api(target, user, &mut endpoint, READS).await {
             endpoint.refused = Some(format!("{error:#}"));
         }
-        endpoint.page = page(target, "/metrics").await.map(|text| Page::parse(&text));
+        endpoint.page = page(target, "/metrics").await.map(|text| MetricsPage::parse(&text));
         match target.get_as_operator("/forebay/v1/top").await {
             Ok((200, text)) => endpoint.top = serde_json::from_str(&text).ok(),
             Ok((403, _)) => endpoint.is_withheld = true,
@@ -207,7 +207,7 @@ async fn ask_briefly(target: &Target, health: (u16, String)) -> Endpoint {
     if let Err(error) = api(target, "", &mut endpoint, 0).await {
         endpoint.refused = Some(format!("{error:#}"));
     }
-    endpoint.page = page(target, "/metrics").await.map(|text| Page::parse(&text));
+    endpoint.page = page(target, "/metrics").await.map(|text| MetricsPage::parse(&text));
     endpoint
 }
 

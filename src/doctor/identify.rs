@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_edge::tls::ClientOptions;
 use serde_json::Value;
 
-use super::{ask::Target, live};
+use super::{http_client::Target, live};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -31,9 +31,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    ask::Target,
-    checks::{self, Finding, Verdict},
+    checks::{self, CheckStatus, Finding},
     facts::{self, Facts},
+    http_client::Target,
 };
 
 /// The path of the findings.
@@ -94,7 +94,7 @@ impl LiveDoctor {
         let endpoints = facts::ask_this_process(&self.0.target, find).await;
         let facts = Facts { endpoints, machine: facts::this_machine(), ..Facts::default() };
         let mut findings = checks::examine(&facts);
-        findings.retain(|finding| finding.verdict >= Verdict::Warn);
+        findings.retain(|finding| finding.verdict >= CheckStatus::Warn);
         findings.sort_by_key(|finding| Reverse(finding.verdict));
         let findings: Arc<[Finding]> = findings.into();
         *self.0.last.lock() = Some((Instant::now(), Arc::clone(&findings)));
@@ -129,7 +129,7 @@ impl LiveDoctor {
             .iter()
             .filter(|finding| STATE.contains(&finding.check))
             // Scripts compare the body of `/health`, so it changes only for failures.
-            .filter(|finding| path != "/health" || finding.verdict == Verdict::Fail)
+            .filter(|finding| path != "/health" || finding.verdict == CheckStatus::Fail)
             .map(|finding| (finding.check, public(finding)))
             .collect();
         let Some((_, worst)) = shown.first() else { return response };

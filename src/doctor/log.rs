@@ -22,7 +22,7 @@ const KNOWN_PROBLEMS: [(&str, &str); 7] = [
 
 /// The counts of a log's lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Log {
+pub(super) struct LogSummary {
     pub(super) path: String,
     /// Why the log could not be read.
     pub(super) unread: Option<String>,
@@ -34,15 +34,15 @@ pub(super) struct Log {
     pub(super) problems: Vec<(&'static str, usize)>,
 }
 
-pub(super) fn read(path: &Path) -> Log {
-    let mut log = Log { path: path.display().to_string(), ..Log::default() };
+pub(super) fn read(path: &Path) -> LogSummary {
+    let mut log = LogSummary { path: path.display().to_string(), ..LogSummary::default() };
     if let Err(error) = log.count_all(path) {
         log.unread = Some(error.to_string());
     }
     log
 }
 
-impl Log {
+impl LogSummary {
     fn count_all(&mut self, path: &Path) -> std::io::Result<()> {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();

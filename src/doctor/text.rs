@@ -8,7 +8,7 @@ pub(super) fn absolute(path: &str) -> String {
 }
 
 /// Formats a duration with a suitable unit.
-pub(super) fn shown(duration: Duration) -> String {
+pub(super) fn format_duration(duration: Duration) -> String {
     match duration.as_secs_f64() {
         seconds if seconds >= 86_400.0 => format!("{:.0} days", seconds / 86_400.0),
         seconds if seconds >= 3_600.0 => format!("{:.1} h", seconds / 3_600.0),

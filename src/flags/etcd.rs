@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Environment, Failure, FailureKind, Invocation, Notice, Problem, Ready, file,
+    Environment, Failure, FailureKind, Invocation, Notice, Problem, ValidConfig, file,
     go::quote,
-    server::{self, Settings, SourcedSettings},
+    server::{self, ServerSettings, SourcedSettings},
     server_config::ServerConfig,
     syntax,
     table::Flag,
@@ -22,7 +22,7 @@ pub fn load(
     default_host: Option<String>,
 ) -> Result<Invocation<ServerConfig>, Box<Failure>> {
     let flags = server::flags();
-    let mut settings = Settings::default();
+    let mut settings = ServerSettings::default();
     let parsed = syntax::parse(&flags, &mut settings, args);
     if !parsed.errors.is_empty() {
         let problems = parsed.errors;
@@ -56,7 +56,7 @@ pub fn load(
     match server::validate(input) {
         Ok((config, more)) => {
             notices.extend(more);
-            Ok(Invocation::Run(Box::new(Ready { config, notices })))
+            Ok(Invocation::Run(Box::new(ValidConfig { config, notices })))
         }
         Err((kind, problems)) => Err(fail(kind, problems, notices)),
     }
@@ -64,8 +64,8 @@ pub fn load(
 
 /// Applies the environment variables. A variable is an error if the command line has the same flag.
 fn environment(
-    flags: &[Flag<Settings>],
-    settings: &mut Settings,
+    flags: &[Flag<ServerSettings>],
+    settings: &mut ServerSettings,
     given: &mut BTreeSet<&'static str>,
     env: &Environment,
     notices: &mut Vec<Notice>,
@@ -112,7 +112,7 @@ fn environment(
                     notices.push(
                         Notice::new(Level::Info, "recognized and used environment variable")
                             .with("variable-name", name)
-                            .with("variable-value", shown(flag.name, value)),
+                            .with("variable-value", redact(flag.name, value)),
                     );
                 }
                 Err(reason) => problems.push(Problem {
@@ -134,15 +134,15 @@ fn environment(
 
 /// Reads the settings from a configuration file alone.
 fn config_file(
-    flags: &[Flag<Settings>],
+    flags: &[Flag<ServerSettings>],
     path: &str,
     notices: &mut Vec<Notice>,
-) -> Result<(Settings, BTreeSet<&'static str>), Box<Failure>> {
+) -> Result<(ServerSettings, BTreeSet<&'static str>), Box<Failure>> {
     let tree = file::read(path.as_ref()).map_err(|error| {
         let problem = Problem::new(error).hint("--config-file (or ETCD_CONFIG_FILE) names a YAML or JSON file");
         fail(FailureKind::Invalid, vec![problem], Vec::new())
     })?;
-    let mut settings = Settings::default();
+    let mut settings = ServerSettings::default();
     let applied = file::apply(flags, &mut settings, &tree, false);
     notices.push(
         Notice::new(
@@ -167,7 +167,7 @@ fn config_file(
 }
 
 /// Returns the names of the given flags. A flag with an older name also adds its current name.
-fn names(flags: &[Flag<Settings>], given: &[usize]) -> BTreeSet<&'static str> {
+fn names(flags: &[Flag<ServerSettings>], given: &[usize]) -> BTreeSet<&'static str> {
     given.iter().flat_map(|&index| [flags[index].name, flags[index].current_name()]).collect()
 }
 
@@ -177,7 +177,7 @@ pub fn variable(flag: &str) -> String {
 }
 
 /// Hides a password, so that the value can be logged.
-fn shown<'a>(flag: &str, value: &'a str) -> &'a str {
+fn redact<'a>(flag: &str, value: &'a str) -> &'a str {
     if flag.contains("password") { "***" } else { value }
 }
 

@@ -27,7 +27,7 @@ pub enum Node {
 
 /// The outcome of applying a file.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct FileOutcome {
     /// Indexes of the flags that the file sets.
     pub set: Vec<usize>,
     /// Keys that no flag has, each with the most similar known key.
@@ -74,8 +74,8 @@ pub fn os_text(error: &io::Error) -> String {
 }
 
 /// Fills `settings` from the tree. Reports all invalid values, not only the first.
-pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool) -> Applied {
-    let mut applied = Applied::default();
+pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool) -> FileOutcome {
+    let mut applied = FileOutcome::default();
     walk(tree, "", &mut |path, node| {
         let found = flags.iter().enumerate().find(|(_, flag)| {
             // A flag without a key cannot be set in the file, not even by its name.

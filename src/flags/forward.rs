@@ -3,11 +3,11 @@
 use std::{path::PathBuf, time};
 
 use super::{
-    Environment, Failure, FailureKind, Invocation, Problem, Ready,
+    Environment, Failure, FailureKind, Invocation, Problem, ValidConfig,
     go::{self, Duration},
-    layered::{self, Layered, Sources},
+    layered::{self, LayeredSettings, Sources},
     syntax,
-    table::{Flag, Kind, Slot},
+    table::{Flag, Slot, ValueSyntax},
     url::{Address, Url},
 };
 use crate::{discovery::Discovery, logging::LogConfig};
@@ -31,7 +31,7 @@ pub struct ForwardConfig {
 
 /// The values of the flags, not validated.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ForwardSettings {
     listen_addr: String,
     endpoints: Vec<String>,
     discovery_srv: String,
@@ -44,9 +44,9 @@ pub struct Settings {
     member_list: String,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ForwardSettings {
+    fn default() -> ForwardSettings {
+        ForwardSettings {
             listen_addr: "127.0.0.1:23790".to_owned(),
             endpoints: Vec::new(),
             discovery_srv: String::new(),
@@ -68,12 +68,12 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// The flags of `forebay gateway start`.
 #[rustfmt::skip] // keeps one flag per row
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<ForwardSettings>> {
     use Slot::{Bool, Other, Text};
-    let flag = |name, slot, help| Flag::<Settings>::new("Flags", name, slot, help);
+    let flag = |name, slot, help| Flag::<ForwardSettings>::new("Flags", name, slot, help);
     vec![
         flag("listen-addr", Text(|s| &mut s.listen_addr), "Host and port where clients connect."),
-        flag("endpoints", Other(Kind::Text, endpoints), "Endpoints to forward to, separated by commas or given several times; 127.0.0.1:2379 when empty."),
+        flag("endpoints", Other(ValueSyntax::Text, endpoints), "Endpoints to forward to, separated by commas or given several times; 127.0.0.1:2379 when empty."),
         flag("discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints."),
         flag("discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag("insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints from DNS without verifying them."),
@@ -84,7 +84,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
     ]
 }
 
-fn endpoints(s: &mut Settings, text: &str) -> Result<(), String> {
+fn endpoints(s: &mut ForwardSettings, text: &str) -> Result<(), String> {
     s.endpoints.extend(text.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).map(str::to_owned));
     Ok(())
 }
@@ -92,7 +92,7 @@ fn endpoints(s: &mut Settings, text: &str) -> Result<(), String> {
 /// Returns the same command line for `grpc-proxy start`, if all endpoints are `http://`. Only without TLS can a proxy
 /// read the requests that it forwards.
 pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
-    let mut settings = Settings::default();
+    let mut settings = ForwardSettings::default();
     let (args, words) = syntax::split_words(&flags(), ETCD_SWITCHES, args);
     let given = syntax::parse(&flags(), &mut settings, &args);
     let is_clear = |endpoint: &String| endpoint.starts_with("http://");
@@ -115,17 +115,17 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
 
 /// Reads the configuration. `args` are the arguments after `gateway start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<ForwardConfig>, Box<Failure>> {
-    let Layered { settings, given, notices, .. } = layered::load(&flags(), &SOURCES, args, env)?;
+    let LayeredSettings { settings, given, notices, .. } = layered::load(&flags(), &SOURCES, args, env)?;
     if given.help {
         return Ok(Invocation::Help);
     }
     match validate(settings) {
-        Ok(config) => Ok(Invocation::Run(Box::new(Ready { config, notices }))),
+        Ok(config) => Ok(Invocation::Run(Box::new(ValidConfig { config, notices }))),
         Err(problems) => Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid })),
     }
 }
 
-fn validate(s: Settings) -> Result<ForwardConfig, Vec<Problem>> {
+fn validate(s: ForwardSettings) -> Result<ForwardConfig, Vec<Problem>> {
     let mut problems = Vec::new();
     let mut address = |flag: &str, text: &str| {
         let rest = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');

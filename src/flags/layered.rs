@@ -9,7 +9,7 @@ use std::fmt;
 use super::{
     Environment, Failure, FailureKind, Notice, Problem, file,
     go::quote,
-    syntax::{self, Given},
+    syntax::{self, ParsedFlags},
     table::Flag,
 };
 use crate::{logging::Level, suggest};
@@ -49,11 +49,11 @@ pub struct Sources<'a> {
 
 /// The settings of a role, and the source of each, by index into the flag table.
 #[derive(Debug)]
-pub struct Layered<S> {
+pub struct LayeredSettings<S> {
     pub settings: S,
     pub origins: Vec<Origin>,
     /// The parsed command line.
-    pub given: Given,
+    pub given: ParsedFlags,
     pub notices: Vec<Notice>,
 }
 
@@ -63,7 +63,7 @@ pub fn load<S: Default>(
     sources: &Sources<'_>,
     args: &[String],
     env: &Environment,
-) -> Result<Layered<S>, Box<Failure>> {
+) -> Result<LayeredSettings<S>, Box<Failure>> {
     let mut origins = vec![Origin::Default; flags.len()];
     let mut problems = Vec::new();
     let (args, words) = match sources.etcd_switches {
@@ -86,7 +86,7 @@ pub fn load<S: Default>(
         return Err(Box::new(Failure { problems: vec![problem], notices, kind: FailureKind::Usage }));
     }
     if given.help || given.set.iter().any(|&index| flags[index].name == "version") {
-        return Ok(Layered { settings, origins, given, notices });
+        return Ok(LayeredSettings { settings, origins, given, notices });
     }
 
     let path = file_name(flags, sources, args, env);
@@ -125,7 +125,7 @@ pub fn load<S: Default>(
         mark(flags, &mut origins, index, Origin::CommandLine);
     }
     if problems.is_empty() {
-        Ok(Layered { settings, origins, given, notices })
+        Ok(LayeredSettings { settings, origins, given, notices })
     } else {
         Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid }))
     }

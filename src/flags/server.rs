@@ -8,6 +8,6 @@ mod validate;
 
 pub use host::default_host;
 pub use older::OLDER;
-pub use settings::Settings;
+pub use settings::ServerSettings;
 pub use table::{UNUSED, flags};
-pub use validate::{SourcedSettings, Verdict, progress_interval, streams, validate};
+pub use validate::{SourcedSettings, Validation, progress_interval, streams, validate};

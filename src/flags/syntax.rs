@@ -3,13 +3,13 @@
 
 use super::{
     Notice, Problem, go,
-    table::{Flag, Kind, Slot},
+    table::{Flag, Slot, ValueSyntax},
 };
 use crate::{logging::Level, suggest};
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Given {
+pub struct ParsedFlags {
     /// Indexes into the flag table, in the given order.
     pub set: Vec<usize>,
     /// The arguments after the flags.
@@ -23,8 +23,8 @@ pub struct Given {
 /// Parses `args` into `settings`.
 ///
 /// Parsing continues after an error, to find the other errors too. After an error, `settings` must not be used.
-pub fn parse<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> Given {
-    let mut given = Given::default();
+pub fn parse<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> ParsedFlags {
+    let mut given = ParsedFlags::default();
     let mut args = args.iter().peekable();
     while let Some(arg) = args.peek() {
         let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else { break };
@@ -88,7 +88,7 @@ pub fn split_words<S: Default>(
     let is_own_switch = |index: &usize| flags[*index].slot.is_switch() && !etcd_switches.contains(&flags[*index].name);
     let (mut args, mut words) = (args.to_vec(), Vec::new());
     loop {
-        let Given { set, rest, .. } = parse(flags, &mut S::default(), &args);
+        let ParsedFlags { set, rest, .. } = parse(flags, &mut S::default(), &args);
         if rest.is_empty() || set.last().is_some_and(is_own_switch) {
             return (args, words);
         }
@@ -128,7 +128,10 @@ fn unknown<S>(flags: &[Flag<S>], name: &str) -> Problem {
 }
 
 fn wrong_value<S>(flag: &Flag<S>, value: &str, reason: &str) -> Problem {
-    let what = if matches!(flag.slot, Slot::Bool(_) | Slot::Other(Kind::Bool, _) | Slot::Unused(Kind::Bool, _)) {
+    let what = if matches!(
+        flag.slot,
+        Slot::Bool(_) | Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _)
+    ) {
         format!("invalid boolean value {} for -{}: {reason}", go::quote(value), flag.name)
     } else {
         format!("invalid value {} for flag -{}: {reason}", go::quote(value), flag.name)
@@ -139,25 +142,25 @@ fn wrong_value<S>(flag: &Flag<S>, value: &str, reason: &str) -> Problem {
 /// Describes the values that a slot accepts.
 pub fn value_hint<S>(slot: &Slot<S>) -> Option<String> {
     let hint = match slot {
-        Slot::Bool(_) | Slot::Other(Kind::Bool, _) | Slot::Unused(Kind::Bool, _) => "write true or false",
-        Slot::Duration(_) | Slot::Unused(Kind::Duration, _) => {
+        Slot::Bool(_) | Slot::Other(ValueSyntax::Bool, _) | Slot::Unused(ValueSyntax::Bool, _) => "write true or false",
+        Slot::Duration(_) | Slot::Unused(ValueSyntax::Duration, _) => {
             "write a duration with its unit, such as 100ms, 5s or 1h30m"
         }
         Slot::Urls(_) => "write URLs such as http://127.0.0.1:2379, separated by commas",
         Slot::Origins(_) => "write * or URLs such as https://example.com:443, separated by commas",
-        Slot::Int(_) | Slot::Unused(Kind::Int, _) => "write a whole number without a unit",
-        Slot::Uint(_) | Slot::Uint32(_) | Slot::Unused(Kind::Uint, _) => {
+        Slot::Int(_) | Slot::Unused(ValueSyntax::Int, _) => "write a whole number without a unit",
+        Slot::Uint(_) | Slot::Uint32(_) | Slot::Unused(ValueSyntax::Uint, _) => {
             "write a whole number, not negative, without a unit"
         }
         Slot::Gates(_) => "write gates such as CompactHashCheck=true, separated by commas",
-        Slot::Choice(_, words) | Slot::Unused(Kind::Choice(words) | Kind::Choices(words), _) => {
+        Slot::Choice(_, words) | Slot::Unused(ValueSyntax::Choice(words) | ValueSyntax::Choices(words), _) => {
             return Some(format!("write one of {}", words.join(", ")));
         }
         Slot::Text(_)
         | Slot::Set(_)
         | Slot::List(_)
         | Slot::Other(..)
-        | Slot::Unused(Kind::Text | Kind::Anything, _) => {
+        | Slot::Unused(ValueSyntax::Text | ValueSyntax::Anything, _) => {
             return None;
         }
     };
@@ -199,11 +202,11 @@ mod tests {
             Flag::new("", "name", Slot::Text(|s: &mut Settings| &mut s.name), ""),
             Flag::new("", "count", Slot::Uint(|s: &mut Settings| &mut s.count), ""),
             Flag::new("", "on", Slot::Bool(|s: &mut Settings| &mut s.on), ""),
-            Flag::new("", "v", Slot::Unused(Kind::Anything, "of old"), ""),
+            Flag::new("", "v", Slot::Unused(ValueSyntax::Anything, "of old"), ""),
         ]
     }
 
-    fn parsed(args: &[&str]) -> (Settings, Given) {
+    fn parsed(args: &[&str]) -> (Settings, ParsedFlags) {
         let mut settings = Settings::default();
         let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
         let given = parse(&flags(), &mut settings, &args);

@@ -63,9 +63,9 @@ pub enum Slot<S> {
     Origins(fn(&mut S) -> &mut BTreeSet<String>),
     Gates(fn(&mut S) -> &mut GivenGates),
     /// Parsed as this kind, then passed to the function.
-    Other(Kind, fn(&mut S, &str) -> Result<(), String>),
+    Other(ValueSyntax, fn(&mut S, &str) -> Result<(), String>),
     /// Parsed and checked as this kind, but without effect. The text says why.
-    Unused(Kind, &'static str),
+    Unused(ValueSyntax, &'static str),
 }
 
 impl<S> Clone for Slot<S> {
@@ -78,7 +78,7 @@ impl<S> Copy for Slot<S> {}
 
 /// The syntax of a flag that fills no setting.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
+pub enum ValueSyntax {
     Bool,
     Text,
     Int,
@@ -131,7 +131,12 @@ impl<S> Flag<S> {
 impl<S> Slot<S> {
     /// Returns true if the flag may be given without a value. The next argument is then never its value.
     pub fn is_switch(&self) -> bool {
-        matches!(self, Slot::Bool(_) | Slot::Other(Kind::Bool, _) | Slot::Unused(Kind::Bool | Kind::Anything, _))
+        matches!(
+            self,
+            Slot::Bool(_)
+                | Slot::Other(ValueSyntax::Bool, _)
+                | Slot::Unused(ValueSyntax::Bool | ValueSyntax::Anything, _)
+        )
     }
 
     /// Parses `text` into the setting. After an error, the setting is unchanged.
@@ -140,7 +145,7 @@ impl<S> Slot<S> {
             Slot::Bool(field) => *field(settings) = go::parse_bool(text).map_err(NumberError::flag_text)?,
             Slot::Text(field) => text.clone_into(field(settings)),
             Slot::Choice(field, words) => {
-                Kind::Choice(words).check(text)?;
+                ValueSyntax::Choice(words).check(text)?;
                 text.clone_into(field(settings));
             }
             Slot::Int(field) => *field(settings) = go::parse_int(text).map_err(NumberError::flag_text)?,
@@ -223,7 +228,7 @@ impl<S> Slot<S> {
             }
             (Slot::Other(..), Node::Bool(value)) => self.set(settings, &value.to_string()),
             (Slot::Unused(kind, _), node) => match (kind, node) {
-                (Kind::Duration, Node::Number(_)) | (_, Node::List(_) | Node::Map(_)) => Ok(()),
+                (ValueSyntax::Duration, Node::Number(_)) | (_, Node::List(_) | Node::Map(_)) => Ok(()),
                 (_, Node::Bool(value)) => kind.check(&value.to_string()),
                 (_, Node::Number(text) | Node::Text(text)) => kind.check(text),
                 (_, Node::Null) => Ok(()),
@@ -263,19 +268,19 @@ impl<S> Slot<S> {
     }
 }
 
-impl Kind {
+impl ValueSyntax {
     fn check(self, text: &str) -> Result<(), String> {
         match self {
-            Kind::Bool => go::parse_bool(text).map(drop).map_err(NumberError::flag_text),
-            Kind::Int => go::parse_int(text).map(drop).map_err(NumberError::flag_text),
-            Kind::Uint => go::parse_uint(text, 64).map(drop).map_err(NumberError::flag_text),
-            Kind::Duration => duration(text).map(drop),
-            Kind::Choice(words) if !words.contains(&text) => Err("invalid value".to_owned()),
-            Kind::Choices(words) => match text.split(',').find(|word| !words.contains(word)) {
+            ValueSyntax::Bool => go::parse_bool(text).map(drop).map_err(NumberError::flag_text),
+            ValueSyntax::Int => go::parse_int(text).map(drop).map_err(NumberError::flag_text),
+            ValueSyntax::Uint => go::parse_uint(text, 64).map(drop).map_err(NumberError::flag_text),
+            ValueSyntax::Duration => duration(text).map(drop),
+            ValueSyntax::Choice(words) if !words.contains(&text) => Err("invalid value".to_owned()),
+            ValueSyntax::Choices(words) => match text.split(',').find(|word| !words.contains(word)) {
                 Some(word) => Err(format!("invalid value {}", go::quote(word))),
                 None => Ok(()),
             },
-            Kind::Text | Kind::Choice(_) | Kind::Anything => Ok(()),
+            ValueSyntax::Text | ValueSyntax::Choice(_) | ValueSyntax::Anything => Ok(()),
         }
     }
 }

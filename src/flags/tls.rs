@@ -42,7 +42,7 @@ pub fn versions(
 }
 
 /// Returns a log line about requested cipher suites that are too weak to be used.
-pub fn passed_over(weak_suites: &[&str]) -> Notice {
+pub fn weak_suites_notice(weak_suites: &[&str]) -> Notice {
     Notice::new(
         Level::Warn,
         "cipher suites without forward secrecy or with CBC are not supported here; using the others",

@@ -1,9 +1,9 @@
 //! The flags of `forebay up`: the server's flags, read by the rules of our own roles.
 
 use super::{
-    Environment, Failure, Invocation, Ready,
-    layered::{self, Layered, Sources},
-    server::{self, Settings, SourcedSettings},
+    Environment, Failure, Invocation, ValidConfig,
+    layered::{self, LayeredSettings, Sources},
+    server::{self, ServerSettings, SourcedSettings},
     server_config::ServerConfig,
     table::{Flag, Slot},
     url::Url,
@@ -13,19 +13,19 @@ const SOURCES: Sources<'static> =
     Sources { prefixes: &["FOREBAY_", "ETCD_"], borrowed: &[], file_flag: "config-file", etcd_switches: None };
 
 /// The flags of `forebay up`.
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<ServerSettings>> {
     let mut flags = server::flags();
     let print_config = Flag::new(
         "Member",
         "print-config",
-        Slot::Bool(|s: &mut Settings| &mut s.print_config),
+        Slot::Bool(|s: &mut ServerSettings| &mut s.print_config),
         "Print every setting and where it came from, and exit.",
     );
     flags.insert(0, print_config.not_in_file());
     let admin_token = Flag::new(
         "Security",
         "admin-token-file",
-        Slot::Text(|s: &mut Settings| &mut s.admin_token_file),
+        Slot::Text(|s: &mut ServerSettings| &mut s.admin_token_file),
         "File with the admin token. Requests with it (Authorization: Bearer) may open the admin pages from any \
          address; all others are refused.",
     );
@@ -41,7 +41,7 @@ pub fn load(
     default_host: Option<String>,
 ) -> Result<Invocation<ServerConfig>, Box<Failure>> {
     let flags = flags();
-    let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
+    let LayeredSettings { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -66,7 +66,7 @@ pub fn load(
     match server::validate(SourcedSettings { settings, given, from_file: false, default_host }) {
         Ok((config, more)) => {
             notices.extend(more);
-            Ok(Invocation::Run(Box::new(Ready { config, notices })))
+            Ok(Invocation::Run(Box::new(ValidConfig { config, notices })))
         }
         Err((kind, problems)) => Err(Box::new(Failure { problems, notices, kind })),
     }

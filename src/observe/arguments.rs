@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Row, Sums};
 use crate::flags::{
     Problem, go,
-    syntax::{self, Given},
+    syntax::{self, ParsedFlags},
     table::{Flag, Slot},
 };
 
 /// The values of the flags, not validated.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ObserveSettings {
     endpoint: String,
     once: bool,
     output: String,
@@ -25,9 +24,9 @@ pub struct Settings {
     slower: go::Duration,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ObserveSettings {
+    fn default() -> ObserveSettings {
+        ObserveSettings {
             endpoint: "127.0.0.1:2379".to_owned(),
             once: false,
             output: "table".to_owned(),
@@ -46,7 +45,7 @@ const COLUMNS: [&str; 3] = ["client", "prefix", "rpc"];
 
 /// The flags. Other commands call some of them by other names, which are accepted too.
 #[rustfmt::skip] // keeps one flag per row
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<ObserveSettings>> {
     use Slot::{Bool, Choice, List, Text};
     let flag = |name, slot, help| Flag::new("Flags", name, slot, help);
     vec![
@@ -68,9 +67,9 @@ pub(super) struct Arguments {
     /// `host:port` of a gateway's client or metrics URL.
     pub(super) endpoint: String,
     pub(super) once: bool,
-    pub(super) output: Output,
-    pub(super) sort: Sort,
-    pub(super) by: By,
+    pub(super) output: OutputFormat,
+    pub(super) sort: SortColumn,
+    pub(super) by: GroupBy,
     client: Option<String>,
     prefix: Option<String>,
     rpc: Option<String>,
@@ -78,7 +77,7 @@ pub(super) struct Arguments {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Output {
+pub(super) enum OutputFormat {
     Table,
     Json,
     Csv,
@@ -86,7 +85,7 @@ pub(super) enum Output {
 
 /// The column by which rows are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sort {
+pub(super) enum SortColumn {
     Load,
     Requests,
     Objects,
@@ -96,18 +95,18 @@ pub(super) enum Sort {
 
 /// The columns by which rows are grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct By {
-    client: bool,
-    prefix: bool,
-    rpc: bool,
+pub(super) struct GroupBy {
+    pub(super) client: bool,
+    pub(super) prefix: bool,
+    pub(super) rpc: bool,
 }
 
 impl Arguments {
     /// Parses the arguments after the command.
     pub(super) fn read(words: &[String]) -> Result<Arguments, Problem> {
         let words = syntax::with_aliases(words, &[("endpoints", "endpoint")]);
-        let mut settings = Settings::default();
-        let Given { rest, errors, .. } = syntax::parse(&flags(), &mut settings, &words);
+        let mut settings = ObserveSettings::default();
+        let ParsedFlags { rest, errors, .. } = syntax::parse(&flags(), &mut settings, &words);
         if let Some(error) = errors.into_iter().next() {
             return Err(error);
         }
@@ -120,18 +119,18 @@ impl Arguments {
             endpoint: endpoint.trim_end_matches('/').to_owned(),
             once: settings.once,
             output: match settings.output.as_str() {
-                "json" => Output::Json,
-                "csv" => Output::Csv,
-                _ => Output::Table,
+                "json" => OutputFormat::Json,
+                "csv" => OutputFormat::Csv,
+                _ => OutputFormat::Table,
             },
             sort: match settings.sort.as_str() {
-                "req" => Sort::Requests,
-                "obj" => Sort::Objects,
-                "size" => Sort::Size,
-                "p99" => Sort::P99,
-                _ => Sort::Load,
+                "req" => SortColumn::Requests,
+                "obj" => SortColumn::Objects,
+                "size" => SortColumn::Size,
+                "p99" => SortColumn::P99,
+                _ => SortColumn::Load,
             },
-            by: By::read(&settings.by)?,
+            by: GroupBy::read(&settings.by)?,
             client: given(settings.client),
             prefix: given(settings.prefix),
             rpc: given(settings.rpc),
@@ -149,56 +148,13 @@ impl Arguments {
     }
 }
 
-impl Sort {
-    pub(super) fn weight(self, row: &Row) -> f64 {
-        let Sums { requests, objects, bytes, .. } = row.sums;
-        match self {
-            Sort::Load => bytes as f64,
-            Sort::Requests => requests as f64,
-            Sort::Objects => objects as f64,
-            Sort::Size => bytes as f64 / objects.max(requests).max(1) as f64,
-            Sort::P99 => row.p99_micros.unwrap_or(0) as f64,
-        }
-    }
-}
-
-impl By {
-    fn read(words: &[String]) -> Result<By, Problem> {
+impl GroupBy {
+    fn read(words: &[String]) -> Result<GroupBy, Problem> {
         if let Some(other) = words.iter().find(|word| !COLUMNS.contains(&word.as_str())) {
             let problem = Problem::new(format!("--by cannot be {}", go::quote(other)));
             return Err(problem.hint("use client, prefix or rpc, separated by commas"));
         }
         let has = |column: &str| words.iter().any(|word| word == column);
-        Ok(By { client: has("client"), prefix: has("prefix"), rpc: has("rpc") })
-    }
-
-    /// Merges rows that differ only in columns by which they are not grouped.
-    pub(super) fn merge(self, rows: &[Row]) -> Vec<Row> {
-        let mut merged: Vec<Row> = Vec::new();
-        for row in rows {
-            let cut = |kept: bool, text: &str| if kept { text.to_owned() } else { String::new() };
-            let (client, prefix, rpc) =
-                (cut(self.client, &row.client), cut(self.prefix, &row.prefix), cut(self.rpc, &row.rpc));
-            let same =
-                merged.iter_mut().find(|other| other.client == client && other.prefix == prefix && other.rpc == rpc);
-            match same {
-                None => merged.push(Row { client, prefix, rpc, ..row.clone() }),
-                Some(other) => {
-                    if row.sums.refused > other.sums.refused {
-                        other.refused_by.clone_from(&row.refused_by);
-                        other.retry_after_millis = row.retry_after_millis;
-                    }
-                    other.sums.requests += row.sums.requests;
-                    other.sums.objects += row.sums.objects;
-                    other.sums.bytes += row.sums.bytes;
-                    other.sums.queued += row.sums.queued;
-                    other.sums.refused += row.sums.refused;
-                    // The latencies of the slowest row are used, because quantiles cannot be added.
-                    other.p50_micros = other.p50_micros.max(row.p50_micros);
-                    other.p99_micros = other.p99_micros.max(row.p99_micros);
-                }
-            }
-        }
-        merged
+        Ok(GroupBy { client: has("client"), prefix: has("prefix"), rpc: has("rpc") })
     }
 }

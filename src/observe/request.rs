@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use serde::Deserialize;
+
 use crate::flags::Problem;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,4 +81,12 @@ fn failed(endpoint: &str, error: &str) -> Problem {
         "give the client or metrics port of a local gateway, without TLS: --endpoint=127.0.0.1:2379. For a \
              remote gateway, or one with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its admin token",
     )
+}
+
+/// Parses a gateway's response.
+pub(super) fn parse_json<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, Problem> {
+    serde_json::from_str(text).map_err(|error| {
+        Problem::new(format!("cannot parse the gateway's response: {error}"))
+            .hint("check that the gateway is not older than this command")
+    })
 }

@@ -1,6 +1,11 @@
 //! Tables for terminals and spreadsheets.
 
-use std::{borrow::Cow, fmt};
+use std::{
+    borrow::Cow,
+    fmt,
+    io::{self, Write as _},
+    process::ExitCode,
+};
 
 /// A table, printed with aligned columns or as CSV.
 #[derive(Debug)]
@@ -100,6 +105,15 @@ pub(crate) fn bytes(bytes: f64) -> String {
 /// Formats a rate or a count. Numbers below 100 have one digit after the point.
 pub(super) fn count(value: f64) -> String {
     if value < 100.0 && value.fract() != 0.0 { format!("{value:.1}") } else { format!("{value:.0}") }
+}
+
+/// Writes to stdout. Returns a failure if the reader has closed the pipe, which ends the command.
+pub(super) fn print(text: &str) -> ExitCode {
+    let mut out = io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
 }
 
 #[cfg(test)]

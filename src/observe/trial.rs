@@ -8,8 +8,8 @@ use forebay_policies::{
 };
 
 use super::{
-    arguments::{Arguments, Output},
-    read, request,
+    arguments::{Arguments, OutputFormat},
+    request::{self, parse_json},
     table::Table,
 };
 use crate::flags::{Problem, file::os_text};
@@ -18,10 +18,10 @@ use crate::flags::{Problem, file::os_text};
 pub fn policy_trial(file: &str, args: &[String]) -> Result<String, Problem> {
     let arguments = Arguments::read(args)?;
     let text = request::post(&arguments.endpoint, "policy/try", file)?;
-    if arguments.output == Output::Json {
+    if arguments.output == OutputFormat::Json {
         return Ok(text);
     }
-    Ok(shown(&read(&text)?, arguments.output))
+    Ok(render(&parse_json(&text)?, arguments.output))
 }
 
 /// Tries a policy on a file that `forebay tap -o json` has written. No gateway is needed.
@@ -35,11 +35,11 @@ pub fn policy_trial_offline(policy: &Policy, path: &str, args: &[String]) -> Res
         .expect("invariant: nothing stops this replay");
     let mut comparison = PolicyComparison::new(&recording, policy, &treatments);
     comparison.notes.splice(..0, missing_facts(policy, &recording).into_iter().map(str::to_owned));
-    if arguments.output == Output::Json {
+    if arguments.output == OutputFormat::Json {
         let json = serde_json::to_string(&comparison).expect("invariant: a comparison can be written as JSON");
         return Ok(json + "\n");
     }
-    Ok(shown(&comparison, arguments.output))
+    Ok(render(&comparison, arguments.output))
 }
 
 /// The facts that the policy needs and the recording of a tap does not have.
@@ -66,7 +66,7 @@ fn missing_facts(policy: &Policy, recording: &Recording) -> Vec<&'static str> {
     missing
 }
 
-fn shown(comparison: &PolicyComparison, output: Output) -> String {
+fn render(comparison: &PolicyComparison, output: OutputFormat) -> String {
     let mut table = Table::new(&[
         "CLIENT",
         "RPC",
@@ -88,13 +88,13 @@ fn shown(comparison: &PolicyComparison, output: Output) -> String {
         let (first, last) = (clock(row.first_micros), clock(row.last_micros));
         table.row([client, rpc, prefix, by, reason, mode, requests, now, then, first, last]);
     }
-    if output == Output::Csv {
+    if output == OutputFormat::Csv {
         return table.csv();
     }
     let PolicyComparison { requests, window_seconds, refused_now, refused_then, left_out, .. } = comparison;
     let mut text = format!(
         "{requests} requests in {} since {} UTC: {refused_now} refused now, {refused_then} with this policy\n",
-        lasting(*window_seconds),
+        format_duration(*window_seconds),
         clock(comparison.from_micros)
     );
     if comparison.shadow_refused_then > 0 {
@@ -114,7 +114,7 @@ fn shown(comparison: &PolicyComparison, output: Output) -> String {
 }
 
 /// Formats a duration in whole seconds or minutes.
-fn lasting(seconds: f64) -> String {
+fn format_duration(seconds: f64) -> String {
     if seconds < 120.0 { format!("{seconds:.0} seconds") } else { format!("{:.0} minutes", seconds / 60.0) }
 }
 
@@ -165,7 +165,7 @@ mod tests {
             notes: vec!["quota a: bytes is not predicted".to_owned()],
             ..PolicyComparison::default()
         };
-        let text = shown(&comparison, Output::Table);
+        let text = render(&comparison, OutputFormat::Table);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "1000 requests in 60 minutes since 00:00:00 UTC: 0 refused now, 120 with this policy");
         assert_eq!(lines[1], "note: quota a: bytes is not predicted");
@@ -173,6 +173,6 @@ mod tests {
         let wanted =
             ["user=ci", "Put", "/ci/", "writes", "requests", "Enforce", "900", "0", "120", "01:02:03", "01:02:05"];
         assert_eq!(words, wanted);
-        assert_eq!(shown(&comparison, Output::Csv).lines().count(), 2);
+        assert_eq!(render(&comparison, OutputFormat::Csv).lines().count(), 2);
     }
 }

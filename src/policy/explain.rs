@@ -8,7 +8,7 @@ use super::files::read;
 use crate::{
     flags::{
         Problem,
-        syntax::{self, Given},
+        syntax::{self, ParsedFlags},
         table::{Flag, Slot},
     },
     report::Report,
@@ -16,7 +16,7 @@ use crate::{
 
 /// The values of the flags.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ExplainSettings {
     client: Vec<String>,
     rpc: String,
     key: String,
@@ -32,9 +32,9 @@ pub struct Settings {
     object_bytes: u64,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ExplainSettings {
+    fn default() -> ExplainSettings {
+        ExplainSettings {
             client: Vec::new(),
             rpc: "Range".to_owned(),
             key: String::new(),
@@ -57,7 +57,7 @@ const KNOWN: &str = "Stored keys";
 
 /// The flags. Where etcdctl has the same flag, the name is the same.
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<ExplainSettings>> {
     use Slot::{Bool, List, Text, Uint};
     let flag = Flag::new;
     vec![
@@ -79,9 +79,9 @@ pub fn flags() -> Vec<Flag<Settings>> {
 
 /// Explains how a policy file handles a request.
 pub fn explain(path: &str, args: &[String]) -> Report {
-    let mut settings = Settings::default();
+    let mut settings = ExplainSettings::default();
     let flags = flags();
-    let Given { rest, help, errors, set } = syntax::parse(&flags, &mut settings, args);
+    let ParsedFlags { rest, help, errors, set } = syntax::parse(&flags, &mut settings, args);
     if help {
         return Report::page(crate::help::policy());
     }
@@ -110,7 +110,7 @@ pub fn explain(path: &str, args: &[String]) -> Report {
     Report { page: explanation.to_string(), problems: warnings, status: 0 }
 }
 
-fn keys(settings: &Settings) -> Vec<KeyRange> {
+fn keys(settings: &ExplainSettings) -> Vec<KeyRange> {
     let key = || Bytes::copy_from_slice(settings.key.as_bytes());
     if settings.prefix {
         vec![prefix::range(settings.key.as_bytes())]
@@ -123,7 +123,7 @@ fn keys(settings: &Settings) -> Vec<KeyRange> {
     }
 }
 
-impl Settings {
+impl ExplainSettings {
     fn request<'a>(&self, client: &'a Client, rpc: Rpc, keys: &'a [KeyRange]) -> Request<'a> {
         let answer = match (self.count_only, self.keys_only) {
             (true, _) => Answer::Count,

@@ -15,7 +15,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Ended, ports};
+use super::{RoleExit, ports};
 use crate::{discovery::dns::Resolver, flags::forward::ForwardConfig, notify, signals};
 
 /// The timeout for connecting to an endpoint.
@@ -33,11 +33,11 @@ struct Endpoints {
 struct Endpoint {
     address: String,
     /// Set after a failure: until this time, the endpoint is used only if no other one can be reached.
-    rests: Mutex<Option<Instant>>,
+    inactive_until: Mutex<Option<Instant>>,
 }
 
 /// Forwards connections until a signal stops the process.
-pub async fn forward(config: ForwardConfig) -> anyhow::Result<Ended> {
+pub async fn forward(config: ForwardConfig) -> anyhow::Result<RoleExit> {
     let listener = ports::bind_tcp(&config.listen).await?;
     let addresses = endpoints(&config).await?;
     tracing::warn!(
@@ -45,14 +45,14 @@ pub async fn forward(config: ForwardConfig) -> anyhow::Result<Ended> {
          gateway; `grpc-proxy start` with --advertise-client-url keeps them"
     );
     tracing::info!(endpoints = ?addresses, "ready to proxy client requests");
-    let all = addresses.into_iter().map(|address| Endpoint { address, rests: Mutex::new(None) }).collect();
+    let all = addresses.into_iter().map(|address| Endpoint { address, inactive_until: Mutex::new(None) }).collect();
     let endpoints = Arc::new(Endpoints { all, next: AtomicUsize::new(0), retry_delay: config.retry_delay });
     tokio::spawn(accept(listener, endpoints));
     notify::ready("forwarding connections");
     notify::watch();
     let stop = signals::stop(None).await?;
     notify::stopping();
-    Ok(Ended::Signalled(stop))
+    Ok(RoleExit::Signalled(stop))
 }
 
 async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
@@ -81,19 +81,19 @@ impl Endpoints {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let candidates = (0..self.all.len()).map(|offset| &self.all[(start + offset) % self.all.len()]);
         let now = Instant::now();
-        let (resting, active): (Vec<&Endpoint>, Vec<&Endpoint>) =
-            candidates.partition(|endpoint| endpoint.rests.lock().is_some_and(|until| now < until));
-        for endpoint in active.into_iter().chain(resting) {
+        let (inactive, active): (Vec<&Endpoint>, Vec<&Endpoint>) =
+            candidates.partition(|endpoint| endpoint.inactive_until.lock().is_some_and(|until| now < until));
+        for endpoint in active.into_iter().chain(inactive) {
             let connected = time::timeout(CONNECT_MAX, TcpStream::connect(&endpoint.address)).await;
             match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
-                    if endpoint.rests.lock().take().is_some() {
+                    if endpoint.inactive_until.lock().take().is_some() {
                         tracing::info!(address = endpoint.address, "activated");
                     }
                     return Some(stream);
                 }
                 Err(error) => {
-                    let rested = endpoint.rests.lock().replace(Instant::now() + self.retry_delay);
+                    let rested = endpoint.inactive_until.lock().replace(Instant::now() + self.retry_delay);
                     if rested.is_none() {
                         tracing::warn!(address = endpoint.address, interval = ?self.retry_delay, %error, "deactivated endpoint");
                     }
@@ -121,7 +121,7 @@ async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<String>> {
             Some(_) if scheme == "http" => {
                 Err(io::Error::other("it has no TLS, which --insecure-discovery would allow"))
             }
-            Some(connector) => shows_certificate(connector, address).await,
+            Some(connector) => verify_certificate(connector, address).await,
         };
         match verified {
             Ok(()) => usable.push(address.to_owned()),
@@ -132,10 +132,10 @@ async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<String>> {
     Ok(usable)
 }
 
-async fn shows_certificate(connector: &Connector, address: &str) -> io::Result<()> {
-    let shaken = time::timeout(CONNECT_MAX, async {
+async fn verify_certificate(connector: &Connector, address: &str) -> io::Result<()> {
+    let handshake = time::timeout(CONNECT_MAX, async {
         let stream = TcpStream::connect(address).await?;
         connector.connect(stream, address).await.map(drop)
     });
-    shaken.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    handshake.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

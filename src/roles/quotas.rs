@@ -14,7 +14,7 @@ const NAMELESS: &str = "policy";
 
 /// Writes the file's quotas to the cluster whenever they change. Runs until it is dropped. An invalid file changes
 /// nothing.
-pub async fn hold(member: Member, file: PolicyFile, mut policy: Policy) {
+pub async fn keep_in_sync(member: Member, file: PolicyFile, mut policy: Policy) {
     let mut stored: Option<Policy> = None;
     let mut ticks = time::interval(POLL_INTERVAL);
     loop {

@@ -27,7 +27,7 @@ fn version(version: TlsVersion) -> Version {
     }
 }
 
-fn given(files: &TlsFiles) -> Option<KeyPair> {
+fn given_key_pair(files: &TlsFiles) -> Option<KeyPair> {
     let (certificate, key) = files.cert_file.clone().zip(files.key_file.clone())?;
     Some(KeyPair { certificate, key })
 }
@@ -52,7 +52,7 @@ fn acceptor(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> anyhow::
 }
 
 /// Returns a self-signed certificate for these addresses. It is stored where etcd stores its own.
-fn made(data_dir: &Path, side: &str, urls: &[Url], years: u64) -> anyhow::Result<KeyPair> {
+fn self_signed_key_pair(data_dir: &Path, side: &str, urls: &[Url], years: u64) -> anyhow::Result<KeyPair> {
     let hosts: Vec<String> = urls.iter().filter_map(Url::host).map(str::to_owned).collect();
     Ok(self_signed(&data_dir.join("fixtures").join(side), &hosts, years)?)
 }
@@ -60,13 +60,13 @@ fn made(data_dir: &Path, side: &str, urls: &[Url], years: u64) -> anyhow::Result
 /// Returns the certificate for one side of a member. Creates one if `auto_tls` is set.
 fn member_identity(config: &ServerConfig, side: &str, files: &TlsFiles, urls: &[Url]) -> anyhow::Result<KeyPair> {
     let prefix = if side == "peer" { "peer-" } else { "" };
-    match given(files) {
+    match given_key_pair(files) {
         Some(identity) => Ok(identity),
         None if files.auto_tls => {
             // The lock prevents changes in the data directory of another running member.
             let member = &config.member;
             let _locked = LockedDataDir::lock(Arc::new(OsDisk), &member.snap_path().join("db"), &member.wal_path())?;
-            made(&member.data_dir, side, urls, config.self_signed_cert_validity_years)
+            self_signed_key_pair(&member.data_dir, side, urls, config.self_signed_cert_validity_years)
         }
         None => anyhow::bail!(
             "https needs a certificate: give --{prefix}cert-file and --{prefix}key-file, or --{prefix}auto-tls"
@@ -118,7 +118,7 @@ pub(super) struct PeerTls {
 fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     let files = &config.peer_tls;
     let listens = config.listen_peer_urls.iter().any(Url::is_tls);
-    if !listens && given(files).is_none() && !files.auto_tls && files.trusted_ca_file.is_none() {
+    if !listens && given_key_pair(files).is_none() && !files.auto_tls && files.trusted_ca_file.is_none() {
         return Ok(PeerTls { acceptor: None, connector: None });
     }
     let identity = member_identity(config, "peer", files, &config.listen_peer_urls)?;
@@ -163,10 +163,10 @@ pub(super) fn gateway_clients(config: &GatewayConfig) -> anyhow::Result<Option<A
     let tls = &config.tls;
     let (data_dir, years) = &tls.self_signed;
     let urls = || config.listen_client_urls.iter().chain(&config.listen_metrics_urls);
-    let identity = match given(&tls.clients) {
+    let identity = match given_key_pair(&tls.clients) {
         Some(identity) => identity,
         None if tls.clients.auto_tls && urls().any(Url::is_tls) => {
-            made(data_dir, "proxy", &urls().cloned().collect::<Vec<_>>(), *years)?
+            self_signed_key_pair(data_dir, "proxy", &urls().cloned().collect::<Vec<_>>(), *years)?
         }
         None => return Ok(None),
     };

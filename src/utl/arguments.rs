@@ -7,12 +7,12 @@ use forebay_utl::table::Shape;
 use super::outcome::Failure;
 use crate::flags::{
     Problem,
-    syntax::{self, Given},
+    syntax::{self, ParsedFlags},
     table::Flag,
 };
 
 /// Removes `-w`, which may stand anywhere, and returns its value.
-pub(super) fn shape(args: &[String]) -> Result<(Shape, Vec<String>), Failure> {
+pub(super) fn take_output_format(args: &[String]) -> Result<(Shape, Vec<String>), Failure> {
     let mut shape = Shape::Simple;
     let mut rest = Vec::new();
     let mut args = args.iter();
@@ -42,7 +42,7 @@ pub(super) fn read<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> R
     let mut words = Vec::new();
     let mut rest = args.to_vec();
     loop {
-        let Given { rest: left, errors, help, .. } = syntax::parse(flags, settings, &rest);
+        let ParsedFlags { rest: left, errors, help, .. } = syntax::parse(flags, settings, &rest);
         if help {
             return Err(Failure::usage("missing arguments"));
         }
@@ -56,7 +56,7 @@ pub(super) fn read<S>(flags: &[Flag<S>], settings: &mut S, args: &[String]) -> R
 }
 
 /// Returns the single argument that a command needs.
-pub(super) fn only(what: &str, words: Vec<String>) -> Result<PathBuf, Failure> {
+pub(super) fn single_path(what: &str, words: Vec<String>) -> Result<PathBuf, Failure> {
     match <[String; 1]>::try_from(words) {
         Ok([word]) => Ok(PathBuf::from(word)),
         Err(_) => Err(Failure::usage(format!("{what} requires exactly one argument"))),
@@ -86,9 +86,9 @@ mod tests {
     #[test]
     fn the_shape_may_stand_anywhere() {
         for line in ["-w json hashkv db", "hashkv --write-out=json db", "hashkv db -o json"] {
-            let (shape, rest) = shape(&words(line)).expect("it reads");
+            let (shape, rest) = take_output_format(&words(line)).expect("it reads");
             assert_eq!((shape, rest), (Shape::Json, words("hashkv db")), "{line}");
         }
-        assert!(shape(&words("-w yaml")).is_err());
+        assert!(take_output_format(&words("-w yaml")).is_err());
     }
 }

@@ -6,7 +6,7 @@ use forebay_utl::{buckets, files};
 
 use super::{
     arguments::read,
-    outcome::{Done, Failure, Out, unknown},
+    outcome::{CommandResult, Failure, Out, unknown},
 };
 use crate::flags::{
     go,
@@ -17,20 +17,20 @@ const VERBS: [&str; 4] = ["list-bucket", "iterate-bucket", "scan-keys", "hash"];
 
 /// The values of the flags.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DumpDbSettings {
     limit: u64,
     decode: bool,
     timeout: go::Duration,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings { limit: 0, decode: false, timeout: go::Duration::from_secs(10) }
+impl Default for DumpDbSettings {
+    fn default() -> DumpDbSettings {
+        DumpDbSettings { limit: 0, decode: false, timeout: go::Duration::from_secs(10) }
     }
 }
 
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<DumpDbSettings>> {
     use Slot::{Bool, Duration, Uint};
     const GROUP: &str = "utl dump-db list-bucket|iterate-bucket|scan-keys|hash PATH [BUCKET|REVISION]";
     let flag = Flag::new;
@@ -41,8 +41,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
     ]
 }
 
-pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
+pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
+    let mut settings = DumpDbSettings::default();
     let words = read(&flags(), &mut settings, args)?;
     let Some((verb, words)) = words.split_first() else {
         return Err(Failure::usage(format!("dump-db needs a subcommand: {}", VERBS.join(", "))));

@@ -15,17 +15,17 @@ use forebay_utl::{
 };
 
 use super::{
-    arguments::{only, read},
-    outcome::{Done, Failure, Out},
+    arguments::{read, single_path},
+    outcome::{CommandResult, Failure, Out},
 };
 use crate::flags::table::{Flag, Slot};
 
 /// The pause between two reads of a log with `--follow`.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The values of the flags.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DumpLogsSettings {
     start_snap: String,
     wal_dir: String,
     /// Empty if the flag is not given, which differs from 0.
@@ -39,9 +39,9 @@ pub struct Settings {
     depth: u64,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for DumpLogsSettings {
+    fn default() -> DumpLogsSettings {
+        DumpLogsSettings {
             start_snap: String::new(),
             wal_dir: String::new(),
             start_index: String::new(),
@@ -58,7 +58,7 @@ impl Default for Settings {
 
 /// The flags of etcd-dump-logs, and ours.
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<DumpLogsSettings>> {
     use Slot::{Bool, Text, Uint};
     const GROUP: &str = "utl dump-logs DIR";
     let flag = Flag::new;
@@ -76,9 +76,9 @@ pub fn flags() -> Vec<Flag<Settings>> {
     ]
 }
 
-pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
-    let data_dir = only("dump-logs", read(&flags(), &mut settings, args)?)?;
+pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+    let mut settings = DumpLogsSettings::default();
+    let data_dir = single_path("dump-logs", read(&flags(), &mut settings, args)?)?;
     let start_index = match &settings.start_index[..] {
         "" => None,
         text => {
@@ -107,7 +107,7 @@ pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
 }
 
 /// Prints how much each prefix and user wrote.
-fn top(mut log: Log, filter: &Filter, settings: &Settings, shape: Shape, out: Out<'_>) -> Done {
+fn top(mut log: Log, filter: &Filter, settings: &DumpLogsSettings, shape: Shape, out: Out<'_>) -> CommandResult {
     let mut totals = Totals::new(usize::try_from(settings.depth).unwrap_or(usize::MAX));
     let print = |totals: &Totals, out: Out<'_>| {
         let text = if shape == Shape::Json { totals.json() } else { totals.table() };
@@ -125,7 +125,7 @@ fn top(mut log: Log, filter: &Filter, settings: &Settings, shape: Shape, out: Ou
     }
     loop {
         let mut counted = false;
-        look_again(&mut log, &mut |entry| {
+        poll_new_entries(&mut log, &mut |entry| {
             if filter.wants(entry) {
                 totals.count(entry);
                 counted = true;
@@ -140,7 +140,7 @@ fn top(mut log: Log, filter: &Filter, settings: &Settings, shape: Shape, out: Ou
 }
 
 /// Prints entries as etcd-dump-logs does.
-fn entries(mut log: Log, filter: &Filter, settings: &Settings, out: Out<'_>) -> Done {
+fn entries(mut log: Log, filter: &Filter, settings: &DumpLogsSettings, out: Out<'_>) -> CommandResult {
     let command = &settings.stream_decoder;
     let mut decoder = (!command.is_empty()).then(|| Decoder::start(command)).transpose()?;
     out.write_all(log.head(decoder.is_some()).as_bytes())?;
@@ -161,7 +161,7 @@ fn entries(mut log: Log, filter: &Filter, settings: &Settings, out: Out<'_>) -> 
     if settings.follow {
         loop {
             out.flush()?;
-            look_again(&mut log, &mut |entry| print(entry, out))?;
+            poll_new_entries(&mut log, &mut |entry| print(entry, out))?;
         }
     }
     if log.is_torn() {
@@ -173,15 +173,15 @@ fn entries(mut log: Log, filter: &Filter, settings: &Settings, out: Out<'_>) -> 
 
 /// Reads entries that were written since the last read. A record that is still being written may look damaged, so a
 /// failed read is repeated once.
-fn look_again(log: &mut Log, visit: &mut dyn FnMut(&Entry) -> Result<(), Error>) -> Done {
-    thread::sleep(LOOK);
+fn poll_new_entries(log: &mut Log, visit: &mut dyn FnMut(&Entry) -> Result<(), Error>) -> CommandResult {
+    thread::sleep(POLL_INTERVAL);
     let mut seen = 0u64;
     let looked = log.more(&mut |entry| {
         seen += 1;
         visit(entry)
     });
     let Err(Error::Wal(_)) = looked else { return Ok(looked?) };
-    thread::sleep(LOOK);
+    thread::sleep(POLL_INTERVAL);
     let mut again = 0u64;
     Ok(log.more(&mut |entry| {
         again += 1;

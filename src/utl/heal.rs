@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::{
     arguments::read,
     live,
-    outcome::{Done, Failure, Out},
+    outcome::{CommandResult, Failure, Out},
 };
 use crate::flags::{
     Problem, go,
@@ -24,42 +24,42 @@ use crate::flags::{
 
 /// The values of the flags.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct HealSettings {
     data_dir: String,
     wal_dir: String,
     member: String,
     peer_urls: Vec<Url>,
     force: bool,
     timeout: go::Duration,
-    live: live::Settings,
+    live: live::ConnectionSettings,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for HealSettings {
+    fn default() -> HealSettings {
+        HealSettings {
             data_dir: String::new(),
             wal_dir: String::new(),
             member: String::new(),
             peer_urls: Vec::new(),
             force: false,
             timeout: go::Duration::from_secs(10),
-            live: live::Settings::default(),
+            live: live::ConnectionSettings::default(),
         }
     }
 }
 
-impl live::HasConnection for Settings {
-    fn live(&mut self) -> &mut live::Settings {
+impl live::HasConnection for HealSettings {
+    fn live(&mut self) -> &mut live::ConnectionSettings {
         &mut self.live
     }
 }
 
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<HealSettings>> {
     use Slot::{Bool, Duration, Text, Urls};
     const GROUP: &str = "utl heal";
-    let flag = Flag::<Settings>::new;
-    let mut flags: Vec<Flag<Settings>> = vec![
+    let flag = Flag::<HealSettings>::new;
+    let mut flags: Vec<Flag<HealSettings>> = vec![
         flag(GROUP, "data-dir", Text(|s| &mut s.data_dir), "The data directory of the stopped, damaged member."),
         flag(GROUP, "wal-dir", Text(|s| &mut s.wal_dir), "Directory of its log, if it is not in the data directory."),
         flag(GROUP, "member", Text(|s| &mut s.member), "The member's ID, as `forebay ctl member list` shows it. Required if the log no longer contains it."),
@@ -71,8 +71,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
     flags
 }
 
-pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
+pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
+    let mut settings = HealSettings::default();
     let words = read(&flags(), &mut settings, args)?;
     if settings.data_dir.is_empty() || settings.live.endpoints.is_empty() || !words.is_empty() {
         return Err(Failure::usage("heal needs --data-dir, and the --endpoints of healthy members"));
@@ -108,7 +108,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> Done {
 
 /// Makes the cluster replace the member. Returns the old member's ID and the new member's identity. After an
 /// interruption it can be repeated.
-async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Result<(u64, Identity)> {
+async fn replace(settings: &HealSettings, files: &Files, out: Out<'_>) -> anyhow::Result<(u64, Identity)> {
     let session = settings.live.any().await?;
     let mut cluster = ClusterClient::new(session.channel.clone());
     // A linearizable list needs a quorum, so a response proves that the cluster works without the damaged member.
@@ -146,7 +146,7 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
                 ensure!(settings.live.at(url).await.is_err(), "member {old:x} is still running: it answers at {url}");
             }
             let remove = async || cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await;
-            match once_healthy(remove).await {
+            match retry_while_unavailable(remove).await {
                 // An attempt that timed out may have removed it.
                 Err(status) if status.message() == Error::MemberNotFound.message() => {}
                 removed => drop(removed.context("member remove")?),
@@ -169,7 +169,7 @@ async fn replace(settings: &Settings, files: &Files, out: Out<'_>) -> anyhow::Re
             MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false }
         }
     };
-    let added = once_healthy(async || cluster.member_add(session.request(add.clone())).await).await;
+    let added = retry_while_unavailable(async || cluster.member_add(session.request(add.clone())).await).await;
     let added = added.with_context(|| {
         format!("member add; run this command again, with --initial-advertise-peer-urls={}", add.peer_ur_ls.join(","))
     })?;
@@ -182,7 +182,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Repeats a change of the members while the cluster is unavailable. A cluster refuses changes until its members have
 /// been connected for five seconds, and it takes a moment to notice that the damaged member has stopped.
-async fn once_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+async fn retry_while_unavailable<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let began = Instant::now();
     loop {
         match change().await {
@@ -200,13 +200,15 @@ mod tests {
     async fn a_change_is_repeated_only_while_the_cluster_is_unavailable() {
         let unhealthy = || Status::from(Error::Unhealthy);
         let healthy_at = Instant::now() + Duration::from_secs(5);
-        once_healthy(async || if Instant::now() < healthy_at { Err(unhealthy()) } else { Ok(()) }).await.unwrap();
+        retry_while_unavailable(async || if Instant::now() < healthy_at { Err(unhealthy()) } else { Ok(()) })
+            .await
+            .unwrap();
 
         let began = Instant::now();
-        once_healthy::<()>(async || Err(Status::permission_denied("not root"))).await.unwrap_err();
+        retry_while_unavailable::<()>(async || Err(Status::permission_denied("not root"))).await.unwrap_err();
         assert_eq!(began.elapsed(), Duration::ZERO);
 
-        let refusal = once_healthy::<()>(async || Err(unhealthy())).await.unwrap_err();
+        let refusal = retry_while_unavailable::<()>(async || Err(unhealthy())).await.unwrap_err();
         assert_eq!((refusal.message(), began.elapsed()), (unhealthy().message(), RETRY_TIMEOUT));
     }
 }

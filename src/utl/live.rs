@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use forebay_ctl::snapshot::{self, Saved};
+use forebay_ctl::snapshot::{self, SavedSnapshot};
 use forebay_edge::tls::KeyPair;
 use forebay_gateway::upstream::{self, Address, Connector, TcpConnector, TlsConnector};
 use forebay_proto::etcdserverpb::{
@@ -22,7 +22,7 @@ use crate::flags::{
 
 /// The member's endpoints, and how to connect to them.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
+pub struct ConnectionSettings {
     /// A snapshot needs exactly one endpoint. Other commands use the first one that responds.
     pub endpoints: Vec<String>,
     user: String,
@@ -35,11 +35,11 @@ pub struct Settings {
 /// The settings of a command that may connect to a member.
 pub trait HasConnection {
     /// Returns the settings for the connection.
-    fn live(&mut self) -> &mut Settings;
+    fn live(&mut self) -> &mut ConnectionSettings;
 }
 
-impl HasConnection for Settings {
-    fn live(&mut self) -> &mut Settings {
+impl HasConnection for ConnectionSettings {
+    fn live(&mut self) -> &mut ConnectionSettings {
         self
     }
 }
@@ -81,9 +81,9 @@ impl Session {
     }
 }
 
-impl Settings {
+impl ConnectionSettings {
     /// Saves the snapshot of the only endpoint. The file appears only when it is complete.
-    pub fn save(&self, path: &Path) -> anyhow::Result<Saved> {
+    pub fn save(&self, path: &Path) -> anyhow::Result<SavedSnapshot> {
         forebay_utl::files::must_not_be_a_members(path)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {

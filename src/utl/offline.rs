@@ -11,8 +11,8 @@ use forebay_utl::{
 };
 
 use super::{
-    arguments::{only, read},
-    outcome::{Done, Failure, Out},
+    arguments::{read, single_path},
+    outcome::{CommandResult, Failure, Out},
 };
 use crate::flags::{
     go,
@@ -21,7 +21,7 @@ use crate::flags::{
 
 /// The values of the flags.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct OfflineSettings {
     data_dir: String,
     wal_dir: String,
     rev: i64,
@@ -30,9 +30,9 @@ pub struct Settings {
     timeout: go::Duration,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for OfflineSettings {
+    fn default() -> OfflineSettings {
+        OfflineSettings {
             data_dir: String::new(),
             wal_dir: String::new(),
             rev: 0,
@@ -44,7 +44,7 @@ impl Default for Settings {
 }
 
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<OfflineSettings>> {
     use Slot::{Bool, Duration, Int, Text};
     let flag = Flag::new;
     vec![
@@ -57,7 +57,7 @@ pub fn flags() -> Vec<Flag<Settings>> {
     ]
 }
 
-impl Settings {
+impl OfflineSettings {
     fn wait(&self) -> Duration {
         self.timeout.to_std()
     }
@@ -67,15 +67,15 @@ impl Settings {
     }
 }
 
-pub(super) fn hashkv(args: &[String], shape: Shape, out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
-    let path = files::db_path(&only("hashkv", read(&flags(), &mut settings, args)?)?);
+pub(super) fn hashkv(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+    let mut settings = OfflineSettings::default();
+    let path = files::db_path(&single_path("hashkv", read(&flags(), &mut settings, args)?)?);
     let hash = hashkv::hash_file(&path, settings.rev, settings.wait())?;
     Ok(out.write_all(hashkv::facts(&hash).print(shape).as_bytes())?)
 }
 
-pub(super) fn defrag(args: &[String], out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
+pub(super) fn defrag(args: &[String], out: Out<'_>) -> CommandResult {
+    let mut settings = OfflineSettings::default();
     let words = read(&flags(), &mut settings, args)?;
     if settings.data_dir.is_empty() || !words.is_empty() {
         return Err(Failure::usage("defrag needs --data-dir, and takes no other arguments"));
@@ -89,9 +89,9 @@ pub(super) fn defrag(args: &[String], out: Out<'_>) -> Done {
     Ok(())
 }
 
-pub(super) fn check(args: &[String], shape: Shape, out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
-    let path = only("check", read(&flags(), &mut settings, args)?)?;
+pub(super) fn check(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+    let mut settings = OfflineSettings::default();
+    let path = single_path("check", read(&flags(), &mut settings, args)?)?;
     let checks = check::check(&path, settings.wal_dir(), settings.wait());
     let text = |check: &check::Check| match &check.found {
         Ok(found) => found.clone(),
@@ -127,8 +127,8 @@ pub(super) fn check(args: &[String], shape: Shape, out: Out<'_>) -> Done {
     }
 }
 
-pub(super) fn migrate(args: &[String], out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
+pub(super) fn migrate(args: &[String], out: Out<'_>) -> CommandResult {
+    let mut settings = OfflineSettings::default();
     let words = read(&flags(), &mut settings, args)?;
     if settings.data_dir.is_empty() || settings.target_version.is_empty() || !words.is_empty() {
         return Err(Failure::usage("migrate needs --data-dir and --target-version, and takes no other arguments"));

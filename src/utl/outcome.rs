@@ -14,7 +14,7 @@ pub enum Failure {
     /// The command failed.
     Failed(Problem),
     /// The reader of stdout has closed it.
-    Unread,
+    BrokenPipe,
 }
 
 impl Failure {
@@ -35,7 +35,7 @@ impl From<Error> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Failure::Unread,
+            io::ErrorKind::BrokenPipe => Failure::BrokenPipe,
             _ => Failure::Failed(Problem::new(format!("cannot write the output: {error}"))),
         }
     }
@@ -47,7 +47,7 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-pub(super) type Done = Result<(), Failure>;
+pub(super) type CommandResult = Result<(), Failure>;
 
 /// The output of a command.
 pub(super) type Out<'o> = &'o mut dyn io::Write;

@@ -5,25 +5,25 @@ use std::path::PathBuf;
 use forebay_utl::{gotext, hashkv, restore::Restore, status, table::Shape, verify};
 
 use super::{
-    arguments::{only, read},
+    arguments::{read, single_path},
     live,
-    outcome::{Done, Failure, Out, unknown},
+    outcome::{CommandResult, Failure, Out, unknown},
 };
 use crate::flags::{
     Problem,
-    table::{Flag, Kind, Slot},
+    table::{Flag, Slot, ValueSyntax},
     url::Url,
 };
 
 const VERBS: [&str; 4] = ["save", "status", "restore", "verify"];
 
-pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
+pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
     let Some((verb, rest)) = args.split_first() else {
         return Err(Failure::usage(format!("snapshot needs a subcommand: {}", VERBS.join(", "))));
     };
     match verb.as_str() {
         "status" => {
-            let path = only("snapshot status", read(&[], &mut (), rest)?)?;
+            let path = single_path("snapshot status", read(&[], &mut (), rest)?)?;
             Ok(out.write_all(status::facts(&status::status(&path)?).print(shape).as_bytes())?)
         }
         "save" => save(rest, out),
@@ -35,7 +35,7 @@ pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
 
 /// The flags of `restore`.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RestoreSettings {
     data_dir: String,
     wal_dir: String,
     name: String,
@@ -47,9 +47,9 @@ pub struct Settings {
     mark_compacted: bool,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for RestoreSettings {
+    fn default() -> RestoreSettings {
+        RestoreSettings {
             data_dir: String::new(),
             wal_dir: String::new(),
             name: "default".to_owned(),
@@ -67,7 +67,7 @@ const RESTORE: &str = "utl snapshot restore FILE";
 
 /// The flags of etcdutl.
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<RestoreSettings>> {
     use Slot::{Bool, Text, Uint, Unused, Urls};
     let flag = Flag::new;
     vec![
@@ -80,14 +80,15 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(RESTORE, "skip-hash-check", Bool(|s| &mut s.skip_hash_check), "Accept a file whose hash is wrong or missing, such as one copied from a data directory."),
         flag(RESTORE, "bump-revision", Uint(|s| &mut s.bump_revision), "Amount to add to the snapshot's revision."),
         flag(RESTORE, "mark-compacted", Bool(|s| &mut s.mark_compacted), "Mark all revisions before the bump as compacted, which ends old watches; use with --bump-revision."),
-        flag(RESTORE, "initial-memory-map-size", Unused(Kind::Uint, "files are not mapped into memory"), "Accepted."),
+        flag(RESTORE, "initial-memory-map-size", Unused(ValueSyntax::Uint, "files are not mapped into memory"), "Accepted."),
     ]
 }
 
-fn restore(args: &[String], out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
-    let snapshot = only("snapshot restore", read(&flags(), &mut settings, args)?)?;
-    let Settings { data_dir, wal_dir, name, token, skip_hash_check, bump_revision, mark_compacted, .. } = settings;
+fn restore(args: &[String], out: Out<'_>) -> CommandResult {
+    let mut settings = RestoreSettings::default();
+    let snapshot = single_path("snapshot restore", read(&flags(), &mut settings, args)?)?;
+    let RestoreSettings { data_dir, wal_dir, name, token, skip_hash_check, bump_revision, mark_compacted, .. } =
+        settings;
     if mark_compacted != (bump_revision > 0) {
         let problem = Problem::new("--mark-compacted required if --bump-revision > 0");
         return Err(Failure::Usage(vec![problem.hint("give both, or neither")]));
@@ -118,9 +119,9 @@ fn restore(args: &[String], out: Out<'_>) -> Done {
     Ok(())
 }
 
-fn save(args: &[String], out: Out<'_>) -> Done {
-    let mut settings = live::Settings::default();
-    let path = only("snapshot save", read(&live::flags(), &mut settings, args)?)?;
+fn save(args: &[String], out: Out<'_>) -> CommandResult {
+    let mut settings = live::ConnectionSettings::default();
+    let path = single_path("snapshot save", read(&live::flags(), &mut settings, args)?)?;
     if settings.endpoints.is_empty() {
         settings.endpoints.push("127.0.0.1:2379".to_owned());
     }
@@ -148,9 +149,9 @@ pub fn verify_flags() -> Vec<Flag<VerifySettings>> {
     ]
 }
 
-fn verify(args: &[String], shape: Shape, out: Out<'_>) -> Done {
+fn verify(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
     let mut settings = VerifySettings::default();
-    let path = only("snapshot verify", read(&verify_flags(), &mut settings, args)?)?;
+    let path = single_path("snapshot verify", read(&verify_flags(), &mut settings, args)?)?;
     let scratch = match &settings.tmp_dir[..] {
         "" => std::env::temp_dir(),
         dir => PathBuf::from(dir),

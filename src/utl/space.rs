@@ -11,7 +11,7 @@ use forebay_utl::{
 use super::{
     arguments::read,
     live,
-    outcome::{Done, Failure, Out},
+    outcome::{CommandResult, Failure, Out},
 };
 use crate::flags::{
     go,
@@ -20,42 +20,42 @@ use crate::flags::{
 
 /// The values of the flags.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct SpaceSettings {
     prefix: String,
     depth: u64,
     by: String,
     auger: bool,
     tmp_dir: String,
     timeout: go::Duration,
-    live: live::Settings,
+    live: live::ConnectionSettings,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for SpaceSettings {
+    fn default() -> SpaceSettings {
+        SpaceSettings {
             prefix: String::new(),
             depth: 2,
             by: "prefix".to_owned(),
             auger: false,
             tmp_dir: String::new(),
             timeout: go::Duration::from_secs(10),
-            live: live::Settings::default(),
+            live: live::ConnectionSettings::default(),
         }
     }
 }
 
-impl live::HasConnection for Settings {
-    fn live(&mut self) -> &mut live::Settings {
+impl live::HasConnection for SpaceSettings {
+    fn live(&mut self) -> &mut live::ConnectionSettings {
         &mut self.live
     }
 }
 
 #[rustfmt::skip]
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<SpaceSettings>> {
     use Slot::{Bool, Choice, Duration, Text, Uint};
     const GROUP: &str = "utl space [PATH]";
-    let flag = Flag::<Settings>::new;
-    let mut flags: Vec<Flag<Settings>> = vec![
+    let flag = Flag::<SpaceSettings>::new;
+    let mut flags: Vec<Flag<SpaceSettings>> = vec![
         flag(GROUP, "prefix", Text(|s| &mut s.prefix), "Only keys with this prefix."),
         flag(GROUP, "depth", Uint(|s| &mut s.depth), "Number of segments of a key that form a prefix."),
         flag(GROUP, "by", Choice(|s| &mut s.by, &["prefix", "kind", "namespace"]), "How keys are grouped; kinds and namespaces are those of Kubernetes."),
@@ -67,8 +67,8 @@ pub fn flags() -> Vec<Flag<Settings>> {
     flags
 }
 
-pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> Done {
-    let mut settings = Settings::default();
+pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+    let mut settings = SpaceSettings::default();
     let words = read(&flags(), &mut settings, args)?;
     let by = match &settings.by[..] {
         "kind" => By::Kind,

@@ -29,11 +29,10 @@ fn default(flag: &str) -> String {
 }
 
 /// Starts a member, and a gateway in front of it.
-fn both(dir: &TempDir) -> (Role, Role) {
+fn member_and_gateway(dir: &TempDir) -> (Role, Role) {
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let upstream = format!("--endpoints=127.0.0.1:{}", member.port);
-    let mut gateway = Role::spawn(dir.path(), "gateway", "gateway", "http", &[upstream]);
-    gateway.ready();
+    let gateway = Role::start_plain(dir.path(), "gateway", &[upstream]);
     (member, gateway)
 }
 
@@ -49,7 +48,7 @@ async fn frame(stream: &mut TcpStream) -> (u8, Vec<u8>) {
 #[tokio::test]
 async fn connections_of_clients_have_the_stated_limits() {
     let dir = tempfile::tempdir().unwrap();
-    let (_member, gateway) = both(&dir);
+    let (_member, gateway) = member_and_gateway(&dir);
     let mut client = TcpStream::connect(("127.0.0.1", gateway.port)).await.unwrap();
     client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     let (kind, settings) = frame(&mut client).await;
@@ -72,7 +71,7 @@ async fn connections_of_clients_have_the_stated_limits() {
 #[tokio::test]
 async fn requests_have_the_stated_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let (_member, gateway) = both(&dir);
+    let (_member, gateway) = member_and_gateway(&dir);
     let connection = Target::at(([127, 0, 0, 1], gateway.port).into()).connect_one().await.unwrap();
     let put = async |bytes: usize| {
         let request = PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() };
@@ -89,13 +88,13 @@ async fn requests_have_the_stated_limit() {
 #[tokio::test]
 async fn metrics_pages_and_log_show_the_stated_defaults() {
     let dir = tempfile::tempdir().unwrap();
-    let (member, gateway) = both(&dir);
+    let (member, gateway) = member_and_gateway(&dir);
     let memory = default("memory-limit").parse::<Quantity>().unwrap().0;
     assert_eq!(default("mirror"), "on");
     let connections = format!("{}\"}} {}\n", member.port, default("connections"));
     let began = Instant::now();
     loop {
-        let metrics = gateway.ask_in_clear("/metrics", "").await;
+        let metrics = gateway.ask_plain("/metrics", "").await;
         let has_connections = metrics
             .split_inclusive('\n')
             .any(|line| line.starts_with("forebay_gateway_upstream_connections") && line.ends_with(&connections));

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    faulty::{Fault, Faulty},
+    faulty_proxy::{Fault, FaultyProxy},
     pki::{Authority, CertificateSpec},
     role::{Role, request},
 };
@@ -50,15 +50,15 @@ const IDLE: Duration = Duration::from_secs(5);
 const READ: (&str, &str) = ("/v3/kv/range", r#"{"key":"aw=="}"#);
 
 async fn is_read(gateway: &Role) -> bool {
-    let answer = timeout(Duration::from_secs(8), gateway.ask_in_clear(READ.0, READ.1)).await;
+    let answer = timeout(Duration::from_secs(8), gateway.ask_plain(READ.0, READ.1)).await;
     let answer = answer.unwrap_or_else(|_| panic!("neither answered nor refused\n{}", gateway.log_text()));
     assert!(answer.starts_with("HTTP/1.1 200 ") || answer.starts_with("HTTP/1.1 503 "), "{answer}");
     answer.starts_with("HTTP/1.1 200 ")
 }
 
 /// Returns the response of `/health`, unless it is a refusal for this reason.
-async fn unlike(gateway: &Role, reason: &str) -> Option<String> {
-    let health = gateway.ask_in_clear("/health", "").await;
+async fn unexpected_health(gateway: &Role, reason: &str) -> Option<String> {
+    let health = gateway.ask_plain("/health", "").await;
     (!health.starts_with("HTTP/1.1 503 ") || !health.contains(reason)).then_some(health)
 }
 
@@ -66,11 +66,10 @@ async fn unlike(gateway: &Role, reason: &str) -> Option<String> {
 async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirror: &str, member: u16, tls: Acceptor) {
     let case = format!("{fault:?}, {}, mirror {mirror}", if beside { "beside a good one" } else { "alone" });
     let dir = tempfile::tempdir().unwrap();
-    let faulty = Faulty::start(fault, member, tls).await;
+    let faulty = FaultyProxy::start(fault, member, tls).await;
     let good = if beside { format!(",127.0.0.1:{member}") } else { String::new() };
     let args = [format!("--endpoints=127.0.0.1:{}{good}", faulty.port), format!("--mirror={mirror}")];
-    let mut gateway = Role::spawn(dir.path(), "gateway", "gateway", "http", &args);
-    gateway.ready();
+    let gateway = Role::start_plain(dir.path(), "gateway", &args);
     let serves = serves || beside;
     let began = Instant::now();
     while is_read(&gateway).await != serves {
@@ -83,7 +82,7 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     let used_max = if is_optimized { IDLE_MAX } else { 3.0 * IDLE_MAX };
     assert!(used <= used_max, "{case}: it uses {used} of a core\n{}", gateway.log_text());
     // On a busy machine, an attempt may time out, and the reason is different for a moment.
-    while let Some(health) = unlike(&gateway, reason).await.filter(|_| !serves) {
+    while let Some(health) = unexpected_health(&gateway, reason).await.filter(|_| !serves) {
         assert!(began.elapsed() < IDLE + 2 * PATIENCE, "{case}: {health}");
         sleep(Duration::from_millis(100)).await;
     }
@@ -92,15 +91,15 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     assert!(log_text.contains(reason), "{case}\n{log_text}");
     assert!(!faulty.has_exceeded.load(Ordering::Relaxed), "{case}: more streams than are allowed");
 
-    faulty.turn(None);
+    faulty.set_fault(None);
     let (healed, recovery_max) = (Instant::now(), if is_optimized { RECOVERY } else { PATIENCE });
     while !is_read(&gateway).await && healed.elapsed() < recovery_max {}
     assert!(healed.elapsed() < recovery_max, "{case}: it does not recover\n{}", gateway.log_text());
 
     // A call must be in progress when the gateway is told to stop.
-    faulty.turn(Some(Fault::StallsAfter(2)));
+    faulty.set_fault(Some(Fault::StallsAfter(2)));
     sleep(Duration::from_secs(1)).await;
-    let (_, ended) = tokio::join!(gateway.ask_in_clear(READ.0, READ.1), async {
+    let (_, ended) = tokio::join!(gateway.ask_plain(READ.0, READ.1), async {
         sleep(Duration::from_millis(200)).await;
         gateway.end(1).await
     });
@@ -135,8 +134,7 @@ async fn a_gateway_stands_in_front_of_endpoints_that_fail_in_any_way() {
 #[tokio::test]
 async fn a_second_signal_ends_a_gateway_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut gateway = Role::spawn(dir.path(), "gateway", "gateway", "http", &["--endpoints=127.0.0.1:1".to_owned()]);
-    gateway.ready();
+    let gateway = Role::start_plain(dir.path(), "gateway", &["--endpoints=127.0.0.1:1".to_owned()]);
     // An incomplete request delays the shutdown until the time limit.
     let mut client = TcpStream::connect(("127.0.0.1", gateway.port)).await.unwrap();
     client.write_all(request(READ.0, &" ".repeat(100)).trim_end().as_bytes()).await.unwrap();

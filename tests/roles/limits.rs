@@ -79,9 +79,7 @@ fn server(dir: &Path) -> Role {
 fn gateway(dir: &Path, upstream: u16) -> Role {
     let args =
         [format!("--endpoints=http://127.0.0.1:{upstream}"), format!("--policy={}", dir.join("policy.yaml").display())];
-    let mut gateway = Role::spawn(dir, "gateway", "gateway", "http", &args);
-    gateway.ready();
-    gateway
+    Role::start_plain(dir, "gateway", &args)
 }
 
 /// Sends reads at four times the allowed rate until `end`, using the connections in turns. Returns the number of
@@ -106,7 +104,7 @@ async fn read_until(connections: Vec<Connection>, end: Instant) -> usize {
 async fn read_json_until(gateway: &Role, end: Instant) -> usize {
     let mut answered = 0;
     while Instant::now() < end {
-        let answer = gateway.ask_in_clear("/v3/kv/range", r#"{"key":"aw=="}"#).await;
+        let answer = gateway.ask_plain("/v3/kv/range", r#"{"key":"aw=="}"#).await;
         let is_refused = answer.starts_with("HTTP/1.1 429 ");
         assert!(is_refused || answer.starts_with("HTTP/1.1 200 "), "{answer}");
         answered += usize::from(!is_refused);
@@ -196,7 +194,7 @@ async fn create_in_every_way(setup: &Setup, name: &str) -> usize {
     let leased = PutRequest { lease: lease.into_inner().id, ..put(&key("leased")) };
     created += usize::from(is_created(kv.put(leased).await));
     // `/q/json` in base64.
-    let answer = setup.gateway.ask_in_clear("/v3/kv/put", r#"{"key":"L3EvanNvbg==","value":"dg=="}"#).await;
+    let answer = setup.gateway.ask_plain("/v3/kv/put", r#"{"key":"L3EvanNvbg==","value":"dg=="}"#).await;
     let is_new = answer.starts_with("HTTP/1.1 200 ");
     assert!(is_new || answer.contains("forebay: quota few"), "{answer}");
     created + usize::from(is_new)

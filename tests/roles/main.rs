@@ -1,12 +1,12 @@
 //! Tests the roles of the binary as processes, through their sockets.
 
+mod advisories;
 mod attacks;
+mod client_certificates;
 mod defaults;
 mod endpoints;
-mod faulty;
-mod floors;
+mod faulty_proxy;
 mod limits;
-mod matrix;
 mod pages;
 mod peers;
 mod pki;

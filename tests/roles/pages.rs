@@ -32,8 +32,7 @@ fn start(dir: &Path) -> [Role; 2] {
         "--log-level=debug".to_owned(),
         "--slow-request=1ns".to_owned(),
     ];
-    let mut gateway = Role::spawn(dir, "gateway", "gateway", "http", &args);
-    gateway.ready();
+    let gateway = Role::start_plain(dir, "gateway", &args);
     [server, gateway]
 }
 
@@ -82,7 +81,7 @@ async fn no_secret_is_on_any_page_or_in_any_log() {
         let mut shown = vec![("the log", role.log_text())];
         assert!(shown[0].1.contains("\"level\":\"debug\"") || shown[0].1.len() > 1000, "the log tells everything");
         for page in PAGES {
-            shown.push((page, role.ask_in_clear(page, "").await));
+            shown.push((page, role.ask_plain(page, "").await));
         }
         for (place, text) in shown {
             for secret in &secrets {
@@ -95,7 +94,7 @@ async fn no_secret_is_on_any_page_or_in_any_log() {
 /// Returns the number of series on the metrics page. Series of the heaviest clients are left out, because they appear
 /// only after some time and have their own limit.
 async fn series(role: &Role) -> usize {
-    let page = role.ask_in_clear("/metrics", "").await;
+    let page = role.ask_plain("/metrics", "").await;
     let left_out = ["#", "forebay_client_", "forebay_prefix_"];
     page.lines().filter(|line| !line.is_empty() && !left_out.iter().any(|begin| line.starts_with(begin))).count()
 }

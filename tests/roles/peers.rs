@@ -15,7 +15,7 @@ use crate::{
 async fn eventually(what: &str, role: &Role, path: &str, body: &str, wanted: impl Fn(&str) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let answer = role.ask_in_clear(path, body).await;
+        let answer = role.ask_plain(path, body).await;
         if wanted(&answer) {
             return;
         }

@@ -81,7 +81,7 @@ async fn a_grpc_proxy_registers_confines_and_answers_as_etcds() {
     let put = proxy.ask("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
     assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}");
     // The key is `ns/foo`.
-    let got = member.ask_in_clear("/v3/kv/range", r#"{"key":"bnMvZm9v"}"#).await;
+    let got = member.ask_plain("/v3/kv/range", r#"{"key":"bnMvZm9v"}"#).await;
     assert!(got.contains(r#""value":"YmFy""#), "{got}");
     assert!(proxy.ask("/proxy/health", "").await.contains(r#""health":"true""#));
     assert!(proxy.ask("/proxy/metrics", "").await.contains("forebay_"));
@@ -89,14 +89,14 @@ async fn a_grpc_proxy_registers_confines_and_answers_as_etcds() {
     // The key is `ns/proxies/front.example:2379`.
     let entry = r#"{"key":"bnMvcHJveGllcy9mcm9udC5leGFtcGxlOjIzNzk="}"#;
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !member.ask_in_clear("/v3/kv/range", entry).await.contains(r#""value""#) {
+    while !member.ask_plain("/v3/kv/range", entry).await.contains(r#""value""#) {
         assert!(Instant::now() < deadline, "it does not register");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let members = proxy.ask("/v3/cluster/member/list", "{}").await;
     assert!(members.contains(r#""clientURLs":["http://front.example:2379"]"#), "{members}");
     proxy.stop();
-    let gone = member.ask_in_clear("/v3/kv/range", entry).await;
+    let gone = member.ask_plain("/v3/kv/range", entry).await;
     assert!(!gone.contains(r#""value""#), "{gone}");
 }
 

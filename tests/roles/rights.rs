@@ -84,11 +84,11 @@ impl Access {
         match replies.next().await {
             Ok(message) if row.path == "/etcdserverpb.Watch/Watch" => {
                 let answer = WatchResponse::decode(message).expect("a watch response");
-                if answer.canceled { told(&answer.cancel_reason) } else { '+' }
+                if answer.canceled { verdict_of_error(&answer.cancel_reason) } else { '+' }
             }
             Ok(_) => '+',
             Err(status) if status.code() == Code::Ok => 'c',
-            Err(status) => told(status.message()),
+            Err(status) => verdict_of_error(status.message()),
         }
     }
 
@@ -112,7 +112,7 @@ impl Access {
             if let Some(body) = body.filter(|body| len == 0 || body.contains(r#""result":"#)) {
                 let is_empty = !body.contains('{');
                 let is_ok = text.starts_with(&format!("HTTP/1.1 {}", StatusCode::OK.as_u16()));
-                return if is_ok && is_empty { 'c' } else { told(body) };
+                return if is_ok && is_empty { 'c' } else { verdict_of_error(body) };
             }
             assert!(len > 0, "{}: {row:?} is answered by half a head: {text}", self.name);
         }
@@ -120,7 +120,7 @@ impl Access {
 }
 
 /// Returns the permission result that an error text stands for.
-fn told(text: &str) -> char {
+fn verdict_of_error(text: &str) -> char {
     let verdicts = [
         (Error::UserEmpty, 'e'),
         (Error::InvalidAuthToken, 't'),
@@ -136,10 +136,10 @@ async fn start(dir: &Path) -> [Role; 2] {
     let server = Role::member(dir, &dir.join("data"), "http", &more);
     for row in &TABLE.setup {
         let path = row.route().expect("what is set up is JSON").path;
-        let answer = server.ask_in_clear(path, row.json).await;
+        let answer = server.ask_plain(path, row.json).await;
         assert!(answer.starts_with("HTTP/1.1 200 "), "{row:?}: {answer}");
     }
-    let answer = server.ask_in_clear("/v3/auth/enable", "{}").await;
+    let answer = server.ask_plain("/v3/auth/enable", "{}").await;
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
     let password = dir.join("password");
     std::fs::write(&password, "root").unwrap();
@@ -148,10 +148,9 @@ async fn start(dir: &Path) -> [Role; 2] {
         "--upstream-user=root".to_owned(),
         format!("--upstream-password-file={}", password.display()),
     ];
-    let mut gateway = Role::spawn(dir, "gateway", "gateway", "http", &args);
-    gateway.ready();
+    let gateway = Role::start_plain(dir, "gateway", &args);
     let deadline = Instant::now() + LIMIT;
-    while !gateway.ask_in_clear("/metrics", "").await.contains("\nforebay_mirror_serving 1") {
+    while !gateway.ask_plain("/metrics", "").await.contains("\nforebay_mirror_serving 1") {
         assert!(Instant::now() < deadline, "the mirror does not serve:\n{}", gateway.log_text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -159,8 +158,7 @@ async fn start(dir: &Path) -> [Role; 2] {
 }
 
 async fn log_in(role: &Role, name: &str) -> String {
-    let answer =
-        role.ask_in_clear("/v3/auth/authenticate", &format!(r#"{{"name":"{name}","password":"{name}"}}"#)).await;
+    let answer = role.ask_plain("/v3/auth/authenticate", &format!(r#"{{"name":"{name}","password":"{name}"}}"#)).await;
     let token = answer.split_once(r#""token":""#).and_then(|(_, rest)| rest.split_once('"'));
     token.unwrap_or_else(|| panic!("{name} is not let in: {answer}")).0.to_owned()
 }

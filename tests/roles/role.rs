@@ -25,7 +25,7 @@ pub struct Role {
     pub port: u16,
     log: PathBuf,
     /// Role, scheme and other arguments.
-    told: (String, String, Vec<String>),
+    arguments: (String, String, Vec<String>),
     tries: usize,
 }
 
@@ -37,9 +37,16 @@ impl Role {
         started
     }
 
+    /// Like [`Role::start`], without TLS.
+    pub fn start_plain(dir: &Path, role: &str, args: &[String]) -> Role {
+        let mut started = Role::spawn(dir, role, role, "http", args);
+        started.ready();
+        started
+    }
+
     /// Starts the only member of a new cluster, and waits until it is ready. `more` are additional flags.
     pub fn member(dir: &Path, data: &Path, scheme: &str, more: &[&str]) -> Role {
-        let mut args = alone(data);
+        let mut args = single_member_flags(data);
         args.extend(more.iter().map(|&flag| flag.to_owned()));
         let mut started = Role::spawn(dir, "server", "server", scheme, &args);
         started.ready();
@@ -50,9 +57,9 @@ impl Role {
     /// log file.
     pub fn spawn(dir: &Path, name: &str, role: &str, scheme: &str, args: &[String]) -> Role {
         let log = dir.join(format!("{name}.log"));
-        let told = (role.to_owned(), scheme.to_owned(), args.to_vec());
-        let (child, port) = run(&log, &told);
-        Role { child, port, log, told, tries: 1 }
+        let arguments = (role.to_owned(), scheme.to_owned(), args.to_vec());
+        let (child, port) = run(&log, &arguments);
+        Role { child, port, log, arguments, tries: 1 }
     }
 
     /// Waits until the role serves clients.
@@ -61,7 +68,7 @@ impl Role {
         while !self.log_text().contains("ready to serve client requests") {
             let ended = self.child.try_wait().unwrap();
             if ended.is_some() && self.tries < TRIES && self.log_text().contains("is in use") {
-                (self.child, self.port) = run(&self.log, &self.told);
+                (self.child, self.port) = run(&self.log, &self.arguments);
                 self.tries += 1;
                 continue;
             }
@@ -108,7 +115,7 @@ impl Role {
     }
 
     /// Sends a request without TLS and returns the whole response.
-    pub async fn ask_in_clear(&self, path: &str, body: &str) -> String {
+    pub async fn ask_plain(&self, path: &str, body: &str) -> String {
         self.ask_with(path, &[], body).await
     }
 
@@ -121,7 +128,7 @@ impl Role {
 }
 
 /// Returns the flags for the only member of a new cluster.
-pub fn alone(data: &Path) -> Vec<String> {
+pub fn single_member_flags(data: &Path) -> Vec<String> {
     let peer = format!("http://127.0.0.1:{}", free_port());
     vec![
         format!("--data-dir={}", data.display()),

@@ -29,7 +29,7 @@ fn utl(args: &[&str]) -> Output {
 /// Logs in. Returns the token, or the whole response if there is none.
 async fn log_in(role: &Role, name: &str, password: &str) -> Result<String, String> {
     let body = format!(r#"{{"name":"{name}","password":"{password}"}}"#);
-    let answer = role.ask_in_clear("/v3/auth/authenticate", &body).await;
+    let answer = role.ask_plain("/v3/auth/authenticate", &body).await;
     let token = answer.split_once(r#""token":""#).and_then(|(_, rest)| rest.split_once('"'));
     token.map(|(token, _)| token.to_owned()).ok_or(answer)
 }
@@ -60,7 +60,7 @@ async fn a_snapshot_is_taken_by_root_alone_and_what_is_restored_has_the_same_use
         ("auth/user/grant", r#"{"user":"root","role":"root"}"#.to_owned()),
         ("auth/enable", "{}".to_owned()),
     ] {
-        let answer = asked.ask_in_clear(&format!("/v3/{path}"), &body).await;
+        let answer = asked.ask_plain(&format!("/v3/{path}"), &body).await;
         assert!(answer.starts_with("HTTP/1.1 200 "), "{path}: {answer}");
     }
 

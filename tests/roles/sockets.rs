@@ -23,10 +23,10 @@ async fn members_reach_each_other_by_sockets_on_disk() {
     };
     let mut members: Vec<Role> = urls.iter().enumerate().map(start).collect();
     members.iter_mut().for_each(Role::ready);
-    let put = members[0].ask_in_clear("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
+    let put = members[0].ask_plain("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#).await;
     assert!(put.starts_with("HTTP/1.1 200 OK\r\n"), "{put}\n{}", members[0].log_text());
     for member in &members {
-        let got = member.ask_in_clear("/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
+        let got = member.ask_plain("/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
         assert!(got.contains(r#""value":"YmFy""#), "{got}\n{}", member.log_text());
     }
 }

@@ -51,7 +51,7 @@ async fn a_gateway_and_its_server_are_encrypted_and_verified_on_both_sides() {
     let members = gateway.ask(&tls, "/v3/cluster/member/list", "{}").await;
     assert!(members.contains(&format!("https://127.0.0.1:{}", gateway.port)), "{members}");
     for role in [&server, &gateway] {
-        let refusal = role.ask_in_clear("/version", "").await;
+        let refusal = role.ask_plain("/version", "").await;
         assert!(refusal.starts_with("HTTP/1.0 400 ") && refusal.contains("Use https://"), "{refusal}");
         let began = Instant::now();
         while !role.log_text().contains("plain HTTP request on a TLS port") {

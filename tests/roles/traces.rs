@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
-use crate::role::{Role, alone};
+use crate::role::{Role, single_member_flags};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const CLIENT: &str = "b7ad6b7169203331";
@@ -95,7 +95,7 @@ async fn call(role: &Role, path: &str, flags: &str) {
 }
 
 /// Returns the path from the first span with this name up to the client: service, scope and name of each span.
-async fn way_out(seen: &mut watch::Receiver<Vec<ExportedSpan>>, name: &str) -> Vec<(String, String, String)> {
+async fn path_to_root(seen: &mut watch::Receiver<Vec<ExportedSpan>>, name: &str) -> Vec<(String, String, String)> {
     let whole = |spans: &Vec<ExportedSpan>| {
         let mut way = vec![spans.iter().find(|span| span.name == name)?.clone()];
         while way.last()?.parent != CLIENT {
@@ -119,13 +119,10 @@ fn expected(way: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
 async fn a_put_is_one_trace_through_gateway_member_raft_and_apply() {
     let dir = tempfile::tempdir().unwrap();
     let (address, mut seen) = collector().await;
-    let args = [alone(&dir.path().join("data")), tracing(&address, "member")].concat();
-    let mut server = Role::spawn(dir.path(), "server", "server", "http", &args);
-    server.ready();
+    let args = [single_member_flags(&dir.path().join("data")), tracing(&address, "member")].concat();
+    let server = Role::start_plain(dir.path(), "server", &args);
     let upstream = vec![format!("--endpoints=127.0.0.1:{}", server.port)];
-    let mut gateway =
-        Role::spawn(dir.path(), "gateway", "gateway", "http", &[upstream, tracing(&address, "front")].concat());
-    gateway.ready();
+    let gateway = Role::start_plain(dir.path(), "gateway", &[upstream, tracing(&address, "front")].concat());
 
     call(&gateway, "/v3/kv/put", "00").await;
     call(&gateway, "/v3/kv/put", "01").await;
@@ -137,7 +134,7 @@ async fn a_put_is_one_trace_through_gateway_member_raft_and_apply() {
         ("front", "forebay.gateway", "upstream"),
         ("front", "forebay.gateway", put),
     ];
-    assert_eq!(way_out(&mut seen, "apply").await, expected(&way));
+    assert_eq!(path_to_root(&mut seen, "apply").await, expected(&way));
     let puts = seen.borrow().iter().filter(|span| span.name == put).count();
     assert_eq!(puts, 2, "who is not sampled, and who says nothing, has no spans: {:?}", seen.borrow());
 }
@@ -146,9 +143,8 @@ async fn a_put_is_one_trace_through_gateway_member_raft_and_apply() {
 async fn in_one_process_gateway_and_member_are_told_apart() {
     let dir = tempfile::tempdir().unwrap();
     let (address, mut seen) = collector().await;
-    let args = [alone(&dir.path().join("data")), tracing(&address, "both")].concat();
-    let mut up = Role::spawn(dir.path(), "up", "up", "http", &args);
-    up.ready();
+    let args = [single_member_flags(&dir.path().join("data")), tracing(&address, "both")].concat();
+    let up = Role::start_plain(dir.path(), "up", &args);
     call(&up, "/v3/kv/range", "01").await;
     let range = "etcdserverpb.KV/Range";
     let outside = [
@@ -159,7 +155,7 @@ async fn in_one_process_gateway_and_member_are_told_apart() {
     for part in ["read index", "range"] {
         let mut way = vec![("both", "forebay.server", part)];
         way.extend(outside);
-        assert_eq!(way_out(&mut seen, part).await, expected(&way));
+        assert_eq!(path_to_root(&mut seen, part).await, expected(&way));
     }
-    assert_eq!(way_out(&mut seen, "wait for a seat").await[1..], expected(&outside)[2..]);
+    assert_eq!(path_to_root(&mut seen, "wait for a seat").await[1..], expected(&outside)[2..]);
 }

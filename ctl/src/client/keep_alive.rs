@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, metadata::MetadataValue};
 
-use super::{Answers, Client, Error};
+use super::{Client, Error, ResponseStream};
 
 /// Pause after a stream has broken.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -26,7 +26,7 @@ pub struct KeepAlive {
     due: Instant,
     /// The time when the lease may have expired, if there is no response until then.
     expires: Instant,
-    stream: Option<(mpsc::UnboundedSender<LeaseKeepAliveRequest>, Answers<LeaseKeepAliveResponse>)>,
+    stream: Option<(mpsc::UnboundedSender<LeaseKeepAliveRequest>, ResponseStream<LeaseKeepAliveResponse>)>,
 }
 
 impl KeepAlive {

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::{Error, Settings, within};
+use super::{ClientSettings, Error, within};
 use crate::go;
 
 /// A byte stream to a server.
@@ -53,7 +53,7 @@ pub(super) struct Links {
 
 impl Links {
     /// Starts to connect to every endpoint.
-    pub(super) fn open(settings: &Settings) -> Links {
+    pub(super) fn open(settings: &ClientSettings) -> Links {
         let count = settings.endpoints.len();
         let (sender, states) = watch::channel(vec![Link::Down(None); count]);
         let sender = Arc::new(sender);
@@ -106,7 +106,7 @@ impl Links {
 
 /// Keeps a connection to one endpoint until the client is dropped.
 async fn keep(
-    settings: Settings,
+    settings: ClientSettings,
     endpoint: String,
     at: usize,
     states: Arc<watch::Sender<Vec<Link>>>,
@@ -136,7 +136,7 @@ async fn keep(
     }
 }
 
-async fn connect(settings: &Settings, endpoint: &str) -> Result<Channel, String> {
+async fn connect(settings: &ClientSettings, endpoint: &str) -> Result<Channel, String> {
     let authority = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     // The dialer decides where to connect. This URL only sets the authority of requests, which cannot be a path.
     let mut to = Endpoint::from_shared(format!("http://{authority}"))

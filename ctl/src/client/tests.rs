@@ -124,10 +124,10 @@ async fn client(endpoints: &[&String]) -> Rc<Client> {
     let dial: Dial = Arc::new(|endpoint| {
         Box::pin(async move { Ok(Box::new(TcpStream::connect(endpoint).await?) as Box<dyn Connection>) })
     });
-    let settings = Settings {
+    let settings = ClientSettings {
         endpoints: endpoints.iter().map(|endpoint| (*endpoint).clone()).collect(),
         dial,
-        login: Login::Nobody,
+        login: Login::Anonymous,
         dial_timeout: Duration::from_secs(2),
         keepalive_time: Duration::ZERO,
         keepalive_timeout: Duration::ZERO,
@@ -144,12 +144,12 @@ fn soon() -> Option<Instant> {
 
 async fn range(client: &Rc<Client>, until: Option<Instant>) -> Result<RangeResponse, Error> {
     let send = async |channel, ask| KvClient::new(channel).range(ask).await;
-    client.call(Repeat::Safe, until, RangeRequest::default(), send).await
+    client.call(RetryPolicy::Safe, until, RangeRequest::default(), send).await
 }
 
 async fn put(client: &Rc<Client>, value: &'static str) -> Result<PutResponse, Error> {
     let send = async |channel, ask| KvClient::new(channel).put(ask).await;
-    client.call(Repeat::Never, soon(), PutRequest { value: value.into(), ..PutRequest::default() }, send).await
+    client.call(RetryPolicy::Never, soon(), PutRequest { value: value.into(), ..PutRequest::default() }, send).await
 }
 
 fn no_leader() -> Result<(), Status> {

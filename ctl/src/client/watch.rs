@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
-use super::{Answers, Client, Error, keep_alive::require_leader};
+use super::{Client, Error, ResponseStream, keep_alive::require_leader};
 
 /// Pause after a stream has broken.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ pub struct WatchEvents {
     client: Rc<Client>,
     /// The create request, with the revision at which the watch continues.
     create: WatchCreateRequest,
-    stream: Option<(mpsc::UnboundedSender<WatchRequest>, Answers<WatchResponse>)>,
+    stream: Option<(mpsc::UnboundedSender<WatchRequest>, ResponseStream<WatchResponse>)>,
     /// The fragments of a message that is not complete yet.
     parts: Option<WatchResponse>,
     is_over: bool,
@@ -109,7 +109,7 @@ impl WatchEvents {
         if response.canceled && response.compact_revision == 0 {
             self.is_over = true;
             if !response.cancel_reason.is_empty() {
-                crate::screen::remark(&response.cancel_reason);
+                crate::screen::print_hint(&response.cancel_reason);
             }
             return None;
         }

@@ -18,12 +18,12 @@ use forebay_proto::{
 use prost::Message;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use super::{Call, unbounded};
 use crate::{
-    client::{Client, Repeat},
-    outcome::{Done, Failure},
+    call::{Call, without_timeout},
+    client::{Client, RetryPolicy},
+    outcome::{CommandResult, Failure},
     password,
-    print::{Changed, HeaderOnly, Permissions, Roles},
+    print::{ChangeResponse, HeaderOnly, Permissions, Roles},
     screen,
 };
 
@@ -39,11 +39,11 @@ where
     S: AsyncFn(AuthClient<Channel>, Request<Q>) -> Result<Response<A>, Status>,
 {
     let send = async |channel, ask| send(AuthClient::new(channel), ask).await;
-    unbounded(client.call(Repeat::Safe, None, ask, send)).await
+    without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await
 }
 
 /// Changes users or roles, which is sent once, waits as long as it takes, and prints the sentence with the answer.
-async fn change<Q, A, S>(call: &Call, sentence: String, ask: Q, send: S) -> Done
+async fn change<Q, A, S>(call: &Call, sentence: String, ask: Q, send: S) -> CommandResult
 where
     Q: Message + Clone,
     A: HeaderOnly,
@@ -51,50 +51,50 @@ where
 {
     let client = call.client().await?;
     let send = async |channel, ask| send(AuthClient::new(channel), ask).await;
-    let answer = unbounded(client.call(Repeat::Never, None, ask, send)).await?;
-    call.print(&Changed { sentence, answer })
+    let answer = without_timeout(client.call(RetryPolicy::Never, None, ask, send)).await?;
+    call.print(&ChangeResponse { sentence, answer })
 }
 
-pub async fn enable(call: Rc<Call>) -> Done {
+pub async fn enable(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "auth enable command does not accept any arguments")?;
     let client = call.client().await?;
-    let until = call.until();
+    let until = call.deadline();
     let enable = async || {
         let send = async |channel, ask| AuthClient::new(channel).auth_enable(ask).await;
-        client.call(Repeat::Never, until, AuthEnableRequest {}, send).await
+        client.call(RetryPolicy::Never, until, AuthEnableRequest {}, send).await
     };
     match enable().await {
         // The user root exists, and only its role is missing.
         Err(error) if error.is(Known::RootRoleNotExist) => {
             let root = || "root".to_owned();
             let send = async |channel, ask| AuthClient::new(channel).role_add(ask).await;
-            client.call(Repeat::Never, until, AuthRoleAddRequest { name: root() }, send).await?;
+            client.call(RetryPolicy::Never, until, AuthRoleAddRequest { name: root() }, send).await?;
             let send = async |channel, ask| AuthClient::new(channel).user_grant_role(ask).await;
             let ask = AuthUserGrantRoleRequest { user: root(), role: root() };
-            client.call(Repeat::Never, until, ask, send).await?;
+            client.call(RetryPolicy::Never, until, ask, send).await?;
             enable().await?;
         }
         enabled => drop(enabled?),
     }
-    Ok(screen::say("Authentication Enabled")?)
+    Ok(screen::print_line("Authentication Enabled")?)
 }
 
-pub async fn disable(call: Rc<Call>) -> Done {
+pub async fn disable(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "auth disable command does not accept any arguments")?;
     let client = call.client().await?;
     let send = async |channel, ask| AuthClient::new(channel).auth_disable(ask).await;
-    client.call(Repeat::Never, call.until(), AuthDisableRequest {}, send).await?;
-    Ok(screen::say("Authentication Disabled")?)
+    client.call(RetryPolicy::Never, call.deadline(), AuthDisableRequest {}, send).await?;
+    Ok(screen::print_line("Authentication Disabled")?)
 }
 
-pub async fn status(call: Rc<Call>) -> Done {
+pub async fn status(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "auth status command does not accept any arguments")?;
     let client = call.client().await?;
     let send = async |channel, ask| AuthClient::new(channel).auth_status(ask).await;
-    call.print(&client.call(Repeat::Safe, call.until(), AuthStatusRequest {}, send).await?)
+    call.print(&client.call(RetryPolicy::Safe, call.deadline(), AuthStatusRequest {}, send).await?)
 }
 
-pub async fn add_user(call: Rc<Call>) -> Done {
+pub async fn add_user(call: Rc<Call>) -> CommandResult {
     let given = &call.given;
     let [name] = words(&call, "user add command requires user name as its argument")?;
     let no_password = given.is("no-password");
@@ -119,7 +119,7 @@ fn new_password(call: &Call, user: &str) -> Result<String, Failure> {
     if call.given.is("interactive") { password::choose(user) } else { Ok(password::read()) }
 }
 
-pub async fn change_password(call: Rc<Call>) -> Done {
+pub async fn change_password(call: Rc<Call>) -> CommandResult {
     let [name] = words(&call, "user passwd command requires user name as its argument")?;
     let password = new_password(&call, &name)?;
     let ask = AuthUserChangePasswordRequest { name, password, hashed_password: String::new() };
@@ -127,13 +127,13 @@ pub async fn change_password(call: Rc<Call>) -> Done {
     change(&call, sentence, ask, async |mut auth, ask| auth.user_change_password(ask).await).await
 }
 
-pub async fn delete_user(call: Rc<Call>) -> Done {
+pub async fn delete_user(call: Rc<Call>) -> CommandResult {
     let [name] = words(&call, "user delete command requires user name as its argument")?;
     let sentence = format!("User {name} deleted");
     change(&call, sentence, AuthUserDeleteRequest { name }, async |mut auth, ask| auth.user_delete(ask).await).await
 }
 
-pub async fn get_user(call: Rc<Call>) -> Done {
+pub async fn get_user(call: Rc<Call>) -> CommandResult {
     let [user] = words(&call, "user get command requires user name as its argument")?;
     let client = call.client().await?;
     let ask = AuthUserGetRequest { name: user.clone() };
@@ -141,10 +141,10 @@ pub async fn get_user(call: Rc<Call>) -> Done {
     if !call.given.is("detail") {
         return call.print(&Roles { user, answer });
     }
-    screen::say(&format!("User: {user}"))?;
+    screen::print_line(&format!("User: {user}"))?;
     for role in answer.roles {
         let answer = permissions(&client, &role).await?;
-        screen::say("")?;
+        screen::print_line("")?;
         call.print(&Permissions { role, answer })?;
     }
     Ok(())
@@ -155,52 +155,52 @@ async fn permissions(client: &Client, role: &str) -> Result<AuthRoleGetResponse,
     read(client, ask, async |mut auth, ask| auth.role_get(ask).await).await
 }
 
-pub async fn users(call: Rc<Call>) -> Done {
+pub async fn users(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "user list command requires no arguments")?;
     let client = call.client().await?;
     call.print(&read(&client, AuthUserListRequest {}, async |mut auth, ask| auth.user_list(ask).await).await?)
 }
 
-pub async fn grant_role(call: Rc<Call>) -> Done {
+pub async fn grant_role(call: Rc<Call>) -> CommandResult {
     let [user, role] = words(&call, "user grant command requires user name and role name as its argument")?;
     let sentence = format!("Role {role} is granted to user {user}");
     let ask = AuthUserGrantRoleRequest { user, role };
     change(&call, sentence, ask, async |mut auth, ask| auth.user_grant_role(ask).await).await
 }
 
-pub async fn revoke_role(call: Rc<Call>) -> Done {
+pub async fn revoke_role(call: Rc<Call>) -> CommandResult {
     let [name, role] = words(&call, "user revoke-role requires user name and role name as its argument")?;
     let sentence = format!("Role {role} is revoked from user {name}");
     let ask = AuthUserRevokeRoleRequest { name, role };
     change(&call, sentence, ask, async |mut auth, ask| auth.user_revoke_role(ask).await).await
 }
 
-pub async fn add_role(call: Rc<Call>) -> Done {
+pub async fn add_role(call: Rc<Call>) -> CommandResult {
     let [name] = words(&call, "role add command requires role name as its argument")?;
     let sentence = format!("Role {name} created");
     change(&call, sentence, AuthRoleAddRequest { name }, async |mut auth, ask| auth.role_add(ask).await).await
 }
 
-pub async fn delete_role(call: Rc<Call>) -> Done {
+pub async fn delete_role(call: Rc<Call>) -> CommandResult {
     let [role] = words(&call, "role delete command requires role name as its argument")?;
     let sentence = format!("Role {role} deleted");
     change(&call, sentence, AuthRoleDeleteRequest { role }, async |mut auth, ask| auth.role_delete(ask).await).await
 }
 
-pub async fn get_role(call: Rc<Call>) -> Done {
+pub async fn get_role(call: Rc<Call>) -> CommandResult {
     let [role] = words(&call, "role get command requires role name as its argument")?;
     let client = call.client().await?;
     let answer = permissions(&client, &role).await?;
     call.print(&Permissions { role, answer })
 }
 
-pub async fn roles(call: Rc<Call>) -> Done {
+pub async fn roles(call: Rc<Call>) -> CommandResult {
     words::<0>(&call, "role list command requires no arguments")?;
     let client = call.client().await?;
     call.print(&read(&client, AuthRoleListRequest {}, async |mut auth, ask| auth.role_list(ask).await).await?)
 }
 
-pub async fn grant(call: Rc<Call>) -> Done {
+pub async fn grant(call: Rc<Call>) -> CommandResult {
     let [role, kind, keys @ ..] = &call.given.words[..] else { return Err(needs_a_permission()) };
     let [role, kind] = [role, kind].map(|word| String::from_utf8_lossy(word).into_owned());
     if keys.is_empty() {
@@ -226,7 +226,7 @@ fn needs_a_permission() -> Failure {
     Failure::arguments("role grant command requires role name, permission type, and key [endkey] as its argument")
 }
 
-pub async fn revoke(call: Rc<Call>) -> Done {
+pub async fn revoke(call: Rc<Call>) -> CommandResult {
     let (role, keys) = match &call.given.words[..] {
         [role, keys @ ..] if !keys.is_empty() => (String::from_utf8_lossy(role).into_owned(), keys),
         _ => {

@@ -17,12 +17,12 @@ use tokio::{
     sync::{Mutex, mpsc},
 };
 
-use super::{Call, connect, endpoint::defragment_one};
+use super::endpoint::defragment_one;
 use crate::{
-    client::{Client, Error, Repeat},
-    outcome::{Done, Failure, status},
-    screen,
-    screen::Progress,
+    call::{Call, connect},
+    client::{Client, Error, RetryPolicy},
+    outcome::{CommandResult, Failure, status},
+    screen::{self, Progress},
 };
 
 /// Time limit for each step of the cleanup.
@@ -55,7 +55,7 @@ async fn clients(call: &Call, count: usize) -> Result<Vec<Rc<Client>>, Failure> 
 }
 
 /// Returns an error if there are keys under the prefix, because the cleanup would delete them.
-async fn must_be_empty(client: &Client, prefix: &[u8], command: &str) -> Done {
+async fn must_be_empty(client: &Client, prefix: &[u8], command: &str) -> CommandResult {
     let ask = RangeRequest {
         key: Bytes::copy_from_slice(prefix),
         range_end: prefix_end(prefix),
@@ -64,7 +64,7 @@ async fn must_be_empty(client: &Client, prefix: &[u8], command: &str) -> Done {
     };
     let until = Some(Instant::now() + DURATION);
     let send = async |channel, ask| KvClient::new(channel).range(ask).await;
-    let answer = client.call(Repeat::Safe, until, ask, send).await?;
+    let answer = client.call(RetryPolicy::Safe, until, ask, send).await?;
     if answer.kvs.is_empty() {
         return Ok(());
     }
@@ -83,7 +83,7 @@ async fn write(clients: &[Rc<Client>], puts: mpsc::Receiver<PutRequest>, mut don
                 let Some(put) = puts.lock().await.recv().await else { return };
                 let began = Instant::now();
                 let send = async |channel, ask| KvClient::new(channel).put(ask).await;
-                let answered = client.call(Repeat::Never, None, put, send).await;
+                let answered = client.call(RetryPolicy::Never, None, put, send).await;
                 // This cannot fail, because the receiver exists until all clients have ended.
                 let _ = sender.send((began.elapsed(), answered.err()));
             }
@@ -117,36 +117,36 @@ async fn clean_up(call: &Call, client: &Client, prefix: &[u8]) -> Result<(), Err
     let ask = DeleteRangeRequest { key: Bytes::copy_from_slice(prefix), range_end: prefix_end(prefix), prev_kv: false };
     let soon = || Some(Instant::now() + CLEANUP);
     let send = async |channel, ask| KvClient::new(channel).delete_range(ask).await;
-    let revision = client.call(Repeat::Never, soon(), ask, send).await?.header.map_or(0, |header| header.revision);
+    let revision = client.call(RetryPolicy::Never, soon(), ask, send).await?.header.map_or(0, |header| header.revision);
     if call.given.is("auto-compact") {
-        tell(&format!("Compacting with revision {revision}"));
+        print_line(&format!("Compacting with revision {revision}"));
         let ask = CompactionRequest { revision, physical: true };
         let send = async |channel, ask| KvClient::new(channel).compact(ask).await;
-        client.call(Repeat::Never, soon(), ask, send).await?;
-        tell(&format!("Compacted with revision {revision}"));
+        client.call(RetryPolicy::Never, soon(), ask, send).await?;
+        print_line(&format!("Compacted with revision {revision}"));
     }
     Ok(())
 }
 
 /// Prints a line. Errors are ignored, because the result does not depend on it.
-fn tell(text: &str) {
-    let _ = screen::say(text);
+fn print_line(text: &str) {
+    let _ = screen::print_line(text);
 }
 
-async fn defragment(call: &Call) -> Done {
+async fn defragment(call: &Call) -> CommandResult {
     if !call.given.is("auto-defrag") {
         return Ok(());
     }
     for endpoint in call.endpoints().await? {
-        tell(&format!("Defragmenting {endpoint:?}"));
+        print_line(&format!("Defragmenting {endpoint:?}"));
         let client = connect(call.settings(vec![endpoint.clone()])?).await?;
         defragment_one(&client, Some(Instant::now() + CLEANUP)).await?;
-        tell(&format!("Defragmented {endpoint:?}"));
+        print_line(&format!("Defragmented {endpoint:?}"));
     }
     Ok(())
 }
 
-pub async fn perf(call: Rc<Call>) -> Done {
+pub async fn perf(call: Rc<Call>) -> CommandResult {
     // Writes per second, and number of clients.
     let (rate, count) = load(&call, [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)])?;
     let prefix = call.given.bytes("prefix").to_vec();
@@ -183,14 +183,14 @@ pub async fn perf(call: Rc<Call>) -> Done {
     let took = began.elapsed();
     drop(progress);
     if let Err(error) = clean_up(&call, &clients[0], &prefix).await {
-        tell(&format!("FAIL: Cleanup failed during key deletion: ERROR({error})"));
+        print_line(&format!("FAIL: Cleanup failed during key deletion: ERROR({error})"));
     }
     defragment(&call).await?;
     judge(&writes, took, f64::from(rate))
 }
 
 /// Compares the results with the limits of etcdctl, and prints the result of each comparison.
-fn judge(writes: &Writes, took: Duration, rate: f64) -> Done {
+fn judge(writes: &Writes, took: Duration, rate: f64) -> CommandResult {
     let seconds: Vec<f64> = writes.took.iter().map(Duration::as_secs_f64).collect();
     let count = seconds.len() as f64;
     let throughput = count / took.as_secs_f64();
@@ -199,9 +199,9 @@ fn judge(writes: &Writes, took: Duration, rate: f64) -> Done {
     let variance = seconds.iter().map(|second| (second - average).powi(2)).sum::<f64>() / count.max(1.0);
     let deviation = variance.sqrt();
     if !writes.errors.is_empty() {
-        screen::say("FAIL: too many errors")?;
+        screen::print_line("FAIL: too many errors")?;
         for (error, count) in &writes.errors {
-            screen::say(&format!("FAIL: ERROR({error}) -> {count}"))?;
+            screen::print_line(&format!("FAIL: ERROR({error}) -> {count}"))?;
         }
     }
     let per_second = throughput as u64 + 1;
@@ -219,14 +219,14 @@ fn judge(writes: &Writes, took: Duration, rate: f64) -> Done {
         (deviation <= 0.1, format!("PASS: Stddev is {deviation:.6}s"), format!("Stddev too high: {deviation:.6}s")),
     ];
     for (passes, good, bad) in &verdicts {
-        screen::say(if *passes { good } else { bad })?;
+        screen::print_line(if *passes { good } else { bad })?;
     }
     if writes.errors.is_empty() && verdicts.iter().all(|(passes, ..)| *passes) {
-        return Ok(screen::say("PASS")?);
+        return Ok(screen::print_line("PASS")?);
     }
-    screen::say("FAIL")?;
-    screen::remark("`forebay doctor` looks for the reason.");
-    Err(Failure::told())
+    screen::print_line("FAIL")?;
+    screen::print_hint("`forebay doctor` looks for the reason.");
+    Err(Failure::already_printed())
 }
 
 /// Returns the memory of the first endpoint's process from its metrics, in bytes.
@@ -250,7 +250,7 @@ async fn resident_memory(call: &Call) -> Result<f64, String> {
     value.trim().parse().map_err(|error| format!("parse error: {error}"))
 }
 
-pub async fn datascale(call: Rc<Call>) -> Done {
+pub async fn datascale(call: Rc<Call>) -> CommandResult {
     // Number of keys, and number of clients.
     let (limit, count) = load(&call, [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)])?;
     let prefix = call.given.bytes("prefix").to_vec();
@@ -260,13 +260,15 @@ pub async fn datascale(call: Rc<Call>) -> Done {
     let memory = async |when: &str| match resident_memory(&call).await {
         Ok(bytes) => Ok(bytes),
         Err(why) => {
-            screen::say(&why)?;
-            screen::say(&format!("FAIL: Could not read process_resident_memory_bytes {when} the put operations."))?;
-            Err(Failure::told())
+            screen::print_line(&why)?;
+            screen::print_line(&format!(
+                "FAIL: Could not read process_resident_memory_bytes {when} the put operations."
+            ))?;
+            Err(Failure::already_printed())
         }
     };
     let before = memory("before").await?;
-    screen::say(&format!(
+    screen::print_line(&format!(
         "Start data scale check for work load [{limit} key-value pairs, 1024 bytes per key-value, {count} concurrent \
          clients]."
     ))?;
@@ -290,12 +292,12 @@ pub async fn datascale(call: Rc<Call>) -> Done {
     clean_up(&call, &clients[0], &prefix).await?;
     defragment(&call).await?;
     if !writes.errors.is_empty() {
-        screen::say("FAIL: too many errors")?;
+        screen::print_line("FAIL: too many errors")?;
         for (error, count) in &writes.errors {
-            screen::say(&format!("FAIL: ERROR({error}) -> {count}"))?;
+            screen::print_line(&format!("FAIL: ERROR({error}) -> {count}"))?;
         }
-        return Err(Failure::told());
+        return Err(Failure::already_printed());
     }
     let used = (after - before) / f64::from(1 << 20);
-    Ok(screen::say(&format!("PASS: Approximate system memory used : {used:.2} MB."))?)
+    Ok(screen::print_line(&format!("PASS: Approximate system memory used : {used:.2} MB."))?)
 }

@@ -8,23 +8,24 @@ use forebay_proto::etcdserverpb::{
     cluster_client::ClusterClient, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 
-use super::{Call, connect, endpoint, kv::is_serializable};
+use super::{endpoint, kv::is_serializable};
 use crate::{
-    client::{Client, Error, Repeat},
+    call::{Call, connect},
+    client::{Client, Error, RetryPolicy},
     go,
-    outcome::{Done, Failure, status},
-    print::{Changed, Format, environment},
+    outcome::{CommandResult, Failure, status},
+    print::{ChangeResponse, Format, environment},
     screen,
 };
 
-pub async fn list(call: Rc<Call>) -> Done {
+pub async fn list(call: Rc<Call>) -> CommandResult {
     let ask = MemberListRequest { linearizable: !is_serializable(&call.given)? };
     let client = call.client().await?;
     let send = async |channel, ask| ClusterClient::new(channel).member_list(ask).await;
-    call.print(&client.call(Repeat::Safe, call.until(), ask, send).await?)
+    call.print(&client.call(RetryPolicy::Safe, call.deadline(), ask, send).await?)
 }
 
-pub async fn add(call: Rc<Call>) -> Done {
+pub async fn add(call: Rc<Call>) -> CommandResult {
     let words = call.given.texts();
     let name = match &words[..] {
         [] => return Err(Failure::arguments("member name not provided")),
@@ -37,16 +38,16 @@ pub async fn add(call: Rc<Call>) -> Done {
     };
     let urls = peer_urls(&call)?;
     let client = call.client().await?;
-    let ask = MemberAddRequest { peer_ur_ls: checked(&call, &urls)?, is_learner: call.given.is("learner") };
+    let ask = MemberAddRequest { peer_ur_ls: check_peer_urls(&call, &urls)?, is_learner: call.given.is("learner") };
     let send = async |channel, ask| ClusterClient::new(channel).member_add(ask).await;
-    let answer = client.call(Repeat::Never, call.until(), ask, send).await?;
+    let answer = client.call(RetryPolicy::Never, call.deadline(), ask, send).await?;
     let member = answer.member.clone().unwrap_or_default();
     let role = if member.is_learner { " as learner " } else { " " };
     let sentence = format!("Member {:16x} added{role}to cluster {:16x}", member.id, cluster(answer.header.as_ref()));
     let environment = environment(name, &urls, &answer);
-    call.print(&Changed { sentence, answer })?;
+    call.print(&ChangeResponse { sentence, answer })?;
     if call.printer()?.format == Format::Simple {
-        screen::say(&environment)?;
+        screen::print_line(&environment)?;
     }
     Ok(())
 }
@@ -69,32 +70,32 @@ fn id(call: &Call) -> Result<u64, Failure> {
     })
 }
 
-pub async fn remove(call: Rc<Call>) -> Done {
+pub async fn remove(call: Rc<Call>) -> CommandResult {
     let id = id(&call)?;
     let client = call.client().await?;
     let send = async |channel, ask| ClusterClient::new(channel).member_remove(ask).await;
-    let answer = client.call(Repeat::Never, call.until(), MemberRemoveRequest { id }, send).await?;
+    let answer = client.call(RetryPolicy::Never, call.deadline(), MemberRemoveRequest { id }, send).await?;
     let sentence = format!("Member {id:16x} removed from cluster {:16x}", cluster(answer.header.as_ref()));
-    call.print(&Changed { sentence, answer })
+    call.print(&ChangeResponse { sentence, answer })
 }
 
-pub async fn update(call: Rc<Call>) -> Done {
+pub async fn update(call: Rc<Call>) -> CommandResult {
     let id = id(&call)?;
-    let peer_ur_ls = checked(&call, &peer_urls(&call)?)?;
+    let peer_ur_ls = check_peer_urls(&call, &peer_urls(&call)?)?;
     let client = call.client().await?;
     let send = async |channel, ask| ClusterClient::new(channel).member_update(ask).await;
-    let answer = client.call(Repeat::Never, call.until(), MemberUpdateRequest { id, peer_ur_ls }, send).await?;
+    let answer = client.call(RetryPolicy::Never, call.deadline(), MemberUpdateRequest { id, peer_ur_ls }, send).await?;
     let sentence = format!("Member {id:16x} updated in cluster {:16x}", cluster(answer.header.as_ref()));
-    call.print(&Changed { sentence, answer })
+    call.print(&ChangeResponse { sentence, answer })
 }
 
-pub async fn promote(call: Rc<Call>) -> Done {
+pub async fn promote(call: Rc<Call>) -> CommandResult {
     let id = id(&call)?;
     let client = call.client().await?;
     let send = async |channel, ask| ClusterClient::new(channel).member_promote(ask).await;
-    let answer = client.call(Repeat::Never, call.until(), MemberPromoteRequest { id }, send).await?;
+    let answer = client.call(RetryPolicy::Never, call.deadline(), MemberPromoteRequest { id }, send).await?;
     let sentence = format!("Member {id:16x} promoted in cluster {:16x}", cluster(answer.header.as_ref()));
-    call.print(&Changed { sentence, answer })
+    call.print(&ChangeResponse { sentence, answer })
 }
 
 /// Lists or disarms alarms.
@@ -106,23 +107,25 @@ pub async fn alarm(
     alarm: i32,
 ) -> Result<AlarmResponse, Error> {
     let ask = AlarmRequest { action: action.into(), member_id, alarm };
-    client.call(Repeat::Safe, until, ask, async |channel, ask| MaintenanceClient::new(channel).alarm(ask).await).await
+    client
+        .call(RetryPolicy::Safe, until, ask, async |channel, ask| MaintenanceClient::new(channel).alarm(ask).await)
+        .await
 }
 
-pub async fn alarms(call: Rc<Call>) -> Done {
+pub async fn alarms(call: Rc<Call>) -> CommandResult {
     if !call.given.words.is_empty() {
         return Err(Failure::arguments("alarm list command accepts no arguments"));
     }
     let client = call.client().await?;
-    call.print(&alarm(&client, call.until(), AlarmAction::Get, 0, 0).await?)
+    call.print(&alarm(&client, call.deadline(), AlarmAction::Get, 0, 0).await?)
 }
 
-pub async fn disarm(call: Rc<Call>) -> Done {
+pub async fn disarm(call: Rc<Call>) -> CommandResult {
     if !call.given.words.is_empty() {
         return Err(Failure::arguments("alarm disarm command accepts no arguments"));
     }
     let client = call.client().await?;
-    let until = call.until();
+    let until = call.deadline();
     // The output has no header, because it joins the responses of several requests.
     let mut ended = AlarmResponse::default();
     for raised in alarm(&client, until, AlarmAction::Get, 0, 0).await?.alarms {
@@ -132,14 +135,14 @@ pub async fn disarm(call: Rc<Call>) -> Done {
     call.print(&ended)
 }
 
-pub async fn move_leader(call: Rc<Call>) -> Done {
+pub async fn move_leader(call: Rc<Call>) -> CommandResult {
     let [target] = &call.given.texts()[..] else {
         return Err(Failure::arguments("move-leader command needs 1 argument"));
     };
     let target = go::parse_uint_radix(target, 16)
         .map_err(|error| Failure::arguments(error.strconv_text("ParseUint", target)))?;
     call.printer()?;
-    let until = call.until();
+    let until = call.deadline();
     let endpoints = call.endpoints().await?;
     for endpoint in &endpoints {
         let client = connect(call.settings(vec![endpoint.clone()])?).await?;
@@ -148,25 +151,25 @@ pub async fn move_leader(call: Rc<Call>) -> Done {
             continue;
         }
         let send = async |channel, ask| MaintenanceClient::new(channel).move_leader(ask).await;
-        let answer = client.call(Repeat::Safe, until, MoveLeaderRequest { target_id: target }, send).await?;
+        let answer = client.call(RetryPolicy::Safe, until, MoveLeaderRequest { target_id: target }, send).await?;
         let sentence = format!("Leadership transferred from {:x} to {target:x}", status.leader);
-        return call.print(&Changed { sentence, answer });
+        return call.print(&ChangeResponse { sentence, answer });
     }
     Err(Failure::new(status::ARGUMENTS, format!("no leader endpoint given at [{}]", endpoints.join(" ")))
         .hint("`endpoint status --cluster -w table` shows which member leads."))
 }
 
-pub async fn validate(call: Rc<Call>) -> Done {
+pub async fn validate(call: Rc<Call>) -> CommandResult {
     let version = version(&call)?;
     change_version(&call, DowngradeAction::Validate, version, "validate").await
 }
 
-pub async fn downgrade(call: Rc<Call>) -> Done {
+pub async fn downgrade(call: Rc<Call>) -> CommandResult {
     let version = version(&call)?;
     change_version(&call, DowngradeAction::Enable, version, "enable").await
 }
 
-pub async fn stay(call: Rc<Call>) -> Done {
+pub async fn cancel_downgrade(call: Rc<Call>) -> CommandResult {
     change_version(&call, DowngradeAction::Cancel, String::new(), "cancel").await
 }
 
@@ -180,15 +183,18 @@ fn version(call: &Call) -> Result<String, Failure> {
 }
 
 /// Checks peer URLs. A cluster may accept URLs with which the member cannot start.
-fn checked(call: &Call, urls: &str) -> Result<Vec<String>, Failure> {
-    (call.means.check_urls)(urls).map_err(|why| Failure::new(status::ERROR, why))?;
+fn check_peer_urls(call: &Call, urls: &str) -> Result<Vec<String>, Failure> {
+    (call.host.check_urls)(urls).map_err(|why| Failure::new(status::ERROR, why))?;
     Ok(urls.split(',').map(str::to_owned).collect())
 }
 
-async fn change_version(call: &Call, action: DowngradeAction, version: String, what: &str) -> Done {
+async fn change_version(call: &Call, action: DowngradeAction, version: String, what: &str) -> CommandResult {
     let client = call.client().await?;
     let ask = DowngradeRequest { action: action.into(), version };
     let send = async |channel, ask| MaintenanceClient::new(channel).downgrade(ask).await;
-    let answer = client.call(Repeat::Never, call.until(), ask, send).await?;
-    call.print(&Changed { sentence: format!("Downgrade {what} success, cluster version {}", answer.version), answer })
+    let answer = client.call(RetryPolicy::Never, call.deadline(), ask, send).await?;
+    call.print(&ChangeResponse {
+        sentence: format!("Downgrade {what} success, cluster version {}", answer.version),
+        answer,
+    })
 }

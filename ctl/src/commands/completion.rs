@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 
-use super::{Call, ROOT};
+use super::ROOT;
 use crate::{
+    call::Call,
     help,
-    outcome::{Done, Failure},
+    outcome::{CommandResult, Failure},
     screen,
-    words::{Kind, Path},
+    spec::{CommandPath, FlagType},
 };
 
 const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
@@ -52,32 +53,32 @@ Register-ArgumentCompleter -Native -CommandName etcdctl -ScriptBlock {
 "#,
 ];
 
-pub async fn script(call: Rc<Call>) -> Done {
+pub async fn script(call: Rc<Call>) -> CommandResult {
     let words = call.given.texts();
     let [shell] = &words[..] else {
         let text = format!("accepts 1 arg(s), received {}", words.len());
         return Err(Failure::usage(text, &call.given.path));
     };
     let Some((_, script)) = SHELLS.iter().zip(SCRIPTS).find(|(name, _)| *name == shell) else {
-        let called = call.given.path.full_name(&call.means.program);
+        let called = call.given.path.full_name(&call.host.program);
         return Err(Failure::usage(format!("invalid argument {shell:?} for {called:?}"), &call.given.path));
     };
-    Ok(screen::say(script.trim_end())?)
+    Ok(screen::print_line(script.trim_end())?)
 }
 
 /// Prints the possible completions of the last word, each with a tab and a description.
-pub async fn words(call: Rc<Call>) -> Done {
+pub async fn words(call: Rc<Call>) -> CommandResult {
     let mut words = call.given.words.clone();
     let last = words.pop().map(|word| String::from_utf8_lossy(&word).into_owned()).unwrap_or_default();
     let before = words.last().map(|word| String::from_utf8_lossy(word).into_owned()).unwrap_or_default();
-    let (path, _) = Path::root(&ROOT).find(words);
+    let (path, _) = CommandPath::root(&ROOT).find(words);
     for (word, help) in candidates(&path, &before, &last) {
-        screen::say(&format!("{word}\t{help}"))?;
+        screen::print_line(&format!("{word}\t{help}"))?;
     }
     Ok(())
 }
 
-fn candidates(path: &Path, before: &str, last: &str) -> Vec<(String, &'static str)> {
+fn candidates(path: &CommandPath, before: &str, last: &str) -> Vec<(String, &'static str)> {
     // The value may follow as `--flag value` or `--flag=value`.
     let (name, prefix) = match last.split_once('=') {
         Some((name, _)) => (name, format!("{name}=")),
@@ -86,7 +87,7 @@ fn candidates(path: &Path, before: &str, last: &str) -> Vec<(String, &'static st
     let flag = path.flags().find(|flag| {
         name.strip_prefix("--") == Some(flag.name) || flag.short.is_some_and(|short| name == format!("-{short}"))
     });
-    let found: Vec<(String, &str)> = match flag.filter(|flag| flag.kind != Kind::Switch) {
+    let found: Vec<(String, &str)> = match flag.filter(|flag| flag.kind != FlagType::Switch) {
         Some(flag) => flag.choices.iter().map(|choice| (format!("{prefix}{choice}"), "")).collect(),
         None if last.starts_with('-') => {
             path.flags().filter(|flag| !flag.is_hidden).map(|flag| (format!("--{}", flag.name), flag.help)).collect()
@@ -100,21 +101,21 @@ fn candidates(path: &Path, before: &str, last: &str) -> Vec<(String, &'static st
     found.into_iter().filter(|(word, _)| word.starts_with(last)).collect()
 }
 
-pub async fn options(call: Rc<Call>) -> Done {
-    Ok(screen::say(help::options(&call.means.program, &call.given.path).trim_end())?)
+pub async fn options(call: Rc<Call>) -> CommandResult {
+    Ok(screen::print_line(help::options(&call.host.program, &call.given.path).trim_end())?)
 }
 
-pub async fn help(call: Rc<Call>) -> Done {
-    let (path, rest) = Path::root(&ROOT).find(call.given.words.clone());
+pub async fn help(call: Rc<Call>) -> CommandResult {
+    let (path, rest) = CommandPath::root(&ROOT).find(call.given.words.clone());
     if rest.is_empty() {
-        return Ok(screen::say(help::page(&call.means.program, &path).trim_end())?);
+        return Ok(screen::print_line(help::page(&call.host.program, &path).trim_end())?);
     }
-    Err(Failure::unknown(&call.means.program, &path, &String::from_utf8_lossy(&rest[0])))
+    Err(Failure::unknown(&call.host.program, &path, &String::from_utf8_lossy(&rest[0])))
 }
 
-pub async fn version(call: Rc<Call>) -> Done {
-    let [release, api] = call.means.versions;
-    Ok(screen::say(&format!("etcdctl version: {release}\nAPI version: {api}"))?)
+pub async fn version(call: Rc<Call>) -> CommandResult {
+    let [release, api] = call.host.versions;
+    Ok(screen::print_line(&format!("etcdctl version: {release}\nAPI version: {api}"))?)
 }
 
 #[cfg(test)]
@@ -127,7 +128,8 @@ mod tests {
             let mut words: Vec<&str> = line.split(' ').collect();
             let last = words.pop().expect("a word");
             let before = words.last().copied().unwrap_or_default().to_owned();
-            let (path, _) = Path::root(&ROOT).find(words.into_iter().map(|word| word.to_owned().into()).collect());
+            let (path, _) =
+                CommandPath::root(&ROOT).find(words.into_iter().map(|word| word.to_owned().into()).collect());
             candidates(&path, &before, last).into_iter().map(|(word, _)| word).collect()
         };
         assert_eq!(complete("ge"), ["get"]);

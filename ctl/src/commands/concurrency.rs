@@ -26,10 +26,10 @@ use tokio::{
     sync::watch,
 };
 
-use super::{Call, unbounded};
 use crate::{
-    client::{Client, Error, KeepAlive, Repeat, WatchEvents},
-    outcome::{Done, Failure, status},
+    call::{Call, os_string, wait_with_notice, without_timeout},
+    client::{Client, Error, KeepAlive, RetryPolicy, WatchEvents},
+    outcome::{CommandResult, Failure, status},
     process,
 };
 
@@ -48,7 +48,7 @@ impl Session {
     async fn begin(client: Rc<Client>, ttl: i64) -> Result<Session, Error> {
         let ask = LeaseGrantRequest { ttl, id: 0 };
         let send = async |channel, ask| LeaseClient::new(channel).lease_grant(ask).await;
-        let lease = client.call(Repeat::Safe, None, ask, send).await?.id;
+        let lease = client.call(RetryPolicy::Safe, None, ask, send).await?.id;
         let (sender, is_over) = watch::channel(false);
         let mut renewals = KeepAlive::new(client.clone(), lease);
         tokio::task::spawn_local(async move {
@@ -76,11 +76,11 @@ struct WaitingKey {
 }
 
 async fn txn(client: &Client, ask: TxnRequest) -> Result<TxnResponse, Error> {
-    client.call(Repeat::Never, None, ask, async |channel, ask| KvClient::new(channel).txn(ask).await).await
+    client.call(RetryPolicy::Never, None, ask, async |channel, ask| KvClient::new(channel).txn(ask).await).await
 }
 
 async fn range(client: &Client, ask: RangeRequest) -> Result<RangeResponse, Error> {
-    client.call(Repeat::Safe, None, ask, async |channel, ask| KvClient::new(channel).range(ask).await).await
+    client.call(RetryPolicy::Safe, None, ask, async |channel, ask| KvClient::new(channel).range(ask).await).await
 }
 
 fn key_only(key: &Bytes) -> RangeRequest {
@@ -129,12 +129,12 @@ impl WaitingKey {
             let answer = range(&self.client, before).await?;
             let Some(last) = answer.kvs.first() else { return Ok(()) };
             let revision = answer.header.map_or(0, |header| header.revision);
-            self.gone(&last.key, revision).await?;
+            self.wait_until_deleted(&last.key, revision).await?;
         }
     }
 
     /// Waits until a key is deleted.
-    async fn gone(&self, key: &Bytes, revision: i64) -> Result<(), Error> {
+    async fn wait_until_deleted(&self, key: &Bytes, revision: i64) -> Result<(), Error> {
         let create = WatchCreateRequest { key: key.clone(), start_revision: revision, ..WatchCreateRequest::default() };
         let mut events = WatchEvents::new(self.client.clone(), create);
         while let Some(message) = events.next().await {
@@ -149,7 +149,7 @@ impl WaitingKey {
     }
 
     /// Reads the key. Returns `None` if it was deleted.
-    async fn look(&self) -> Result<Option<RangeResponse>, Error> {
+    async fn read(&self) -> Result<Option<RangeResponse>, Error> {
         let answer = range(&self.client, key_only(&self.key)).await?;
         Ok(Some(answer).filter(|answer| !answer.kvs.is_empty()))
     }
@@ -157,12 +157,12 @@ impl WaitingKey {
     async fn leave(&self) -> Result<(), Error> {
         let ask = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
         let send = async |channel, ask| KvClient::new(channel).delete_range(ask).await;
-        self.client.call(Repeat::Never, None, ask, send).await.map(drop)
+        self.client.call(RetryPolicy::Never, None, ask, send).await.map(drop)
     }
 }
 
 /// Waits for SIGINT or SIGTERM. From this call on, these signals no longer end the process.
-fn told_to_stop() -> std::io::Result<impl Future<Output = ()>> {
+fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     let [mut interrupt, mut terminate] = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
     Ok(async move {
         tokio::select! {
@@ -173,9 +173,9 @@ fn told_to_stop() -> std::io::Result<impl Future<Output = ()>> {
 }
 
 /// Waits until this key is the first one. A signal deletes the key, and ends the command like etcdctl.
-async fn wait_in_line(place: &WaitingKey, stop: &mut (impl Future<Output = ()> + Unpin)) -> Done {
+async fn wait_in_line(place: &WaitingKey, stop: &mut (impl Future<Output = ()> + Unpin)) -> CommandResult {
     let waited = tokio::select! {
-        waited = super::patiently(place.first(), "whoever is first") => waited,
+        waited = wait_with_notice(place.first(), "whoever is first") => waited,
         () = stop => Err(Error::Local("context canceled".to_owned())),
     };
     if let Err(error) = waited {
@@ -186,23 +186,23 @@ async fn wait_in_line(place: &WaitingKey, stop: &mut (impl Future<Output = ()> +
     Ok(())
 }
 
-pub async fn lock(call: Rc<Call>) -> Done {
+pub async fn lock(call: Rc<Call>) -> CommandResult {
     let Some((name, command)) = call.given.words.split_first() else {
         return Err(Failure::arguments("lock takes a lock name argument and an optional command to execute"));
     };
     let client = call.client().await?;
     let ttl = Some(call.given.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(ELECTION_TTL);
-    let session = unbounded(Session::begin(client, ttl)).await?;
-    let mut stop = Box::pin(told_to_stop()?);
+    let session = without_timeout(Session::begin(client, ttl)).await?;
+    let mut stop = Box::pin(stop_signal()?);
     let place = WaitingKey::take(&session, name, Bytes::new()).await?;
     wait_in_line(&place, &mut stop).await?;
-    let Some(held) = place.look().await? else {
+    let Some(held) = place.read().await? else {
         let text = if command.is_empty() { "lock lost on init" } else { "mutex: session is expired" };
         return Err(Failure::new(status::ERROR, text));
     };
     if !command.is_empty() {
         let revision = held.header.map_or(0, |header| header.revision);
-        let variables = vec![("ETCD_LOCK_KEY", super::os(&place.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
+        let variables = vec![("ETCD_LOCK_KEY", os_string(&place.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
         let ended = process::run(command, variables).await;
         let left = place.leave().await;
         return match ended {
@@ -217,7 +217,7 @@ pub async fn lock(call: Rc<Call>) -> Done {
     }
 }
 
-pub async fn elect(call: Rc<Call>) -> Done {
+pub async fn elect(call: Rc<Call>) -> CommandResult {
     let is_listening = call.given.is("listen");
     match &call.given.words[..] {
         [name] if is_listening => observe(&call, name).await,
@@ -231,12 +231,12 @@ pub async fn elect(call: Rc<Call>) -> Done {
     }
 }
 
-async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes) -> Done {
-    let session = unbounded(Session::begin(call.client().await?, ELECTION_TTL)).await?;
-    let mut stop = Box::pin(told_to_stop()?);
+async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes) -> CommandResult {
+    let session = without_timeout(Session::begin(call.client().await?, ELECTION_TTL)).await?;
+    let mut stop = Box::pin(stop_signal()?);
     let place = WaitingKey::take(&session, name, proposal.clone()).await?;
     wait_in_line(&place, &mut stop).await?;
-    call.print(&place.look().await?.unwrap_or_default())?;
+    call.print(&place.read().await?.unwrap_or_default())?;
     tokio::select! {
         () = stop => Ok(place.leave().await?),
         () = session.lost() => Err(Failure::new(status::ERROR, "elect: session expired")),
@@ -244,9 +244,9 @@ async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes) -> Done {
 }
 
 /// Prints the current leader, and each later one.
-async fn observe(call: &Call, name: &Bytes) -> Done {
+async fn observe(call: &Call, name: &Bytes) -> CommandResult {
     let client = call.client().await?;
-    let stop = Box::pin(told_to_stop()?);
+    let stop = Box::pin(stop_signal()?);
     let observing = async {
         let prefix = Bytes::from([&name[..], b"/"].concat());
         loop {
@@ -298,7 +298,7 @@ fn lost() -> Failure {
 }
 
 /// Prints the values of a leader until its key is deleted.
-async fn follow(call: &Call, client: &Rc<Client>, leader: &RangeResponse) -> Done {
+async fn follow(call: &Call, client: &Rc<Client>, leader: &RangeResponse) -> CommandResult {
     let key = leader.kvs.first().map(|kv| kv.key.clone()).unwrap_or_default();
     let start_revision = leader.header.map_or(0, |header| header.revision) + 1;
     let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };

@@ -15,12 +15,13 @@ use forebay_proto::{
 };
 use futures::future::join_all;
 
-use super::{Call, cluster, connect};
+use super::cluster;
 use crate::{
-    client::{Client, Error, Repeat, Settings},
+    call::{Call, connect, run_utl},
+    client::{Client, ClientSettings, Error, RetryPolicy},
     go,
-    outcome::{Done, Failure, status},
-    print::{Hash, Health, State},
+    outcome::{CommandResult, Failure, status},
+    print::{EndpointHash, EndpointHealth, EndpointStatus},
     screen::{self, Progress},
 };
 
@@ -33,13 +34,13 @@ async fn endpoints(call: &Call) -> Result<Vec<String>, Failure> {
     let client = call.client().await?;
     let ask = MemberListRequest { linearizable: true };
     let send = async |channel, ask| ClusterClient::new(channel).member_list(ask).await;
-    let members = client.call(Repeat::Safe, call.until(), ask, send).await.map_err(|error| {
+    let members = client.call(RetryPolicy::Safe, call.deadline(), ask, send).await.map_err(|error| {
         let text = format!("failed to fetch endpoints from etcd cluster member list: {error}");
         Failure::Failed { status: status::ERROR, text, hint: error.hint() }
     })?;
     let urls: Vec<String> = members.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
     if let Some(shared) = urls.iter().find(|url| urls.iter().filter(|other| other == url).count() > 1) {
-        screen::complain(&format!(
+        screen::print_error(&format!(
             "Warning: several members have the URL {shared}, as behind a gateway, so --cluster does not reach each of \
              them. Give the members' own URLs in --endpoints."
         ));
@@ -48,16 +49,16 @@ async fn endpoints(call: &Call) -> Result<Vec<String>, Failure> {
 }
 
 /// Formats a duration like Go.
-fn took(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     go::Duration(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)).to_string()
 }
 
-pub async fn health(call: Rc<Call>) -> Done {
+pub async fn health(call: Rc<Call>) -> CommandResult {
     let endpoints = endpoints(&call).await?;
     let settings = call.settings(endpoints.clone())?;
     let examine = endpoints.into_iter().zip(settings.endpoints.clone()).map(|(name, endpoint)| {
-        let settings = Settings { endpoints: vec![endpoint], ..settings.clone() };
-        examine(name, settings, call.given.duration("command-timeout"))
+        let settings = ClientSettings { endpoints: vec![endpoint], ..settings.clone() };
+        check_health(name, settings, call.given.duration("command-timeout"))
     });
     let found = join_all(examine).await;
     call.print(&found)?;
@@ -68,21 +69,21 @@ pub async fn health(call: Rc<Call>) -> Done {
 }
 
 /// Checks an endpoint. It is healthy if its cluster responds and no alarm is active.
-async fn examine(endpoint: String, settings: Settings, patience: Duration) -> Health {
+async fn check_health(endpoint: String, settings: ClientSettings, patience: Duration) -> EndpointHealth {
     let client = match Client::new(settings).await {
         Ok(client) => client,
-        Err(error) => return Health { endpoint, took: String::new(), error: error.to_string() },
+        Err(error) => return EndpointHealth { endpoint, took: String::new(), error: error.to_string() },
     };
     let began = Instant::now();
     let until = Some(began + patience);
     let ask = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     let send = async |channel, ask| KvClient::new(channel).range(ask).await;
-    let answered = client.call(Repeat::Safe, until, ask, send).await.map(drop);
-    let took = took(began.elapsed());
+    let answered = client.call(RetryPolicy::Safe, until, ask, send).await.map(drop);
+    let took = format_duration(began.elapsed());
     let error = match answered {
         // A refused permission also proves that the cluster has a quorum.
         Err(error) if !error.is(Known::PermissionDenied) => {
-            error.hint().inspect(|hint| screen::remark(hint));
+            error.hint().inspect(|hint| screen::print_hint(hint));
             error.to_string()
         }
         _ => match cluster::alarm(&client, until, AlarmAction::Get, 0, 0).await {
@@ -99,12 +100,12 @@ async fn examine(endpoint: String, settings: Settings, patience: Duration) -> He
             }
         },
     };
-    Health { endpoint, took, error }
+    EndpointHealth { endpoint, took, error }
 }
 
 pub async fn ask_status(client: &Client, until: Option<Instant>) -> Result<StatusResponse, Error> {
     let send = async |channel, ask| MaintenanceClient::new(channel).status(ask).await;
-    client.call(Repeat::Safe, until, StatusRequest {}, send).await
+    client.call(RetryPolicy::Safe, until, StatusRequest {}, send).await
 }
 
 /// Sends a request to one endpoint after another. Returns the responses, and the last error if there was one.
@@ -116,11 +117,11 @@ async fn each<A>(
     let (mut answers, mut failed) = (Vec::new(), None);
     for endpoint in endpoints(call).await? {
         let client = connect(call.settings(vec![endpoint.clone()])?).await?;
-        match ask(&client, call.until()).await {
+        match ask(&client, call.deadline()).await {
             Ok(answer) => answers.push((endpoint, answer)),
             Err(error) => {
-                screen::complain(&format!("Failed to get the {what} of endpoint {endpoint} ({error})"));
-                error.hint().inspect(|hint| screen::remark(hint));
+                screen::print_error(&format!("Failed to get the {what} of endpoint {endpoint} ({error})"));
+                error.hint().inspect(|hint| screen::print_hint(hint));
                 failed = Some(error);
             }
         }
@@ -128,28 +129,28 @@ async fn each<A>(
     Ok((answers, failed))
 }
 
-pub async fn status(call: Rc<Call>) -> Done {
+pub async fn status(call: Rc<Call>) -> CommandResult {
     let (answers, failed) = each(&call, "status", ask_status).await?;
-    call.print(&answers.into_iter().map(|(endpoint, answer)| State { endpoint, answer }).collect::<Vec<_>>())?;
-    if failed.is_some() { Err(Failure::told()) } else { Ok(()) }
+    call.print(&answers.into_iter().map(|(endpoint, answer)| EndpointStatus { endpoint, answer }).collect::<Vec<_>>())?;
+    if failed.is_some() { Err(Failure::already_printed()) } else { Ok(()) }
 }
 
-pub async fn hash(call: Rc<Call>) -> Done {
+pub async fn hash(call: Rc<Call>) -> CommandResult {
     let revision = call.given.int("rev");
     let ask = async |client: &Client, until| -> Result<HashKvResponse, Error> {
         let send = async |channel, ask| MaintenanceClient::new(channel).hash_kv(ask).await;
-        client.call(Repeat::Safe, until, HashKvRequest { revision }, send).await
+        client.call(RetryPolicy::Safe, until, HashKvRequest { revision }, send).await
     };
     let (answers, failed) = each(&call, "hash", ask).await?;
-    call.print(&answers.into_iter().map(|(endpoint, answer)| Hash { endpoint, answer }).collect::<Vec<_>>())?;
+    call.print(&answers.into_iter().map(|(endpoint, answer)| EndpointHash { endpoint, answer }).collect::<Vec<_>>())?;
     failed.map_or(Ok(()), |error| Err(error.into()))
 }
 
-pub async fn defragment(call: Rc<Call>) -> Done {
+pub async fn defragment(call: Rc<Call>) -> CommandResult {
     let data_dir = call.given.text("data-dir");
     if !data_dir.is_empty() {
         let words = ["defrag", "--data-dir", &data_dir].map(str::to_owned);
-        return super::offline(&call, &words);
+        return run_utl(&call, &words);
     }
     let mut has_failed = false;
     for endpoint in endpoints(&call).await? {
@@ -157,25 +158,25 @@ pub async fn defragment(call: Rc<Call>) -> Done {
         let mut progress = Progress::new();
         progress.show(&format!("defragmenting {endpoint}, which answers nobody meanwhile"));
         let began = Instant::now();
-        let defragmented = defragment_one(&client, call.until()).await;
+        let defragmented = defragment_one(&client, call.deadline()).await;
         drop(progress);
-        let took = took(began.elapsed());
+        let took = format_duration(began.elapsed());
         match defragmented {
-            Ok(()) => screen::say(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
+            Ok(()) => screen::print_line(&format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
             Err(error) => {
                 has_failed = true;
-                screen::complain(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));
+                screen::print_error(&format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"));
                 if matches!(error, Error::Deadline { .. }) {
-                    screen::remark("The member goes on with it. --command-timeout says how long to wait.");
+                    screen::print_hint("The member goes on with it. --command-timeout says how long to wait.");
                 }
             }
         }
     }
-    if has_failed { Err(Failure::told()) } else { Ok(()) }
+    if has_failed { Err(Failure::already_printed()) } else { Ok(()) }
 }
 
 /// Defragments the member to which the client is connected.
 pub async fn defragment_one(client: &Client, until: Option<Instant>) -> Result<(), Error> {
     let send = async |channel, ask| MaintenanceClient::new(channel).defragment(ask).await;
-    client.call(Repeat::Never, until, DefragmentRequest {}, send).await.map(drop)
+    client.call(RetryPolicy::Never, until, DefragmentRequest {}, send).await.map(drop)
 }

@@ -16,20 +16,20 @@ use forebay_proto::{
     prefix_end,
 };
 
-use super::Call;
 use crate::{
-    client::{Client, Error, Repeat},
+    arguments::ParsedArguments,
+    call::Call,
+    client::{Client, Error, RetryPolicy},
     go,
-    outcome::{Done, Failure, status},
+    outcome::{CommandResult, Failure, status},
     print::Format,
     screen,
-    words::ParsedArguments,
 };
 
 const TWO_RANGES: &str = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
 const RANGE_AND_END: &str = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
-pub async fn get(call: Rc<Call>) -> Done {
+pub async fn get(call: Rc<Call>) -> CommandResult {
     let given = &call.given;
     let ask = range(given)?;
     let mut printer = call.printer()?;
@@ -37,14 +37,14 @@ pub async fn get(call: Rc<Call>) -> Done {
         return Err(Failure::arguments("--decode is only for `--write-out=simple`"));
     }
     let client = call.client().await?;
-    let until = call.until();
+    let until = call.deadline();
     let answer = match given.is("stream") {
-        true => in_pieces(&client, ask).await?,
+        true => range_stream(&client, ask).await?,
         false => {
             let receive_max = client.settings.receive_max;
             let send =
                 async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range(ask).await;
-            client.call(Repeat::Safe, until, ask, send).await?
+            client.call(RetryPolicy::Safe, until, ask, send).await?
         }
     };
     if given.is("count-only") && printer.format != Format::Fields {
@@ -60,7 +60,7 @@ pub async fn get(call: Rc<Call>) -> Done {
 }
 
 /// Sends a RangeStream request, and joins its messages to one response.
-async fn in_pieces(client: &Client, ask: RangeRequest) -> Result<RangeResponse, Error> {
+async fn range_stream(client: &Client, ask: RangeRequest) -> Result<RangeResponse, Error> {
     let receive_max = client.settings.receive_max;
     let send =
         async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range_stream(ask).await;
@@ -161,11 +161,11 @@ pub fn is_serializable(given: &ParsedArguments) -> Result<bool, Failure> {
     }
 }
 
-pub async fn put(call: Rc<Call>) -> Done {
+pub async fn put(call: Rc<Call>) -> CommandResult {
     let ask = put_request(&call.given)?;
     let client = call.client().await?;
     let send = async |channel, ask| KvClient::new(channel).put(ask).await;
-    call.print(&client.call(Repeat::Never, call.until(), ask, send).await?)
+    call.print(&client.call(RetryPolicy::Never, call.deadline(), ask, send).await?)
 }
 
 /// Returns the request for a `put`.
@@ -202,13 +202,13 @@ pub fn put_request(given: &ParsedArguments) -> Result<PutRequest, Failure> {
     })
 }
 
-pub async fn delete(call: Rc<Call>) -> Done {
+pub async fn delete(call: Rc<Call>) -> CommandResult {
     let ask = delete_request(&call.given).await?;
     let client = call.client().await?;
     let receive_max = client.settings.receive_max;
     let send =
         async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).delete_range(ask).await;
-    call.print(&client.call(Repeat::Never, call.until(), ask, send).await?)
+    call.print(&client.call(RetryPolicy::Never, call.deadline(), ask, send).await?)
 }
 
 /// Returns the request for a `del`. If the arguments are a range without `--range`, it first waits, so that the user
@@ -227,7 +227,7 @@ pub async fn delete_request(given: &ParsedArguments) -> Result<DeleteRangeReques
         }
         if !given.is("range") {
             let [key, end] = [key, end].map(|key| forebay_utl::gotext::quote(key));
-            screen::complain(&format!(
+            screen::print_error(&format!(
                 "Warning: Keys between {key} and {end} will be deleted. Please interrupt the command within next 2 \
                  seconds to cancel. You can provide `--range` flag to avoid the delay."
             ));
@@ -238,7 +238,7 @@ pub async fn delete_request(given: &ParsedArguments) -> Result<DeleteRangeReques
     Ok(DeleteRangeRequest { key, range_end, prev_kv: given.is("prev-kv") })
 }
 
-pub async fn compact(call: Rc<Call>) -> Done {
+pub async fn compact(call: Rc<Call>) -> CommandResult {
     let [revision] = &call.given.texts()[..] else {
         return Err(Failure::arguments("compaction command needs 1 argument"));
     };
@@ -247,7 +247,7 @@ pub async fn compact(call: Rc<Call>) -> Done {
     let client = call.client().await?;
     let ask = CompactionRequest { revision, physical: call.given.is("physical") };
     client
-        .call(Repeat::Never, call.until(), ask, async |channel, ask| KvClient::new(channel).compact(ask).await)
+        .call(RetryPolicy::Never, call.deadline(), ask, async |channel, ask| KvClient::new(channel).compact(ask).await)
         .await?;
-    Ok(screen::say(&format!("compacted revision {revision}"))?)
+    Ok(screen::print_line(&format!("compacted revision {revision}"))?)
 }

@@ -6,16 +6,16 @@ use forebay_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, lease_client::LeaseClient,
 };
 
-use super::{Call, unbounded};
 use crate::{
-    client::{Error, KeepAlive, Repeat},
+    call::{Call, without_timeout},
+    client::{Error, KeepAlive, RetryPolicy},
     go,
-    outcome::{Done, Failure, status},
-    print::{Changed, Format, Remaining},
+    outcome::{CommandResult, Failure, status},
+    print::{ChangeResponse, Format, LeaseTimeToLive},
     screen,
 };
 
-pub async fn grant(call: Rc<Call>) -> Done {
+pub async fn grant(call: Rc<Call>) -> CommandResult {
     let [ttl] = &call.given.texts()[..] else {
         return Err(Failure::arguments("lease grant command needs TTL argument"));
     };
@@ -25,17 +25,18 @@ pub async fn grant(call: Rc<Call>) -> Done {
     let ask = LeaseGrantRequest { ttl, id: 0 };
     // This may be sent again. If it creates a second lease, that lease expires by itself.
     let send = async |channel, ask| LeaseClient::new(channel).lease_grant(ask).await;
-    let answered = client.call(Repeat::Safe, call.until(), ask, send).await;
+    let answered = client.call(RetryPolicy::Safe, call.deadline(), ask, send).await;
     call.print(&answered.map_err(|error| failed("grant", &error))?)
 }
 
-pub async fn revoke(call: Rc<Call>) -> Done {
+pub async fn revoke(call: Rc<Call>) -> CommandResult {
     let id = id(&call, "lease revoke command needs 1 argument")?;
     let client = call.client().await?;
     let ask = LeaseRevokeRequest { id };
     let send = async |channel, ask| LeaseClient::new(channel).lease_revoke(ask).await;
-    let answer = client.call(Repeat::Safe, call.until(), ask, send).await.map_err(|error| failed("revoke", &error))?;
-    call.print(&Changed { sentence: format!("lease {id:016x} revoked"), answer })
+    let answer =
+        client.call(RetryPolicy::Safe, call.deadline(), ask, send).await.map_err(|error| failed("revoke", &error))?;
+    call.print(&ChangeResponse { sentence: format!("lease {id:016x} revoked"), answer })
 }
 
 fn failed(what: &str, error: &Error) -> Failure {
@@ -46,20 +47,20 @@ fn failed(what: &str, error: &Error) -> Failure {
     }
 }
 
-pub async fn remaining(call: Rc<Call>) -> Done {
+pub async fn remaining(call: Rc<Call>) -> CommandResult {
     let id = id(&call, "lease timetolive command needs lease ID as argument")?;
     let has_keys = call.given.is("keys");
     let client = call.client().await?;
     let ask = LeaseTimeToLiveRequest { id, keys: has_keys };
     let send = async |channel, ask| LeaseClient::new(channel).lease_time_to_live(ask).await;
-    let answer = without_connection(unbounded(client.call(Repeat::Safe, None, ask, send)).await)?;
-    call.print(&Remaining { answer, has_keys })
+    let answer = without_connection(without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await)?;
+    call.print(&LeaseTimeToLive { answer, has_keys })
 }
 
-pub async fn list(call: Rc<Call>) -> Done {
+pub async fn list(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
     let send = async |channel, ask| LeaseClient::new(channel).lease_leases(ask).await;
-    let answered = unbounded(client.call(Repeat::Safe, None, LeaseLeasesRequest {}, send)).await;
+    let answered = without_timeout(client.call(RetryPolicy::Safe, None, LeaseLeasesRequest {}, send)).await;
     call.print(&without_connection(answered)?)
 }
 
@@ -71,11 +72,11 @@ fn without_connection<T>(answered: Result<T, Failure>) -> Result<T, Failure> {
     })
 }
 
-pub async fn keep_alive(call: Rc<Call>) -> Done {
+pub async fn keep_alive(call: Rc<Call>) -> CommandResult {
     let id = id(&call, "lease keep-alive command needs lease ID as argument")?;
     let client = call.client().await?;
     if call.given.is("once") {
-        let renewed = unbounded(KeepAlive::once(client, id)).await;
+        let renewed = without_timeout(KeepAlive::once(client, id)).await;
         return call.print(&without_connection(renewed)?);
     }
     let mut renewals = KeepAlive::new(client, id);
@@ -83,7 +84,7 @@ pub async fn keep_alive(call: Rc<Call>) -> Done {
         call.print(&renewed)?;
     }
     if call.printer()?.format == Format::Simple {
-        screen::say(&format!("lease {id:016x} expired or revoked."))?;
+        screen::print_line(&format!("lease {id:016x} expired or revoked."))?;
     }
     Ok(())
 }

@@ -12,13 +12,12 @@ use forebay_proto::{
     prefix_end,
 };
 
-use super::{Call, connect, login, unbounded};
 use crate::{
-    client::{Client, Error, Repeat, WatchEvents},
+    call::{Call, connect, login, without_timeout},
+    client::{Client, Error, RetryPolicy, WatchEvents},
     host::TlsFiles,
-    outcome::{Done, Failure},
-    screen,
-    screen::Progress,
+    outcome::{CommandResult, Failure},
+    screen::{self, Progress},
 };
 
 /// Number of keys that are read at once.
@@ -38,7 +37,7 @@ struct Mirror {
     total: Cell<u64>,
 }
 
-pub async fn run(call: Rc<Call>) -> Done {
+pub async fn run(call: Rc<Call>) -> CommandResult {
     let given = &call.given;
     let [destination] = &given.texts()[..] else {
         return Err(Failure::arguments("make-mirror takes one destination argument"));
@@ -52,7 +51,7 @@ pub async fn run(call: Rc<Call>) -> Done {
     let files = TlsFiles { cert, key, cacert, server_name: String::new(), is_insecure: false };
     let login = login(&given.text("dest-user"), &given.text("dest-password"), "", "Destination Password: ")?;
     let is_plain = given.is("dest-insecure-transport");
-    let there = call.connecting(vec![destination.clone()], &files, is_plain, login, "h2")?;
+    let there = call.settings_with(vec![destination.clone()], &files, is_plain, login, "h2")?;
     let prefix = Bytes::copy_from_slice(given.bytes("prefix"));
     let new_prefix = match given.bytes("dest-prefix") {
         _ if has_no_prefix => Bytes::new(),
@@ -70,7 +69,7 @@ pub async fn run(call: Rc<Call>) -> Done {
     let copying = async {
         let revision = match given.int("rev") {
             revision if revision > 1 => revision,
-            _ => unbounded(mirror.copy()).await? + 1,
+            _ => without_timeout(mirror.copy()).await? + 1,
         };
         Ok::<(), Failure>(mirror.follow(revision).await?)
     };
@@ -82,10 +81,10 @@ pub async fn run(call: Rc<Call>) -> Done {
 
 impl Mirror {
     /// Prints the number of copied keys at each interval.
-    async fn report(&self) -> Done {
+    async fn report(&self) -> CommandResult {
         loop {
             tokio::time::sleep(REPORT).await;
-            screen::say(&self.total.get().to_string())?;
+            screen::print_line(&self.total.get().to_string())?;
         }
     }
 
@@ -116,7 +115,7 @@ impl Mirror {
         loop {
             let send =
                 async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range(ask).await;
-            let page = self.source.call(Repeat::Safe, None, ask.clone(), send).await?;
+            let page = self.source.call(RetryPolicy::Safe, None, ask.clone(), send).await?;
             if ask.revision == 0 {
                 ask.revision = page.header.map_or(0, |header| header.revision);
             }
@@ -124,7 +123,7 @@ impl Mirror {
             for KeyValue { key, value, .. } in page.kvs {
                 let put = PutRequest { key: self.renamed(&key), value, ..PutRequest::default() };
                 let send = async |channel, ask| KvClient::new(channel).put(ask).await;
-                self.destination.call(Repeat::Never, None, put, send).await?;
+                self.destination.call(RetryPolicy::Never, None, put, send).await?;
                 self.copied(&mut progress);
             }
             match last {
@@ -154,7 +153,7 @@ impl Mirror {
                     let success = events.iter().map(|event| self.operation(event)).collect();
                     let ask = TxnRequest { success, ..TxnRequest::default() };
                     let send = async |channel, ask| KvClient::new(channel).txn(ask).await;
-                    self.destination.call(Repeat::Never, None, ask, send).await?;
+                    self.destination.call(RetryPolicy::Never, None, ask, send).await?;
                     events.iter().for_each(|_| self.copied(&mut progress));
                 }
             }

@@ -5,19 +5,19 @@ use std::{path::PathBuf, rc::Rc};
 use forebay_proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
 use forebay_utl::{files, gotext::humane_bytes};
 
-use super::{Call, connect};
 use crate::{
+    call::{Call, connect, os_string, run_utl, wait_with_notice},
     client::Error,
-    outcome::{Done, Failure, status},
+    outcome::{CommandResult, Failure, status},
     screen::{self, Progress},
     snapshot,
 };
 
-pub async fn save(call: Rc<Call>) -> Done {
+pub async fn save(call: Rc<Call>) -> CommandResult {
     let [path] = &call.given.words[..] else {
         return Err(Failure::arguments("snapshot save expects one argument <filename>"));
     };
-    let path = PathBuf::from(super::os(path));
+    let path = PathBuf::from(os_string(path));
     files::must_not_be_a_members(&path).map_err(|error| Failure::new(status::INTERRUPTED, error.to_string()))?;
     call.printer()?;
     let endpoints = call.endpoints().await?;
@@ -28,11 +28,11 @@ pub async fn save(call: Rc<Call>) -> Done {
     let interrupted = |error: &Error| Failure::request(status::INTERRUPTED, error);
     let client = connect(call.settings(endpoints)?).await?;
     // A large snapshot takes its time, so only a limit that somebody asks for holds.
-    let until = if call.given.has("command-timeout") { call.until() } else { None };
+    let until = if call.given.has("command-timeout") { call.deadline() } else { None };
     let receive_max = client.settings.receive_max;
     let send =
         async |channel, ask| MaintenanceClient::new(channel).max_decoding_message_size(receive_max).snapshot(ask).await;
-    let opened = super::patiently(client.open(until, SnapshotRequest {}, send), "the member").await;
+    let opened = wait_with_notice(client.open(until, SnapshotRequest {}, send), "the member").await;
     let mut pieces = opened.map_err(|error| interrupted(&error))?;
     let mut progress = Progress::new();
     let next = async || match until {
@@ -48,22 +48,22 @@ pub async fn save(call: Rc<Call>) -> Done {
     let saved = saved.await;
     drop(progress);
     let saved = saved.map_err(|error| Failure::new(status::INTERRUPTED, error.to_string()))?;
-    screen::say(&format!("Snapshot saved at {}", path.display()))?;
+    screen::print_line(&format!("Snapshot saved at {}", path.display()))?;
     if !saved.version.is_empty() {
-        screen::say(&format!("Server version {}", saved.version))?;
+        screen::print_line(&format!("Server version {}", saved.version))?;
     }
     Ok(())
 }
 
 /// Runs the commands for snapshot files that etcdctl had until 3.5, and etcdutl has since.
-pub async fn offline(call: Rc<Call>) -> Done {
+pub async fn offline(call: Rc<Call>) -> CommandResult {
     let mut words = vec!["snapshot".to_owned(), call.given.path.name.to_owned()];
     words.extend(call.given.texts());
-    super::offline(&call, &words)
+    run_utl(&call, &words)
 }
 
 /// Refuses a command of etcdctl 3.4. Later releases cannot read the store of API version 2.
-pub async fn migrate(_: Rc<Call>) -> Done {
+pub async fn migrate(_: Rc<Call>) -> CommandResult {
     let text = "migrate is not built in: it moves keys of version 2 of the API, which etcd has no more";
     Err(Failure::new(status::FEATURE, text).hint("etcdctl 3.4 does it, on the directory of a stopped member."))
 }

@@ -1,7 +1,7 @@
 //! The table of commands, with their names, flags and help texts.
 
 use super::{auth, check, cluster, completion, concurrency, endpoint, kv, lease, mirror, snapshot, txn, watch};
-use crate::words::{Command, Flag};
+use crate::spec::{Command, Flag};
 
 /// Calls an async function from the table.
 macro_rules! run {
@@ -154,7 +154,7 @@ const DOWNGRADE: &[Command] = &[
         run!(cluster::validate),
     ),
     Command::new("enable", "<TARGET_VERSION>", "Starts a downgrade", run!(cluster::downgrade)),
-    Command::new("cancel", "", "Cancels a downgrade", run!(cluster::stay)),
+    Command::new("cancel", "", "Cancels a downgrade", run!(cluster::cancel_downgrade)),
 ];
 
 const SNAPSHOT: &[Command] = &[

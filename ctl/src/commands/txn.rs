@@ -13,21 +13,23 @@ use forebay_proto::etcdserverpb::{
     request_op::Request,
 };
 
-use super::{Call, kv, table::ROOT, unbounded};
+use super::{kv, table::ROOT};
 use crate::{
-    client::Repeat,
+    arguments::ParsedArguments,
+    call::{Call, without_timeout},
+    client::RetryPolicy,
     go,
-    outcome::{Done, Failure, status},
+    outcome::{CommandResult, Failure, status},
     screen,
-    words::{ParsedArguments, Path},
+    spec::CommandPath,
 };
 
-pub async fn run(call: Rc<Call>) -> Done {
+pub async fn run(call: Rc<Call>) -> CommandResult {
     if !call.given.words.is_empty() {
         return Err(Failure::arguments("txn command does not accept argument"));
     }
     let client = call.client().await?;
-    let prompt = |text: &str| if call.given.is("interactive") { screen::say(text) } else { Ok(()) };
+    let prompt = |text: &str| if call.given.is("interactive") { screen::print_line(text) } else { Ok(()) };
     prompt("compares:")?;
     let compare = part()?.iter().map(|line| condition(line)).collect::<Result<_, Failure>>()?;
     prompt("success requests (get, put, del):")?;
@@ -37,7 +39,7 @@ pub async fn run(call: Rc<Call>) -> Done {
     let ask = TxnRequest { compare, success, failure };
     let receive_max = client.settings.receive_max;
     let send = async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).txn(ask).await;
-    call.print(&unbounded(client.call(Repeat::Never, None, ask, send)).await?)
+    call.print(&without_timeout(client.call(RetryPolicy::Never, None, ask, send)).await?)
 }
 
 fn wrong(text: String) -> Failure {
@@ -126,7 +128,7 @@ async fn operation(line: &[u8]) -> Result<Request, Failure> {
     }
     let unknown =
         || wrong(format!("invalid txn request: {text}")).hint("There are get, put and del, with their flags.");
-    let (path, rest) = Path::root(&ROOT).find(words);
+    let (path, rest) = CommandPath::root(&ROOT).find(words);
     let given = ParsedArguments::read(path, &rest).map_err(|_| unknown())?;
     match given.path.names()[..] {
         [_, "get"] => Ok(Request::RequestRange(kv::range(&given)?)),

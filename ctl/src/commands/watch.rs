@@ -7,13 +7,15 @@ use forebay_proto::{etcdserverpb::WatchCreateRequest, prefix_end};
 use forebay_utl::gotext::quote;
 use tokio::sync::{broadcast, mpsc};
 
-use super::{Call, table::ROOT, txn};
+use super::{table::ROOT, txn};
 use crate::{
+    arguments::ParsedArguments,
+    call::Call,
     client::{Client, WatchEvents, WatchMessage},
-    outcome::{Done, Failure, status},
+    outcome::{CommandResult, Failure, status},
     print::{Printer, event},
     process, screen,
-    words::{ParsedArguments, Path},
+    spec::CommandPath,
 };
 
 const NUMBER: &str = "bad number of arguments";
@@ -25,7 +27,7 @@ struct WatchArguments {
     command: Vec<Bytes>,
 }
 
-pub async fn run(call: Rc<Call>) -> Done {
+pub async fn run(call: Rc<Call>) -> CommandResult {
     let variable = |name: &str| {
         let found = call.environment.iter().find(|(known, _)| known == name);
         found.map(|(_, value)| value.clone()).filter(|value| !value.is_empty())
@@ -40,7 +42,7 @@ pub async fn run(call: Rc<Call>) -> Done {
     if call.given.is("interactive") {
         return interactive(&call, &keys).await;
     }
-    let asked = asked(&call.given, &keys)?;
+    let asked = parse_arguments(&call.given, &keys)?;
     let client = call.client().await?;
     let (_progress, asks) = broadcast::channel(1);
     follow(client, asked, call.printer()?, asks).await?;
@@ -48,7 +50,7 @@ pub async fn run(call: Rc<Call>) -> Done {
 }
 
 /// Reads the arguments. If they have no keys, the environment's are used.
-fn asked(given: &ParsedArguments, from_environment: &[Bytes]) -> Result<WatchArguments, Failure> {
+fn parse_arguments(given: &ParsedArguments, from_environment: &[Bytes]) -> Result<WatchArguments, Failure> {
     let (own, command) = given.words.split_at(given.before_dashes.unwrap_or(given.words.len()));
     if given.before_dashes.is_some() && command.is_empty() {
         let text = "bad number of arguments (found separator --, but no commands)";
@@ -69,7 +71,7 @@ fn asked(given: &ParsedArguments, from_environment: &[Bytes]) -> Result<WatchArg
         _ => Bytes::new(),
     };
     if keys.len() > 2 {
-        screen::remark(&format!("watching {} alone: a command stands behind --", String::from_utf8_lossy(key)));
+        screen::print_hint(&format!("watching {} alone: a command stands behind --", String::from_utf8_lossy(key)));
     }
     let create = WatchCreateRequest {
         key: if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() },
@@ -88,7 +90,7 @@ async fn follow(
     asked: WatchArguments,
     printer: Printer,
     mut progress: broadcast::Receiver<()>,
-) -> Done {
+) -> CommandResult {
     let mut events = WatchEvents::new(client, asked.create);
     loop {
         let message = tokio::select! {
@@ -100,12 +102,12 @@ async fn follow(
         };
         let Some(message) = message else { return Ok(()) };
         if let Some(error) = &message.error {
-            screen::complain(&format!("watch was canceled ({error})"));
+            screen::print_error(&format!("watch was canceled ({error})"));
         }
         let revision = message.response.header.map_or(0, |header| header.revision);
         let is_progress = message.error.is_none() && message.response.events.is_empty();
         if is_progress {
-            screen::say(&format!("progress notify: {revision}"))?;
+            screen::print_line(&format!("progress notify: {revision}"))?;
         }
         printer.print(&message)?;
         execute(&asked.command, &message, revision).await?;
@@ -113,7 +115,7 @@ async fn follow(
 }
 
 /// Runs the command for each event, one after another.
-async fn execute(command: &[Bytes], message: &WatchMessage, revision: i64) -> Done {
+async fn execute(command: &[Bytes], message: &WatchMessage, revision: i64) -> CommandResult {
     if command.is_empty() {
         return Ok(());
     }
@@ -127,15 +129,15 @@ async fn execute(command: &[Bytes], message: &WatchMessage, revision: i64) -> Do
         ];
         if let Err(ended) = process::run(command, variables).await {
             let command: Vec<String> = command.iter().map(|word| quote(word)).collect();
-            screen::complain(&format!("command [{}] error ({})", command.join(" "), ended.text));
-            return Err(Failure::told());
+            screen::print_error(&format!("command [{}] error ({})", command.join(" "), ended.text));
+            return Err(Failure::already_printed());
         }
     }
     Ok(())
 }
 
 /// Reads watches from standard input, one on each line.
-async fn interactive(call: &Rc<Call>, keys: &[Bytes]) -> Done {
+async fn interactive(call: &Rc<Call>, keys: &[Bytes]) -> CommandResult {
     let client = call.client().await?;
     let printer = call.printer()?;
     let (progress, _) = broadcast::channel(1);
@@ -168,14 +170,14 @@ async fn interactive(call: &Rc<Call>, keys: &[Bytes]) -> Done {
         let text = String::from_utf8_lossy(&line).into_owned();
         let words = txn::words(&line)?;
         match words.first().map(|word| &word[..]) {
-            None => screen::complain(&format!("Invalid command: {text} (watch and progress supported)")),
+            None => screen::print_error(&format!("Invalid command: {text} (watch and progress supported)")),
             Some(b"watch") if words.len() < 2 && keys.is_empty() => {
-                screen::complain(&format!("Invalid command {text} (command type or key is not provided)"));
+                screen::print_error(&format!("Invalid command {text} (command type or key is not provided)"));
             }
             Some(b"watch") => {
-                let (path, rest) = Path::root(&ROOT).find(words);
+                let (path, rest) = CommandPath::root(&ROOT).find(words);
                 let asked = match ParsedArguments::read(path, &rest) {
-                    Ok(given) => asked(&given, keys)?,
+                    Ok(given) => parse_arguments(&given, keys)?,
                     Err(Failure::Usage { text, .. }) => return Err(Failure::arguments(text)),
                     Err(failure) => return Err(failure),
                 };
@@ -192,7 +194,7 @@ async fn interactive(call: &Rc<Call>, keys: &[Bytes]) -> Done {
                 // This fails if there is no watch. Then there is no progress to request.
                 let _ = progress.send(());
             }
-            Some(_) => screen::complain(&format!("Invalid command {text} (only support watch)")),
+            Some(_) => screen::print_error(&format!("Invalid command {text} (only support watch)")),
         }
     }
 }

@@ -11,7 +11,7 @@ use forebay_utl::gotext::quote;
 use prost::Message as _;
 
 use super::{
-    Answer, Printer,
+    Printable, Printer,
     json::{self, Object},
 };
 use crate::screen::Page;
@@ -22,7 +22,7 @@ pub struct Permissions {
     pub answer: AuthRoleGetResponse,
 }
 
-impl Answer for Permissions {
+impl Printable for Permissions {
     fn simple(&self, page: &mut Page, _: &Printer) {
         page.line(format!("Role {}", self.role));
         // The role root has all permissions, although none is stored.
@@ -88,7 +88,7 @@ fn range(page: &mut Page, permission: &Permission) {
     page.line("");
 }
 
-impl Answer for AuthRoleListResponse {
+impl Printable for AuthRoleListResponse {
     fn simple(&self, page: &mut Page, _: &Printer) {
         self.roles.iter().for_each(|role| page.line(role));
     }
@@ -109,7 +109,7 @@ impl Answer for AuthRoleListResponse {
     }
 }
 
-impl Answer for AuthUserListResponse {
+impl Printable for AuthUserListResponse {
     fn simple(&self, page: &mut Page, _: &Printer) {
         self.users.iter().for_each(|user| page.line(user));
     }
@@ -129,7 +129,7 @@ pub struct Roles {
     pub answer: AuthUserGetResponse,
 }
 
-impl Answer for Roles {
+impl Printable for Roles {
     fn simple(&self, page: &mut Page, _: &Printer) {
         page.line(format!("User: {}", self.user));
         let roles: String = self.answer.roles.iter().map(|role| format!(" {role}")).collect();
@@ -146,7 +146,7 @@ impl Answer for Roles {
     }
 }
 
-impl Answer for AuthStatusResponse {
+impl Printable for AuthStatusResponse {
     fn simple(&self, page: &mut Page, _: &Printer) {
         page.line(format!("Authentication Status: {}", self.enabled));
         page.line(format!("AuthRevision: {}", self.auth_revision));

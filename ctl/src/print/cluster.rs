@@ -11,13 +11,13 @@ use forebay_utl::gotext::quote;
 use prost::Message;
 
 use super::{
-    Answer, Printer,
+    Printable, Printer,
     json::{self, Object},
 };
 use crate::screen::{Colour, Page};
 
 /// The response to a change, with the sentence that reports it.
-pub struct Changed<M> {
+pub struct ChangeResponse<M> {
     pub sentence: String,
     pub answer: M,
 }
@@ -37,7 +37,7 @@ pub trait HeaderOnly: Message {
     }
 }
 
-impl<M: HeaderOnly> Answer for Changed<M> {
+impl<M: HeaderOnly> Printable for ChangeResponse<M> {
     fn simple(&self, page: &mut Page, _: &Printer) {
         page.line(&self.sentence);
     }
@@ -148,7 +148,7 @@ fn rows(members: &[Member]) -> Vec<Vec<String>> {
     members.iter().map(row).collect()
 }
 
-impl Answer for MemberListResponse {
+impl Printable for MemberListResponse {
     fn simple(&self, page: &mut Page, _: &Printer) {
         rows(&self.members).iter().for_each(|row| page.line(row.join(", ")));
     }
@@ -180,7 +180,7 @@ impl Answer for MemberListResponse {
     }
 }
 
-impl Answer for AlarmResponse {
+impl Printable for AlarmResponse {
     fn simple(&self, page: &mut Page, _: &Printer) {
         for AlarmMember { member_id, alarm } in &self.alarms {
             let kind = self::kind(*alarm);

@@ -4,14 +4,14 @@ use forebay_proto::etcdserverpb::{HashKvResponse, StatusResponse};
 use forebay_utl::gotext::humane_bytes;
 
 use super::{
-    Answer, Printer,
+    Printable, Printer,
     json::{self, Object},
 };
 use crate::screen::{self, Colour, Page};
 
 /// The health of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
+pub struct EndpointHealth {
     pub endpoint: String,
     /// The response time; empty if no request was sent.
     pub took: String,
@@ -19,16 +19,16 @@ pub struct Health {
     pub error: String,
 }
 
-impl Answer for Vec<Health> {
+impl Printable for Vec<EndpointHealth> {
     fn simple(&self, page: &mut Page, _: &Printer) {
-        for Health { endpoint, took, error } in self {
+        for EndpointHealth { endpoint, took, error } in self {
             match &error[..] {
                 "" => {
                     page.add(format!("{endpoint} is ").as_bytes());
                     page.paint(Colour::Good, b"healthy");
                     page.line(format!(": successfully committed proposal: took = {took}"));
                 }
-                error => screen::complain(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
+                error => screen::print_error(&format!("{endpoint} is unhealthy: failed to commit proposal: {error}")),
             }
         }
     }
@@ -45,7 +45,7 @@ impl Answer for Vec<Health> {
     }
 
     fn json(&self, _: bool) -> String {
-        let health = |health: &Health| {
+        let health = |health: &EndpointHealth| {
             Object::new()
                 .raw("endpoint", json::string(&health.endpoint))
                 .raw("health", health.error.is_empty())
@@ -61,8 +61,8 @@ impl Answer for Vec<Health> {
     }
 
     fn table(&self) -> Option<(Vec<&'static str>, Vec<Vec<String>>)> {
-        let row = |health: &Health| {
-            let Health { endpoint, took, error } = health.clone();
+        let row = |health: &EndpointHealth| {
+            let EndpointHealth { endpoint, took, error } = health.clone();
             vec![endpoint, error.is_empty().to_string(), took, error]
         };
         Some((vec!["endpoint", "health", "took", "error"], self.iter().map(row).collect()))
@@ -76,12 +76,12 @@ fn all(items: impl Iterator<Item = String>) -> String {
 }
 
 /// The status of an endpoint.
-pub struct State {
+pub struct EndpointStatus {
     pub endpoint: String,
     pub answer: StatusResponse,
 }
 
-impl State {
+impl EndpointStatus {
     fn row(&self) -> Vec<String> {
         let status = &self.answer;
         let member = status.header.map_or(0, |header| header.member_id);
@@ -149,13 +149,13 @@ const COLUMNS: [&str; 16] = [
     "downgrade enabled",
 ];
 
-impl Answer for Vec<State> {
+impl Printable for Vec<EndpointStatus> {
     fn simple(&self, page: &mut Page, _: &Printer) {
         self.iter().for_each(|state| page.line(state.row().join(", ")));
     }
 
     fn fields(&self, page: &mut Page, printer: &Printer) -> bool {
-        for State { endpoint, answer } in self {
+        for EndpointStatus { endpoint, answer } in self {
             let downgrade = answer.downgrade_info.clone().unwrap_or_default();
             page.header(answer.header.as_ref(), printer.is_hex);
             page.quoted("Version", answer.version.as_bytes());
@@ -178,7 +178,7 @@ impl Answer for Vec<State> {
     }
 
     fn json(&self, _: bool) -> String {
-        all(self.iter().map(State::object))
+        all(self.iter().map(EndpointStatus::object))
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
@@ -186,29 +186,29 @@ impl Answer for Vec<State> {
     }
 
     fn table(&self) -> Option<(Vec<&'static str>, Vec<Vec<String>>)> {
-        Some((COLUMNS.to_vec(), self.iter().map(State::row).collect()))
+        Some((COLUMNS.to_vec(), self.iter().map(EndpointStatus::row).collect()))
     }
 }
 
 /// The hash of an endpoint's data.
-pub struct Hash {
+pub struct EndpointHash {
     pub endpoint: String,
     pub answer: HashKvResponse,
 }
 
-impl Hash {
+impl EndpointHash {
     fn row(&self) -> Vec<String> {
         vec![self.endpoint.clone(), self.answer.hash.to_string(), self.answer.hash_revision.to_string()]
     }
 }
 
-impl Answer for Vec<Hash> {
+impl Printable for Vec<EndpointHash> {
     fn simple(&self, page: &mut Page, _: &Printer) {
         self.iter().for_each(|hash| page.line(hash.row().join(", ")));
     }
 
     fn fields(&self, page: &mut Page, printer: &Printer) -> bool {
-        for Hash { endpoint, answer } in self {
+        for EndpointHash { endpoint, answer } in self {
             page.header(answer.header.as_ref(), printer.is_hex);
             page.quoted("Endpoint", endpoint.as_bytes());
             page.field("Hash", answer.hash);
@@ -219,7 +219,7 @@ impl Answer for Vec<Hash> {
     }
 
     fn json(&self, _: bool) -> String {
-        let hash = |hash: &Hash| {
+        let hash = |hash: &EndpointHash| {
             let answer = json::answer(hash.answer.header.as_ref())
                 .number("hash", hash.answer.hash)
                 .number("compact_revision", hash.answer.compact_revision)
@@ -234,6 +234,6 @@ impl Answer for Vec<Hash> {
     }
 
     fn table(&self) -> Option<(Vec<&'static str>, Vec<Vec<String>>)> {
-        Some((vec!["endpoint", "hash", "hash revision"], self.iter().map(Hash::row).collect()))
+        Some((vec!["endpoint", "hash", "hash revision"], self.iter().map(EndpointHash::row).collect()))
     }
 }

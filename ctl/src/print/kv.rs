@@ -7,7 +7,7 @@ use forebay_proto::{
 use prost::Message as _;
 
 use super::{
-    Answer, Printer,
+    Printable, Printer,
     json::{self, Object},
 };
 use crate::{
@@ -47,7 +47,7 @@ fn fields_kv(page: &mut Page, prefix: &str, kv: &KeyValue, printer: &Printer) {
     page.lease(&name("Lease"), kv.lease, printer.is_hex);
 }
 
-impl Answer for RangeResponse {
+impl Printable for RangeResponse {
     fn simple(&self, page: &mut Page, printer: &Printer) {
         self.kvs.iter().for_each(|kv| simple_kv(page, kv, printer));
     }
@@ -73,7 +73,7 @@ impl Answer for RangeResponse {
     }
 }
 
-impl Answer for PutResponse {
+impl Printable for PutResponse {
     fn simple(&self, page: &mut Page, printer: &Printer) {
         page.paint(Colour::Good, b"OK");
         page.line("");
@@ -95,7 +95,7 @@ impl Answer for PutResponse {
     }
 }
 
-impl Answer for DeleteRangeResponse {
+impl Printable for DeleteRangeResponse {
     fn simple(&self, page: &mut Page, printer: &Printer) {
         page.line(self.deleted.to_string());
         self.prev_kvs.iter().for_each(|kv| simple_kv(page, kv, printer));
@@ -125,7 +125,7 @@ fn operations(responses: &[ResponseOp]) -> impl Iterator<Item = &Response> {
     responses.iter().filter_map(|operation| operation.response.as_ref())
 }
 
-impl Answer for TxnResponse {
+impl Printable for TxnResponse {
     fn simple(&self, page: &mut Page, printer: &Printer) {
         match self.succeeded {
             true => page.paint(Colour::Good, b"SUCCESS"),
@@ -180,7 +180,7 @@ pub fn kind(event: &Event) -> &'static str {
     event.r#type().as_str_name()
 }
 
-impl Answer for WatchMessage {
+impl Printable for WatchMessage {
     fn simple(&self, page: &mut Page, printer: &Printer) {
         for event in &self.response.events {
             let colour = if event.r#type() == EventType::Put { Colour::Good } else { Colour::Bad };

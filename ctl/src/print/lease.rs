@@ -6,7 +6,7 @@ use forebay_proto::etcdserverpb::{
 use prost::Message as _;
 
 use super::{
-    Answer, Printer,
+    Printable, Printer,
     json::{self, Object, header_fields},
 };
 use crate::screen::Page;
@@ -21,7 +21,7 @@ fn lease_fields(page: &mut Page, printer: &Printer, header: Option<&ResponseHead
 /// A lease that was granted and one that was renewed differ in their sentence, and in the `Error` that only the first has.
 macro_rules! living {
     ($($message:ident: $sentence:literal $(, $error:ident)?;)*) => { $(
-        impl Answer for $message {
+        impl Printable for $message {
             fn simple(&self, page: &mut Page, _: &Printer) {
                 page.line(format!($sentence, id = self.id, ttl = self.ttl));
             }
@@ -52,13 +52,13 @@ living! {
 }
 
 /// The remaining time of a lease.
-pub struct Remaining {
+pub struct LeaseTimeToLive {
     pub answer: LeaseTimeToLiveResponse,
     /// True if the keys of the lease were requested.
     pub has_keys: bool,
 }
 
-impl Answer for Remaining {
+impl Printable for LeaseTimeToLive {
     fn simple(&self, page: &mut Page, _: &Printer) {
         let LeaseTimeToLiveResponse { id, ttl, granted_ttl, keys, .. } = &self.answer;
         if (*granted_ttl, *ttl) == (0, -1) {
@@ -97,7 +97,7 @@ impl Answer for Remaining {
     }
 }
 
-impl Answer for LeaseLeasesResponse {
+impl Printable for LeaseLeasesResponse {
     fn simple(&self, page: &mut Page, _: &Printer) {
         page.line(format!("found {} leases", self.leases.len()));
         self.leases.iter().for_each(|lease| page.line(format!("{:016x}", lease.id)));

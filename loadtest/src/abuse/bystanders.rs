@@ -93,7 +93,7 @@ impl Window {
         }
     }
 
-    fn felt(&self, now: Instant) -> BystanderFigures {
+    fn figures(&self, now: Instant) -> BystanderFigures {
         let mut latencies = self.latencies.clone();
         self.open.values().for_each(|due| latencies.saturating_record((now - *due).as_micros() as u64));
         BystanderFigures {
@@ -156,14 +156,14 @@ impl Bystanders {
     }
 
     /// Begins the next span of time.
-    pub(super) fn turn(&self) {
+    pub(super) fn next_window(&self) {
         self.windows.lock().expect("nobody panics with it").0.push(Window::new(Instant::now()));
     }
 
     /// Returns the measurements of each span.
-    pub(super) fn felt(&self) -> Vec<BystanderFigures> {
+    pub(super) fn figures(&self) -> Vec<BystanderFigures> {
         let now = Instant::now();
-        self.windows.lock().expect("nobody panics with it").0.iter().map(|window| window.felt(now)).collect()
+        self.windows.lock().expect("nobody panics with it").0.iter().map(|window| window.figures(now)).collect()
     }
 
     /// Stops the clients. Returns the number of lost leases.
@@ -246,7 +246,7 @@ mod tests {
             windows.0[place].close(number, &outcome, at(ends));
         }
         windows.open(4, at(19));
-        let felt: Vec<BystanderFigures> = windows.0.iter().map(|window| window.felt(at(30))).collect();
+        let felt: Vec<BystanderFigures> = windows.0.iter().map(|window| window.figures(at(30))).collect();
         let counts = felt.iter().map(|felt| (felt.answered, felt.failed, felt.outstanding));
         assert_eq!(counts.collect::<Vec<_>>(), [(2, 0, 0), (0, 2, 1), (0, 0, 0)]);
         assert_eq!(felt[0].fairness, 0.5, "two of four clients got one answer each");

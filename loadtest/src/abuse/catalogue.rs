@@ -59,7 +59,7 @@ impl Counts {
         answer.is_ok()
     }
 
-    fn did(&self) -> AbuserResponses {
+    fn responses(&self) -> AbuserResponses {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         AbuserResponses { done: read(&self.done), refused: read(&self.refused), failed: read(&self.failed) }
     }
@@ -151,7 +151,7 @@ pub async fn abuse(
     }
     let _ = stopped.wait_for(|stopped| *stopped).await;
     tasks.shutdown().await;
-    Ok(counts.did())
+    Ok(counts.responses())
 }
 
 fn put(key: String, bytes: usize) -> PutRequest {

@@ -39,7 +39,7 @@ pub fn call(path: &str) -> Vec<u8> {
 }
 
 /// A received frame.
-pub struct Read {
+pub struct Frame {
     pub kind: u8,
     pub flags: u8,
     pub stream: u32,
@@ -47,11 +47,11 @@ pub struct Read {
 }
 
 /// Reads the next frame. Returns `None` at the end of the connection.
-pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Option<Read> {
+pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
     let mut header = [0; 9];
     reader.read_exact(&mut header).await.ok()?;
     let [a, b, c, kind, flags, stream @ ..] = header;
     let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
     reader.read_exact(&mut payload).await.ok()?;
-    Some(Read { kind, flags, stream: u32::from_be_bytes(stream), payload })
+    Some(Frame { kind, flags, stream: u32::from_be_bytes(stream), payload })
 }

@@ -151,7 +151,7 @@ pub async fn run(
 ) -> anyhow::Result<Report> {
     let bystanders = Bystanders::start(address, plan.puts).await.context("the bystanders")?;
     time::sleep(plan.around).await;
-    bystanders.turn();
+    bystanders.next_window();
 
     let rss_before = rss().unwrap_or_default();
     let most = Arc::new(AtomicU64::new(0));
@@ -170,7 +170,7 @@ pub async fn run(
     let begin = elsewhere.as_ref().map_or_else(Handle::current, |elsewhere| elsewhere.handle().clone());
     let abusing = begin.spawn(async move { self::abuse(abuse, &Target::at(address), plan.size, stopped).await });
     time::sleep(plan.lasts).await;
-    bystanders.turn();
+    bystanders.next_window();
     stop.send_replace(true);
     let did = match time::timeout(Duration::from_secs(10), abusing).await {
         Ok(did) => did.context("the abuse panicked")?.unwrap_or_default(),
@@ -178,7 +178,9 @@ pub async fn run(
         Err(_elapsed) => AbuserResponses::default(),
     };
     time::sleep(plan.around).await;
-    let [alone, beside, after] = bystanders.felt()[..] else { unreachable!("invariant: two turns make three spans") };
+    let [alone, beside, after] = bystanders.figures()[..] else {
+        unreachable!("invariant: two turns make three spans")
+    };
     watching.abort();
     let leases_lost = bystanders.stop().await;
     let (rss_max, survived) = (most.load(Ordering::Relaxed), rss().is_some());

@@ -102,14 +102,14 @@ impl Assertion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::{meter::Interval, run::Measured};
+    use crate::bench::{meter::Interval, run::Measurements};
 
     fn report() -> TargetReport {
         let mut interval = Interval::default();
         for n in 1..=1000 {
             interval.series.entry("put".to_owned()).or_default().record(Duration::from_micros(n * 10));
         }
-        let mut measured = Measured::default();
+        let mut measured = Measurements::default();
         measured.tick(&interval);
         let mut report = TargetReport::new("a".to_owned());
         report.main = "put".to_owned();

@@ -131,7 +131,7 @@ impl Interval {
     }
 
     /// Returns the latencies of all kinds of operations together. Watch events are not operations.
-    pub fn together(&self) -> Latencies {
+    pub fn all_latencies(&self) -> Latencies {
         let mut all = Latencies::default();
         let operations = self.series.iter().filter(|(name, _)| !name.starts_with(BESIDE) && *name != EVENT);
         operations.for_each(|(_, latencies)| all.add(latencies));

@@ -5,11 +5,11 @@
 //! alternates between several targets in one run, because results of separate runs are not comparable, even on the same
 //! machine.
 
+pub mod abuse_sequence;
 pub mod assertion;
 pub mod fleet;
 mod k8s;
 pub mod meter;
-pub mod misuse;
 pub mod pace;
 pub mod replay;
 pub mod report;
@@ -26,8 +26,8 @@ use futures::future::LocalBoxFuture;
 use self::{
     fleet::Fleet,
     report::{Report, TargetReport},
-    run::{Measured, Plan},
-    view::View,
+    run::{Measurements, Plan},
+    view::ProgressView,
 };
 use crate::{
     check,
@@ -43,7 +43,7 @@ pub fn compare<'a>(
     rounds: usize,
     fleet: Option<&'a Fleet>,
     checked: Option<&'a Setup>,
-    view: &'a mut View,
+    view: &'a mut ProgressView,
 ) -> LocalBoxFuture<'a, anyhow::Result<Report>> {
     Box::pin(run_rounds(plan, targets, rounds, fleet, checked, view))
 }
@@ -54,7 +54,7 @@ async fn run_rounds(
     rounds: usize,
     fleet: Option<&Fleet>,
     checked: Option<&Setup>,
-    view: &mut View,
+    view: &mut ProgressView,
 ) -> anyhow::Result<Report> {
     for target in targets {
         view.say(&format!("preparing {}", target.name()));
@@ -69,7 +69,7 @@ async fn run_rounds(
                 Some(setup) => Some(Recording::begin(setup.clone(), &target.connect(4).await?).await?),
                 None => None,
             };
-            let mut measured = Measured::default();
+            let mut measured = Measurements::default();
             let tick = |interval: &meter::Interval| {
                 measured.tick(interval);
                 view.tick(&measured, interval);

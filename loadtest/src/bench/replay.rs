@@ -38,7 +38,7 @@ struct Line {
 /// Requests in the order in which they began.
 #[derive(Clone, Debug, Default)]
 pub struct Recording {
-    requests: Vec<Recorded>,
+    requests: Vec<RecordedCall>,
     /// The number of clients that sent them.
     pub clients: usize,
     /// Calls that are not replayed: streams, leases, and requests that were too large to record.
@@ -48,7 +48,7 @@ pub struct Recording {
 }
 
 #[derive(Clone, Debug)]
-struct Recorded {
+struct RecordedCall {
     /// The time since the first request.
     at: Duration,
     /// The client that sent the request.
@@ -125,7 +125,7 @@ impl Recording {
         begun.sort_by_key(|(at, ..)| *at);
         let first = begun.first().map_or(0, |(at, ..)| *at);
         ensure!(!begun.is_empty(), "there is nothing in it that can be sent again");
-        let recorded = |(at, client, request)| Recorded { at: Duration::from_micros(at - first), client, request };
+        let recorded = |(at, client, request)| RecordedCall { at: Duration::from_micros(at - first), client, request };
         recording.requests = begun.into_iter().map(recorded).collect();
         recording.clients = clients.len();
         Ok(recording)

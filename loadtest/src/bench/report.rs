@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub use self::{hgrm::hgrm, html::html, text::text};
 use super::{
     meter::Latencies,
-    run::{Measured, Plan, milliseconds},
+    run::{Measurements, Plan, milliseconds},
 };
 use crate::check;
 
@@ -42,16 +42,16 @@ pub struct TargetReport {
     /// The series for conditions that do not name one.
     pub main: String,
     /// The measurements of each round.
-    pub rounds: Vec<Measured>,
+    pub rounds: Vec<Measurements>,
     /// The measurements of all rounds together.
-    pub all: Measured,
+    pub all: Measurements,
     /// The checks of each round's history, if a check was requested.
     pub checks: Vec<check::Report>,
 }
 
 impl TargetReport {
     /// Returns what people call the target.
-    pub fn called(&self) -> &str {
+    pub fn display_name(&self) -> &str {
         if self.label.is_empty() { &self.name } else { &self.label }
     }
 
@@ -64,7 +64,7 @@ impl TargetReport {
     /// so this returns all of them together.
     pub fn main_latencies(&self) -> Latencies {
         let all = &self.all.all;
-        all.series.get(&self.main).cloned().unwrap_or_else(|| all.together())
+        all.series.get(&self.main).cloned().unwrap_or_else(|| all.all_latencies())
     }
 
     /// Creates an empty report.
@@ -75,14 +75,14 @@ impl TargetReport {
             version: String::new(),
             main: String::new(),
             rounds: Vec::new(),
-            all: Measured::default(),
+            all: Measurements::default(),
             checks: Vec::new(),
         }
     }
 
     fn add_up(&mut self, main: &str) {
         self.main = main.to_owned();
-        let mut all = Measured::default();
+        let mut all = Measurements::default();
         for round in &self.rounds {
             for (name, points) in &round.timeline {
                 // The time after the last whole second is left out. As a point on the timeline, it would look like a
@@ -159,7 +159,7 @@ impl Report {
     }
 
     /// Returns a target's result as a multiple of the first target's, over all rounds.
-    fn ratio(&self, target: usize, figure: impl Fn(&Measured) -> f64) -> Option<Ratio> {
+    fn ratio(&self, target: usize, figure: impl Fn(&Measurements) -> f64) -> Option<Ratio> {
         let (base, other) = (&self.targets[0].rounds, &self.targets[target].rounds);
         Ratio::of(base.iter().zip(other).map(|(base, other)| figure(other) / figure(base)))
     }
@@ -241,7 +241,7 @@ pub(super) mod tests {
     /// Two targets in three rounds of two seconds. The second target is twice as slow.
     pub fn report() -> Report {
         let measured = |factor: u64| {
-            let mut measured = Measured::default();
+            let mut measured = Measurements::default();
             for _ in 0..2 {
                 let mut interval = Interval::default();
                 for n in 1..=500 {

@@ -11,12 +11,12 @@ use serde::Serialize;
 use tokio::{runtime::Handle, task::JoinSet, time::timeout};
 
 use super::{
+    abuse_sequence::AbuseSequence,
     meter::{EVENT, Failure, Interval, Meter},
-    misuse::Misuse,
     pace::Pacer,
-    scenario::{BYSTANDER, Scenario, Shape, load},
+    scenario::{BYSTANDER, LoadParameters, Scenario, load},
     schedule::{Rate, Schedule},
-    watchers::{Clock, Expected, Watchers},
+    watchers::{Clock, ExpectedEvents, Watchers},
     worker::Worker,
 };
 use crate::{
@@ -42,7 +42,7 @@ const EVENTS_LOOK: Duration = Duration::from_millis(20);
 pub struct Plan {
     pub scenario: Scenario,
     /// Sizes and numbers of keys, values and requests.
-    pub shape: Arc<Shape>,
+    pub shape: Arc<LoadParameters>,
     pub connections: usize,
     /// The number of clients that share the connections. This limits the number of concurrent requests.
     pub clients: usize,
@@ -57,7 +57,7 @@ pub struct Plan {
     /// The timeout of a request.
     pub timeout: Duration,
     /// The abuse, for [`Scenario::Abuse`].
-    pub misuse: Misuse,
+    pub abuses: AbuseSequence,
     /// The seed of the random number generators.
     pub seed: u64,
     /// When to begin, if several processes begin together. `None` begins at once.
@@ -66,7 +66,7 @@ pub struct Plan {
 
 /// The measurements of one run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Measured {
+pub struct Measurements {
     /// The time from the first measured request to the last response.
     pub seconds: f64,
     /// The measurements of the whole run.
@@ -96,7 +96,7 @@ pub fn milliseconds(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-impl Measured {
+impl Measurements {
     /// Adds the measurements of one second.
     pub fn tick(&mut self, interval: &Interval) {
         self.seconds += TICK.as_secs_f64();
@@ -130,7 +130,7 @@ impl Plan {
         let pace = match (&self.rate, scenario) {
             (_, Scenario::Replay) => "open loop as recorded".to_owned(),
             (_, Scenario::Abuse) => {
-                let entries: Vec<&str> = self.misuse.entries.iter().map(|entry| entry.name()).collect();
+                let entries: Vec<&str> = self.abuses.entries.iter().map(|entry| entry.name()).collect();
                 format!("{} beside {} puts a second", entries.join(", "), self.shape.bystander_rate)
             }
             (Some(rate), _) => format!("open loop at {rate}"),
@@ -143,7 +143,7 @@ impl Plan {
     /// Writes the keys that the load needs.
     pub async fn prepare(&self, target: &Target) -> anyhow::Result<()> {
         if self.scenario == Scenario::Abuse {
-            return abuse::preload(target, self.misuse.size).await;
+            return abuse::preload(target, self.abuses.size).await;
         }
         let count = self.scenario.preload(&self.shape);
         if count > 0 {
@@ -155,14 +155,14 @@ impl Plan {
     /// Returns the share of one process.
     pub fn part(&self, index: usize, parts: usize) -> Plan {
         let share = |count: usize| (count / parts + usize::from(index < count % parts)).max(1);
-        let shape = Shape {
+        let shape = LoadParameters {
             bystander_rate: self.shape.bystander_rate / parts as f64,
             recording: self.shape.recording.as_ref().map(|recording| Arc::new(recording.part(index, parts))),
             ..(*self.shape).clone()
         };
         Plan {
             shape: Arc::new(shape),
-            misuse: Misuse { size: self.misuse.size / parts as f64, ..self.misuse.clone() },
+            abuses: AbuseSequence { size: self.abuses.size / parts as f64, ..self.abuses.clone() },
             connections: share(self.connections),
             clients: share(self.clients),
             rate: self.rate.as_ref().map(|rate| rate.part(1.0 / parts as f64)),
@@ -196,7 +196,7 @@ impl Plan {
         tokio::time::sleep(wait).await;
         let begin = Instant::now();
         let measured_from = begin + self.warm_up;
-        let expected = Arc::new(Expected::default());
+        let expected = Arc::new(ExpectedEvents::default());
         // A value of less than eight bytes cannot contain its scheduled time.
         let counts_events = matches!(self.scenario, Scenario::Watch | Scenario::WatchLatency)
             && self.shape.value_size >= size_of::<u64>();
@@ -204,7 +204,7 @@ impl Plan {
             watchers.listen(&meter, &expected, clock, measured_from);
         }
         let misusing = (self.scenario == Scenario::Abuse).then(|| {
-            tokio::spawn(self.misuse.clone().run(target.clone(), measured_from, self.duration, Arc::clone(&meter)))
+            tokio::spawn(self.abuses.clone().run(target.clone(), measured_from, self.duration, Arc::clone(&meter)))
         });
         let mut clients = JoinSet::new();
         let mut number = 0;
@@ -225,8 +225,8 @@ impl Plan {
                 let place = (client, flow.clients);
                 let mut worker = Worker::new(&self.shape, connections, number, self.seed, place);
                 let (pacer, meter, limit, flow) = (Arc::clone(&pacer), Arc::clone(&meter), self.timeout, flow.clone());
-                let misuse =
-                    (misusing.is_some() && flow.series == BYSTANDER).then(|| (self.misuse.clone(), self.duration));
+                let abuses =
+                    (misusing.is_some() && flow.series == BYSTANDER).then(|| (self.abuses.clone(), self.duration));
                 let own = number;
                 let expected = counts_events.then(|| Arc::clone(&expected));
                 let task = async move {
@@ -247,9 +247,9 @@ impl Plan {
                         if is_late {
                             meter.late(own);
                         }
-                        let beside = misuse
+                        let beside = abuses
                             .as_ref()
-                            .and_then(|(misuse, run)| misuse.series_at(slot.intended - measured_from, *run))
+                            .and_then(|(abuses, run)| abuses.series_at(slot.intended - measured_from, *run))
                             .filter(|_| !matches!(outcome, Ok(Err(_))));
                         if let Some(series) = beside {
                             meter.record(own, series, slot.intended.elapsed());
@@ -298,7 +298,7 @@ impl Plan {
 
     /// Waits until every watcher has received every put, but not longer than the timeout. Missing events count as
     /// failed.
-    async fn wait_for_events(&self, expected: &Expected, meter: &Meter, clock: Clock) {
+    async fn wait_for_events(&self, expected: &ExpectedEvents, meter: &Meter, clock: Clock) {
         let until = Instant::now() + self.timeout;
         while Instant::now() < until && !expected.missing().is_empty() {
             tokio::time::sleep(EVENTS_LOOK).await;

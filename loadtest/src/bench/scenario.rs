@@ -78,7 +78,7 @@ impl fmt::Display for Scenario {
 
 /// Sizes and numbers that define a load.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct LoadParameters {
     /// The prefix of all keys.
     pub prefix: String,
     /// Bytes of a key, including the prefix. A key is longer if its number does not fit.
@@ -122,10 +122,10 @@ pub struct Shape {
     pub recording: Option<Arc<Recording>>,
 }
 
-impl Default for Shape {
+impl Default for LoadParameters {
     /// The defaults of `forebay bench`.
-    fn default() -> Shape {
-        Shape {
+    fn default() -> LoadParameters {
+        LoadParameters {
             prefix: "bench/".to_owned(),
             key_size: 16,
             value_size: 256,
@@ -151,7 +151,7 @@ impl Default for Shape {
     }
 }
 
-impl Shape {
+impl LoadParameters {
     /// Returns the key with this number.
     pub fn key(&self, number: u64) -> Bytes {
         let width = self.key_size.saturating_sub(self.prefix.len());
@@ -208,7 +208,7 @@ pub struct Flow {
 
 impl Scenario {
     /// Returns the flows of this load.
-    pub fn flows(self, shape: &Shape, clients: usize) -> Vec<Flow> {
+    pub fn flows(self, shape: &LoadParameters, clients: usize) -> Vec<Flow> {
         let flow = |action, series| vec![Flow { action, series, clients, own_rate: None }];
         let bystander =
             Flow { action: Action::Put, series: BYSTANDER, clients: 20, own_rate: Some(shape.bystander_rate) };
@@ -237,7 +237,7 @@ impl Scenario {
     }
 
     /// Returns how many keys must exist before the load begins.
-    pub fn preload(self, shape: &Shape) -> u64 {
+    pub fn preload(self, shape: &LoadParameters) -> u64 {
         match self {
             Scenario::Range | Scenario::RangeStream if shape.range.is_some() => 0,
             Scenario::Range | Scenario::RangeStream | Scenario::TxnMixed => shape.key_space,
@@ -255,7 +255,7 @@ const BYTES_PER_TXN: u64 = 512 << 10;
 const LOADERS: u64 = 16;
 
 /// Writes the first `count` keys.
-pub async fn load(connections: &[Connection], shape: &Arc<Shape>, count: u64) -> anyhow::Result<()> {
+pub async fn load(connections: &[Connection], shape: &Arc<LoadParameters>, count: u64) -> anyhow::Result<()> {
     let per_txn = (BYTES_PER_TXN / (shape.value_size as u64 + 100)).clamp(1, PER_TXN);
     let mut tasks = JoinSet::new();
     for part in 0..LOADERS {

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     meter::Interval,
-    run::{Measured, milliseconds},
+    run::{Measurements, milliseconds},
 };
 
 /// Seconds between two lines, if stderr is not a terminal.
@@ -18,7 +18,7 @@ const BAR: usize = 24;
 
 /// Writes progress to stderr, so that reports can go to stdout.
 #[derive(Debug)]
-pub struct View {
+pub struct ProgressView {
     is_drawn: bool,
     is_quiet: bool,
     label: String,
@@ -26,11 +26,11 @@ pub struct View {
     ticks: usize,
 }
 
-impl View {
+impl ProgressView {
     /// Creates a view for the current stderr. If `is_quiet` is true, it writes nothing.
-    pub fn new(is_quiet: bool) -> View {
+    pub fn new(is_quiet: bool) -> ProgressView {
         let is_drawn = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        View { is_drawn, is_quiet, label: String::new(), seconds: 1.0, ticks: 0 }
+        ProgressView { is_drawn, is_quiet, label: String::new(), seconds: 1.0, ticks: 0 }
     }
 
     /// Writes one sentence.
@@ -47,7 +47,7 @@ impl View {
     }
 
     /// Shows the measurements of one more second.
-    pub fn tick(&mut self, measured: &Measured, last: &Interval) {
+    pub fn tick(&mut self, measured: &Measurements, last: &Interval) {
         self.ticks += 1;
         if self.is_quiet || (!self.is_drawn && self.ticks % PLAIN_EVERY != 1) {
             return;

@@ -18,7 +18,7 @@ use tonic::Streaming;
 use super::{
     k8s,
     meter::{EVENT, Failure, Meter},
-    scenario::{Scenario, Shape, written},
+    scenario::{LoadParameters, Scenario, written},
 };
 use crate::client::{Connection, MAX_ANSWER};
 
@@ -51,24 +51,24 @@ pub struct Watchers {
     tasks: JoinSet<()>,
 }
 
-/// The number of parts of [`Expected`]. With several parts, streams rarely wait for the same lock.
+/// The number of parts of [`ExpectedEvents`]. With several parts, streams rarely wait for the same lock.
 const STRIPES: usize = 16;
 
 /// The events of successful puts that some watchers have not received yet. A put is identified by its scheduled time,
 /// which its value contains. Puts of other processes are unknown here.
 #[derive(Debug, Default)]
-pub struct Expected {
-    stripes: [Mutex<HashMap<Duration, Awaited>>; STRIPES],
+pub struct ExpectedEvents {
+    stripes: [Mutex<HashMap<Duration, PendingEvents>>; STRIPES],
 }
 
 #[derive(Debug, Default)]
-struct Awaited {
+struct PendingEvents {
     /// The number of watchers that must receive the event. `None` until the put succeeds, and forever if it fails.
     due: Option<u64>,
     came: u64,
 }
 
-impl Expected {
+impl ExpectedEvents {
     /// Registers a put before it is sent, because its events may arrive before its response.
     pub fn sent(&self, at: Duration) {
         self.stripe(at, |awaited| {
@@ -81,11 +81,11 @@ impl Expected {
         self.change(at, |awaited| *awaited.due.get_or_insert(0) += watchers);
     }
 
-    fn came(&self, at: Duration) {
+    fn event_arrived(&self, at: Duration) {
         self.change(at, |awaited| awaited.came += 1);
     }
 
-    fn change(&self, at: Duration, change: impl FnOnce(&mut Awaited)) {
+    fn change(&self, at: Duration, change: impl FnOnce(&mut PendingEvents)) {
         self.stripe(at, |all| {
             if let Some(awaited) = all.get_mut(&at) {
                 change(awaited);
@@ -107,22 +107,22 @@ impl Expected {
         missing
     }
 
-    fn stripe(&self, at: Duration, change: impl FnOnce(&mut HashMap<Duration, Awaited>)) {
+    fn stripe(&self, at: Duration, change: impl FnOnce(&mut HashMap<Duration, PendingEvents>)) {
         let stripe = (at.as_micros() % STRIPES as u128) as usize;
         change(&mut self.stripes[stripe].lock().expect("nothing panics under this lock"));
     }
 }
 
 /// Returns the number of watchers of a key. [`watched`] distributes the keys.
-pub fn watchers_of(shape: &Shape, key: u64) -> u64 {
+pub fn watchers_of(shape: &LoadParameters, key: u64) -> u64 {
     let (all, keys) = ((shape.streams * shape.watchers_per_stream) as u64, shape.watched_keys.max(1));
     all / keys + u64::from(key < all % keys)
 }
 
 /// The range of one watcher: key and range end.
-type Watched = (Bytes, Bytes);
+type WatchedRange = (Bytes, Bytes);
 
-fn watched(scenario: Scenario, shape: &Shape, stream: usize, watcher: usize) -> Watched {
+fn watched(scenario: Scenario, shape: &LoadParameters, stream: usize, watcher: usize) -> WatchedRange {
     match scenario {
         Scenario::K8s => k8s::watched(stream),
         _ => {
@@ -134,7 +134,11 @@ fn watched(scenario: Scenario, shape: &Shape, stream: usize, watcher: usize) -> 
 
 impl Watchers {
     /// Creates all watchers, and waits until the server has confirmed each.
-    pub async fn create(scenario: Scenario, shape: &Shape, connections: &[Connection]) -> anyhow::Result<Watchers> {
+    pub async fn create(
+        scenario: Scenario,
+        shape: &LoadParameters,
+        connections: &[Connection],
+    ) -> anyhow::Result<Watchers> {
         let (count, each) = match scenario {
             Scenario::K8s => (k8s::WATCHES, 1),
             _ => (shape.streams, shape.watchers_per_stream),
@@ -163,7 +167,7 @@ impl Watchers {
     }
 
     /// Records the latency of events whose scheduled time is after `from`.
-    pub fn listen(&mut self, meter: &Arc<Meter>, expected: &Arc<Expected>, clock: Clock, from: Instant) {
+    pub fn listen(&mut self, meter: &Arc<Meter>, expected: &Arc<ExpectedEvents>, clock: Clock, from: Instant) {
         let from = clock.since_epoch(from);
         for (number, mut messages) in self.streams.drain(..).enumerate() {
             let (meter, expected) = (Arc::clone(meter), Arc::clone(expected));
@@ -179,7 +183,7 @@ impl Watchers {
                                 message.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.value);
                             for at in values.filter_map(|value| written(value)).filter(|at| *at >= from) {
                                 meter.record(number, EVENT, now.saturating_sub(at));
-                                expected.came(at);
+                                expected.event_arrived(at);
                             }
                         }
                         Ok(None) => break Failure { code: "Ok".to_owned(), text: "a watch stream ended".to_owned() },
@@ -198,18 +202,18 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_every_event_of_an_answered_put_that_did_not_come() {
-        let (expected, at) = (Expected::default(), Duration::from_nanos);
+        let (expected, at) = (ExpectedEvents::default(), Duration::from_nanos);
         for put in 1..=4 {
             expected.sent(at(put));
         }
         // Put 1 receives all events, some before its response. Put 2 receives one of two, and put 3 none. Put 4 never
         // gets a response, and put 5 belongs to another process.
-        expected.came(at(1));
+        expected.event_arrived(at(1));
         for put in 1..=3 {
             expected.answered(at(put), 2);
         }
         for put in [1, 2, 4, 5] {
-            expected.came(at(put));
+            expected.event_arrived(at(put));
         }
         let mut missing = expected.missing();
         missing.sort_unstable();

@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     k8s::Node,
-    scenario::{Action, Shape, put_op, value},
+    scenario::{Action, LoadParameters, put_op, value},
     watchers::watchers_of,
 };
 use crate::{
@@ -34,7 +34,7 @@ const TTL: i64 = 60;
 
 #[derive(Debug)]
 pub struct Worker {
-    shape: Arc<Shape>,
+    shape: Arc<LoadParameters>,
     connection: Connection,
     /// The connections of all clients. A replay uses the connection of the recorded client.
     connections: Arc<[Connection]>,
@@ -61,7 +61,7 @@ struct Lease {
 impl Worker {
     /// Creates client `number` of `clients`. `place` selects its connection.
     pub fn new(
-        shape: &Arc<Shape>,
+        shape: &Arc<LoadParameters>,
         connections: &Arc<[Connection]>,
         place: usize,
         seed: u64,

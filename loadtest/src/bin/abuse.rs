@@ -20,7 +20,7 @@ use anyhow::Context as _;
 use clap::Parser;
 use forebay_loadtest::{
     abuse::{self, Abuse, BystanderFigures, Plan, Report},
-    client::Target as Behind,
+    client::Target,
     process::Process,
     separate_cores, tiers,
 };
@@ -87,10 +87,10 @@ async fn run(options: &Options) -> anyhow::Result<()> {
         );
     }
     for &entry in &options.only {
-        for kind in [Kind::Etcd, Kind::Gateway, Kind::Up] {
+        for kind in [DeploymentKind::Etcd, DeploymentKind::Gateway, DeploymentKind::Up] {
             let scratch = tempfile::tempdir()?;
-            let Some(target) = Target::start(kind, options, scratch.path())? else { continue };
-            abuse::preload(&Behind::at(target.behind), options.size)
+            let Some(target) = Deployment::start(kind, options, scratch.path())? else { continue };
+            abuse::preload(&Target::at(target.behind), options.size)
                 .await
                 .with_context(|| format!("filling {}", kind.name()))?;
             time::sleep(SETTLE).await;
@@ -105,25 +105,25 @@ async fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn print(report: &Report, kind: Kind, json: bool) {
+fn print(report: &Report, kind: DeploymentKind, json: bool) {
     if json {
         let row = serde_json::json!({"target": kind.name(), "report": report});
         println!("{row}");
         return;
     }
-    let felt = |felt: &BystanderFigures| match felt.answered {
+    let latencies = |figures: &BystanderFigures| match figures.answered {
         0 => "-".to_owned(),
-        n => format!("{n} {:.1}/{:.1}", felt.p50_micros as f64 / 1000.0, felt.p99_micros as f64 / 1000.0),
+        n => format!("{n} {:.1}/{:.1}", figures.p50_micros as f64 / 1000.0, figures.p99_micros as f64 / 1000.0),
     };
-    let unanswered = |felt: &BystanderFigures| felt.failed + felt.outstanding;
+    let unanswered = |figures: &BystanderFigures| figures.failed + figures.outstanding;
     println!(
         "{:<17}{:<10}{:>26}{:>26}{:>6.3}{:>26}{:>7}{:>9}{:>12}{:>12}{:>15}{}",
         report.abuse.name(),
         kind.name(),
-        felt(&report.alone),
-        felt(&report.beside),
+        latencies(&report.alone),
+        latencies(&report.beside),
         report.beside.fairness,
-        felt(&report.after),
+        latencies(&report.after),
         unanswered(&report.beside) + unanswered(&report.after),
         report.leases_lost,
         report.did.done,
@@ -135,23 +135,23 @@ fn print(report: &Report, kind: Kind, json: bool) {
 
 /// The server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum DeploymentKind {
     Etcd,
     Gateway,
     Up,
 }
 
-impl Kind {
+impl DeploymentKind {
     fn name(self) -> &'static str {
         match self {
-            Kind::Etcd => "etcd",
-            Kind::Gateway => "gateway",
-            Kind::Up => "up",
+            DeploymentKind::Etcd => "etcd",
+            DeploymentKind::Gateway => "gateway",
+            DeploymentKind::Up => "up",
         }
     }
 }
 
-struct Target {
+struct Deployment {
     /// The process that clients connect to.
     front: Arc<Process>,
     /// The address of the store.
@@ -160,25 +160,25 @@ struct Target {
     _store: Option<Process>,
 }
 
-impl Target {
-    fn start(kind: Kind, options: &Options, scratch: &Path) -> anyhow::Result<Option<Target>> {
+impl Deployment {
+    fn start(kind: DeploymentKind, options: &Options, scratch: &Path) -> anyhow::Result<Option<Deployment>> {
         let store = |program: &Path, command: &[&str]| tiers::store("store", program, command, "http", scratch);
         let (etcd, forebay) = (options.etcd.as_deref(), options.forebay.as_deref());
         let policy = options.policy.as_ref().map(|policy| format!("--policy={}", policy.display()));
         Ok(match (kind, etcd, forebay) {
-            (Kind::Etcd, Some(etcd), _) => {
+            (DeploymentKind::Etcd, Some(etcd), _) => {
                 let front = Arc::new(store(etcd, &[])?);
-                Some(Target { behind: front.address, front, _store: None })
+                Some(Deployment { behind: front.address, front, _store: None })
             }
-            (Kind::Gateway, Some(etcd), Some(forebay)) => {
+            (DeploymentKind::Gateway, Some(etcd), Some(forebay)) => {
                 let store = store(etcd, &[])?;
                 let front = Arc::new(tiers::gateway("gateway", forebay, store.address, policy.as_slice(), scratch)?);
-                Some(Target { front, behind: store.address, _store: Some(store) })
+                Some(Deployment { front, behind: store.address, _store: Some(store) })
             }
-            (Kind::Up, _, Some(forebay)) => {
+            (DeploymentKind::Up, _, Some(forebay)) => {
                 let command: Vec<&str> = std::iter::once("up").chain(policy.as_deref()).collect();
                 let front = Arc::new(store(forebay, &command)?);
-                Some(Target { behind: front.address, front, _store: None })
+                Some(Deployment { behind: front.address, front, _store: None })
             }
             _ => None,
         })

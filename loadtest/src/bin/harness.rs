@@ -64,7 +64,7 @@ struct Options {
 async fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     if let Some(benchmark) = &options.benchmark {
-        harness(&options, benchmark)?;
+        compare_bench(&options, benchmark)?;
     }
     scrape(&options).await
 }
@@ -78,7 +78,7 @@ fn run(program: &Path, args: &[String], total: u32) -> anyhow::Result<(f64, Stri
     Ok((f64::from(total) / cpu.as_secs_f64(), String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
-fn harness(options: &Options, benchmark: &Path) -> anyhow::Result<()> {
+fn compare_bench(options: &Options, benchmark: &Path) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let beside = || std::env::current_exe().map(|program| program.with_file_name("versus"));
     let versus = options.versus.clone().map_or_else(beside, Ok)?;
@@ -94,9 +94,9 @@ fn harness(options: &Options, benchmark: &Path) -> anyhow::Result<()> {
     let mut ratios = Vec::new();
     for _ in 0..options.rounds {
         let (of_benchmark, _) = run(benchmark, &theirs, options.total)?;
-        let (of_ours, said) = run(&options.forebay, &ours, options.total)?;
-        let said: serde_json::Value = serde_json::from_str(&said)?;
-        let put = &said["targets"][0]["series"]["put"];
+        let (of_ours, report) = run(&options.forebay, &ours, options.total)?;
+        let report: serde_json::Value = serde_json::from_str(&report)?;
+        let put = &report["targets"][0]["series"]["put"];
         ensure!(put["operations"] == options.total, "{} of {} were reported", put["operations"], options.total);
         println!(
             "forebay bench {of_ours:.0} requests for a second of CPU, etcd's benchmark {of_benchmark:.0}: x{:.2}",
@@ -112,7 +112,7 @@ fn harness(options: &Options, benchmark: &Path) -> anyhow::Result<()> {
 }
 
 /// Sends one request over HTTP/1.1 and returns the response body.
-async fn ask(mut stream: TcpStream, head: &str, body: &str) -> anyhow::Result<Vec<u8>> {
+async fn http_request(mut stream: TcpStream, head: &str, body: &str) -> anyhow::Result<Vec<u8>> {
     let length = body.len();
     let request =
         format!("{head} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}");
@@ -141,7 +141,7 @@ async fn scrape(options: &Options) -> anyhow::Result<()> {
     let asking = futures::stream::iter(0..options.clients).map(|client| async move {
         // The clients use different prefixes as well.
         let key = format!(r#"{{"key":"{}"}}"#, ["L2Ev", "L2Iv", "L2Mv", "L2Qv"][client as usize % 4]);
-        ask(from(client, address).await?, "POST /v3/kv/range", &key).await.map(drop)
+        http_request(from(client, address).await?, "POST /v3/kv/range", &key).await.map(drop)
     });
     asking.buffer_unordered(AT_ONCE).try_collect::<()>().await.context("clients")?;
     // The gateway reports the clients of a window in the next one.
@@ -149,7 +149,7 @@ async fn scrape(options: &Options) -> anyhow::Result<()> {
     let (mut took, mut bytes) = (Vec::new(), 0);
     for _ in 0..SCRAPES {
         let began = Instant::now();
-        let page = ask(TcpStream::connect(metrics).await?, "GET /metrics", "").await?;
+        let page = http_request(TcpStream::connect(metrics).await?, "GET /metrics", "").await?;
         took.push(began.elapsed());
         bytes = page.len();
     }

@@ -17,13 +17,13 @@ pub fn header(response: &response_op::Response) -> Option<&ResponseHeader> {
 }
 
 /// Returns true if the request changed something. The header then has the revision of this change.
-pub fn tells_change(response: &response_op::Response) -> bool {
+pub fn reports_change(response: &response_op::Response) -> bool {
     use response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn};
     match response {
         ResponseRange(_) => false,
         ResponsePut(_) => true,
         ResponseDeleteRange(response) => response.deleted > 0,
-        ResponseTxn(response) => response.responses.iter().any(|op| op.response.as_ref().is_some_and(tells_change)),
+        ResponseTxn(response) => response.responses.iter().any(|op| op.response.as_ref().is_some_and(reports_change)),
     }
 }
 

@@ -94,14 +94,14 @@ pub struct Watch {
     pub request: WatchCreateRequest,
     /// All messages for this watcher, beginning with the response to its creation. Includes messages for all watchers
     /// of its stream (`watch_id` -1).
-    pub messages: Vec<Received>,
+    pub messages: Vec<WatchMessage>,
     /// The revision up to which the watcher had enough time to receive all events. A missing event up to here is a
     /// violation. 0 if the watcher ended earlier.
     pub settled: i64,
 }
 
 #[derive(Clone, Debug)]
-pub struct Received {
+pub struct WatchMessage {
     /// The time at which the message arrived.
     pub at: Time,
     pub response: WatchResponse,

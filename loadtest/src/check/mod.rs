@@ -33,7 +33,7 @@ use forebay_proto::etcdserverpb::response_op;
 
 use self::timeline::Timeline;
 pub use self::{
-    history::{Answer, Base, History, Operation, Outcome, Received, Refusal, Request, Time, Watch},
+    history::{Answer, Base, History, Operation, Outcome, Refusal, Request, Time, Watch, WatchMessage},
     model::{Model, Uncomparable},
 };
 

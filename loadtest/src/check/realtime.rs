@@ -4,7 +4,7 @@ use forebay_proto::etcdserverpb::request_op;
 
 use super::{
     Kind, Report,
-    answers::{header, tells_change},
+    answers::{header, reports_change},
     history::{Answer, History, Outcome, Refusal, Request, Time},
     timeline::Timeline,
 };
@@ -38,7 +38,7 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
         match &operation.outcome {
             Outcome::Answered { answer: Answer::Kv(response), .. } => {
                 let revision = header(response).map_or(0, |header| header.revision);
-                if place(revision, tells_change(response)) < before {
+                if place(revision, reports_change(response)) < before {
                     let text = format!(
                         "operation {index} was answered at revision {revision}, but sent after revision {} was seen",
                         before / 2
@@ -93,7 +93,7 @@ impl KnownPositions {
         for operation in &history.operations {
             if let Outcome::Answered { at, answer: Answer::Kv(response) } = &operation.outcome {
                 let revision = header(response).map_or(0, |header| header.revision);
-                known.push((*at, place(revision, tells_change(response))));
+                known.push((*at, place(revision, reports_change(response))));
             }
         }
         let messages = history.watches.iter().flat_map(|watch| &watch.messages);

@@ -9,9 +9,9 @@ use forebay_proto::{
 
 use super::{
     Kind, Report,
-    answers::{header, keys_of, tells_change},
+    answers::{header, keys_of, reports_change},
     history::{Answer, History, Outcome, Request, Time},
-    watches::{passes, reach},
+    watches::{covered_revisions, passes},
 };
 
 /// The facts about the revisions of a history.
@@ -73,7 +73,7 @@ impl RevisionFacts {
             seen: Vec::new(),
         };
         let mut first_seen: HashMap<i64, Observation> = HashMap::new();
-        let mut saw = |revision: i64, at: Time, by: Observer| {
+        let mut observe_revision = |revision: i64, at: Time, by: Observer| {
             let seen = Observation { at, by };
             let first = first_seen.entry(revision).or_insert(seen);
             *first = seen.min(*first);
@@ -85,11 +85,11 @@ impl RevisionFacts {
                         report.add(Kind::NoHeader, format!("operation {index} was answered without a revision"));
                         continue;
                     };
-                    saw(revision, *at, Observer::Operation(index));
+                    observe_revision(revision, *at, Observer::Operation(index));
                     if revision < base {
                         report.uncompared += 1;
                     }
-                    if !tells_change(response) {
+                    if !reports_change(response) {
                         known.read.entry(revision).or_default().push(index);
                     } else if let Some(other) = known.written.insert(revision, index) {
                         let text = format!("operations {other} and {index} are both told that they are {revision}");
@@ -107,16 +107,16 @@ impl RevisionFacts {
             for message in &watch.messages {
                 let revision = message.response.header.map_or(0, |header| header.revision);
                 if revision > 0 {
-                    saw(revision, message.at, Observer::Watch(index));
+                    observe_revision(revision, message.at, Observer::Watch(index));
                 }
                 for event in &message.response.events {
                     let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                    saw(revision, message.at, Observer::Watch(index));
+                    observe_revision(revision, message.at, Observer::Watch(index));
                     events.entry(revision).or_default().push(event.clone());
                 }
             }
             let range = KeyRange::new(watch.request.key.clone(), watch.request.range_end.clone());
-            let (first, last) = reach(watch).unwrap_or((1, 0));
+            let (first, last) = covered_revisions(watch).unwrap_or((1, 0));
             known.watched.push(WatchObservations { range, first, last, events });
         }
         known.last = first_seen.keys().copied().fold(base, i64::max);
@@ -129,11 +129,11 @@ impl RevisionFacts {
             })
             .collect();
         known.seen.reverse();
-        known.gather_sightings(history);
+        known.gather_observations(history);
         known
     }
 
-    fn gather_sightings(&mut self, history: &History) {
+    fn gather_observations(&mut self, history: &History) {
         let mut kvs = Vec::new();
         for operation in &history.operations {
             if let (Request::Kv(request), Outcome::Answered { answer: Answer::Kv(response), .. }) =

@@ -1,8 +1,8 @@
 //! Tests of the checker: it accepts correct histories, and finds every violation that is inserted into them.
 
-mod honest;
-mod planted;
-mod written;
+mod generated;
+mod handwritten;
+mod violations;
 
 use super::*;
 

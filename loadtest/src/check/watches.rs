@@ -22,7 +22,7 @@ pub fn passes(request: &WatchCreateRequest, range: &KeyRange, event: &Event) -> 
 
 /// Returns the first and last revision that a watch covers. If the watch received no event within this range, there was
 /// none. Returns `None` if the watch was never created.
-pub fn reach(watch: &Watch) -> Option<(i64, i64)> {
+pub fn covered_revisions(watch: &Watch) -> Option<(i64, i64)> {
     let created = watch.messages.first().filter(|message| message.response.created)?;
     let first = first_revision(watch, &created.response);
     let last = watch.messages.iter().map(|message| {
@@ -49,7 +49,7 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
     let compactions = compactions(history);
     for (index, watch) in history.watches.iter().enumerate() {
         let Some(created) = watch.messages.first() else { continue };
-        let mut follower = Follower {
+        let mut follower = WatchChecker {
             index,
             watch,
             range: KeyRange::new(watch.request.key.clone(), watch.request.range_end.clone()),
@@ -63,7 +63,7 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
     }
 }
 
-struct Follower<'a> {
+struct WatchChecker<'a> {
     index: usize,
     watch: &'a Watch,
     range: KeyRange,
@@ -75,7 +75,7 @@ struct Follower<'a> {
     report: &'a mut Report,
 }
 
-impl Follower<'_> {
+impl WatchChecker<'_> {
     fn wrong(&mut self, kind: Kind, text: &str) {
         self.report.add(kind, format!("watch {}: {text}", self.index));
     }

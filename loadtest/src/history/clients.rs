@@ -139,7 +139,7 @@ impl Client {
         let outcome = match answer {
             Ok(Ok(answer)) => {
                 if let Answer::Kv(response) = &answer {
-                    self.shared.saw(revision_of(response).unwrap_or_default());
+                    self.shared.observe_revision(revision_of(response).unwrap_or_default());
                 }
                 Outcome::Answered { at, answer }
             }

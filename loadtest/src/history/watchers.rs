@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Recorder;
 use crate::{
-    check::{Received, Watch},
+    check::{Watch, WatchMessage},
     client::{Connection, MAX_ANSWER},
 };
 
@@ -105,7 +105,7 @@ fn fresh(shared: &Recorder, rng: &mut SmallRng, number: usize) -> WatchCreateReq
 /// Returns the revision after the last received event, computed as in etcd's client.
 fn next_revision(watch: &Watch) -> i64 {
     let mut next = watch.request.start_revision;
-    for Received { response, .. } in &watch.messages {
+    for WatchMessage { response, .. } in &watch.messages {
         let header = response.header.map_or(0, |header| header.revision);
         let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
         next = match last {
@@ -142,7 +142,7 @@ async fn follow(shared: &Recorder, connection: &Connection, watch: &mut Watch) -
         let Ok(Some(response)) = message else { return WatchEnd::Broken };
         let (at, is_cancelled) = (shared.now(), response.canceled);
         silent = 0;
-        watch.messages.push(Received { at, response });
+        watch.messages.push(WatchMessage { at, response });
         if is_cancelled {
             return WatchEnd::Cancelled;
         }

@@ -1,3 +1,3 @@
 //! Runs loads against the empty server and checks the reports.
 
-mod honest;
+mod reports;

@@ -7,7 +7,7 @@ use crate::{
     doctor::{
         command::shell,
         facts::{Access, Endpoint, Facts},
-        page::Labels,
+        metrics_page::Labels,
     },
     observe::bytes,
 };

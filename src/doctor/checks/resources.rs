@@ -9,8 +9,8 @@ use crate::{
         command::shell,
         data_dir::DataDir,
         facts::{Endpoint, Facts, Machine, Status},
-        log::Log,
-        text::shown,
+        log::LogSummary,
+        text::format_duration,
     },
     observe::bytes,
 };
@@ -60,7 +60,7 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
     findings
 }
 
-pub(super) fn log(log: &Log) -> Finding {
+pub(super) fn log(log: &LogSummary) -> Finding {
     let path = &shell(&log.path);
     if let Some(error) = &log.unread {
         return fail("log", format!("{path}: {error}"), format!("ls -la {path}"));
@@ -157,7 +157,12 @@ pub(super) fn latency(facts: &Facts) -> Option<Finding> {
     let slowest = facts.endpoints.iter().filter_map(|endpoint| Some((endpoint, *endpoint.reads.last()?)));
     let (endpoint, most) = slowest.max_by_key(|(_, most)| *most)?;
     let half = endpoint.reads[endpoint.reads.len() / 2];
-    let evidence = format!("linearizable reads of {}: median {}, slowest {}", endpoint.url, shown(half), shown(most));
+    let evidence = format!(
+        "linearizable reads of {}: median {}, slowest {}",
+        endpoint.url,
+        format_duration(half),
+        format_duration(most)
+    );
     let next = facts.access.metrics(&endpoint.url, "^(etcd_disk|etcd_network_peer|forebay_gateway).*_(sum|count)");
     Some(match half {
         half if half > Duration::from_secs(1) => fail("latency", evidence, next),
@@ -258,9 +263,11 @@ pub(super) fn backups(facts: &Facts) -> Finding {
         let dir = backup.dir.display().to_string();
         return match &backup.newest {
             None => fail("backups", format!("{dir} contains no backup"), save(&dir)),
-            Some((name, age, size)) => {
-                judged(&dir, *age, format!("the newest is {name}, {} old, {}", shown(*age), bytes(*size as f64)))
-            }
+            Some((name, age, size)) => judged(
+                &dir,
+                *age,
+                format!("the newest is {name}, {} old, {}", format_duration(*age), bytes(*size as f64)),
+            ),
         };
     }
     // Processes with --backups report the time of the newest file.
@@ -274,7 +281,7 @@ pub(super) fn backups(facts: &Facts) -> Finding {
         Some((dir, written)) => {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             let age = now.saturating_sub(Duration::from_secs_f64(written));
-            judged(&dir, age, format!("the newest in {dir} is {} old", shown(age)))
+            judged(&dir, age, format!("the newest in {dir} is {} old", format_duration(age)))
         }
     }
 }

@@ -6,8 +6,8 @@ use super::*;
 use crate::doctor::{
     data_dir::DataDir,
     facts::{Backup, Machine, Member},
-    log::Log,
-    page::Page,
+    log::LogSummary,
+    metrics_page::MetricsPage,
 };
 
 const FINE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.008\"} 100\n\
@@ -16,7 +16,7 @@ const FINE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.008\"} 10
     etcd_debugging_mvcc_keys_total 10\netcd_debugging_mvcc_current_revision 100\netcd_debugging_mvcc_compact_revision -1\n";
 
 /// Three healthy members.
-fn well() -> Facts {
+fn healthy_cluster() -> Facts {
     let member = |id| Member { id, name: format!("m{id}"), host: format!("10.0.0.{id}"), ..Member::default() };
     let members: Vec<Member> = (1..=3).map(member).collect();
     let endpoint = |id: u64| Endpoint {
@@ -35,7 +35,7 @@ fn well() -> Facts {
             ..Status::default()
         }),
         members: members.clone(),
-        page: Some(Page::parse(FINE)),
+        page: Some(MetricsPage::parse(FINE)),
         reads: vec![Duration::from_millis(1); 10],
         ..Endpoint::default()
     };
@@ -44,7 +44,7 @@ fn well() -> Facts {
 
 /// Returns the finding of one check after `change` was applied to the healthy facts.
 fn found(check: &str, change: impl FnOnce(&mut Facts)) -> Finding {
-    let mut facts = well();
+    let mut facts = healthy_cluster();
     change(&mut facts);
     let findings = examine(&facts);
     findings.iter().filter_map(|finding| finding.next.as_deref()).for_each(assert_can_be_pasted);
@@ -64,9 +64,9 @@ fn assert_can_be_pasted(command: &str) {
     assert!(words.all(|word| !placeholders.contains(&word)), "{command} has a placeholder");
 }
 
-fn verdict(check: &str, change: impl FnOnce(&mut Facts)) -> Verdict {
+fn verdict(check: &str, change: impl FnOnce(&mut Facts)) -> CheckStatus {
     let finding = found(check, change);
-    assert!(finding.verdict == Verdict::Pass || finding.next.is_some(), "no next command: {finding:?}");
+    assert!(finding.verdict == CheckStatus::Pass || finding.next.is_some(), "no next command: {finding:?}");
     finding.verdict
 }
 
@@ -76,8 +76,8 @@ fn status(facts: &mut Facts) -> &mut Status {
 
 #[test]
 fn a_cluster_that_is_well_passes_in_the_talks_order() {
-    let findings = examine(&well());
-    assert!(findings.iter().all(|finding| finding.verdict <= Verdict::Pass), "{findings:?}");
+    let findings = examine(&healthy_cluster());
+    assert!(findings.iter().all(|finding| finding.verdict <= CheckStatus::Pass), "{findings:?}");
     let order: Vec<&str> = findings.iter().map(|finding| finding.check).collect();
     let wanted = [
         "running", "leader", "members", "log", "space", "latency", "disk", "raft", "data", "load", "versions",
@@ -90,14 +90,14 @@ fn a_cluster_that_is_well_passes_in_the_talks_order() {
 fn a_member_without_memory_or_with_unreadable_values_is_found() {
     let page = |pressure, failures| {
         verdict("memory", |facts| {
-            facts.endpoints[1].page = Some(Page::parse(&format!(
+            facts.endpoints[1].page = Some(MetricsPage::parse(&format!(
                 "forebay_server_memory_limit_bytes 2147483648\nforebay_server_memory_pressure {pressure}\n\
                  forebay_server_cold_read_failures_total {failures}\n"
             )));
         })
     };
-    assert_eq!([page(0, 0), page(1, 0), page(2, 0)], [Verdict::Pass, Verdict::Warn, Verdict::Fail]);
-    assert_eq!(page(0, 3), Verdict::Fail);
+    assert_eq!([page(0, 0), page(1, 0), page(2, 0)], [CheckStatus::Pass, CheckStatus::Warn, CheckStatus::Fail]);
+    assert_eq!(page(0, 3), CheckStatus::Fail);
 }
 
 #[test]
@@ -105,25 +105,25 @@ fn a_member_that_is_down_sick_or_alone_is_found() {
     let silent = |facts: &mut Facts| {
         facts.endpoints[1] = Endpoint { silent: Some("connection refused".into()), ..Endpoint::default() };
     };
-    assert_eq!(verdict("running", silent), Verdict::Fail);
+    assert_eq!(verdict("running", silent), CheckStatus::Fail);
     let sick = |facts: &mut Facts| facts.endpoints[1].health = (503, r#"{"health":"false"}"#.to_owned());
-    assert_eq!(verdict("running", sick), Verdict::Fail);
-    assert_eq!(verdict("leader", |facts| status(facts).leader = 0), Verdict::Fail);
-    assert_eq!(verdict("leader", |facts| status(facts).leader = 2), Verdict::Fail);
+    assert_eq!(verdict("running", sick), CheckStatus::Fail);
+    assert_eq!(verdict("leader", |facts| status(facts).leader = 0), CheckStatus::Fail);
+    assert_eq!(verdict("leader", |facts| status(facts).leader = 2), CheckStatus::Fail);
     let locked_out = |facts: &mut Facts| facts.endpoints[1].refused = Some("user name is empty".to_owned());
     assert!(found("api", locked_out).next.expect("a command").contains("--user"));
 }
 
 /// The metrics page of a gateway in front of three members.
-fn gateway_page(connections: [u8; 3], more: &str) -> Page {
+fn gateway_page(connections: [u8; 3], more: &str) -> MetricsPage {
     let lines = (1..=3).zip(connections).map(|(id, connections)| {
         format!("forebay_gateway_upstream_connections{{endpoint=\"http://10.0.0.{id}:2379\"}} {connections}\n")
     });
-    Page::parse(&format!("{}{more}", lines.collect::<String>()))
+    MetricsPage::parse(&format!("{}{more}", lines.collect::<String>()))
 }
 
 /// Returns the finding of one check for a gateway alone.
-fn found_by_gateway(check: &str, page: Page) -> Finding {
+fn found_by_gateway(check: &str, page: MetricsPage) -> Finding {
     found(check, |facts| {
         facts.endpoints.truncate(1);
         facts.endpoints[0].url = "http://10.0.0.9:2379".to_owned();
@@ -134,9 +134,9 @@ fn found_by_gateway(check: &str, page: Page) -> Finding {
 #[test]
 fn members_behind_a_gateway_that_are_down_are_counted() {
     let members = |connections| found_by_gateway("members", gateway_page(connections, ""));
-    assert_eq!(members([2, 2, 2]).verdict, Verdict::Pass);
+    assert_eq!(members([2, 2, 2]).verdict, CheckStatus::Pass);
     let one = members([2, 0, 2]);
-    assert_eq!(one.verdict, Verdict::Fail);
+    assert_eq!(one.verdict, CheckStatus::Fail);
     assert_eq!(one.evidence, "1 of 3 members down: http://10.0.0.2:2379; if one more fails, no write is accepted");
     assert!(one.next.expect("a command").starts_with("ssh 10.0.0.2 "));
     assert!(members([0, 0, 2]).evidence.ends_with("without a majority, no write is accepted"));
@@ -150,7 +150,8 @@ fn members_behind_a_gateway_that_are_down_are_counted() {
 
 #[test]
 fn a_member_that_others_do_not_reach_is_down_unless_it_answers() {
-    let lost = |remote: &str| Page::parse(&format!("etcd_network_active_peers{{Local=\"1\",Remote=\"{remote}\"}} 0\n"));
+    let lost =
+        |remote: &str| MetricsPage::parse(&format!("etcd_network_active_peers{{Local=\"1\",Remote=\"{remote}\"}} 0\n"));
     let alone = |remote: &str| {
         found("members", |facts| {
             facts.endpoints.truncate(1);
@@ -158,8 +159,8 @@ fn a_member_that_others_do_not_reach_is_down_unless_it_answers() {
         })
     };
     assert!(alone("3").evidence.starts_with("1 of 3 members down: m3;"), "{}", alone("3").evidence);
-    assert_eq!(alone("abc").verdict, Verdict::Pass, "a removed member is no longer in the list");
-    assert_eq!(verdict("members", |facts| facts.endpoints[0].page = Some(lost("3"))), Verdict::Pass);
+    assert_eq!(alone("abc").verdict, CheckStatus::Pass, "a removed member is no longer in the list");
+    assert_eq!(verdict("members", |facts| facts.endpoints[0].page = Some(lost("3"))), CheckStatus::Pass);
 }
 
 #[test]
@@ -170,19 +171,19 @@ fn a_member_that_was_down_before_the_others_started_is_down() {
                 active.iter().map(|id| format!("etcd_network_active_peers{{Local=\"1\",Remote=\"{id}\"}} 1\n"));
             let page = format!("etcd_server_id{{server_id=\"1\"}} 1\n{}", series.collect::<String>());
             facts.endpoints.truncate(1);
-            facts.endpoints[0].page = Some(Page::parse(&page));
+            facts.endpoints[0].page = Some(MetricsPage::parse(&page));
             facts.endpoints[0].status.as_mut().expect("it has one").leader = leader;
         })
     };
     assert_eq!(seen_by_m1(&[2], 1).evidence, "1 of 3 members down: m3; if one more fails, no write is accepted");
     assert!(seen_by_m1(&[], 0).evidence.starts_with("2 of 3 members down: m2, m3;"));
-    assert_eq!(seen_by_m1(&[2, 3], 1).verdict, Verdict::Pass, "the others need not answer the doctor");
-    assert_eq!(seen_by_m1(&[], 1).verdict, Verdict::Pass, "a release without the metric");
+    assert_eq!(seen_by_m1(&[2, 3], 1).verdict, CheckStatus::Pass, "the others need not answer the doctor");
+    assert_eq!(seen_by_m1(&[], 1).verdict, CheckStatus::Pass, "a release without the metric");
     let without_metrics = |facts: &mut Facts| {
         facts.endpoints.truncate(1);
         facts.endpoints[0].page = None;
     };
-    assert_eq!(verdict("members", without_metrics), Verdict::Pass);
+    assert_eq!(verdict("members", without_metrics), CheckStatus::Pass);
 }
 
 #[test]
@@ -195,10 +196,10 @@ fn a_mirror_that_lags_or_is_missing_is_found() {
     };
     let found =
         |serving, lag, requests| found_by_gateway("mirror", gateway_page([2, 2, 2], &mirror(serving, lag, requests)));
-    assert_eq!(found(1, 0.5, 9).verdict, Verdict::Pass);
+    assert_eq!(found(1, 0.5, 9).verdict, CheckStatus::Pass);
     assert!(found(1, 12.0, 9).evidence.contains("behind for 12.0 s, by 40 revisions"));
-    assert_eq!(found(0, 0.0, 9).verdict, Verdict::Warn);
-    let mut facts = well();
+    assert_eq!(found(0, 0.0, 9).verdict, CheckStatus::Warn);
+    let mut facts = healthy_cluster();
     facts.endpoints[0].page = Some(gateway_page([2, 2, 2], &mirror(0, 0.0, 0)));
     assert!(examine(&facts).iter().all(|finding| finding.check != "mirror"), "--mirror=off is no problem");
 }
@@ -211,27 +212,27 @@ fn quotas_are_found_before_and_when_they_are_full() {
             "forebay_quota_used{labels} {used}\nforebay_quota_hard{labels} 100\n\
              forebay_quota_enforced{{quota=\"events\"}} {enforced}\n"
         );
-        Page::parse(&page)
+        MetricsPage::parse(&page)
     };
-    assert_eq!(found_by_gateway("quotas", quota(10, 1)).verdict, Verdict::Pass);
-    assert_eq!(found_by_gateway("quotas", quota(80, 1)).verdict, Verdict::Warn);
+    assert_eq!(found_by_gateway("quotas", quota(10, 1)).verdict, CheckStatus::Pass);
+    assert_eq!(found_by_gateway("quotas", quota(80, 1)).verdict, CheckStatus::Warn);
     let full = found_by_gateway("quotas", quota(100, 1));
-    assert_eq!(full.verdict, Verdict::Fail);
+    assert_eq!(full.verdict, CheckStatus::Fail);
     assert!(full.evidence.ends_with("events at /registry/events/ uses 100 of 100 objects"), "{}", full.evidence);
     assert_eq!(full.next.as_deref(), Some("forebay quota --endpoint 10.0.0.9:2379"));
-    let mut facts = well();
+    let mut facts = healthy_cluster();
     facts.endpoints[0].page = Some(quota(100, 0));
     assert!(examine(&facts).iter().all(|finding| finding.check != "quotas"), "a quota that only counts is no problem");
 }
 
 #[test]
 fn members_that_disagree_are_even_or_never_started_are_found() {
-    assert_eq!(verdict("members", |facts| drop(facts.endpoints[1].members.pop())), Verdict::Fail);
+    assert_eq!(verdict("members", |facts| drop(facts.endpoints[1].members.pop())), CheckStatus::Fail);
     let even = |facts: &mut Facts| facts.endpoints.iter_mut().for_each(|endpoint| drop(endpoint.members.pop()));
     assert!(found("members", even).evidence.starts_with("2 voters tolerate the loss of 0"));
     let unstarted =
         |facts: &mut Facts| facts.endpoints.iter_mut().for_each(|endpoint| endpoint.members[2].name.clear());
-    assert_eq!(verdict("members", unstarted), Verdict::Warn);
+    assert_eq!(verdict("members", unstarted), CheckStatus::Warn);
 }
 
 #[test]
@@ -242,9 +243,9 @@ fn space_that_runs_out_is_found() {
     };
     let finding = found("space", alarm("NOSPACE"));
     assert!(finding.next.expect("commands").contains("alarm disarm"));
-    assert_eq!(verdict("space", alarm("CORRUPT")), Verdict::Fail);
-    assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 85), Verdict::Warn);
-    assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), Verdict::Fail);
+    assert_eq!(verdict("space", alarm("CORRUPT")), CheckStatus::Fail);
+    assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 85), CheckStatus::Warn);
+    assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), CheckStatus::Fail);
     let fragmented = |facts: &mut Facts| status(facts).db_size = 400 << 20;
     assert!(found("space", fragmented).next.expect("a command").contains("defrag"));
 }
@@ -252,45 +253,48 @@ fn space_that_runs_out_is_found() {
 #[test]
 fn slow_reads_disks_networks_and_machines_are_found() {
     let reads = |time| move |facts: &mut Facts| facts.endpoints[0].reads = vec![time; 10];
-    assert_eq!(verdict("latency", reads(Duration::from_millis(300))), Verdict::Warn);
-    assert_eq!(verdict("latency", reads(Duration::from_secs(3))), Verdict::Fail);
+    assert_eq!(verdict("latency", reads(Duration::from_millis(300))), CheckStatus::Warn);
+    assert_eq!(verdict("latency", reads(Duration::from_secs(3))), CheckStatus::Fail);
     let page = |text: &str| {
         let text = text.to_owned();
-        move |facts: &mut Facts| facts.endpoints[0].page = Some(Page::parse(&text))
+        move |facts: &mut Facts| facts.endpoints[0].page = Some(MetricsPage::parse(&text))
     };
     let fsync = |bound: &str| {
         format!(
             "etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{bound}\"}} 9\netcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} 9\n"
         )
     };
-    assert_eq!(verdict("disk", page(&fsync("0.128"))), Verdict::Warn);
-    assert_eq!(verdict("disk", page(&fsync("2.048"))), Verdict::Fail);
+    assert_eq!(verdict("disk", page(&fsync("0.128"))), CheckStatus::Warn);
+    assert_eq!(verdict("disk", page(&fsync("2.048"))), CheckStatus::Fail);
     let far = "etcd_network_peer_round_trip_time_seconds_bucket{To=\"2\",le=\"0.4\"} 5\n";
-    assert_eq!(verdict("network", page(far)), Verdict::Warn);
+    assert_eq!(verdict("network", page(far)), CheckStatus::Warn);
     let machine = |load, memory_available, swap_used| {
         let machine = Machine { cpus: 2, load, memory: 8 << 30, memory_available, swap_used };
         move |facts: &mut Facts| facts.machine = Some(machine)
     };
-    assert_eq!(verdict("machine", machine(9.0, 4 << 30, 0)), Verdict::Warn);
-    assert_eq!(verdict("machine", machine(0.1, 100 << 20, 0)), Verdict::Warn);
-    assert_eq!(verdict("machine", machine(0.1, 4 << 30, 1 << 30)), Verdict::Warn);
-    assert_eq!(verdict("machine", machine(0.1, 4 << 30, 0)), Verdict::Pass);
+    assert_eq!(verdict("machine", machine(9.0, 4 << 30, 0)), CheckStatus::Warn);
+    assert_eq!(verdict("machine", machine(0.1, 100 << 20, 0)), CheckStatus::Warn);
+    assert_eq!(verdict("machine", machine(0.1, 4 << 30, 1 << 30)), CheckStatus::Warn);
+    assert_eq!(verdict("machine", machine(0.1, 4 << 30, 0)), CheckStatus::Pass);
 }
 
 #[test]
 fn elections_backlogs_and_history_without_end_are_found() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs();
     let restless = format!("etcd_server_leader_changes_seen_total 9\nprocess_start_time_seconds {}\n", now - 60);
-    assert_eq!(verdict("raft", |facts| facts.endpoints[0].page = Some(Page::parse(&restless))), Verdict::Warn);
-    assert_eq!(verdict("raft", |facts| status(facts).index = 9_000), Verdict::Warn);
+    assert_eq!(
+        verdict("raft", |facts| facts.endpoints[0].page = Some(MetricsPage::parse(&restless))),
+        CheckStatus::Warn
+    );
+    assert_eq!(verdict("raft", |facts| status(facts).index = 9_000), CheckStatus::Warn);
     let kept = |current: u64, compact: i64| {
         let page = FINE.replace("current_revision 100", &format!("current_revision {current}"));
-        let page = Page::parse(&page.replace("compact_revision -1", &format!("compact_revision {compact}")));
+        let page = MetricsPage::parse(&page.replace("compact_revision -1", &format!("compact_revision {compact}")));
         verdict("data", move |facts| facts.endpoints[0].page = Some(page))
     };
     assert_eq!(
         (kept(200_000, -1), kept(200_000, 100), kept(2_000_000, 100)),
-        (Verdict::Warn, Verdict::Pass, Verdict::Warn)
+        (CheckStatus::Warn, CheckStatus::Pass, CheckStatus::Warn)
     );
 }
 
@@ -301,9 +305,11 @@ fn a_client_that_is_refused_or_heavy_is_named() {
                 "loadBytesPerSecond": load}], "all": {"requests": 100, "refused": refused, "bytes": 1000}})
     };
     let finding = found("load", |facts| facts.endpoints[0].top = Some(top(50, 1.0)));
-    assert!(finding.verdict == Verdict::Warn && finding.evidence.contains("CN=batch with Range of /registry/jobs/"));
-    assert_eq!(verdict("load", |facts| facts.endpoints[0].top = Some(top(0, 1e9))), Verdict::Warn);
-    assert_eq!(verdict("load", |facts| facts.endpoints[0].top = Some(top(0, 1.0))), Verdict::Pass);
+    assert!(
+        finding.verdict == CheckStatus::Warn && finding.evidence.contains("CN=batch with Range of /registry/jobs/")
+    );
+    assert_eq!(verdict("load", |facts| facts.endpoints[0].top = Some(top(0, 1e9))), CheckStatus::Warn);
+    assert_eq!(verdict("load", |facts| facts.endpoints[0].top = Some(top(0, 1.0))), CheckStatus::Pass);
 }
 
 #[test]
@@ -311,7 +317,7 @@ fn a_gateway_with_an_admin_token_is_queried_with_the_token() {
     for check in ["load", "policy"] {
         let finding = found(check, |facts| facts.endpoints[0].is_withheld = true);
         let next = finding.next.expect("a command");
-        assert!(finding.verdict == Verdict::Skip && next.starts_with("FOREBAY_ADMIN_TOKEN="), "{next}");
+        assert!(finding.verdict == CheckStatus::Skip && next.starts_with("FOREBAY_ADMIN_TOKEN="), "{next}");
     }
 }
 
@@ -325,43 +331,46 @@ fn old_and_mixed_versions_are_found() {
             });
         }
     };
-    assert_eq!(verdict("versions", version("3.3.10")), Verdict::Fail);
-    assert_eq!(verdict("versions", version("3.5.1")), Verdict::Warn);
-    assert_eq!(verdict("versions", version("3.4.23")), Verdict::Pass);
+    assert_eq!(verdict("versions", version("3.3.10")), CheckStatus::Fail);
+    assert_eq!(verdict("versions", version("3.5.1")), CheckStatus::Warn);
+    assert_eq!(verdict("versions", version("3.4.23")), CheckStatus::Pass);
     let mixed = found("versions", |facts| status(facts).version = "3.6.11".to_owned());
     let said = "members differ: 3.6.11, 3.7.1; a member of 3.6.11 lists a learner as a voter once its URLs are changed, accepts";
-    assert!(mixed.verdict == Verdict::Warn && mixed.evidence.starts_with(said), "{}", mixed.evidence);
+    assert!(mixed.verdict == CheckStatus::Warn && mixed.evidence.starts_with(said), "{}", mixed.evidence);
     assert!(mixed.evidence.ends_with("; upgrade the oldest members to 3.6.14 first, one by one"), "{}", mixed.evidence);
 }
 
 #[test]
 fn logs_backups_and_policies_are_judged() {
-    let log = |log: Log| move |facts: &mut Facts| facts.log = Some(log);
-    assert_eq!(verdict("log", log(Log { lines: 5, ..Log::default() })), Verdict::Pass);
-    let bad = Log { lines: 5, errors: 1, last_error: Some("bad".into()), ..Log::default() };
-    assert_eq!(verdict("log", log(bad)), Verdict::Warn);
-    let slow = Log { lines: 5, problems: vec![("slow disk", 3)], ..Log::default() };
+    let log = |log: LogSummary| move |facts: &mut Facts| facts.log = Some(log);
+    assert_eq!(verdict("log", log(LogSummary { lines: 5, ..LogSummary::default() })), CheckStatus::Pass);
+    let bad = LogSummary { lines: 5, errors: 1, last_error: Some("bad".into()), ..LogSummary::default() };
+    assert_eq!(verdict("log", log(bad)), CheckStatus::Warn);
+    let slow = LogSummary { lines: 5, problems: vec![("slow disk", 3)], ..LogSummary::default() };
     assert!(found("log", log(slow)).evidence.contains("3 of slow disk"));
-    assert_eq!(verdict("log", log(Log { unread: Some("no such file".into()), ..Log::default() })), Verdict::Fail);
+    assert_eq!(
+        verdict("log", log(LogSummary { unread: Some("no such file".into()), ..LogSummary::default() })),
+        CheckStatus::Fail
+    );
     let backup = |newest| move |facts: &mut Facts| facts.backups = Some(Backup { dir: PathBuf::from("/b"), newest });
-    assert_eq!(verdict("backups", backup(None)), Verdict::Fail);
+    assert_eq!(verdict("backups", backup(None)), CheckStatus::Fail);
     let aged = |hours: u64| Some(("a.db".to_owned(), Duration::from_secs(hours * 3600), 9));
-    assert_eq!(verdict("backups", backup(aged(72))), Verdict::Warn);
-    assert_eq!(verdict("backups", backup(aged(2))), Verdict::Pass);
+    assert_eq!(verdict("backups", backup(aged(72))), CheckStatus::Warn);
+    assert_eq!(verdict("backups", backup(aged(2))), CheckStatus::Pass);
     let reported = |hours: u64| {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
         let written = if hours == 0 { 0 } else { now - hours * 3600 };
-        let page = Page::parse(&format!("forebay_newest_backup_timestamp_seconds{{dir=\"/b\"}} {written}\n"));
+        let page = MetricsPage::parse(&format!("forebay_newest_backup_timestamp_seconds{{dir=\"/b\"}} {written}\n"));
         verdict("backups", |facts| facts.endpoints[0].page = Some(page))
     };
-    assert_eq!([reported(0), reported(72), reported(2)], [Verdict::Fail, Verdict::Warn, Verdict::Pass]);
+    assert_eq!([reported(0), reported(72), reported(2)], [CheckStatus::Fail, CheckStatus::Warn, CheckStatus::Pass]);
     let policy =
         |problems, status| move |facts: &mut Facts| facts.policy = Some((PathBuf::from("p"), problems, status));
-    assert_eq!(verdict("policy", policy(0, 0)), Verdict::Pass);
-    assert_eq!(verdict("policy", policy(2, 0)), Verdict::Warn);
-    assert_eq!(verdict("policy", policy(2, 1)), Verdict::Fail);
+    assert_eq!(verdict("policy", policy(0, 0)), CheckStatus::Pass);
+    assert_eq!(verdict("policy", policy(2, 0)), CheckStatus::Warn);
+    assert_eq!(verdict("policy", policy(2, 1)), CheckStatus::Fail);
     let stale = |facts: &mut Facts| facts.endpoints[0].policy = Some(json!({"name": "a", "current": false}));
-    assert_eq!(verdict("policy", stale), Verdict::Warn);
+    assert_eq!(verdict("policy", stale), CheckStatus::Warn);
 }
 
 #[test]
@@ -369,14 +378,14 @@ fn a_data_directory_that_is_missing_damaged_or_in_use_is_found() {
     let dir = |found: DataDir| move |facts: &mut Facts| facts.data_dir = Some(found);
     assert_eq!(
         verdict("data-dir", dir(DataDir { missing: Some("no db".into()), ..DataDir::default() })),
-        Verdict::Fail
+        CheckStatus::Fail
     );
     assert_eq!(
         verdict("data-dir", dir(DataDir { db_error: Some("page 3".into()), ..DataDir::default() })),
-        Verdict::Fail
+        CheckStatus::Fail
     );
     let forbidden = DataDir { forbidden: Some("member/snap/db".into()), ..DataDir::default() };
-    assert_eq!(verdict("data-dir", dir(forbidden)), Verdict::Skip);
-    assert_eq!(verdict("data-dir", dir(DataDir { is_in_use: true, ..DataDir::default() })), Verdict::Skip);
-    assert_eq!(verdict("disk", dir(DataDir { free_bytes: Some(9), ..DataDir::default() })), Verdict::Warn);
+    assert_eq!(verdict("data-dir", dir(forbidden)), CheckStatus::Skip);
+    assert_eq!(verdict("data-dir", dir(DataDir { is_in_use: true, ..DataDir::default() })), CheckStatus::Skip);
+    assert_eq!(verdict("disk", dir(DataDir { free_bytes: Some(9), ..DataDir::default() })), CheckStatus::Warn);
 }

@@ -4,23 +4,23 @@ use std::time;
 
 use forebay_gateway::Registration;
 
-use super::{GATEWAY, Settings};
+use super::settings::{GatewaySettings, MEMBER_LIST_GATEWAY};
 use crate::flags::{Problem, go, url::Url};
 
 /// Returns the URLs that the member list contains instead of the members' own. Empty if they are unknown or not wanted.
-pub(super) fn own_urls(s: &Settings) -> Vec<Url> {
+pub(super) fn own_urls(s: &GatewaySettings) -> Vec<Url> {
     let is_reachable = |url: &Url| {
         url.port().is_some_and(|port| port != 0) && !matches!(url.host(), None | Some("" | "0.0.0.0" | "::"))
     };
     match (&s.advertise_client_urls[..], &s.listen_client_urls[..]) {
-        _ if s.member_list != GATEWAY => Vec::new(),
+        _ if s.member_list != MEMBER_LIST_GATEWAY => Vec::new(),
         ([], [only]) if is_reachable(only) => vec![only.clone()],
         (given, _) => given.to_vec(),
     }
 }
 
 /// Returns the registration, if the flags ask for one.
-pub(super) fn registration(s: &Settings, own_urls: &[Url]) -> Result<Option<Registration>, Problem> {
+pub(super) fn registration(s: &GatewaySettings, own_urls: &[Url]) -> Result<Option<Registration>, Problem> {
     let ttl = u64::try_from(s.resolver_ttl).unwrap_or(0);
     if s.resolver_prefix.is_empty() != (ttl == 0) {
         let (flag, given) = match ttl {
@@ -53,14 +53,18 @@ pub(super) fn registration(s: &Settings, own_urls: &[Url]) -> Result<Option<Regi
 mod tests {
     use super::*;
 
-    fn said(listen: &str, advertise: &str) -> Settings {
+    fn settings(listen: &str, advertise: &str) -> GatewaySettings {
         let urls = |text: &str| if text.is_empty() { Vec::new() } else { Url::parse_list(text).expect("URLs") };
-        Settings { listen_client_urls: urls(listen), advertise_client_urls: urls(advertise), ..Settings::default() }
+        GatewaySettings {
+            listen_client_urls: urls(listen),
+            advertise_client_urls: urls(advertise),
+            ..GatewaySettings::default()
+        }
     }
 
     #[test]
     fn the_member_list_has_the_gateways_own_url_where_it_is_known() {
-        for (listen, advertise, told) in [
+        for (listen, advertise, advertised) in [
             ("http://10.0.0.1:2379", "", "http://10.0.0.1:2379"),
             ("http://10.0.0.1:2379", "https://front:1", "https://front:1"),
             ("http://0.0.0.0:2379", "https://front:1,https://front:2", "https://front:1,https://front:2"),
@@ -70,18 +74,20 @@ mod tests {
             ("unix:///run/gateway", "", ""),
             ("http://10.0.0.1:2379,http://127.0.0.1:2379", "", ""),
         ] {
-            let urls = own_urls(&said(listen, advertise));
-            assert_eq!(urls.iter().map(Url::as_str).collect::<Vec<_>>().join(","), told, "{listen} {advertise}");
+            let urls = own_urls(&settings(listen, advertise));
+            assert_eq!(urls.iter().map(Url::as_str).collect::<Vec<_>>().join(","), advertised, "{listen} {advertise}");
         }
-        let off = Settings { member_list: "members".to_owned(), ..said("http://10.0.0.1:2379", "http://front:1") };
+        let off =
+            GatewaySettings { member_list: "members".to_owned(), ..settings("http://10.0.0.1:2379", "http://front:1") };
         assert_eq!(own_urls(&off), []);
     }
 
     #[test]
     fn a_registration_has_an_address_and_needs_a_prefix_and_a_ttl() {
         let with = |prefix: &str, resolver_ttl| {
-            let s = said("http://10.0.0.1:2379", "");
-            let s = Settings { resolver_prefix: prefix.to_owned(), resolver_ttl, namespace: "ns/".to_owned(), ..s };
+            let s = settings("http://10.0.0.1:2379", "");
+            let s =
+                GatewaySettings { resolver_prefix: prefix.to_owned(), resolver_ttl, namespace: "ns/".to_owned(), ..s };
             registration(&s, &own_urls(&s)).map_err(|problem| problem.text)
         };
         let registration = with("proxies", 60).expect("accepted").expect("wanted");

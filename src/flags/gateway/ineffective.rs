@@ -1,14 +1,10 @@
 //! Warnings about flag values that are accepted, but do not have the effect that they state.
 
-use super::Settings;
+use super::settings::{GatewaySettings, STREAMS_MAX};
 use crate::{
     flags::{Notice, go::Duration},
     logging::Level,
 };
-
-/// The most streams that a client connection may have. Each open stream takes memory, so one client could use up all of
-/// it.
-pub const STREAMS_MAX: u32 = 100_000;
 
 /// The warning about one such value.
 pub(in crate::flags) fn notice(flag: &str, reason: &str) -> Notice {
@@ -21,7 +17,7 @@ pub(in crate::flags) fn too_many_streams(given: u32) -> Option<Notice> {
     (STREAMS_MAX + 1..u32::MAX).contains(&given).then(|| notice("max-concurrent-streams", &reason))
 }
 
-pub(super) fn notices(s: &Settings) -> Vec<Notice> {
+pub(super) fn notices(s: &GatewaySettings) -> Vec<Notice> {
     let negative = |flag, duration: Duration| (flag, duration < Duration(0), "a negative duration counts as 0");
     let checks = [
         negative("grpc-keepalive-min-time", s.grpc_keepalive_min_time),

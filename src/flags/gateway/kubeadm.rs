@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path};
 
-use super::Settings;
+use super::settings::GatewaySettings;
 use crate::flags::{layered::Origin, table::Flag, url::Url};
 
 /// The gateway's address, which the API server can use as its etcd.
@@ -17,8 +17,8 @@ const ETCD: &str = "https://127.0.0.1:2379";
 /// Sets all flags that still have their default. `dir` is usually `/etc/kubernetes`.
 pub(super) fn complete(
     dir: &str,
-    flags: &[Flag<Settings>],
-    settings: &mut Settings,
+    flags: &[Flag<GatewaySettings>],
+    settings: &mut GatewaySettings,
     origins: &mut [Origin],
 ) -> Result<(), String> {
     let index_of = |name| flags.iter().position(|flag| flag.name == name).expect("invariant: the flag is in the table");

@@ -2,8 +2,8 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use super::{Problem, Settings};
-use crate::flags::{go, server, syntax::bytes};
+use super::settings::GatewaySettings;
+use crate::flags::{Problem, go, server, syntax::bytes};
 
 /// The validated configuration of the mirror.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +20,7 @@ pub struct MirrorFlags {
 const MAX_BYTES_LEAST: u64 = 16 << 20;
 
 /// Returns the mirror's configuration, or `None` if the mirror is off.
-pub(super) fn validate(s: &Settings) -> Result<Option<MirrorFlags>, Problem> {
+pub(super) fn validate(s: &GatewaySettings) -> Result<Option<MirrorFlags>, Problem> {
     let max_bytes = bytes(&s.mirror_max_bytes).filter(|bytes| *bytes >= MAX_BYTES_LEAST).ok_or_else(|| {
         Problem::new(format!("--mirror-max-bytes of {} is not a size of 16MiB or more", go::quote(&s.mirror_max_bytes)))
             .hint("write bytes, or a number with KiB, MiB or GiB: --mirror-max-bytes=1GiB")
@@ -32,7 +32,7 @@ pub(super) fn validate(s: &Settings) -> Result<Option<MirrorFlags>, Problem> {
 }
 
 /// Returns the upstream user and password. The gateway uses them to fill its mirror and to write its own keys.
-pub(super) fn user(s: &Settings) -> Result<Option<(String, String)>, Problem> {
+pub(super) fn user(s: &GatewaySettings) -> Result<Option<(String, String)>, Problem> {
     match (s.upstream_user.as_str(), s.upstream_password_file.as_str()) {
         ("", "") => Ok(None),
         ("", _) => Err(Problem::new("--upstream-password-file is given without a user").hint("set --upstream-user")),
@@ -66,21 +66,21 @@ mod tests {
         let path = dir.path().join("password");
         fs::write(&path, "secret\n").expect("a writable file");
         let path = path.to_str().expect("a UTF-8 path").to_owned();
-        let said = |name: &str, path: &str| Settings {
+        let settings = |name: &str, path: &str| GatewaySettings {
             upstream_user: name.into(),
             upstream_password_file: path.into(),
-            ..Settings::default()
+            ..GatewaySettings::default()
         };
-        assert_eq!(user(&said("root", &path)).expect("accepted"), Some(("root".into(), "secret".into())));
+        assert_eq!(user(&settings("root", &path)).expect("accepted"), Some(("root".into(), "secret".into())));
         for (name, path) in [("root", ""), ("", &path[..]), ("root", "/nonexistent")] {
-            assert!(user(&said(name, path)).is_err(), "{name:?} {path:?}");
+            assert!(user(&settings(name, path)).is_err(), "{name:?} {path:?}");
         }
         let interval = |interval| {
-            let said = Settings { watch_progress_notify_interval: interval, ..Settings::default() };
-            validate(&said).expect("accepted").expect("a mirror").progress_interval.as_millis()
+            let settings = GatewaySettings { watch_progress_notify_interval: interval, ..GatewaySettings::default() };
+            validate(&settings).expect("accepted").expect("a mirror").progress_interval.as_millis()
         };
         assert_eq!([0, 5_000, -1].map(go::Duration::from_millis).map(interval), [600_000, 5_000, 100]);
-        let off = Settings { mirror: "off".into(), ..Settings::default() };
+        let off = GatewaySettings { mirror: "off".into(), ..GatewaySettings::default() };
         assert_eq!(validate(&off).expect("accepted"), None);
     }
 }

@@ -3,14 +3,14 @@
 //! The gateway's own flags work too. Where the two differ, the behaviour is that of etcd's proxy: endpoints and port
 //! have defaults, the port uses TLS if certificate files are given, and TLS files for a side without TLS are ignored.
 
-use super::{KEEPALIVE_MIN, Settings};
+use super::{settings::GatewaySettings, validate::KEEPALIVE_MIN};
 use crate::{
     flags::{
         Environment, Failure, FailureKind, Invocation, Notice, Problem,
-        gateway::GatewayConfig,
+        gateway::config::GatewayConfig,
         go::{self, Duration},
-        layered::{self, Layered, Origin, Sources},
-        table::{Flag, Kind, Slot},
+        layered::{self, LayeredSettings, Origin, Sources},
+        table::{Flag, Slot, ValueSyntax},
         url::Url,
     },
     logging::Level,
@@ -32,57 +32,49 @@ const ETCD_SWITCHES: &[&str] = &[
     "permit-without-stream",
 ];
 
-/// Flags that only `grpc-proxy` has.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ProxySettings {
-    listen_addr: String,
-    advertise_client_url: Option<String>,
-    endpoints: Vec<String>,
-}
-
 /// etcdctl's environment variables are not used, because etcd's proxy reads none.
 const SOURCES: Sources<'static> =
     Sources { prefixes: &["FOREBAY_"], borrowed: &[], file_flag: "config-file", etcd_switches: Some(ETCD_SWITCHES) };
 
 /// The flags of `forebay grpc-proxy start`.
 #[rustfmt::skip] // keeps one flag per row
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<GatewaySettings>> {
     use Slot::{List, Other, Text, Unused};
-    let flag = |name, slot, help| Flag::<Settings>::new(PROXY, name, slot, help);
+    let flag = |name, slot, help| Flag::<GatewaySettings>::new(PROXY, name, slot, help);
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
-        flag("endpoints", Other(Kind::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty."),
+        flag("endpoints", Other(ValueSyntax::Text, endpoints), "Endpoints of the etcd behind the gateway, separated by commas or given several times; 127.0.0.1:2379 when empty."),
         flag("listen-addr", Text(|s| &mut s.proxy.listen_addr), "Host and port where clients connect; 127.0.0.1:23790 when empty. Uses TLS with --cert-file or --auto-tls."),
-        flag("advertise-client-url", Other(Kind::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty."),
-        flag("metrics-addr", Other(Kind::Text, metrics_addr), "Additional URL for metrics and health."),
+        flag("advertise-client-url", Other(ValueSyntax::Text, advertise), "URL where clients reach the gateway; --listen-addr when empty."),
+        flag("metrics-addr", Other(ValueSyntax::Text, metrics_addr), "Additional URL for metrics and health."),
         flag("dial-keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often connections to the endpoints are pinged; 6s at least, 10s when 0."),
         flag("dial-keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long such a ping may go unanswered."),
-        flag("max-send-bytes", Other(Kind::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
+        flag("max-send-bytes", Other(ValueSyntax::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
         flag("listen-cipher-suites", List(|s| &mut s.tls.cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
-        flag("debug", Other(Kind::Bool, debug), "Same as --log-level=debug."),
-        unused("max-recv-bytes", Kind::Int, "responses of any size are forwarded"),
-        unused("max-concurrent-streams", Kind::Uint, "etcd's proxy does not apply it to gRPC either"),
-        unused("permit-without-stream", Kind::Bool, "idle connections are pinged anyway"),
-        unused("enable-pprof", Kind::Bool, "there is no Go runtime to profile"),
-        unused("experimental-leasing-prefix", Kind::Text, "the mirror answers linearizable reads"),
-        unused("experimental-serializable-ordering", Kind::Bool, "clients never see an older revision anyway"),
-        unused("experimental-enable-grpc-logging", Kind::Bool, "`forebay tap` shows every request"),
+        flag("debug", Other(ValueSyntax::Bool, debug), "Same as --log-level=debug."),
+        unused("max-recv-bytes", ValueSyntax::Int, "responses of any size are forwarded"),
+        unused("max-concurrent-streams", ValueSyntax::Uint, "etcd's proxy does not apply it to gRPC either"),
+        unused("permit-without-stream", ValueSyntax::Bool, "idle connections are pinged anyway"),
+        unused("enable-pprof", ValueSyntax::Bool, "there is no Go runtime to profile"),
+        unused("experimental-leasing-prefix", ValueSyntax::Text, "the mirror answers linearizable reads"),
+        unused("experimental-serializable-ordering", ValueSyntax::Bool, "clients never see an older revision anyway"),
+        unused("experimental-enable-grpc-logging", ValueSyntax::Bool, "`forebay tap` shows every request"),
     ];
     flags.extend(super::flags().into_iter().filter(|own| !["endpoints", "max-concurrent-streams"].contains(&own.name)));
     flags
 }
 
-fn endpoints(s: &mut Settings, text: &str) -> Result<(), String> {
+fn endpoints(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
     s.proxy.endpoints.extend(text.split(',').filter(|endpoint| !endpoint.is_empty()).map(str::to_owned));
     Ok(())
 }
 
-fn advertise(s: &mut Settings, text: &str) -> Result<(), String> {
+fn advertise(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
     s.proxy.advertise_client_url = Some(text.to_owned());
     Ok(())
 }
 
-fn metrics_addr(s: &mut Settings, text: &str) -> Result<(), String> {
+fn metrics_addr(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
     let urls = text.split(',').filter(|url| !url.is_empty()).map(|url| Url::parse(without_path(url)));
     s.listen_metrics_urls = urls.collect::<Result<_, _>>()?;
     Ok(())
@@ -93,7 +85,7 @@ fn without_path(url: &str) -> &str {
     url.match_indices('/').nth(2).filter(|_| url.starts_with("http")).map_or(url, |(at, _)| &url[..at])
 }
 
-fn max_send_bytes(s: &mut Settings, text: &str) -> Result<(), String> {
+fn max_send_bytes(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
     // As in etcd, 0 and negative values keep the default.
     if let Some(bytes) = go::parse_int(text).ok().and_then(|bytes| u64::try_from(bytes).ok()).filter(|bytes| *bytes > 0)
     {
@@ -102,7 +94,7 @@ fn max_send_bytes(s: &mut Settings, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
+fn debug(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
     if go::parse_bool(text) == Ok(true) {
         "debug".clone_into(&mut s.log_level);
     }
@@ -112,7 +104,7 @@ fn debug(s: &mut Settings, text: &str) -> Result<(), String> {
 /// Reads the configuration. `args` are the arguments after `grpc-proxy start`.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
-    let Layered { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
+    let LayeredSettings { mut settings, origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
         return Ok(Invocation::Help);
     }
@@ -122,7 +114,7 @@ pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConf
             notices.push(notice.with("flag-name", flag.name).with("reason", because));
         }
     }
-    let listens = |flag: &Flag<Settings>| flag.name == "listen-client-urls";
+    let listens = |flag: &Flag<GatewaySettings>| flag.name == "listen-client-urls";
     let has_urls = flags.iter().zip(&origins).any(|(flag, origin)| listens(flag) && *origin != Origin::Default);
     if let Err(problem) = complete(&mut settings, has_urls, &mut notices) {
         return Err(Box::new(Failure { problems: vec![problem], notices, kind: FailureKind::Invalid }));
@@ -131,7 +123,7 @@ pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConf
 }
 
 /// Translates the proxy's flags into the gateway's settings.
-fn complete(s: &mut Settings, has_urls: bool, notices: &mut Vec<Notice>) -> Result<(), Problem> {
+fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) -> Result<(), Problem> {
     // As in etcd, `--discovery-srv` overrides `--endpoints`.
     s.endpoints = match (&s.proxy.endpoints[..], s.discovery_srv.is_empty()) {
         (_, false) => Vec::new(),
@@ -148,7 +140,7 @@ fn complete(s: &mut Settings, has_urls: bool, notices: &mut Vec<Notice>) -> Resu
             "without --trusted-ca-file no client is verified: ignoring --client-crl-file",
         ));
     }
-    let scheme = if s.tls.is_about_clients() { "https" } else { "http" };
+    let scheme = if s.tls.implies_client_tls() { "https" } else { "http" };
     let address = match s.proxy.listen_addr.as_str() {
         "" => DEFAULT_ADDRESS,
         given => given,
@@ -212,7 +204,7 @@ mod tests {
     fn every_flag_of_etcds_proxy_is_read() {
         let flags = flags();
         let args: Vec<String> = EVERY_FLAG.split(' ').map(str::to_owned).collect();
-        let mut settings = Settings::default();
+        let mut settings = GatewaySettings::default();
         let given = crate::flags::syntax::parse(&flags, &mut settings, &args);
         assert_eq!((given.errors, given.set.len()), (Vec::new(), args.len()));
     }
@@ -260,10 +252,10 @@ mod tests {
 
     #[test]
     fn names_and_every_interface_may_be_listened_on() {
-        for (address, told) in [("front.example:1", "http://front.example:1"), (":1", "")] {
+        for (address, advertised) in [("front.example:1", "http://front.example:1"), (":1", "")] {
             let (config, notices) = load(&[&format!("--listen-addr={address}")]).expect("accepted");
-            assert_eq!(config.advertise_client_urls.first().map_or("", Url::as_str), told);
-            assert_eq!(notices.is_empty(), !told.is_empty(), "{notices:?}");
+            assert_eq!(config.advertise_client_urls.first().map_or("", Url::as_str), advertised);
+            assert_eq!(notices.is_empty(), !advertised.is_empty(), "{notices:?}");
         }
         assert_eq!(load(&["--resolver-prefix=p"]).map(drop), Err(vec!["invalid resolver-ttl 0".to_owned()]));
     }

@@ -1,14 +1,12 @@
-//! The gateway's TLS flags. Those for clients have etcd's names, those for the upstream have etcdctl's.
+//! The values of the gateway's TLS flags, and their validation.
 
 use std::path::PathBuf;
 
 use forebay_edge::tls::Protocol;
 
-use super::{CLIENTS, Settings, UPSTREAM};
 use crate::flags::{
     Notice, Problem,
     server_config::{TlsFiles, TlsVersion},
-    table::{Flag, Slot},
     tls,
     url::Url,
 };
@@ -46,86 +44,51 @@ pub struct UpstreamTls {
 
 /// The values of the flags, not validated.
 #[derive(Clone, Debug, Default)]
-pub struct TlsSettings {
-    cert_file: String,
-    key_file: String,
-    trusted_ca_file: String,
-    crl_file: String,
-    client_cert_auth: bool,
-    auto_tls: bool,
+pub struct GatewayTlsSettings {
+    pub(super) cert_file: String,
+    pub(super) key_file: String,
+    pub(super) trusted_ca_file: String,
+    pub(super) crl_file: String,
+    pub(super) client_cert_auth: bool,
+    pub(super) auto_tls: bool,
     pub(super) data_dir: String,
-    self_signed_cert_validity: u64,
-    allowed_hostname: Vec<String>,
+    pub(super) self_signed_cert_validity: u64,
+    pub(super) allowed_hostname: Vec<String>,
     pub(super) cipher_suites: Vec<String>,
-    min_version: String,
-    max_version: String,
-    cacert: String,
-    cert: String,
-    key: String,
-    server_name: String,
-    insecure_skip_verify: bool,
-    allow_common_name: bool,
-}
-
-/// etcdctl's environment variables for the same settings.
-pub(super) const BORROWED: [(&str, &str); 4] = [
-    ("cacert", "ETCDCTL_CACERT"),
-    ("cert", "ETCDCTL_CERT"),
-    ("key", "ETCDCTL_KEY"),
-    ("insecure-skip-tls-verify", "ETCDCTL_INSECURE_SKIP_TLS_VERIFY"),
-];
-
-/// The rows of the flag table.
-#[rustfmt::skip] // keeps one flag per row
-pub(super) fn flags() -> Vec<Flag<Settings>> {
-    use Slot::{Bool, List, Text, Uint};
-    let flag = Flag::<Settings>::new;
-    vec![
-        flag(UPSTREAM, "cacert", Text(|s| &mut s.tls.cacert), "File with the CAs that sign the certificates of https endpoints. Default: the system's CAs."),
-        flag(UPSTREAM, "cert", Text(|s| &mut s.tls.cert), "File with the client certificate for the endpoints."),
-        flag(UPSTREAM, "key", Text(|s| &mut s.tls.key), "File with the certificate's key."),
-        flag(UPSTREAM, "allow-cert-common-name", Bool(|s| &mut s.tls.allow_common_name), "Allow a client certificate with a common name. While auth is enabled, etcd treats calls without a token as that user's."),
-        flag(UPSTREAM, "tls-server-name", Text(|s| &mut s.tls.server_name), "Host name for which the endpoints' certificates must be valid. Default: the endpoint's host."),
-        flag(UPSTREAM, "insecure-skip-tls-verify", Bool(|s| &mut s.tls.insecure_skip_verify), "Do not verify the endpoints' certificates. For tests only: anyone on the network path can read and change all data."),
-        flag(CLIENTS, "cert-file", Text(|s| &mut s.tls.cert_file), "File with the server certificate for clients."),
-        flag(CLIENTS, "key-file", Text(|s| &mut s.tls.key_file), "File with the certificate's key."),
-        flag(CLIENTS, "auto-tls", Bool(|s| &mut s.tls.auto_tls), "Generate a self-signed certificate for clients if none is given."),
-        flag(CLIENTS, "data-dir", Text(|s| &mut s.tls.data_dir), "Directory for that certificate, in fixtures/proxy; default.proxy when empty. If given, it also holds the mirror's file."),
-        flag(CLIENTS, "self-signed-cert-validity", Uint(|s| &mut s.tls.self_signed_cert_validity), "Validity of that certificate in years; 1 when 0."),
-        flag(CLIENTS, "client-cert-auth", Bool(|s| &mut s.tls.client_cert_auth), "Refuse clients without a certificate."),
-        flag(CLIENTS, "trusted-ca-file", Text(|s| &mut s.tls.trusted_ca_file), "File with the CAs that sign client certificates."),
-        flag(CLIENTS, "client-crl-file", Text(|s| &mut s.tls.crl_file), "File with the revocation list for client certificates."),
-        flag(CLIENTS, "client-cert-allowed-hostname", List(|s| &mut s.tls.allowed_hostname), "Host names; a client's certificate must have one of them."),
-        flag(CLIENTS, "tls-min-version", Text(|s| &mut s.tls.min_version), "TLS1.2 or TLS1.3; TLS1.2 when empty."),
-        flag(CLIENTS, "tls-max-version", Text(|s| &mut s.tls.max_version), "TLS1.2 or TLS1.3; the newest when empty."),
-        flag(CLIENTS, "cipher-suites", List(|s| &mut s.tls.cipher_suites), "Cipher suites for TLS 1.2, named as Go names them."),
-    ]
+    pub(super) min_version: String,
+    pub(super) max_version: String,
+    pub(super) cacert: String,
+    pub(super) cert: String,
+    pub(super) key: String,
+    pub(super) server_name: String,
+    pub(super) insecure_skip_verify: bool,
+    pub(super) allow_common_name: bool,
 }
 
 fn path(text: &str) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
-impl TlsSettings {
+impl GatewayTlsSettings {
     /// Returns true if an endpoint without a scheme means `https`, by etcdctl's rule.
-    pub(super) fn is_about_upstream(&self) -> bool {
+    pub(super) fn implies_upstream_tls(&self) -> bool {
         !self.cacert.is_empty() || !self.cert.is_empty() || self.insecure_skip_verify
     }
 
     /// Returns a log line about settings that are valid but have no effect.
     pub(super) fn notices(&self) -> Option<Notice> {
         let weak = Protocol::weak_suites(&self.cipher_suites);
-        (!weak.is_empty()).then(|| tls::passed_over(&weak))
+        (!weak.is_empty()).then(|| tls::weak_suites_notice(&weak))
     }
 
     /// Returns true if a flag asks for TLS with clients.
-    pub(super) fn is_about_clients(&self) -> bool {
+    pub(super) fn implies_client_tls(&self) -> bool {
         self.auto_tls || [&self.cert_file, &self.key_file, &self.trusted_ca_file].iter().any(|file| !file.is_empty())
     }
 
     /// Clears the TLS flags for endpoints. Returns true if any was set.
     pub(super) fn forget_upstream(&mut self) -> bool {
-        let given = self.is_about_upstream() || !self.key.is_empty();
+        let given = self.implies_upstream_tls() || !self.key.is_empty();
         (self.cacert, self.cert, self.key) = Default::default();
         self.insecure_skip_verify = false;
         given
@@ -158,7 +121,7 @@ impl TlsSettings {
         if self.cert.is_empty() != self.key.is_empty() {
             problem("--cert and --key must both be given, or neither".to_owned(), "give both files");
         }
-        if self.is_about_upstream() && !uses_tls {
+        if self.implies_upstream_tls() && !uses_tls {
             problem(
                 "--cacert, --cert and --insecure-skip-tls-verify apply to https endpoints, but no endpoint uses https"
                     .to_owned(),

@@ -1,10 +1,10 @@
 //! Flags of etcd 3.4 to 3.6 that 3.7 has renamed or removed. Existing systemd units and manifests still contain them,
 //! so each is accepted with its current meaning, and the log says how to replace it.
 
-use super::settings::Settings;
+use super::settings::ServerSettings;
 use crate::flags::{
     go,
-    table::{Flag, Kind, Replacement, Slot},
+    table::{Flag, Replacement, Slot, ValueSyntax},
 };
 
 /// Their heading on the help page.
@@ -36,15 +36,15 @@ const NO_V2_PROXY: &str = "leave it out, the etcd v2 proxy is not supported";
 
 /// Returns the rows for older flags. `current` are the rows of etcd 3.7.
 #[rustfmt::skip] // keeps one flag per row
-pub(super) fn flags(current: &[Flag<Settings>]) -> Vec<Flag<Settings>> {
+pub(super) fn flags(current: &[Flag<ServerSettings>]) -> Vec<Flag<ServerSettings>> {
     let older = |name, slot, replacement| Flag { replacement: Some(replacement), ..Flag::new(OLDER, name, slot, "") };
     let renamed = |name, replacement| {
         let same = current.iter().find(|flag| flag.name == replacement).expect("invariant: the replacement is a flag");
         older(name, same.slot, Replacement::Flag(same.name))
     };
-    let gate = |name, set, advice| older(name, Slot::Other(Kind::Bool, set), Replacement::Advice(advice));
+    let gate = |name, set, advice| older(name, Slot::Other(ValueSyntax::Bool, set), Replacement::Advice(advice));
     let ignored = |name, kind, advice| older(name, Slot::Unused(kind, ""), Replacement::Advice(advice));
-    let mut flags: Vec<Flag<Settings>> = (EXPERIMENTAL.iter())
+    let mut flags: Vec<Flag<ServerSettings>> = (EXPERIMENTAL.iter())
         .map(|name| renamed(name, name.strip_prefix("experimental-").expect("invariant: all begin so")))
         .map(|flag| match flag.name {
             // The only flag whose key in the file differs from its name.
@@ -59,33 +59,33 @@ pub(super) fn flags(current: &[Flag<Settings>]) -> Vec<Flag<Settings>> {
         gate("experimental-enable-lease-checkpoint-persist", |s, on| s.feature_gates.add(&format!("LeaseCheckpointPersist={on}")), "write --feature-gates=LeaseCheckpointPersist=true"),
         gate("experimental-stop-grpc-service-on-defrag", |s, on| s.feature_gates.add(&format!("StopGRPCServiceOnDefrag={on}")), "write --feature-gates=StopGRPCServiceOnDefrag=true"),
         gate("experimental-txn-mode-write-with-shared-buffer", |s, on| s.feature_gates.add(&format!("TxnModeWriteWithSharedBuffer={on}")), "write --feature-gates=TxnModeWriteWithSharedBuffer=true"),
-        older("debug", Slot::Other(Kind::Bool, debug), Replacement::Advice("write --log-level=debug")),
+        older("debug", Slot::Other(ValueSyntax::Bool, debug), Replacement::Advice("write --log-level=debug")),
         renamed("log-output", "log-outputs"),
-        ignored("experimental-backend-bbolt-freelist-type", Kind::Text, "leave it out, the database engine has no such option"),
-        ignored("log-package-levels", Kind::Text, "use --log-level, which applies to all packages"),
+        ignored("experimental-backend-bbolt-freelist-type", ValueSyntax::Text, "leave it out, the database engine has no such option"),
+        ignored("log-package-levels", ValueSyntax::Text, "use --log-level, which applies to all packages"),
         older("discovery", Slot::Text(|s| &mut s.discovery_url), Replacement::Advice("list the members in --initial-cluster")),
-        ignored("discovery-proxy", Kind::Text, "leave it out, the discovery service is not built in"),
-        ignored("enable-v2", Kind::Bool, "leave it out, the etcd v2 API is not served"),
-        ignored("experimental-enable-v2v3", Kind::Text, "leave it out, the etcd v2 API is not served"),
-        ignored("next-cluster-version-compatible", Kind::Bool, "leave it out, members of the next release may join"),
-        older("proxy", Slot::Other(Kind::Choice(&["off", "readonly", "on"]), proxy), Replacement::Advice(NO_V2_PROXY)),
-        ignored("proxy-failure-wait", Kind::Uint, NO_V2_PROXY),
-        ignored("proxy-refresh-interval", Kind::Uint, NO_V2_PROXY),
-        ignored("proxy-dial-timeout", Kind::Uint, NO_V2_PROXY),
-        ignored("proxy-write-timeout", Kind::Uint, NO_V2_PROXY),
-        ignored("proxy-read-timeout", Kind::Uint, NO_V2_PROXY),
+        ignored("discovery-proxy", ValueSyntax::Text, "leave it out, the discovery service is not built in"),
+        ignored("enable-v2", ValueSyntax::Bool, "leave it out, the etcd v2 API is not served"),
+        ignored("experimental-enable-v2v3", ValueSyntax::Text, "leave it out, the etcd v2 API is not served"),
+        ignored("next-cluster-version-compatible", ValueSyntax::Bool, "leave it out, members of the next release may join"),
+        older("proxy", Slot::Other(ValueSyntax::Choice(&["off", "readonly", "on"]), proxy), Replacement::Advice(NO_V2_PROXY)),
+        ignored("proxy-failure-wait", ValueSyntax::Uint, NO_V2_PROXY),
+        ignored("proxy-refresh-interval", ValueSyntax::Uint, NO_V2_PROXY),
+        ignored("proxy-dial-timeout", ValueSyntax::Uint, NO_V2_PROXY),
+        ignored("proxy-write-timeout", ValueSyntax::Uint, NO_V2_PROXY),
+        ignored("proxy-read-timeout", ValueSyntax::Uint, NO_V2_PROXY),
     ]);
     flags
 }
 
-fn debug(settings: &mut Settings, on: &str) -> Result<(), String> {
+fn debug(settings: &mut ServerSettings, on: &str) -> Result<(), String> {
     if go::parse_bool(on) == Ok(true) {
         "debug".clone_into(&mut settings.log_level);
     }
     Ok(())
 }
 
-fn proxy(_: &mut Settings, mode: &str) -> Result<(), String> {
+fn proxy(_: &mut ServerSettings, mode: &str) -> Result<(), String> {
     match mode {
         "off" => Ok(()),
         _ => Err("the etcd v2 proxy is not supported, run `forebay gateway --endpoints=HOST:2379` instead".to_owned()),

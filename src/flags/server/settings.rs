@@ -6,7 +6,7 @@ use crate::flags::{gates::GivenGates, go::Duration, tracing::TracingSettings, ur
 
 /// The values of etcd's flags, not validated.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ServerSettings {
     pub config_file: String,
     pub version: bool,
     /// Only `forebay up` has `print-config` and `admin-token-file`.
@@ -132,9 +132,9 @@ fn set(text: &str) -> BTreeSet<String> {
     BTreeSet::from([text.to_owned()])
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ServerSettings {
+    fn default() -> ServerSettings {
+        ServerSettings {
             config_file: String::new(),
             version: false,
             print_config: false,

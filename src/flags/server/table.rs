@@ -1,7 +1,7 @@
 //! Every flag of etcd 3.7's server, and the flags of older releases.
 
-use super::{older, settings::Settings};
-use crate::flags::table::{Flag, Kind, Slot};
+use super::{older, settings::ServerSettings};
+use crate::flags::table::{Flag, Slot, ValueSyntax};
 
 const MEMBER: &str = "Member";
 const CLUSTERING: &str = "Clustering";
@@ -18,10 +18,10 @@ const OF_OLD: &str = "etcd dropped it long ago and still accepts it";
 
 /// The flags of `forebay server`, in the order of the help page.
 #[rustfmt::skip] // keeps one flag per row
-pub fn flags() -> Vec<Flag<Settings>> {
+pub fn flags() -> Vec<Flag<ServerSettings>> {
     use Slot::{Bool, Choice, Gates, Int, List, Origins, Set, Text, Uint, Uint32, Urls};
-    let flag = Flag::<Settings>::new;
-    let unused = |name, kind, because| Flag::<Settings>::new(UNUSED, name, Slot::Unused(kind, because), "");
+    let flag = Flag::<ServerSettings>::new;
+    let unused = |name, kind, because| Flag::<ServerSettings>::new(UNUSED, name, Slot::Unused(kind, because), "");
     let mut flags = vec![
         flag(MEMBER, "config-file", Text(|s| &mut s.config_file), "YAML or JSON file. All other flags and variables are ignored.").not_in_file(),
         flag(MEMBER, "version", Bool(|s| &mut s.version), "Print the version and exit.").not_in_file(),
@@ -133,36 +133,36 @@ pub fn flags() -> Vec<Flag<Settings>> {
         flag(UNSAFE, "force-new-cluster", Bool(|s| &mut s.force_new_cluster), "Start a new cluster with this member's data, without the other members."),
         flag(UNSAFE, "unsafe-no-fsync", Bool(|s| &mut s.unsafe_no_fsync), "Acknowledge writes that are not on disk yet. A crash loses them."),
 
-        unused("backend-bbolt-freelist-type", Kind::Text, "the database engine has its own free list"),
-        unused("enable-pprof", Kind::Bool, "there is no Go runtime to profile"),
-        unused("v2-deprecation", Kind::Choices(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "etcd always enforces the default"),
-        unused("discovery-fallback", Kind::Choice(&["exit", "proxy"]), NO_DISCOVERY),
-        unused("discovery-dial-timeout", Kind::Duration, NO_DISCOVERY).at("discovery-config.client.dial-timeout"),
-        unused("discovery-request-timeout", Kind::Duration, NO_DISCOVERY).at("discovery-config.client.request-timeout"),
-        unused("discovery-keepalive-time", Kind::Duration, NO_DISCOVERY).at("discovery-config.client.keepalive-time"),
-        unused("discovery-keepalive-timeout", Kind::Duration, NO_DISCOVERY).at("discovery-config.client.keepalive-timeout"),
-        unused("discovery-insecure-transport", Kind::Bool, NO_DISCOVERY).at("discovery-config.client.secure.insecure-transport"),
-        unused("discovery-insecure-skip-tls-verify", Kind::Bool, NO_DISCOVERY).at("discovery-config.client.secure.insecure-skip-tls-verify"),
-        unused("discovery-cert", Kind::Text, NO_DISCOVERY).at("discovery-config.client.secure.cert"),
-        unused("discovery-key", Kind::Text, NO_DISCOVERY).at("discovery-config.client.secure.key"),
-        unused("discovery-cacert", Kind::Text, NO_DISCOVERY).at("discovery-config.client.secure.cacert"),
-        unused("discovery-user", Kind::Text, NO_DISCOVERY).at("discovery-config.client.auth.username"),
-        unused("discovery-password", Kind::Text, NO_DISCOVERY).at("discovery-config.client.auth.password"),
-        unused("cluster-active-size", Kind::Anything, OF_OLD).not_in_file(),
-        unused("cluster-remove-delay", Kind::Anything, OF_OLD).not_in_file(),
-        unused("cluster-sync-interval", Kind::Anything, OF_OLD).not_in_file(),
-        unused("config", Kind::Anything, OF_OLD).not_in_file(),
-        unused("force", Kind::Anything, OF_OLD).not_in_file(),
-        unused("max-result-buffer", Kind::Anything, OF_OLD).not_in_file(),
-        unused("max-retry-attempts", Kind::Anything, OF_OLD).not_in_file(),
-        unused("peer-election-timeout", Kind::Anything, OF_OLD).not_in_file(),
-        unused("peer-heartbeat-interval", Kind::Anything, OF_OLD).not_in_file(),
-        unused("retry-interval", Kind::Anything, OF_OLD).not_in_file(),
-        unused("snapshot", Kind::Anything, OF_OLD).not_in_file(),
-        unused("test.coverprofile", Kind::Anything, OF_OLD).not_in_file(),
-        unused("test.outputdir", Kind::Anything, OF_OLD).not_in_file(),
-        unused("v", Kind::Anything, OF_OLD).not_in_file(),
-        unused("vv", Kind::Anything, OF_OLD).not_in_file(),
+        unused("backend-bbolt-freelist-type", ValueSyntax::Text, "the database engine has its own free list"),
+        unused("enable-pprof", ValueSyntax::Bool, "there is no Go runtime to profile"),
+        unused("v2-deprecation", ValueSyntax::Choices(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "etcd always enforces the default"),
+        unused("discovery-fallback", ValueSyntax::Choice(&["exit", "proxy"]), NO_DISCOVERY),
+        unused("discovery-dial-timeout", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.dial-timeout"),
+        unused("discovery-request-timeout", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.request-timeout"),
+        unused("discovery-keepalive-time", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.keepalive-time"),
+        unused("discovery-keepalive-timeout", ValueSyntax::Duration, NO_DISCOVERY).at("discovery-config.client.keepalive-timeout"),
+        unused("discovery-insecure-transport", ValueSyntax::Bool, NO_DISCOVERY).at("discovery-config.client.secure.insecure-transport"),
+        unused("discovery-insecure-skip-tls-verify", ValueSyntax::Bool, NO_DISCOVERY).at("discovery-config.client.secure.insecure-skip-tls-verify"),
+        unused("discovery-cert", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.secure.cert"),
+        unused("discovery-key", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.secure.key"),
+        unused("discovery-cacert", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.secure.cacert"),
+        unused("discovery-user", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.auth.username"),
+        unused("discovery-password", ValueSyntax::Text, NO_DISCOVERY).at("discovery-config.client.auth.password"),
+        unused("cluster-active-size", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("cluster-remove-delay", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("cluster-sync-interval", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("config", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("force", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("max-result-buffer", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("max-retry-attempts", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("peer-election-timeout", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("peer-heartbeat-interval", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("retry-interval", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("snapshot", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("test.coverprofile", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("test.outputdir", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("v", ValueSyntax::Anything, OF_OLD).not_in_file(),
+        unused("vv", ValueSyntax::Anything, OF_OLD).not_in_file(),
     ];
     flags.extend(older::flags(&flags));
     flags

@@ -6,16 +6,16 @@
 mod compaction;
 mod complete;
 mod member;
-mod remarks;
 mod rules;
 mod tokens;
+mod warnings;
 
 use std::{collections::BTreeSet, path::PathBuf};
 
 use forebay_server::TokenKind;
 
 pub use self::member::progress_interval;
-use super::settings::{Settings, TlsSettings};
+use super::settings::{ServerSettings, TlsSettings};
 use crate::{
     discovery::Discovery,
     flags::{
@@ -29,7 +29,7 @@ use crate::{
 /// The settings and their sources.
 #[derive(Clone, Debug)]
 pub struct SourcedSettings {
-    pub settings: Settings,
+    pub settings: ServerSettings,
     /// The flags that were given in any source.
     pub given: BTreeSet<&'static str>,
     /// True if the settings come from a configuration file. etcd then does not require `advertise-client-urls`.
@@ -39,7 +39,7 @@ pub struct SourcedSettings {
 }
 
 /// The result of [`validate`].
-pub type Verdict = Result<(ServerConfig, Vec<Notice>), (FailureKind, Vec<Problem>)>;
+pub type Validation = Result<(ServerConfig, Vec<Notice>), (FailureKind, Vec<Problem>)>;
 
 /// Problems and log lines that the rules have found so far.
 struct Findings {
@@ -59,7 +59,7 @@ impl Findings {
 }
 
 /// Validates the settings and reports all problems at once.
-pub fn validate(mut input: SourcedSettings) -> Verdict {
+pub fn validate(mut input: SourcedSettings) -> Validation {
     let mut findings = Findings { problems: Vec::new(), notices: Vec::new(), kind: FailureKind::Invalid };
     complete::complete(&mut input, &mut findings);
     let log = rules::log(&input, &mut findings);
@@ -91,7 +91,7 @@ pub fn validate(mut input: SourcedSettings) -> Verdict {
         None
     });
     let memory_limit = rules::memory_limit(&input, &mut findings);
-    remarks::remarks(&input, &mut findings);
+    warnings::warnings(&input, &mut findings);
     if !findings.problems.is_empty() {
         return Err((findings.kind, findings.problems));
     }

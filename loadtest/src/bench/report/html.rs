@@ -62,7 +62,8 @@ pub fn html(report: &Report) -> String {
 fn summary(page: &mut String, report: &Report) {
     *page += "<table class=\"facts\"><tr><th></th>";
     for (place, target) in report.targets.iter().enumerate() {
-        let _ = write!(page, "<th class=\"key\" style=\"color:{}\">{}</th>", colour(place), escape(target.called()));
+        let _ =
+            write!(page, "<th class=\"key\" style=\"color:{}\">{}</th>", colour(place), escape(target.display_name()));
     }
     *page += "</tr>";
     for fact in facts(report) {
@@ -98,7 +99,7 @@ fn table(page: &mut String, report: &Report, series: &str) {
     for (place, target) in report.targets.iter().enumerate() {
         let Some(latencies) = target.all.all.series.get(series) else { continue };
         let (count, rate) = (target.all.all.answered_of(series), target.all.rate(series));
-        let _ = write!(page, "<tr><td>{}</td><td>{count}</td><td>{rate:.1}</td>", escape(target.called()));
+        let _ = write!(page, "<tr><td>{}</td><td>{count}</td><td>{rate:.1}</td>", escape(target.display_name()));
         if report.targets.len() > 1 {
             for ratio in [report.rate_ratio(place, series), report.latency_ratio(place, series, 99.0)] {
                 let shown = ratio.filter(|_| place > 0).map(|ratio| ratio.to_string());
@@ -120,7 +121,7 @@ fn errors(page: &mut String, report: &Report) {
     *page += "<h2>errors</h2><table><tr><th>target</th><th>count</th><th class=\"left\">code</th><th class=\"left\">text</th></tr>";
     for target in &report.targets {
         for (failure, count) in &target.all.all.failures {
-            let (name, code, text) = (escape(target.called()), escape(&failure.code), escape(&failure.text));
+            let (name, code, text) = (escape(target.display_name()), escape(&failure.code), escape(&failure.text));
             let _ = write!(
                 page,
                 "<tr><td>{name}</td><td>{count}</td><td class=\"left\">{code}</td><td class=\"left\">{text}</td></tr>"
@@ -138,7 +139,7 @@ fn counts(page: &mut String, report: &Report) {
     *page += "<h2>counted</h2><table><tr><th>target</th><th>count</th><th class=\"left\">what</th></tr>";
     for target in &report.targets {
         for (what, count) in &target.all.all.counts {
-            let (name, what) = (escape(target.called()), escape(what));
+            let (name, what) = (escape(target.display_name()), escape(what));
             let _ = write!(page, "<tr><td>{name}</td><td>{count}</td><td class=\"left\">{what}</td></tr>");
         }
     }

@@ -14,7 +14,7 @@ const WIDTH: usize = 14;
 /// Lines are about 100 columns long.
 pub fn text(report: &Report) -> String {
     let mut text = format!("{}\n\n", sentence(report));
-    let names = report.targets.iter().map(|target| target.called().to_owned()).collect();
+    let names = report.targets.iter().map(|target| target.display_name().to_owned()).collect();
     let mut table = vec![Fact { name: String::new(), values: names }];
     table.extend(facts(report));
     // Facts about the whole run may be longer than a column.
@@ -27,7 +27,7 @@ pub fn text(report: &Report) -> String {
     let width = report.series().into_iter().map(str::len).max().unwrap_or(0).max(WIDTH);
     for (place, target) in report.targets.iter().enumerate() {
         let all = &target.all;
-        let _ = writeln!(text, "\n{}", target.called());
+        let _ = writeln!(text, "\n{}", target.display_name());
         for (name, latencies) in &all.all.series {
             let _ = writeln!(
                 text,
@@ -60,7 +60,7 @@ pub fn text(report: &Report) -> String {
             let _ = writeln!(text, "  {:<width$} {}", "history", check.summary());
         }
         if place > 0 {
-            let base = report.targets[0].called();
+            let base = report.targets[0].display_name();
             for name in report.series() {
                 let figures = [
                     ("rate", report.rate_ratio(place, name)),

@@ -30,7 +30,7 @@ const GRANTING: usize = 8;
 /// The pause before a broken stream is opened again.
 const REOPEN: Duration = Duration::from_millis(500);
 /// How long queries about the leases are retried.
-const ASKED_MAX: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Leases {
     ids: Vec<i64>,
@@ -68,7 +68,7 @@ impl Leases {
             let (mut client, ids) = (LeaseClient::new(connections[part].clone()), ids.to_vec());
             asking.spawn(async move {
                 let mut gone = 0u64;
-                let until = time::Instant::now() + ASKED_MAX;
+                let until = time::Instant::now() + QUERY_TIMEOUT;
                 for (asked, &id) in ids.iter().enumerate() {
                     // The query is retried, because the store may still be busy after the overload.
                     let ttl = loop {

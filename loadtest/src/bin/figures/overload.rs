@@ -4,9 +4,9 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use forebay_loadtest::{
     bench::{
-        misuse::Misuse,
-        run::{Measured, Plan},
-        scenario::{Scenario, Shape},
+        abuse_sequence::AbuseSequence,
+        run::{Measurements, Plan},
+        scenario::{LoadParameters, Scenario},
         schedule::Rate,
     },
     client::Target,
@@ -23,9 +23,9 @@ const READ: i64 = 500;
 /// Clients that measure the highest throughput.
 const CLIENTS: usize = 64;
 /// Concurrent requests in an open loop.
-const UNDER_WAY: usize = 4_000;
+const IN_FLIGHT: usize = 4_000;
 /// The timeout of a request.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Duration of the measurement of the highest throughput, and of the one after the overload.
 const AROUND: Duration = Duration::from_secs(10);
 const SERIES: &str = "range";
@@ -52,7 +52,7 @@ async fn measure(name: &str, front: &Process, store: &Process, options: &Options
     let lost = leases.end(&Target::at(store.address)).await?;
     let after = run(&plan(Some(0.5 * peak), AROUND), &target).await?;
 
-    let p99 = |measured: &Measured| measured.all.series.get(SERIES).cloned().unwrap_or_default().percentile(99.0);
+    let p99 = |measured: &Measurements| measured.all.series.get(SERIES).cloned().unwrap_or_default().percentile(99.0);
     let normal = 2.0 * p99(&most).as_secs_f64() * 1e3;
     let back = after.timeline.get(SERIES).and_then(|points| {
         let is_bad = |point: &&forebay_loadtest::bench::run::Point| point.p99_ms > normal || point.failed > 0;
@@ -73,16 +73,16 @@ async fn measure(name: &str, front: &Process, store: &Process, options: &Options
     Ok(())
 }
 
-async fn run(plan: &Plan, target: &Target) -> anyhow::Result<Measured> {
-    let mut measured = Measured::default();
+async fn run(plan: &Plan, target: &Target) -> anyhow::Result<Measurements> {
+    let mut measured = Measurements::default();
     measured.seconds = plan.run(target, |interval| measured.tick(interval)).await?;
     Ok(measured)
 }
 
 /// Returns a plan of reads: a closed loop, or an open loop with this rate.
 fn plan(rate: Option<f64>, duration: Duration) -> Plan {
-    let clients = if rate.is_some() { UNDER_WAY } else { CLIENTS };
-    let shape = Shape { key_space: STORED, limit: READ, ..Shape::default() };
+    let clients = if rate.is_some() { IN_FLIGHT } else { CLIENTS };
+    let shape = LoadParameters { key_space: STORED, limit: READ, ..LoadParameters::default() };
     Plan {
         scenario: Scenario::Range,
         shape: Arc::new(shape),
@@ -92,8 +92,8 @@ fn plan(rate: Option<f64>, duration: Duration) -> Plan {
         warm_up: Duration::from_secs(1),
         duration,
         total: u64::MAX,
-        timeout: PATIENCE,
-        misuse: Misuse::default(),
+        timeout: TIMEOUT,
+        abuses: AbuseSequence::default(),
         seed: 1,
         begin: None,
     }

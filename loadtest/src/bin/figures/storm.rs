@@ -4,9 +4,9 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use forebay_loadtest::{
     bench::{
-        misuse::Misuse,
-        run::{Measured, Plan},
-        scenario::{BYSTANDER, Scenario, Shape},
+        abuse_sequence::AbuseSequence,
+        run::{Measurements, Plan},
+        scenario::{BYSTANDER, LoadParameters, Scenario},
     },
     client::Target,
     process::Process,
@@ -17,7 +17,7 @@ use crate::Options;
 
 /// The number of clients that list.
 const CLIENTS: usize = 20;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const FILLING: Duration = Duration::from_secs(10);
 
 /// Measures an etcd alone, and a gateway in front of another one.
@@ -40,15 +40,15 @@ pub(crate) async fn storm(options: &Options, etcd: &Path) -> anyhow::Result<()> 
 fn plan(options: &Options) -> Plan {
     Plan {
         scenario: Scenario::Storm,
-        shape: Arc::new(Shape { objects: options.stored, ..Shape::default() }),
+        shape: Arc::new(LoadParameters { objects: options.stored, ..LoadParameters::default() }),
         connections: CLIENTS,
         clients: CLIENTS,
         rate: None,
         warm_up: Duration::ZERO,
         duration: options.duration(),
         total: u64::MAX,
-        timeout: PATIENCE,
-        misuse: Misuse::default(),
+        timeout: TIMEOUT,
+        abuses: AbuseSequence::default(),
         seed: 1,
         begin: None,
     }
@@ -56,7 +56,7 @@ fn plan(options: &Options) -> Plan {
 
 async fn measure(name: &str, front: &Process, store: &Process, plan: &Plan, options: &Options) -> anyhow::Result<()> {
     let before = [front.rss()?, store.rss()?];
-    let mut measured = Measured::default();
+    let mut measured = Measurements::default();
     measured.seconds = plan.run(&Target::at(front.address), |interval| measured.tick(interval)).await?;
     let is_there = front.rss().is_ok() && store.rss().is_ok();
     let bystander = measured.all.series.get(BYSTANDER).cloned().unwrap_or_default();

@@ -22,8 +22,10 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::timeout;
 
 use crate::{
-    Figures, IN_FLIGHT, Options, cgroup::MemoryCgroup, fill, millis, print, puts_during, random_value, ready, receive,
-    revision,
+    cgroup::MemoryCgroup,
+    options::Options,
+    report::{Figures, millis, print},
+    requests::{IN_FLIGHT, fill, puts_during, random_value, ready, receive, revision},
 };
 
 /// The length of each measurement of reads.

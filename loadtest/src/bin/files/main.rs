@@ -9,37 +9,36 @@
 //! The targets take turns in each phase. Each has its own directory on the same disk. Ratios are Forebay's value
 //! divided by etcd's. With `--memory-mib`, they serve more data than they have memory instead, see [`beyond_memory`].
 
+mod baseline;
 mod beyond_memory;
 mod cgroup;
+mod options;
+mod report;
+mod requests;
 
 use std::{
-    fs::{self, File},
-    io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    fs,
+    path::Path,
     process::Command,
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use bytes::Bytes;
-use clap::{Parser, ValueEnum};
+use clap::{Parser as _, ValueEnum as _};
 use forebay_loadtest::{
     client::{Connection, Target},
     process::{Process, etcd_flags, free_address},
-    raw,
 };
 use forebay_proto::etcdserverpb::{
-    CompactionRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest, kv_client::KvClient,
-    maintenance_client::MaintenanceClient,
+    CompactionRequest, StatusRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
-use futures::{
-    StreamExt as _, TryStreamExt as _,
-    stream::{self, FuturesUnordered},
+
+use self::{
+    baseline::{Disk, copy_durably, fresh_memory},
+    options::{Options, Phase},
+    report::{Figures, millis, print},
+    requests::{fill, puts_during, ready, receive, revision},
 };
-use hdrhistogram::Histogram;
-use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
-use rustix::fs::OFlags;
 
 /// The client shares the processors with the server, and the system's allocator is slow with large requests.
 #[global_allocator]
@@ -47,10 +46,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The number of keys whose revisions are compacted.
 const CHURNED_KEYS: u64 = 10_000;
-/// Concurrent requests while filling.
-const IN_FLIGHT: usize = 64;
-/// The time between two measured puts. This rate is far below what any of the targets can handle.
-const PUT_EVERY: Duration = Duration::from_millis(5);
 /// How long puts are measured without other work, as a baseline.
 const IDLE: Duration = Duration::from_secs(8);
 /// The pause before the disk counts as idle. Some disks are slow for seconds after many writes.
@@ -60,66 +55,6 @@ const REST: Duration = Duration::from_secs(10);
 const SETTLING: Duration = Duration::from_secs(4);
 /// How many times each target opens and saves its directory, in turns. The median counts.
 const ROUNDS: usize = 3;
-
-/// Compare how servers use their files.
-#[derive(Parser)]
-struct Options {
-    /// Path of etcd.
-    #[arg(long, value_name = "PATH")]
-    etcd: Option<PathBuf>,
-    /// Path of the forebay binary, which also saves the snapshots of both servers.
-    #[arg(long, value_name = "PATH")]
-    forebay: PathBuf,
-    /// Size of the large data directory in MiB.
-    #[arg(long, default_value_t = 64)]
-    mib: u64,
-    /// Size of its values in bytes; the default is the size of a large Kubernetes object.
-    #[arg(long, default_value_t = 16 << 10, value_parser = clap::value_parser!(u64).range(1..))]
-    value_bytes: u64,
-    /// Compare reads and writes with only this much memory, page cache included. Needs root, for a cgroup.
-    #[arg(long, conflicts_with = "phases")]
-    memory_mib: Option<u64>,
-    /// With --memory-mib: also compare the memory for this many keys with values of 100 bytes.
-    #[arg(long, requires = "memory_mib")]
-    small_keys: Option<u64>,
-    /// With --memory-mib: the longest wait for a start. With much less memory than data, etcd reads its file again and
-    /// again.
-    #[arg(long, default_value_t = 600, requires = "memory_mib")]
-    start_seconds: u64,
-    /// Number of revisions to compact.
-    #[arg(long, default_value_t = 20_000)]
-    revisions: u64,
-    /// Directory in which the data directories are created.
-    #[arg(long, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
-    dir: PathBuf,
-    /// Phases to run, on the data that earlier phases left in DIR. Their own data stays there too [default: all].
-    #[arg(long, value_delimiter = ',')]
-    phases: Vec<Phase>,
-}
-
-impl Options {
-    fn targets(&self) -> Vec<(&'static str, &Path)> {
-        let etcd = self.etcd.as_deref().map(|etcd| ("etcd", etcd));
-        etcd.into_iter().chain([("forebay", &*self.forebay)]).collect()
-    }
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Phase {
-    /// Fill the large data directory.
-    Fill,
-    /// Start the server on it, until it responds to a read.
-    Open,
-    /// Save a snapshot.
-    Save,
-    /// Write the revisions to compact.
-    Churn,
-    /// Compact them.
-    Compact,
-}
-
-/// The measurements of one target, by name.
-type Figures = Vec<(&'static str, f64)>;
 
 fn main() -> anyhow::Result<()> {
     let mut options = Options::parse();
@@ -266,85 +201,10 @@ async fn save_beside_puts(
     ])
 }
 
-/// The disk's own performance. No put is faster than a sync, and no snapshot is saved faster than the disk can write
-/// it.
-struct Disk {
-    idle_p99: Duration,
-    /// The latency of a sync while a large file is written with direct I/O, as fast as possible.
-    busy_p99: Duration,
-    bytes_per_second: f64,
-}
-
-impl Disk {
-    fn measure(scratch: &Path) -> anyhow::Result<Disk> {
-        const PIECE: usize = 128 << 10;
-        const PIECES: usize = 4096;
-        const ALIGNMENT: usize = 4096;
-        let (small, large) = (scratch.join("small"), scratch.join("large"));
-        let (idle_p99, ()) = syncs_during(&small, || {
-            std::thread::sleep(Duration::from_secs(2));
-            Ok(())
-        })?;
-        let flags = OFlags::DIRECT.bits().cast_signed();
-        let mut file = File::options().write(true).create(true).truncate(true).custom_flags(flags).open(&large)?;
-        let memory = vec![7; PIECE + ALIGNMENT];
-        let piece = &memory[memory.as_ptr().align_offset(ALIGNMENT)..][..PIECE];
-        let (busy_p99, took) = syncs_during(&small, || {
-            let began = Instant::now();
-            (0..PIECES).try_for_each(|_| file.write_all(piece))?;
-            file.sync_all()?;
-            Ok(began.elapsed())
-        })?;
-        fs::remove_file(small)?;
-        fs::remove_file(large)?;
-        Ok(Disk { idle_p99, busy_p99, bytes_per_second: (PIECE * PIECES) as f64 / took.as_secs_f64() })
-    }
-}
-
-/// Appends a few bytes to a file and syncs it, again and again, while `work` runs. Returns the 99th percentile.
-fn syncs_during<T: Send>(
-    path: &Path,
-    work: impl FnOnce() -> std::io::Result<T> + Send,
-) -> anyhow::Result<(Duration, T)> {
-    let mut file = File::create(path)?;
-    let mut times = Histogram::<u64>::new_with_bounds(1, 600_000_000, 3)?;
-    let done = std::thread::scope(|scope| {
-        let working = scope.spawn(work);
-        while !working.is_finished() {
-            let began = Instant::now();
-            file.write_all(&[7; 256])?;
-            file.sync_data()?;
-            times.saturating_record(began.elapsed().as_micros() as u64);
-            std::thread::sleep(PUT_EVERY);
-        }
-        working.join().expect("it does not panic")
-    })?;
-    Ok((Duration::from_micros(times.value_at_quantile(0.99)), done))
-}
-
 /// Writes all pending data to disk, then lets the disk rest.
 async fn rest() {
     rustix::fs::sync();
     tokio::time::sleep(REST).await;
-}
-
-fn copy_durably(from: &Path, to: &Path) -> std::io::Result<Duration> {
-    let began = Instant::now();
-    let mut copy = File::create(to)?;
-    std::io::copy(&mut File::open(from)?, &mut copy)?;
-    copy.sync_all()?;
-    Ok(began.elapsed())
-}
-
-/// Measures how long the system takes to allocate and fill this much memory. A server that keeps all records in memory
-/// cannot start faster.
-fn fresh_memory(bytes: u64) -> Duration {
-    const PIECE: usize = 1 << 20;
-    let began = Instant::now();
-    let pieces: Vec<Vec<u8>> = (0..bytes / PIECE as u64).map(|_| vec![1; PIECE]).collect();
-    let took = began.elapsed();
-    std::hint::black_box(pieces);
-    took
 }
 
 async fn compact_beside_puts(channel: &Connection) -> anyhow::Result<Figures> {
@@ -370,87 +230,6 @@ async fn compact_beside_puts(channel: &Connection) -> anyhow::Result<Figures> {
     ])
 }
 
-fn millis(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e3
-}
-
-/// Waits until the server responds to a linearizable read.
-async fn ready(server: &Process) -> anyhow::Result<Connection> {
-    let deadline = Instant::now() + Duration::from_secs(1800);
-    loop {
-        let channel = Target::at(server.address).connect_one().await?;
-        match revision(&channel).await {
-            Ok(_) => return Ok(channel),
-            Err(status) => anyhow::ensure!(Instant::now() < deadline, "the server is not ready: {status}"),
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-/// A value that cannot be compressed.
-fn random_value(bytes: usize) -> Bytes {
-    let mut value = vec![0; bytes];
-    StdRng::seed_from_u64(1).fill_bytes(&mut value);
-    value.into()
-}
-
-/// Puts `count` values to `keys` keys in turn.
-async fn fill(channel: &Connection, prefix: &str, keys: u64, count: u64, value_bytes: usize) -> anyhow::Result<()> {
-    let value = random_value(value_bytes);
-    let put = |n: u64| {
-        let request =
-            PutRequest { key: format!("{prefix}{:012}", n % keys).into(), value: value.clone(), ..Default::default() };
-        async move { raw::call(channel, raw::PUT, &request).await }
-    };
-    Ok(stream::iter(0..count).map(put).buffer_unordered(IN_FLIGHT).try_collect().await?)
-}
-
-/// The current revision, by a linearizable read.
-async fn revision(channel: &Connection) -> Result<i64, tonic::Status> {
-    let read = KvClient::new(channel.clone()).range(RangeRequest { key: "x".into(), ..Default::default() }).await?;
-    Ok(read.into_inner().header.unwrap_or_default().revision)
-}
-
-/// Puts at a steady rate while `work` runs. Latencies count from the scheduled time, and no put waits for an earlier
-/// one.
-async fn puts_during<T>(channel: &Connection, work: impl Future<Output = T>) -> anyhow::Result<(Duration, T)> {
-    let mut times = Histogram::<u64>::new_with_bounds(1, 600_000_000, 3)?;
-    let mut work = std::pin::pin!(work);
-    let mut ticks = tokio::time::interval(PUT_EVERY);
-    let mut puts = FuturesUnordered::new();
-    let mut done = None;
-    while done.is_none() || !puts.is_empty() {
-        tokio::select! {
-            ended = &mut work, if done.is_none() => done = Some(ended),
-            due = ticks.tick(), if done.is_none() => {
-                let value = Bytes::from_static(&[7; 256]);
-                let request = PutRequest { key: "paced".into(), value, ..Default::default() };
-                let mut client = KvClient::new(channel.clone());
-                puts.push(async move { client.put(request).await.map(|_| due.elapsed()) });
-            }
-            Some(took) = puts.next() => times.saturating_record(took?.as_micros() as u64),
-        }
-    }
-    let done = done.expect("it was waited for");
-    Ok((Duration::from_micros(times.value_at_quantile(0.99)), done))
-}
-
-/// Receives a snapshot. Returns its size and the duration.
-async fn receive(channel: Connection) -> anyhow::Result<(u64, Duration)> {
-    let began = Instant::now();
-    // A task of its own, so that puts continue at the same time.
-    let receive = tokio::spawn(async move {
-        let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut pieces = client.snapshot(SnapshotRequest {}).await?.into_inner();
-        let mut bytes = 0;
-        while let Some(piece) = pieces.message().await? {
-            bytes += piece.blob.len() as u64;
-        }
-        anyhow::Ok(bytes)
-    });
-    Ok((receive.await??, began.elapsed()))
-}
-
 /// Saves a snapshot to disk with `forebay utl`, as users do. Returns the duration.
 async fn save(forebay: &Path, server: &Process, path: &Path) -> anyhow::Result<Duration> {
     let mut client = Command::new(forebay);
@@ -459,14 +238,4 @@ async fn save(forebay: &Path, server: &Process, path: &Path) -> anyhow::Result<D
     let ended = tokio::task::spawn_blocking(move || client.output()).await??;
     anyhow::ensure!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     Ok(began.elapsed())
-}
-
-fn print(options: &Options, measured: &[Figures]) {
-    let by_name = |wanted: &str| options.targets().iter().position(|(name, _)| *name == wanted);
-    for (line, (what, _)) in measured[0].iter().enumerate() {
-        let value = |target: usize| measured[target][line].1;
-        let values: String = (0..measured.len()).map(|target| format!("{:12.3}", value(target))).collect();
-        let ratio = by_name("forebay").zip(by_name("etcd")).map(|(ours, theirs)| value(ours) / value(theirs));
-        println!("{what:36}{values}{:>12}", ratio.map_or(String::new(), |ratio| format!("{ratio:.2}")));
-    }
 }

@@ -7,7 +7,7 @@ use forebay_loadtest::{
     client::{Connection, Target},
     process::Process,
     tiers,
-    work::Counted,
+    work::WorkResult,
 };
 use tempfile::TempDir;
 
@@ -61,20 +61,20 @@ impl Fronts {
     }
 
     /// Reads a metric of the gateway.
-    pub async fn gateways(&self, metric: &str) -> anyhow::Result<f64> {
+    pub async fn gateway_metric(&self, metric: &str) -> anyhow::Result<f64> {
         tiers::metric(self.gateway().process.address, metric).await
     }
 
     /// Reads a metric of the store.
-    pub async fn stores(&self, metric: &str) -> anyhow::Result<f64> {
+    pub async fn store_metric(&self, metric: &str) -> anyhow::Result<f64> {
         tiers::metric(self.direct().process.address, metric).await
     }
 
     /// Runs some work, and measures the CPU time of the front tier and of the store.
-    pub async fn measured(
+    pub async fn measure(
         &self,
         front: &Front,
-        run: impl Future<Output = anyhow::Result<Counted>>,
+        run: impl Future<Output = anyhow::Result<WorkResult>>,
     ) -> anyhow::Result<Figures> {
         let now = async || anyhow::Ok((front.process.cpu()?, self.direct().process.cpu()?, self.requests().await?));
         let before = now().await?;
@@ -92,6 +92,6 @@ impl Fronts {
 
     /// Returns the number of calls that the store has received.
     async fn requests(&self) -> anyhow::Result<f64> {
-        self.stores("grpc_server_started_total").await
+        self.store_metric("grpc_server_started_total").await
     }
 }

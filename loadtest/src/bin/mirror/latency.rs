@@ -20,14 +20,14 @@ use tonic::Streaming;
 use crate::{
     Options,
     fronts::{Front, Fronts},
-    report::verdict,
+    report::print_goal,
 };
 
 const RATE: u32 = 1_000;
 /// The first events are not counted: during them, connections open and caches fill.
 const WARM_UP: usize = 500;
 const ADDED_MAX_MS: f64 = 2.0;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(options: &Options, fronts: &Fronts) -> anyhow::Result<()> {
     let events = (options.duration().as_secs_f64() * options.rounds as f64 * f64::from(RATE)) as usize;
@@ -41,7 +41,7 @@ pub async fn run(options: &Options, fronts: &Fronts) -> anyhow::Result<()> {
             front.name
         );
         if front.name == fronts.gateway().name {
-            verdict("added p99 in ms", p99, ADDED_MAX_MS, false);
+            print_goal("added p99 in ms", p99, ADDED_MAX_MS, false);
         }
     }
     Ok(())
@@ -60,7 +60,7 @@ async fn added(direct: &Front, front: &Front, count: usize) -> anyhow::Result<Ve
         tokio::spawn(async move { client.put(put).await });
     }
     let arrived = async { anyhow::Ok((at_store.await??, behind.await??)) };
-    let (at_store, behind) = time::timeout(PATIENCE, arrived).await.context("events are missing")??;
+    let (at_store, behind) = time::timeout(TIMEOUT, arrived).await.context("events are missing")??;
     let later = |(first, then): (&Instant, &Instant)| then.saturating_duration_since(*first).as_secs_f64() * 1e3;
     Ok(at_store.iter().zip(&behind).map(later).collect())
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use forebay_loadtest::{
     client::Connection,
     raw,
-    work::{Counted, Keys},
+    work::{Keys, WorkResult},
 };
 use forebay_proto::etcdserverpb::RangeRequest;
 use http_body_util::BodyExt as _;
@@ -18,7 +18,7 @@ use tower::{Service as _, ServiceExt as _};
 use crate::{
     Options,
     fronts::Fronts,
-    report::{Goal, Row, verdict},
+    report::{Goal, Row, print_goal},
 };
 
 const KEYS: Keys = Keys { count: 300_000, value_size: 1024 };
@@ -34,21 +34,21 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     for _ in 0..options.rounds {
         for front in &fronts.all {
             let run = all(&front.channels, options.duration());
-            row.add(front.name, fronts.measured(front, run).await?);
+            row.add(front.name, fronts.measure(front, run).await?);
         }
     }
     row.print();
     let mib = |bytes: f64| bytes / f64::from(1 << 20);
-    let mirror = mib(fronts.gateways("forebay_mirror_bytes").await?);
+    let mirror = mib(fronts.gateway_metric("forebay_mirror_bytes").await?);
     for front in &fronts.all {
         println!("    {} {:.0} MiB resident at most", front.name, mib(front.process.rss_max()? as f64));
     }
     let beyond = mib(fronts.gateway().process.rss_max()? as f64) - mirror;
-    verdict(&format!("MiB beyond the mirror of {mirror:.0}"), beyond, MEMORY_MAX, false);
+    print_goal(&format!("MiB beyond the mirror of {mirror:.0}"), beyond, MEMORY_MAX, false);
     Ok(())
 }
 
-async fn all(channels: &[Connection], duration: Duration) -> anyhow::Result<Counted> {
+async fn all(channels: &[Connection], duration: Duration) -> anyhow::Result<WorkResult> {
     let begin = Instant::now();
     let mut tasks = JoinSet::new();
     for client in 0..CLIENTS {
@@ -62,7 +62,7 @@ async fn all(channels: &[Connection], duration: Duration) -> anyhow::Result<Coun
             anyhow::Ok(lists)
         });
     }
-    let mut counted = Counted::default();
+    let mut counted = WorkResult::default();
     while let Some(done) = tasks.join_next().await {
         counted.operations += done??;
     }

@@ -108,7 +108,7 @@ async fn work(options: &Options, fronts: &Fronts, mut row: Row<'_>, work: Work, 
     for _ in 0..options.rounds {
         for front in &fronts.all {
             let run = work.run(&front.channels, clients, KEYS, options.duration());
-            row.add(front.name, fronts.measured(front, run).await?);
+            row.add(front.name, fronts.measure(front, run).await?);
         }
     }
     row.print();

@@ -66,9 +66,9 @@ impl<'a> Row<'a> {
             if index > 0 && index + 1 == self.runs.len() {
                 for goal in self.goals {
                     match *goal {
-                        Goal::Rate(least) => verdict("rate", multiple(|f| f.rate), least, true),
-                        Goal::Cpu(most) => verdict("gateway CPU", multiple(|f| f.own_us), most, false),
-                        Goal::Requests(most) => verdict("requests upstream", all(|f| f.requests), most, false),
+                        Goal::Rate(least) => print_goal("rate", multiple(|f| f.rate), least, true),
+                        Goal::Cpu(most) => print_goal("gateway CPU", multiple(|f| f.own_us), most, false),
+                        Goal::Requests(most) => print_goal("requests upstream", all(|f| f.requests), most, false),
                     }
                 }
             }
@@ -77,7 +77,7 @@ impl<'a> Row<'a> {
 }
 
 /// Prints a result and whether it reaches its goal.
-pub fn verdict(what: &str, is: f64, goal: f64, is_least: bool) {
+pub fn print_goal(what: &str, is: f64, goal: f64, is_least: bool) {
     let (word, reached) = if is_least { ("least", is >= goal) } else { ("most", is <= goal) };
     println!("    {} {what}: {is:.3}, goal: at {word} {goal}", if reached { "reached" } else { "MISSED " });
 }

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use crate::{
     Options,
     fronts::{Front, Fronts},
-    report::{Goal, Row, verdict},
+    report::{Goal, Row, print_goal},
 };
 
 /// Watchers of the keys that are written, while many others watch other keys.
@@ -47,7 +47,7 @@ pub async fn fan_out(options: &Options, fronts: &Fronts, keys: Keys) -> anyhow::
         for _ in 0..options.rounds {
             for front in &fronts.all {
                 let watching = FanOut::open(&front.channels, watchers).await.context(front.name)?;
-                match fronts.measured(front, watching.run(keys, options.duration())).await {
+                match fronts.measure(front, watching.run(keys, options.duration())).await {
                     Ok(figures) => row.add(front.name, figures),
                     // etcd's proxy falls behind and does not recover.
                     Err(error) if front.name == "grpc-proxy" => println!("    {name}: {error:#}"),
@@ -62,8 +62,8 @@ pub async fn fan_out(options: &Options, fronts: &Fronts, keys: Keys) -> anyhow::
     println!(
         "    CPU of the store for each write: {few:.0} us with 1,000 watchers behind the gateway, {many:.0} us with 10,000"
     );
-    verdict("of it as a multiple", many / few, 1.2, false);
-    verdict("watches upstream", fronts.gateways("forebay_mirror_upstream_watches").await?, 1.0, false);
+    print_goal("of it as a multiple", many / few, 1.2, false);
+    print_goal("watches upstream", fronts.gateway_metric("forebay_mirror_upstream_watches").await?, 1.0, false);
     Ok(())
 }
 
@@ -74,12 +74,12 @@ pub async fn many(options: &Options, name: &str, count: usize, with_others: bool
     let history = History::write(&fronts.direct().channels[0]).await?;
     for front in fronts.all.iter().filter(|front| with_others || front.name == fronts.gateway().name) {
         let hot = FanOut::open(&front.channels, HOT_WATCHERS).await?;
-        let before = fronts.measured(front, hot.run(HOT, options.duration())).await?;
+        let before = fronts.measure(front, hot.run(HOT, options.duration())).await?;
         let rss = front.process.rss()?;
         let (cpu, begin) = (front.process.cpu()?, Instant::now());
         let watching = OpenWatches::begin(front, &history, count).await?;
         let (took, cpu) = (begin.elapsed(), front.process.cpu()? - cpu);
-        let after = fronts.measured(front, hot.run(HOT, options.duration())).await?;
+        let after = fronts.measure(front, hot.run(HOT, options.duration())).await?;
         let resident = front.process.rss_max()?;
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         println!(
@@ -98,10 +98,10 @@ pub async fn many(options: &Options, name: &str, count: usize, with_others: bool
         );
         if front.name == fronts.gateway().name {
             let (seconds, most) = if count > 100_000 { (f64::INFINITY, 2048.0) } else { (30.0, 600.0) };
-            verdict("seconds", took.as_secs_f64(), seconds, false);
-            verdict("MiB resident", mib(resident), most, false);
-            verdict("CPU per event beside them, as a multiple", after.own_us / before.own_us, 1.1, false);
-            println!("    {} watches upstream", fronts.gateways("forebay_mirror_upstream_watches").await?);
+            print_goal("seconds", took.as_secs_f64(), seconds, false);
+            print_goal("MiB resident", mib(resident), most, false);
+            print_goal("CPU per event beside them, as a multiple", after.own_us / before.own_us, 1.1, false);
+            println!("    {} watches upstream", fronts.gateway_metric("forebay_mirror_upstream_watches").await?);
         }
     }
     Ok(())

@@ -129,19 +129,19 @@ impl Cluster {
     async fn leader(&mut self) -> anyhow::Result<usize> {
         let began = Instant::now();
         while began.elapsed() < LIMIT {
-            let (mut running, mut told) = (0, Vec::new());
-            for (place, member) in self.members.iter_mut().enumerate().filter(|(_, member)| member.process.is_some()) {
+            let (mut running, mut statuses) = (0, Vec::new());
+            for (index, member) in self.members.iter_mut().enumerate().filter(|(_, member)| member.process.is_some()) {
                 running += 1;
                 if let Ok(StatusResponse { header: Some(header), leader, .. }) = member.status().await {
-                    told.push((place, header.member_id, leader));
+                    statuses.push((index, header.member_id, leader));
                 }
             }
-            let agreed = told
+            let agreed = statuses
                 .first()
                 .map(|(_, _, leader)| *leader)
-                .filter(|first| told.len() == running && told.iter().all(|(_, _, leader)| leader == first));
-            if let Some((place, ..)) = told.iter().find(|(_, id, _)| Some(*id) == agreed) {
-                return Ok(*place);
+                .filter(|first| statuses.len() == running && statuses.iter().all(|(_, _, leader)| leader == first));
+            if let Some((index, ..)) = statuses.iter().find(|(_, id, _)| Some(*id) == agreed) {
+                return Ok(*index);
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     /// Runs some work on all members.
-    async fn measured(&mut self, work: Work, duration: Duration) -> anyhow::Result<Figures> {
+    async fn measure(&mut self, work: Work, duration: Duration) -> anyhow::Result<Figures> {
         let connections = self.connections().await?;
         let before = self.cpu()?;
         let counted = work.run(&connections, CLIENTS, KEYS, duration).await.context(self.name)?;
@@ -257,15 +257,15 @@ pub async fn compare(options: &Options, members: usize) -> anyhow::Result<()> {
         for _ in 0..options.rounds {
             let mut round = Vec::new();
             for cluster in &mut clusters {
-                round.push(cluster.measured(work, options.duration()).await?);
+                round.push(cluster.measure(work, options.duration()).await?);
             }
             rounds.push(round);
         }
-        for (place, cluster) in clusters.iter().enumerate() {
+        for (index, cluster) in clusters.iter().enumerate() {
             let all =
-                |of: fn(&Figures) -> f64| median(rounds.iter().map(|round| of(&round[place]))).unwrap_or_default();
+                |of: fn(&Figures) -> f64| median(rounds.iter().map(|round| of(&round[index]))).unwrap_or_default();
             let multiple = |of: fn(&Figures) -> f64| {
-                median(rounds.iter().map(|round| of(&round[place]) / of(&round[0]))).unwrap_or_default()
+                median(rounds.iter().map(|round| of(&round[index]) / of(&round[0]))).unwrap_or_default()
             };
             println!(
                 "{row:<14} {:<11} {:>11.0} /s {:>9.2} us CPU of all   x {}: rate {:.2} cpu {:.3}",

@@ -29,8 +29,8 @@ use forebay_loadtest::{
 };
 
 use self::{
-    report::{Figures, measured},
-    targets::{Kind, Target},
+    report::{Figures, measure},
+    targets::{Target, TargetKind},
 };
 
 const CONNECTIONS: usize = 10;
@@ -122,14 +122,22 @@ enum Load {
 }
 
 /// The rows, and the kinds of targets in each.
-const ROWS: [(&str, Load, &[Kind]); 7] = [
-    ("put", Load::Unary(Work::Put, CLIENTS), &[Kind::Server, Kind::Tls, Kind::Front, Kind::Empty]),
-    ("get", Load::Unary(Work::Get, CLIENTS), &[Kind::Server, Kind::Tls, Kind::Front, Kind::Empty]),
-    ("list", Load::Unary(Work::List, LIST_CLIENTS), &[Kind::Server, Kind::Front, Kind::Empty]),
-    ("cas", Load::Unary(Work::CompareAndSet, CLIENTS), &[Kind::Server]),
-    ("put-1-client", Load::Unary(Work::Put, 1), &[Kind::Server, Kind::Front]),
-    ("watch", Load::FanOut, &[Kind::Server, Kind::Front]),
-    ("count", Load::Count, &[Kind::Server]),
+const ROWS: [(&str, Load, &[TargetKind]); 7] = [
+    (
+        "put",
+        Load::Unary(Work::Put, CLIENTS),
+        &[TargetKind::Server, TargetKind::Tls, TargetKind::Front, TargetKind::Empty],
+    ),
+    (
+        "get",
+        Load::Unary(Work::Get, CLIENTS),
+        &[TargetKind::Server, TargetKind::Tls, TargetKind::Front, TargetKind::Empty],
+    ),
+    ("list", Load::Unary(Work::List, LIST_CLIENTS), &[TargetKind::Server, TargetKind::Front, TargetKind::Empty]),
+    ("cas", Load::Unary(Work::CompareAndSet, CLIENTS), &[TargetKind::Server]),
+    ("put-1-client", Load::Unary(Work::Put, 1), &[TargetKind::Server, TargetKind::Front]),
+    ("watch", Load::FanOut, &[TargetKind::Server, TargetKind::Front]),
+    ("count", Load::Count, &[TargetKind::Server]),
 ];
 
 async fn compare(options: Options) -> anyhow::Result<()> {
@@ -173,11 +181,11 @@ async fn compare(options: Options) -> anyhow::Result<()> {
 async fn run(load: &Load, target: &Target, options: &Options) -> anyhow::Result<Figures> {
     let (channels, duration) = (&target.channels, options.duration());
     match load {
-        Load::Unary(work, clients) => measured(target, work.run(channels, *clients, KEYS, duration)).await,
+        Load::Unary(work, clients) => measure(target, work.run(channels, *clients, KEYS, duration)).await,
         Load::FanOut => {
             let watching = FanOut::open(channels, options.watchers).await.context(target.name)?;
-            measured(target, watching.run(KEYS, duration)).await
+            measure(target, watching.run(KEYS, duration)).await
         }
-        Load::Count => measured(target, Work::Count("many/").run(channels, COUNT_CLIENTS, MANY, duration)).await,
+        Load::Count => measure(target, Work::Count("many/").run(channels, COUNT_CLIENTS, MANY, duration)).await,
     }
 }

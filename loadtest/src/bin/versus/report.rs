@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use forebay_loadtest::work::Counted;
+use forebay_loadtest::work::WorkResult;
 
 use crate::targets::Target;
 
@@ -21,7 +21,7 @@ pub struct Figures {
 
 impl Figures {
     /// Computes the measurements from the counts, and from the CPU time of the target and its upstream.
-    pub fn of(counted: &Counted, own: Duration, upstream: Duration) -> Figures {
+    pub fn of(counted: &WorkResult, own: Duration, upstream: Duration) -> Figures {
         let operations = counted.operations as f64;
         let each = |total: Duration| total.as_secs_f64() * 1e6 / operations;
         let p50 = counted.latencies.get(counted.latencies.len() / 2).copied().unwrap_or_default();
@@ -43,7 +43,10 @@ impl Figures {
 }
 
 /// Runs some work against a target and measures it.
-pub async fn measured(target: &Target, run: impl Future<Output = anyhow::Result<Counted>>) -> anyhow::Result<Figures> {
+pub async fn measure(
+    target: &Target,
+    run: impl Future<Output = anyhow::Result<WorkResult>>,
+) -> anyhow::Result<Figures> {
     let before = target.cpu()?;
     let counted = run.await.with_context(|| target.name)?;
     let after = target.cpu()?;

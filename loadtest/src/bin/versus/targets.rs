@@ -13,7 +13,7 @@ use crate::{CONNECTIONS, KEYS, Options};
 
 /// The kind of a target, which decides its rows in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum TargetKind {
     /// A server with its own store.
     Server,
     /// A proxy, or a server together with a gateway.
@@ -27,7 +27,7 @@ pub enum Kind {
 /// One server or front tier under load.
 pub struct Target {
     pub name: &'static str,
-    pub kind: Kind,
+    pub kind: TargetKind,
     /// The targets with which this one is compared.
     pub bases: &'static [&'static str],
     pub channels: Vec<Connection>,
@@ -53,8 +53,8 @@ impl Target {
 pub async fn start(options: &Options, scratch: &Path) -> anyhow::Result<Vec<Target>> {
     let mut starter = Starter { scratch, targets: Vec::new() };
     if let (Some(previous), Some(forebay)) = (&options.previous, &options.forebay) {
-        starter.server("previous", previous, &["server"], Kind::Server, &[]).await?;
-        starter.server("forebay", forebay, &["server"], Kind::Server, &["previous"]).await?;
+        starter.server("previous", previous, &["server"], TargetKind::Server, &[]).await?;
+        starter.server("forebay", forebay, &["server"], TargetKind::Server, &["previous"]).await?;
         let store = starter.behind("behind-previous", previous, &["server"]).await?;
         starter.gateway("old-gateway", previous, store, &[], &[]).await?;
         let store = starter.behind("behind", forebay, &["server"]).await?;
@@ -62,9 +62,9 @@ pub async fn start(options: &Options, scratch: &Path) -> anyhow::Result<Vec<Targ
         return Ok(starter.targets);
     }
     if let Some(etcd) = &options.etcd {
-        let process = starter.server("etcd", etcd, &[], Kind::Server, &["empty"]).await?;
+        let process = starter.server("etcd", etcd, &[], TargetKind::Server, &["empty"]).await?;
         let proxy = Arc::new(tiers::grpc_proxy(etcd, process.address, scratch)?);
-        starter.add("grpc-proxy", Kind::Front, &["etcd"], proxy, Some(process.clone()), None).await?;
+        starter.add("grpc-proxy", TargetKind::Front, &["etcd"], proxy, Some(process.clone()), None).await?;
         if let Some(forebay) = &options.forebay {
             starter.gateway("passing-etcd", forebay, process, &["--mirror=off"], &["etcd", "grpc-proxy"]).await?;
             let store = starter.behind("behind-etcd", etcd, &[]).await?;
@@ -72,15 +72,15 @@ pub async fn start(options: &Options, scratch: &Path) -> anyhow::Result<Vec<Targ
         }
     }
     if let Some(forebay) = &options.forebay {
-        let process = starter.server("forebay", forebay, &["server"], Kind::Server, &["etcd", "empty"]).await?;
-        starter.server("forebay-tls", forebay, &["server"], Kind::Tls, &["forebay"]).await?;
+        let process = starter.server("forebay", forebay, &["server"], TargetKind::Server, &["etcd", "empty"]).await?;
+        starter.server("forebay-tls", forebay, &["server"], TargetKind::Tls, &["forebay"]).await?;
         starter.gateway("passing", forebay, process, &["--mirror=off"], &["forebay"]).await?;
         let store = starter.behind("behind", forebay, &["server"]).await?;
         starter.gateway("gateway", forebay, store, &[], &["forebay"]).await?;
-        starter.server("up", forebay, &["up"], Kind::Front, &["forebay"]).await?;
+        starter.server("up", forebay, &["up"], TargetKind::Front, &["forebay"]).await?;
     }
     let empty = Arc::new(tiers::empty_server(&std::env::current_exe()?, scratch)?);
-    starter.add("empty", Kind::Empty, &[], empty, None, None).await?;
+    starter.add("empty", TargetKind::Empty, &[], empty, None, None).await?;
     Ok(starter.targets)
 }
 
@@ -96,12 +96,12 @@ impl Starter<'_> {
         name: &'static str,
         program: &Path,
         command: &[&str],
-        kind: Kind,
+        kind: TargetKind,
         bases: &'static [&'static str],
     ) -> anyhow::Result<Arc<Process>> {
-        let scheme = if kind == Kind::Tls { "https" } else { "http" };
+        let scheme = if kind == TargetKind::Tls { "https" } else { "http" };
         let process = Arc::new(tiers::store(name, program, command, scheme, self.scratch)?);
-        let trusted = (kind == Kind::Tls).then(|| own_certificate(&self.scratch.join(name)));
+        let trusted = (kind == TargetKind::Tls).then(|| own_certificate(&self.scratch.join(name)));
         self.add(name, kind, bases, process.clone(), None, trusted.as_deref()).await?;
         let channels = &self.targets.last().expect("added above").channels;
         KEYS.load(channels, "key/").await.with_context(|| format!("loading {name}"))?;
@@ -130,13 +130,13 @@ impl Starter<'_> {
         if flags.is_empty() {
             tiers::mirrored(process.address).await?;
         }
-        self.add(name, Kind::Front, bases, process, Some(upstream), None).await
+        self.add(name, TargetKind::Front, bases, process, Some(upstream), None).await
     }
 
     async fn add(
         &mut self,
         name: &'static str,
-        kind: Kind,
+        kind: TargetKind,
         bases: &'static [&'static str],
         process: Arc<Process>,
         upstream: Option<Arc<Process>>,

@@ -33,15 +33,17 @@ fn outcome_of(flag: &str, asked: Result<Invocation<ServerConfig>, Box<Failure>>)
 
 /// Writes a flag as YAML: durations in nanoseconds, strings in quotes. Returns `None` if the file does not have the
 /// flag.
-fn in_yaml(flags: &[Flag<Settings>], name: &str, value: &str) -> Option<String> {
-    use crate::flags::table::{Kind, Slot};
+fn in_yaml(flags: &[Flag<ServerSettings>], name: &str, value: &str) -> Option<String> {
+    use crate::flags::table::{Slot, ValueSyntax};
     let flag = flags.iter().find(|flag| flag.name == name)?;
     let value = match flag.slot {
-        Slot::Duration(_) | Slot::Unused(Kind::Duration, _) => {
+        Slot::Duration(_) | Slot::Unused(ValueSyntax::Duration, _) => {
             Duration::parse(value).expect("a duration").0.to_string()
         }
-        Slot::Bool(_) | Slot::Int(_) | Slot::Uint(_) | Slot::Uint32(_) | Slot::Other(Kind::Bool, _) => value.to_owned(),
-        Slot::Unused(Kind::Bool | Kind::Int | Kind::Uint, _) => value.to_owned(),
+        Slot::Bool(_) | Slot::Int(_) | Slot::Uint(_) | Slot::Uint32(_) | Slot::Other(ValueSyntax::Bool, _) => {
+            value.to_owned()
+        }
+        Slot::Unused(ValueSyntax::Bool | ValueSyntax::Int | ValueSyntax::Uint, _) => value.to_owned(),
         _ => format!("'{value}'"),
     };
     Some(match flag.key?.split_once('.') {

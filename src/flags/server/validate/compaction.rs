@@ -7,12 +7,12 @@ use forebay_server::AutoCompaction;
 use crate::flags::{
     Problem,
     go::{self, Duration},
-    server::Settings,
+    server::ServerSettings,
 };
 
 const MODES: &str = "--auto-compaction-mode takes periodic or revision";
 
-pub(super) fn auto_compaction(settings: &Settings) -> Result<Option<AutoCompaction>, Problem> {
+pub(super) fn auto_compaction(settings: &ServerSettings) -> Result<Option<AutoCompaction>, Problem> {
     let retention = settings.auto_compaction_retention.as_str();
     let retention = if retention.is_empty() { "0" } else { retention };
     match settings.auto_compaction_mode.as_str() {

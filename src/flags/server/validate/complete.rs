@@ -5,7 +5,7 @@ use crate::{
     flags::{
         Notice,
         go::Duration,
-        server::settings::{self, Settings},
+        server::settings::{self, ServerSettings},
         url::Url,
     },
     logging::Level,
@@ -40,7 +40,7 @@ pub(super) fn complete(input: &mut SourcedSettings, findings: &mut Findings) {
 
 /// Replaces negative values by 0, which is the default or off. etcd starts with negative values too, but some of them
 /// keep it busy.
-fn raise_negative(s: &mut Settings, findings: &mut Findings) {
+fn raise_negative(s: &mut ServerSettings, findings: &mut Findings) {
     let mut say = |flag: &str, given: String| {
         let text = format!("--{flag} is negative; using 0, which means the default or off");
         findings.notice(Notice::new(Level::Warn, text).with("given", given));

@@ -1,6 +1,6 @@
 //! etcd's validation rules, one function for each group of flags, in etcd's order.
 
-use super::{Findings, Settings, SourcedSettings, list};
+use super::{Findings, ServerSettings, SourcedSettings, list};
 use crate::{
     flags::{
         FailureKind, Notice,
@@ -73,7 +73,7 @@ pub(super) fn memory_limit(input: &SourcedSettings, findings: &mut Findings) -> 
     limit
 }
 
-fn rotation(s: &Settings, outputs: &[LogOutput], findings: &mut Findings) -> Option<Rotation> {
+fn rotation(s: &ServerSettings, outputs: &[LogOutput], findings: &mut Findings) -> Option<Rotation> {
     let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
     if files > 1 || (files == 0 && outputs.len() == 1) {
         findings.problem(

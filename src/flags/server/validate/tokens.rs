@@ -7,7 +7,7 @@ use forebay_server::{JwtOptions, TokenKind};
 use crate::flags::{
     Problem,
     go::{self, Duration},
-    server::Settings,
+    server::ServerSettings,
 };
 
 const KINDS: &str = "use simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=DURATION";
@@ -15,7 +15,7 @@ const KINDS: &str = "use simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key
 const TTL: time::Duration = time::Duration::from_secs(300);
 
 /// Parses the flag. The second part of the result contains unknown options.
-pub(super) fn auth_token(settings: &Settings) -> Result<(TokenKind, Vec<String>), Problem> {
+pub(super) fn auth_token(settings: &ServerSettings) -> Result<(TokenKind, Vec<String>), Problem> {
     let text = settings.auth_token.as_str();
     let invalid = |reason: &str| {
         Problem::new(format!("auth: invalid auth options: --auth-token {}: {reason}", go::quote(text))).hint(KINDS)
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<(TokenKind, Vec<String>), Problem> {
-        auth_token(&Settings { auth_token: text.to_owned(), ..Settings::default() })
+        auth_token(&ServerSettings { auth_token: text.to_owned(), ..ServerSettings::default() })
     }
 
     #[test]

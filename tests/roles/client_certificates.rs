@@ -23,7 +23,7 @@ const REVOKED: u64 = 66;
 const GOOD: u64 = 7;
 
 /// Returns the client certificates, each with true if it must be accepted.
-fn shown(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Option<KeyPair>, bool)> {
+fn client_certificates(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Option<KeyPair>, bool)> {
     let good = CertificateSpec { serial: GOOD, ..CertificateSpec::good("member") };
     let client = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let server = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -149,7 +149,7 @@ async fn every_port_lets_in_the_same_and_refuses_the_same() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     ours.revoke(&[REVOKED]);
-    let shown = shown(&ours, &theirs);
+    let shown = client_certificates(&ours, &theirs);
     let ports = start(dir.path(), &ours);
     for (port, number) in &ports.all {
         for (what, identity, expected) in &shown {

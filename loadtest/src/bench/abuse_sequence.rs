@@ -15,18 +15,18 @@ use crate::{
 };
 
 /// How long an abuse may take to stop. Its calls may never get a response.
-const ENDS: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The abuse of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Misuse {
+pub struct AbuseSequence {
     /// The kinds of abuse in their order. Each gets an equal part of the run.
     pub entries: Vec<Abuse>,
     /// The scale: 1 means 20,000 objects.
     pub size: f64,
 }
 
-impl Misuse {
+impl AbuseSequence {
     /// Returns the abuse that runs at this time.
     fn at(&self, elapsed: Duration, run: Duration) -> Option<Abuse> {
         let place = elapsed.as_secs_f64() / run.as_secs_f64() * self.entries.len() as f64;
@@ -54,7 +54,7 @@ impl Misuse {
             let abusing = tokio::spawn(async move { abuse::abuse(entry, &abused, self.size, stopped).await });
             tokio::time::sleep_until((begin + each * (place + 1)).into()).await;
             stop.send_replace(true);
-            let Ok(ended) = tokio::time::timeout(ENDS, abusing).await else { continue };
+            let Ok(ended) = tokio::time::timeout(STOP_TIMEOUT, abusing).await else { continue };
             let AbuserResponses { done, refused, failed } = ended.context("the abuse panicked")??;
             for (what, count) in [("done", done), ("refused", refused), ("failed", failed)] {
                 if count == 0 {
@@ -73,9 +73,9 @@ mod tests {
 
     #[test]
     fn every_entry_has_an_equal_part_of_the_run() {
-        let misuse = Misuse { entries: vec![Abuse::ListAll, Abuse::HugeTxn], size: 1.0 };
+        let abuses = AbuseSequence { entries: vec![Abuse::ListAll, Abuse::HugeTxn], size: 1.0 };
         let run = Duration::from_secs(10);
-        let at = |seconds| misuse.series_at(Duration::from_secs(seconds), run);
+        let at = |seconds| abuses.series_at(Duration::from_secs(seconds), run);
         assert_eq!(at(0).as_deref(), Some("beside list-all"));
         assert_eq!(at(5).as_deref(), Some("beside huge-txn"));
         assert_eq!(at(10), None);

@@ -20,7 +20,7 @@ use crate::{
 const LARGEST_TRIED_QUOTA: u64 = 8 << 30;
 const RECOMMENDED_REQUEST_BYTES: u64 = 10 << 20;
 
-pub(super) fn remarks(input: &SourcedSettings, findings: &mut Findings) {
+pub(super) fn warnings(input: &SourcedSettings, findings: &mut Findings) {
     let s = &input.settings;
     if s.name == settings::DEFAULT_NAME {
         findings.notice(
@@ -65,7 +65,7 @@ pub(super) fn remarks(input: &SourcedSettings, findings: &mut Findings) {
     }
     let weak = Protocol::weak_suites(&s.cipher_suites);
     if !weak.is_empty() {
-        findings.notice(tls::passed_over(&weak));
+        findings.notice(tls::weak_suites_notice(&weak));
     }
     let progress = s.watch_progress_notify_interval;
     if progress != Duration(0) && progress < MIN_PROGRESS_INTERVAL {

@@ -8,10 +8,10 @@ use std::{
 
 use forebay_loadtest::{
     bench::{
+        abuse_sequence::AbuseSequence,
         meter::Interval,
-        misuse::Misuse,
-        run::{Measured, Plan},
-        scenario::{Scenario, Shape},
+        run::{Measurements, Plan},
+        scenario::{LoadParameters, Scenario},
     },
     client::Target,
     empty::Empty,
@@ -19,7 +19,7 @@ use forebay_loadtest::{
 };
 
 fn plan(rate: &str, seconds: u64) -> Plan {
-    let shape = Shape {
+    let shape = LoadParameters {
         prefix: "bench/".to_owned(),
         key_size: 16,
         value_size: 64,
@@ -52,16 +52,16 @@ fn plan(rate: &str, seconds: u64) -> Plan {
         duration: Duration::from_secs(seconds),
         total: u64::MAX,
         timeout: Duration::from_secs(30),
-        misuse: Misuse::default(),
+        abuses: AbuseSequence::default(),
         seed: 1,
         begin: None,
     }
 }
 
-async fn run(plan: &Plan, target: &Target) -> Measured {
-    let mut measured = Measured::default();
+async fn run(plan: &Plan, target: &Target) -> Measurements {
+    let mut measured = Measurements::default();
     let seconds = plan.run(target, |interval: &Interval| measured.tick(interval)).await.expect("the load runs");
-    Measured { seconds, ..measured }
+    Measurements { seconds, ..measured }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use crate::observe::bytes;
 
 /// The results of one half.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outcome {
+pub(super) struct PhaseResult {
     pub(super) writes: usize,
     pub(super) failed: usize,
     pub(super) lease_kept: bool,
@@ -20,7 +20,7 @@ pub(super) struct Outcome {
     pub(super) memory_peak: u64,
 }
 
-impl Outcome {
+impl PhaseResult {
     fn quantile(&self, share: f64) -> Duration {
         let at = (self.latencies.len() as f64 * share).ceil() as usize;
         self.latencies
@@ -46,21 +46,21 @@ impl Outcome {
     }
 }
 
-pub(super) struct Verdict {
+pub(super) struct Comparison {
     /// Clients connected to a member directly.
-    pub(super) bare: Outcome,
+    pub(super) bare: PhaseResult,
     /// Clients connected through a gateway with a policy.
-    pub(super) guarded: Outcome,
+    pub(super) guarded: PhaseResult,
 }
 
-impl Verdict {
+impl Comparison {
     pub(super) fn json(&self) -> Value {
         json!({"bare": self.bare.json(), "guarded": self.guarded.json(), "verdict": self.sentence()})
     }
 
     /// Returns how many times lower the latency is at this quantile.
     fn gain(&self, share: f64) -> f64 {
-        let took = |outcome: &Outcome| outcome.quantile(share).as_secs_f64();
+        let took = |outcome: &PhaseResult| outcome.quantile(share).as_secs_f64();
         took(&self.bare) / took(&self.guarded).max(1e-6)
     }
 
@@ -80,12 +80,12 @@ impl Verdict {
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (bare, guarded) = (&self.bare, &self.guarded);
         let milliseconds = |duration: Duration| format!("{:.1} ms", duration.as_secs_f64() * 1e3);
-        let rate = |count: usize, outcome: &Outcome| format!("{:.1}/s", count as f64 / outcome.seconds.max(0.001));
-        let kept = |outcome: &Outcome| if outcome.lease_kept { "kept" } else { "LOST" }.to_owned();
+        let rate = |count: usize, outcome: &PhaseResult| format!("{:.1}/s", count as f64 / outcome.seconds.max(0.001));
+        let kept = |outcome: &PhaseResult| if outcome.lease_kept { "kept" } else { "LOST" }.to_owned();
         writeln!(f, "\n{:<34}{:>16}{:>16}", "", "at a member", "with a policy")?;
         let rows = [
             ("API server: writes", rate(bare.writes, bare), rate(guarded.writes, guarded)),
@@ -109,28 +109,28 @@ impl fmt::Display for Verdict {
 mod tests {
     use super::*;
 
-    fn outcome(milliseconds: u64) -> Outcome {
+    fn outcome(milliseconds: u64) -> PhaseResult {
         let latencies = (1..=100).map(|share| Duration::from_millis(milliseconds * share / 100)).collect();
-        Outcome { writes: 100, latencies, seconds: 2.0, lease_kept: true, ..Outcome::default() }
+        PhaseResult { writes: 100, latencies, seconds: 2.0, lease_kept: true, ..PhaseResult::default() }
     }
 
     #[test]
     fn the_table_shows_both_phases_and_the_summary_compares_them() {
-        let verdict = Verdict { bare: outcome(1000), guarded: outcome(10) };
+        let verdict = Comparison { bare: outcome(1000), guarded: outcome(10) };
         let page = verdict.to_string();
         let words = page.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(words.contains("99 % of them within 990.0 ms 9.0 ms"), "{page}");
         assert!(page.contains("110.0 times lower"), "{page}");
         assert_eq!(verdict.json()["guarded"]["writeP99Ms"], 9.0);
-        let calm = Verdict { bare: outcome(10), guarded: outcome(10) };
+        let calm = Comparison { bare: outcome(10), guarded: outcome(10) };
         assert!(calm.sentence().contains("too small to slow this machine down"));
         // The slowest writes are as slow as before, but most writes are faster.
         let mut mostly = outcome(1000);
         mostly.latencies = [vec![Duration::from_millis(50); 90], vec![Duration::from_secs(1); 10]].concat();
-        let mostly = Verdict { bare: outcome(1000), guarded: mostly };
+        let mostly = Comparison { bare: outcome(1000), guarded: mostly };
         assert!(mostly.sentence().contains("median latency of the API server's writes was 10.0 times"), "{mostly}");
-        let busy = Verdict { bare: outcome(10), guarded: outcome(100) };
+        let busy = Comparison { bare: outcome(10), guarded: outcome(100) };
         assert!(busy.sentence().contains("too busy"));
-        assert_eq!(Outcome::default().quantile(0.99), Duration::ZERO);
+        assert_eq!(PhaseResult::default().quantile(0.99), Duration::ZERO);
     }
 }

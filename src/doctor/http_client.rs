@@ -46,7 +46,7 @@ enum Route {
 }
 
 /// HTTP status and body of a response.
-pub(super) type Answer = (u16, String);
+pub(super) type HttpResponse = (u16, String);
 
 impl Target {
     /// Parses `host:port` or a URL. Without a scheme, `is_tls` selects https, which needs `tls`.
@@ -75,12 +75,12 @@ impl Target {
     }
 
     /// Sends a GET.
-    pub(super) async fn get(&self, path: &str) -> anyhow::Result<Answer> {
+    pub(super) async fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
         self.exchange(Method::GET, path, "", "").await
     }
 
     /// Sends a GET with the admin token, for pages that a gateway shows only to its operator.
-    pub(super) async fn get_as_operator(&self, path: &str) -> anyhow::Result<Answer> {
+    pub(super) async fn get_as_operator(&self, path: &str) -> anyhow::Result<HttpResponse> {
         self.exchange(Method::GET, path, &observe::authorization(), "").await
     }
 
@@ -97,7 +97,7 @@ impl Target {
     }
 
     /// Sends a request. `header` is empty or one line.
-    async fn exchange(&self, method: Method, path: &str, header: &str, body: &str) -> anyhow::Result<Answer> {
+    async fn exchange(&self, method: Method, path: &str, header: &str, body: &str) -> anyhow::Result<HttpResponse> {
         let exchange = async {
             let (port, tls) = match &self.route {
                 Route::Network { port, tls } => (port, tls),
@@ -110,8 +110,8 @@ impl Target {
             );
             let stream = TcpStream::connect((self.host.as_str(), *port)).await?;
             match tls {
-                Some(tls) => over(tls.connect(stream, &self.host).await?, &request).await,
-                None => over(stream, &request).await,
+                Some(tls) => exchange_over(tls.connect(stream, &self.host).await?, &request).await,
+                None => exchange_over(stream, &request).await,
             }
         };
         timeout(self.timeout, exchange).await.with_context(|| format!("no answer within {:?}", self.timeout))?
@@ -119,7 +119,7 @@ impl Target {
 }
 
 /// Passes a request to this process, as from a client without a user.
-async fn within(http: &HttpHandler, method: Method, path: &str, body: &str) -> anyhow::Result<Answer> {
+async fn within(http: &HttpHandler, method: Method, path: &str, body: &str) -> anyhow::Result<HttpResponse> {
     let is_api = method == Method::POST;
     // A gateway neither limits these calls nor counts them as load.
     let request = http::Request::builder().method(method).uri(path).header(HOST, "localhost").extension(OwnCall);
@@ -131,7 +131,10 @@ async fn within(http: &HttpHandler, method: Method, path: &str, body: &str) -> a
     Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
 }
 
-async fn over<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, request: &str) -> anyhow::Result<Answer> {
+async fn exchange_over<S: AsyncRead + AsyncWrite + Unpin>(
+    mut stream: S,
+    request: &str,
+) -> anyhow::Result<HttpResponse> {
     stream.write_all(request.as_bytes()).await?;
     let mut received = Vec::new();
     match (&mut stream).take(ANSWER_BYTES_MAX).read_to_end(&mut received).await {

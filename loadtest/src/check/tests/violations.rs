@@ -9,11 +9,11 @@ use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use super::{
     super::{
-        Answer, History, Kind, Outcome, Received, Refusal, Request,
-        answers::{header, tells_change},
+        Answer, History, Kind, Outcome, Refusal, Request, WatchMessage,
+        answers::{header, reports_change},
         check,
     },
-    honest::{self, Fault, set_header},
+    generated::{self, Fault, set_header},
 };
 
 /// Changes a history so that it breaks a guarantee. Returns `None` if the history has no suitable place.
@@ -28,7 +28,7 @@ fn is_found(plant: Plant, kind: Kind) {
 fn is_found_as(plant: Plant, kinds: &[Kind]) {
     let mut planted = 0;
     for seed in 0..40 {
-        let mut history = honest::history(seed, 400, Fault::None);
+        let mut history = generated::history(seed, 400, Fault::None);
         if plant(&mut history, &mut StdRng::seed_from_u64(seed)).is_none() {
             continue;
         }
@@ -152,7 +152,7 @@ fn a_previous_value_can_be_wrong() {
 fn two_writes_cannot_share_a_revision() {
     is_found(
         |history, rng| {
-            let writes = answered(history).filter(|(.., response)| tells_change(response));
+            let writes = answered(history).filter(|(.., response)| reports_change(response));
             let chosen: Vec<usize> = writes.map(|(index, ..)| index).choose_multiple(rng, 2);
             let [a, b] = chosen[..] else { return None };
             let taken = revision(response_mut(history, a));
@@ -182,7 +182,7 @@ fn nothing_is_seen_before_it_is_sent() {
     is_found(
         |history, rng| {
             let (index, at) = answered(history)
-                .filter(|(.., response)| tells_change(response))
+                .filter(|(.., response)| reports_change(response))
                 .filter_map(|(index, own, response)| {
                     let written = revision(response);
                     let seen = answered(history).filter(|(.., r)| revision(r) > written).map(|(_, at, _)| at).min()?;
@@ -295,7 +295,7 @@ fn progress_before_the_events_is_false() {
             header.revision = mod_revision(&messages[message].response.events[0]);
             let response = WatchResponse { header: Some(header), ..Default::default() };
             let at = messages[message].at;
-            messages.insert(message, Received { at, response });
+            messages.insert(message, WatchMessage { at, response });
             Some(())
         },
         Kind::FalseProgress,
@@ -326,7 +326,7 @@ fn an_end_as_compacted_needs_a_compaction() {
             let header = messages[0].response.header;
             let response = WatchResponse { header, canceled: true, compact_revision, ..Default::default() };
             let at = messages[message - 1].at;
-            messages.push(Received { at, response });
+            messages.push(WatchMessage { at, response });
             Some(())
         },
         Kind::WrongCancel,

@@ -14,7 +14,7 @@ use forebay_proto::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    super::{Answer, History, Model, Operation, Outcome, Received, Refusal, Request, Time, Watch, check},
+    super::{Answer, History, Model, Operation, Outcome, Refusal, Request, Time, Watch, WatchMessage, check},
     kinds,
 };
 use crate::check::{Base, watches::passes};
@@ -59,7 +59,7 @@ struct World {
     /// For each open watch: its index in the history, and its next revision.
     watchers: Vec<(usize, i64)>,
     /// Operations whose clients have given up. They may still be executed.
-    adrift: Vec<usize>,
+    abandoned: Vec<usize>,
     fault: Fault,
 }
 
@@ -75,7 +75,7 @@ pub fn history(seed: u64, steps: usize, fault: Fault) -> History {
         history: History { base, exclusive: true, ..History::default() },
         clients: (0..CLIENTS).map(|_| Client::Idle).collect(),
         watchers: Vec::new(),
-        adrift: Vec::new(),
+        abandoned: Vec::new(),
         fault,
     };
     for _ in 0..steps {
@@ -83,7 +83,7 @@ pub fn history(seed: u64, steps: usize, fault: Fault) -> History {
         match world.rng.random_range(0..10) {
             0..7 => world.step_client(),
             7..9 => world.step_watcher(),
-            _ => world.step_adrift(),
+            _ => world.step_abandoned(),
         }
     }
     world.finish()
@@ -99,7 +99,7 @@ impl World {
                 Client::Sent(self.history.operations.len() - 1)
             }
             Client::Sent(index) if self.rng.random_range(0..12) == 0 => {
-                self.adrift.push(index);
+                self.abandoned.push(index);
                 Client::Idle
             }
             Client::Sent(index) => Client::Done(index, self.execute(index)),
@@ -118,12 +118,12 @@ impl World {
     }
 
     /// A request whose client has given up still reaches the store, or is lost.
-    fn step_adrift(&mut self) {
-        if self.adrift.is_empty() {
+    fn step_abandoned(&mut self) {
+        if self.abandoned.is_empty() {
             return;
         }
-        let chosen = self.rng.random_range(0..self.adrift.len());
-        let index = self.adrift.swap_remove(chosen);
+        let chosen = self.rng.random_range(0..self.abandoned.len());
+        let index = self.abandoned.swap_remove(chosen);
         if self.rng.random_range(0..2) == 0 {
             self.execute(index);
             if self.fault == Fault::DoneTwice {
@@ -267,7 +267,7 @@ impl World {
             ..Default::default()
         };
         let created = WatchResponse { created: true, header: header(self.model.revision()), ..Default::default() };
-        let messages = vec![Received { at: self.now, response: created }];
+        let messages = vec![WatchMessage { at: self.now, response: created }];
         self.history.watches.push(Watch { called: self.now, request, messages, settled: 0 });
         let next = if start_revision > 0 { start_revision } else { self.model.revision() + 1 };
         self.watchers.push((self.history.watches.len() - 1, next));
@@ -303,7 +303,7 @@ impl World {
             response.header = header(reached);
         }
         self.watchers[chosen].1 = reached + 1;
-        watch.messages.push(Received { at: self.now, response });
+        watch.messages.push(WatchMessage { at: self.now, response });
     }
 
     fn finish(mut self) -> History {
@@ -349,8 +349,8 @@ fn an_honest_store_is_believed() {
 #[test]
 fn an_honest_store_is_believed_without_watches_too() {
     for seed in 0..40 {
-        let honest = History { watches: Vec::new(), ..history(seed, 400, Fault::None) };
-        let report = check(&honest);
+        let generated = History { watches: Vec::new(), ..history(seed, 400, Fault::None) };
+        let report = check(&generated);
         assert!(report.violations.is_empty(), "seed {seed}: {}", report.summary());
     }
 }
@@ -358,8 +358,8 @@ fn an_honest_store_is_believed_without_watches_too() {
 #[test]
 fn an_honest_store_is_believed_where_others_write_too() {
     for seed in 0..40 {
-        let honest = History { exclusive: false, ..history(seed, 400, Fault::None) };
-        let report = check(&honest);
+        let generated = History { exclusive: false, ..history(seed, 400, Fault::None) };
+        let report = check(&generated);
         assert!(report.violations.is_empty(), "seed {seed}: {}", report.summary());
     }
 }

@@ -2,16 +2,16 @@
 
 /// The samples of a page: name, labels, value.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Page(Vec<(String, String, f64)>);
+pub(super) struct MetricsPage(Vec<(String, String, f64)>);
 
-impl Page {
-    pub(super) fn parse(text: &str) -> Page {
+impl MetricsPage {
+    pub(super) fn parse(text: &str) -> MetricsPage {
         let samples = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
             Some((name.to_owned(), labels.trim_end_matches('}').to_owned(), value.parse().ok()?))
         });
-        Page(samples.collect())
+        MetricsPage(samples.collect())
     }
 
     /// Returns the samples of a metric, each with its labels and value.
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn sums_and_quantiles_are_over_all_labels() {
-        let page = Page::parse(
+        let page = MetricsPage::parse(
             "# TYPE a counter\na{x=\"1\"} 2\na{x=\"2\"} 3\nb_bucket{le=\"0.1\"} 90\nb_bucket{le=\"1\"} 99\n\
              b_bucket{le=\"+Inf\"} 100\nb_sum 3\nb_count 100\nc_bucket{le=\"+Inf\"} 0\n",
         );
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn labels_are_read_as_they_were_written() {
-        let page = Page::parse("a{x=\"1, y=\\\"2\\\"\",y=\"b\\\\c\"} 7\n");
+        let page = MetricsPage::parse("a{x=\"1, y=\\\"2\\\"\",y=\"b\\\\c\"} 7\n");
         let (labels, value) = page.samples("a").next().expect("a sample");
         assert_eq!((labels.get("x"), labels.get("y"), value), ("1, y=\"2\"".to_owned(), "b\\c".to_owned(), 7.0));
         assert_eq!(labels.get("z"), "");

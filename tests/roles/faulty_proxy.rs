@@ -48,7 +48,7 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 
 /// The endpoint. It ends on drop.
-pub struct Faulty {
+pub struct FaultyProxy {
     pub port: u16,
     fault: watch::Sender<Option<Fault>>,
     /// Set if the gateway opened more streams than allowed.
@@ -56,9 +56,9 @@ pub struct Faulty {
     _serving: JoinSet<()>,
 }
 
-impl Faulty {
+impl FaultyProxy {
     /// Starts an endpoint with a fault, in front of the member on this port.
-    pub async fn start(fault: Fault, member: u16, tls: Acceptor) -> Faulty {
+    pub async fn start(fault: Fault, member: u16, tls: Acceptor) -> FaultyProxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let (fault, mut faults) = watch::channel(Some(fault));
@@ -90,11 +90,11 @@ impl Faulty {
                 }
             }
         });
-        Faulty { port, fault, has_exceeded, _serving: serving }
+        FaultyProxy { port, fault, has_exceeded, _serving: serving }
     }
 
     /// Changes the fault; `None` removes it.
-    pub fn turn(&self, fault: Option<Fault>) {
+    pub fn set_fault(&self, fault: Option<Fault>) {
         self.fault.send_replace(fault);
     }
 }

@@ -1,0 +1,72 @@
+//! `forebay quota`: shows a gateway's quotas and their usage.
+
+use std::process::ExitCode;
+
+use serde::Deserialize;
+
+use super::{
+    arguments::{Arguments, OutputFormat},
+    request::{self, parse_json},
+    table::{Table, print},
+};
+use crate::flags::Problem;
+
+/// The response of `/forebay/v1/quota`.
+#[derive(Debug, Deserialize)]
+struct Quotas {
+    quotas: Vec<Quota>,
+    budgets: Vec<Budget>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Quota {
+    quota: String,
+    mode: String,
+    warn_at_percent: u64,
+}
+
+#[derive(Debug, Deserialize)]
+struct Budget {
+    quota: String,
+    prefix: String,
+    #[serde(default = "objects")]
+    resource: String,
+    used: u64,
+    hard: u64,
+}
+
+fn objects() -> String {
+    "objects".to_owned()
+}
+
+/// `forebay quota`.
+pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
+    let arguments = Arguments::read(args)?;
+    let text = request::get(&arguments.endpoint, "quota")?;
+    if arguments.output == OutputFormat::Json {
+        return Ok(print(&text));
+    }
+    let quotas: Quotas = parse_json(&text)?;
+    let mut table = Table::new(&["RULE", "PREFIX", "RESOURCE", "USED", "HARD", "%", "STATE"]);
+    for budget in &quotas.budgets {
+        let rule = quotas.quotas.iter().find(|quota| quota.quota == budget.quota);
+        let percent = (budget.used * 100).checked_div(budget.hard).unwrap_or(100);
+        let state = match rule {
+            Some(rule) if rule.mode == "Shadow" => "SHADOW",
+            _ if budget.used >= budget.hard => "FULL",
+            Some(rule) if percent >= rule.warn_at_percent => "WARN",
+            _ => "OK",
+        };
+        table.row([
+            budget.quota.clone(),
+            budget.prefix.clone(),
+            budget.resource.clone(),
+            budget.used.to_string(),
+            budget.hard.to_string(),
+            percent.to_string(),
+            state.to_owned(),
+        ]);
+    }
+    Ok(print(&if arguments.output == OutputFormat::Csv { table.csv() } else { table.to_string() }))
+}

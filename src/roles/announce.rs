@@ -1,0 +1,51 @@
+//! Announces that a role is ready: in the log, to systemd, and on the terminal.
+
+use std::io::{self, Write as _};
+
+use crate::{
+    flags::{gateway::GatewayConfig, server_config::ServerConfig, url::Url},
+    notify,
+};
+
+/// Logs that clients are served, in the words that etcd's tools wait for, and tells systemd.
+pub(super) fn ready(urls: &[Url]) {
+    for url in urls {
+        tracing::info!(address = url.as_str(), "ready to serve client requests");
+    }
+    notify::ready("serving clients");
+    notify::watch();
+}
+
+/// Logs the lines that scripts for etcd's grpc-proxy wait for.
+pub(super) fn proxy_ready(config: &GatewayConfig) {
+    for url in &config.listen_metrics_urls {
+        tracing::info!(address = url.as_str(), "gRPC proxy listening for metrics");
+    }
+    for url in &config.listen_client_urls {
+        let address = url.as_str().split_once("://").map_or(url.as_str(), |(_, address)| address);
+        tracing::info!(address, "listening for gRPC proxy client requests");
+        tracing::info!(address, "started gRPC proxy");
+    }
+    tracing::info!(endpoints = ?config.endpoints, "ready to proxy client requests");
+}
+
+/// Prints commands for a first try.
+pub(super) fn print_greeting(config: &ServerConfig) {
+    // The advertised URL is used, because clients cannot connect to a listen address such as 0.0.0.0.
+    let Some(url) = config.advertise_client_urls.first() else { return };
+    let endpoint = url.as_str();
+    let is_default = ["http://localhost:2379", "http://127.0.0.1:2379"].contains(&endpoint);
+    let endpoints = if is_default { String::new() } else { format!(" --endpoints {endpoint}") };
+    let program = std::env::args().next().unwrap_or_else(|| "forebay".to_owned());
+    let text = format!(
+        "\nforebay listens on {endpoint}, data in {}. Try, from another terminal:\n\
+         \n  {program} ctl{endpoints} put greeting hello\
+         \n  {program} ctl{endpoints} watch --prefix greet\
+         \n  curl -s {endpoint}/v3/kv/range -d '{{\"key\":\"Z3JlZXRpbmc=\"}}'\n\
+         \nThe console is at {endpoint}/console/.\n\
+         \nCtrl-C stops it.\n",
+        config.member.data_dir.display()
+    );
+    // If stdout is closed, nobody reads the text.
+    let _ = io::stdout().lock().write_all(text.as_bytes());
+}
