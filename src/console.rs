@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_console_is_small_and_lets_nothing_else_in() {
+    fn the_console_is_small_and_forbids_external_content() {
         assert!(FILES.iter().map(|(.., text)| text.len()).sum::<usize>() < 300 << 10);
         for (name, content_type, _) in FILES {
             let response = ask("GET", &format!("{PATH}{name}"));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_from_elsewhere_is_loaded_and_no_markup_is_made_of_data() {
+    fn the_console_loads_nothing_external_and_never_renders_data_as_markup() {
         let [(_, _, page), (_, _, script), (_, _, editor), (_, _, style)] = FILES;
         let script = &[script, editor].concat();
         // The SVG namespace looks like an address, but nothing is loaded from it.

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_folder_holds_what_the_table_says() {
+    fn the_checked_in_dashboards_match_the_table() {
         for board in BOARDS {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards").join(file_name(board));
             let found = fs::read_to_string(&path).unwrap_or_default();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_is_written_where_it_was_asked_for() {
+    fn an_export_is_written_to_the_given_directory() {
         let dir = tempfile::tempdir().expect("a folder");
         let words =
             ["export".to_owned(), format!("--dir={}", dir.path().display()), "--datasource".into(), "p1".into()];

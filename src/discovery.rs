@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_cluster_this_member_has_its_name_and_the_others_have_numbers() {
+    async fn this_member_keeps_its_name_and_the_others_are_numbered() {
         let records: &[(&str, u16)] = &[("10.0.0.1", 2380), ("localhost", 2380), ("10.0.0.3", 2380)];
         let dns = serving(&[("_etcd-server._tcp.example.com", records)]).await;
         let own = [Url::parse("http://127.0.0.1:2380").unwrap()];

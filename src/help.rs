@@ -386,12 +386,12 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_of_a_group_stand_together() {
+    fn the_flags_of_a_group_are_adjacent() {
         assert_eq!(gateway().matches("\nClients:\n").count(), 1);
     }
 
     #[test]
-    fn every_flag_stands_on_its_page_once() {
+    fn every_flag_is_listed_once() {
         let page = server();
         for flag in server_flags::flags() {
             let lines =

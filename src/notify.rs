@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_watchdog_is_told_in_time_and_only_by_whom_it_asks() {
+    fn the_watchdog_is_notified_in_time_and_only_by_the_watched_process() {
         let own = process::id().to_string();
         let asked = |micros: &str, pid: Option<&str>| watchdog(Some(micros.to_owned()), pid.map(str::to_owned));
         assert_eq!(asked("30000000", Some(&own)), Some(Duration::from_secs(10)));

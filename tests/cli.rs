@@ -73,7 +73,7 @@ fn help_is_printed_for_every_role() {
 }
 
 #[test]
-fn a_command_line_that_cannot_be_read_ends_with_2_and_gos_words() {
+fn a_syntax_error_exits_with_2_and_gos_message() {
     for (args, line) in [
         (["--listen-client-url", "x"].as_slice(), "flag provided but not defined: -listen-client-url"),
         (&["--pre-vote=maybe"], "invalid boolean value \"maybe\" for -pre-vote: parse error"),
@@ -90,7 +90,7 @@ fn a_command_line_that_cannot_be_read_ends_with_2_and_gos_words() {
 }
 
 #[test]
-fn what_cannot_be_is_logged_line_by_line_and_ends_with_1() {
+fn invalid_settings_are_logged_line_by_line_and_exit_with_1() {
     let ran = run_as("etcd", &["--heartbeat-interval=300", "--tls-min-version=x"], &[("ETCD_NAME", "m1")]);
     assert_eq!(ran.status, Some(1));
     let lines: Vec<serde_json::Value> =
@@ -120,7 +120,7 @@ fn a_variable_beside_its_flag_is_fatal_for_the_server() {
 }
 
 #[test]
-fn our_own_roles_answer_in_sentences() {
+fn our_own_roles_print_errors_as_plain_text() {
     let ran = run(&["gateway"]);
     assert_eq!((ran.status, ran.stdout.as_str()), (Some(1), ""));
     assert_eq!(first(&ran.stderr), "gateway: --endpoints is missing: the gateway needs an upstream etcd");
@@ -140,7 +140,7 @@ fn the_configuration_is_printed_with_its_origins() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_failure() {
+fn a_closed_pipe_is_not_a_failure() {
     let mut child = Command::new(env!("CARGO_BIN_EXE_forebay"))
         .args(["help", "server"])
         .stdout(std::process::Stdio::piped())
@@ -161,7 +161,7 @@ fn command_lines() -> Vec<Vec<&'static str>> {
 }
 
 #[test]
-fn every_command_explains_itself_wherever_help_is_asked_for() {
+fn every_command_prints_help_wherever_the_flag_is() {
     for line in command_lines() {
         let asked = [
             [&line[..], &["--help"]].concat(),

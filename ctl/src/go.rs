@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_quoted_can_be_unquoted() {
+    fn unquote_reverses_quote() {
         for bytes in [&b"plain"[..], b"", b"a\"b\\c\n\t\x00\xff\x7f", "é\u{9b}\u{1f600}\u{10ffff}".as_bytes()] {
             let quoted = forebay_utl::gotext::quote(bytes) + ") rest";
             assert_eq!(unquote(quoted.as_bytes()), Some((bytes.to_vec(), &b") rest"[..])));

@@ -1,7 +1,7 @@
-//! Values that Kubernetes has written, as people read them.
+//! Decodes values that Kubernetes has written, for `get --decode`.
 //!
-//! Objects of custom kinds are JSON and are shown whole. Built-in kinds are protobuf, behind an envelope that says what
-//! they are; each has messages of its own, but all begin with the same metadata, and that much is shown.
+//! Objects of custom kinds are JSON and are shown whole. Built-in kinds are protobuf, inside an envelope that names the
+//! kind. Each kind has its own message, but all begin with the same metadata. Only that part is shown.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use forebay_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Map, Value, json};
 
-/// In front of protobuf objects.
+/// The prefix of protobuf objects.
 const MAGIC: &[u8] = b"k8s\0";
-/// In front of encrypted ones, before the names of provider, version and key.
+/// The prefix of encrypted objects. The names of provider, version and key follow it.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// `runtime.Unknown`.
@@ -39,7 +39,7 @@ struct Object {
     metadata: Option<ObjectMeta>,
 }
 
-/// `metav1.ObjectMeta`, but for who manages which field.
+/// `metav1.ObjectMeta` without `managedFields`.
 #[derive(Clone, PartialEq, Message)]
 struct ObjectMeta {
     #[prost(string, tag = "1")]
@@ -74,7 +74,7 @@ struct OwnerReference {
     name: String,
 }
 
-/// A value as YAML, if it is an object of Kubernetes; else as it is.
+/// Returns a Kubernetes object as YAML, and any other value unchanged.
 pub fn show(kv: &KeyValue) -> Vec<u8> {
     if let Some(encrypted) = kv.value.strip_prefix(ENCRYPTED) {
         let by = encrypted.split(|byte| *byte == b':').take(3).collect::<Vec<_>>().join(&b':');
@@ -83,7 +83,7 @@ pub fn show(kv: &KeyValue) -> Vec<u8> {
     let shown = match kv.value.strip_prefix(MAGIC) {
         Some(envelope) => envelope_of(envelope, kv.mod_revision),
         None => serde_json::from_slice(&kv.value).ok().filter(Value::is_object).and_then(|mut object: Value| {
-            // Where it is stored it has none: its revision here is what clients are told.
+            // A stored object has no resource version. The API server reports the key's mod_revision instead.
             if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
                 metadata.insert("resourceVersion".to_owned(), json!(kv.mod_revision.to_string()));
             }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn of_protobuf_there_is_kind_and_metadata() {
+    fn protobuf_objects_show_kind_and_metadata() {
         let meta = ObjectMeta {
             name: "web".into(),
             namespace: "shop".into(),
@@ -227,7 +227,7 @@ metadata:
     }
 
     #[test]
-    fn what_is_no_object_stays_as_it_is() {
+    fn other_values_are_unchanged() {
         for value in ["plain", "[1]", "7", "", "k8s\0\u{1}", "{broken"] {
             assert_eq!(shown(value.to_owned()), value);
         }

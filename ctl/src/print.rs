@@ -1,4 +1,4 @@
-//! Answers in etcdctl's output formats, byte for byte.
+//! Prints responses in etcdctl's output formats, byte for byte.
 
 mod auth;
 mod cluster;
@@ -47,28 +47,28 @@ impl Format {
     }
 }
 
-/// How answers are printed.
+/// The output format and its options.
 #[derive(Clone, Copy, Debug)]
 pub struct Printer {
     pub format: Format,
     /// Keys and values, or ids, in hexadecimal.
     pub is_hex: bool,
-    /// No keys.
+    /// Print values without their keys.
     pub value_only: bool,
     /// Kubernetes objects as YAML.
     pub decodes: bool,
 }
 
-/// An answer in its shapes.
+/// A response that can be printed, with one method for each output format.
 pub trait Printable {
     fn simple(&self, page: &mut Page, printer: &Printer);
 
-    /// Lines of names and values; `false` if it has none.
+    /// Writes lines of names and values. Returns `false` if the response lacks this format.
     fn fields(&self, _: &mut Page, _: &Printer) -> bool {
         false
     }
 
-    /// As Go writes the client's structs.
+    /// Returns the JSON that Go writes for the client's structs.
     fn json(&self, is_hex: bool) -> String;
 
     fn protobuf(&self) -> Option<Vec<u8>>;
@@ -90,12 +90,12 @@ impl Printer {
         Ok(Printer { format, is_hex: given.is("hex"), value_only: false, decodes: false })
     }
 
-    /// To standard output.
+    /// Prints a response to standard output.
     pub fn print(&self, answer: &impl Printable) -> CommandResult {
         Ok(self.page(answer, Style::stdout())?.print()?)
     }
 
-    /// An answer in the format that was asked for.
+    /// Renders a response in the selected format.
     pub fn page(&self, answer: &impl Printable, style: Style) -> Result<Page, Failure> {
         let mut page = Page::new(style);
         let is_supported = match self.format {
@@ -127,17 +127,17 @@ impl Page {
         self.line(format!("\"{name}\" : {value}"));
     }
 
-    /// The same of bytes, in quotes.
+    /// Writes a field whose value is bytes, in quotes.
     fn quoted(&mut self, name: &str, value: &[u8]) {
         self.field(name, quote(value));
     }
 
-    /// An id, which `--hex` changes.
+    /// Writes an ID, in hexadecimal with `--hex`.
     fn id(&mut self, name: &str, id: u64, is_hex: bool) {
         if is_hex { self.field(name, format!("{id:x}")) } else { self.field(name, id) }
     }
 
-    /// A lease, which `--hex` changes in another way.
+    /// Writes a lease ID. With `--hex`, its format differs from that of other IDs.
     fn lease(&mut self, name: &str, id: i64, is_hex: bool) {
         if is_hex { self.field(name, format!("{id:016x}")) } else { self.field(name, id) }
     }

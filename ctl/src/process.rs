@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ends_are_told_as_go_tells_them() {
+    async fn exit_statuses_are_described_as_in_go() {
         let run = async |script: &'static str| {
             let command = ["sh", "-c", script].map(Bytes::from);
             run(&command, vec![("ANSWER", "42".into())]).await

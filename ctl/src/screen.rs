@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn colour_is_ours_and_what_stands_in_it_is_escaped() {
+    fn coloured_text_is_escaped() {
         let mut page = Page::new(Style { is_terminal: true, has_colour: true });
         page.paint(Colour::Bad, b"\x1b[0m");
         assert_eq!(page.bytes(), b"\x1b[31m\\x1b[0m\x1b[0m");

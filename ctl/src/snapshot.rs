@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_believed_only_with_its_digest_behind_it() {
+    fn a_snapshot_must_end_with_its_digest() {
         let db = [7; 1024];
         let whole = [&db[..], &Sha256::digest(db)[..]].concat();
         // The pieces may have any size. One may contain the end of the db file and the beginning of the digest.
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_its_owners_alone() {
+    fn only_the_owner_can_read_a_snapshot() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("a.part");
         fs::write(&path, "of an attempt before").expect("written");

@@ -312,13 +312,13 @@ mod tests {
     }
 
     #[test]
-    fn targets_to_compare_take_three_turns() {
+    fn a_comparison_defaults_to_three_rounds() {
         let bench = bench("put --compare a:1,b:2").unwrap_or_else(|problems| panic!("{problems:?}"));
         assert_eq!((bench.targets.len(), bench.rounds), (2, 3));
     }
 
     #[test]
-    fn a_range_is_named_by_words() {
+    fn arguments_select_the_range() {
         let range = |line: &str| bench(line).map(|bench| bench.plan.shape.range.clone()).ok().flatten();
         let pair = |key: &'static str, end: &'static str| Some((Bytes::from(key), Bytes::from(end)));
         assert_eq!(range("range a"), pair("a", ""));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_abuse_are_named_by_words_and_each_has_its_time() {
+    fn arguments_select_the_abuses_and_each_gets_the_full_duration() {
         let some = bench("abuse list-all key-spray --duration 5s --objects 5000")
             .unwrap_or_else(|problems| panic!("{problems:?}"));
         assert_eq!(some.plan.abuses, AbuseSequence { entries: vec![Abuse::ListAll, Abuse::KeySpray], size: 0.25 });

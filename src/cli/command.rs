@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_of_the_program_lists_those_there_are() {
+    fn an_unknown_program_name_lists_the_known_ones() {
         for line in ["/usr/bin/etcd-dump-metrics", "etcd-dump-metrics --name a", "renamed nonsense"] {
             let line = words(line);
             let (status, problem) = Command::read(&line).expect_err("no such name");

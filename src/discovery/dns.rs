@@ -253,7 +253,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_answer_cut_anywhere_or_to_something_else_is_refused() {
+    fn a_truncated_or_unrelated_response_is_refused() {
         let asked = question(7, "_a._tcp.x").unwrap();
         let good = answering(&asked, &[("host.example.com", 2379)], false);
         assert!(answer(&asked, &good).is_ok());
@@ -271,7 +271,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn names_that_lead_to_themselves_or_forward_are_refused() {
+    fn name_pointers_that_loop_or_point_forward_are_refused() {
         let asked = question(7, "_a._tcp.x").unwrap();
         let at = u8::try_from(asked.len()).unwrap();
         for target in [at, at + 1, 0xff] {
@@ -283,7 +283,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn servers_are_those_of_the_file_or_this_machine() {
+    fn name_servers_come_from_the_file_or_default_to_localhost() {
         let config = "# comment\nsearch example.com\nnameserver 10.0.0.1\n nameserver\t::1 \nnameserver nonsense\n";
         assert_eq!(nameservers(config), ["10.0.0.1:53".parse().unwrap(), "[::1]:53".parse::<SocketAddr>().unwrap()]);
         assert_eq!(nameservers(""), ["127.0.0.1:53".parse().unwrap()]);

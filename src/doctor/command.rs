@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_from_outside_stay_one_word() {
+    fn external_names_are_quoted_for_the_shell() {
         assert_eq!(shell("http://10.0.0.1:2379"), "http://10.0.0.1:2379");
         assert_eq!(shell("a'; rm -rf $HOME"), r"'a'\''; rm -rf $HOME'");
         assert_eq!(shell(""), "''");

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_and_telling_lines_are_counted_in_both_forms() {
+    fn errors_and_known_warnings_are_counted_in_both_log_formats() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("etcd.log");
         let text = "{\"level\":\"info\",\"msg\":\"ok\"}\n{\"level\":\"error\",\"msg\":\"bad\"}\n\

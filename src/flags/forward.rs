@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn only_endpoints_that_are_known_to_be_in_clear_get_a_proxy() {
+    fn only_explicit_http_endpoints_get_a_proxy() {
         let proxy = |args: &[&str]| as_proxy(&words(args)).map(|args| args.join(" "));
         assert_eq!(
             proxy(&["--endpoints=http://a:1", "--listen-addr=:5"]).as_deref(),

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_named_itself_wins_over_its_whole_stage() {
+    fn an_explicit_gate_overrides_its_stage() {
         let gates = resolved("LeaseCheckpoint=false,AllAlpha=true");
         assert!(gates.compact_hash_check && gates.priority_request && !gates.lease_checkpoint);
         assert!(gates.fast_lease_keep_alive, "AllAlpha leaves beta gates alone");

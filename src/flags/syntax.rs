@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn one_dash_is_two_and_values_follow_or_stand_after_the_sign() {
+    fn flags_take_one_or_two_dashes_and_values_with_or_without_equals() {
         let (settings, given) = parsed(&["-name", "a", "--count=0x10", "-on", "--v=anything", "rest", "--on=false"]);
         assert_eq!((settings.name.as_str(), settings.count, settings.on), ("a", 16, true));
         assert_eq!(given.set, [0, 1, 2, 3]);

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_enabled_is_looked_at_and_the_rate_is_of_a_million() {
+    fn settings_are_validated_only_if_enabled_and_the_rate_is_per_million() {
         let mut settings = TracingSettings { sampling_rate: 2_000_000, ..TracingSettings::of("etcd") };
         assert_eq!(settings.validate(), Ok(None));
         settings.enabled = true;

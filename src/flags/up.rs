@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_may_stand_beside_its_variable_and_wins() {
+    fn a_flag_overrides_its_variable() {
         let env = [("ETCD_NAME", "etcds"), ("FOREBAY_NAME", "ours"), ("ETCD_MAX_TXN_OPS", "7")];
         let Invocation::Run(ready) = load(&[], &env) else { panic!("runs") };
         assert_eq!((ready.config.member.name.as_str(), ready.config.member.max_txn_ops), ("ours", 7));

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_taken_apart() {
+    fn addresses_are_parsed() {
         let tcp = |host: &str, port| Address::Tcp { host: host.to_owned(), port };
         for (input, text, scheme, address) in [
             (" http://h:1 ", "http://h:1", Scheme::Http, tcp("h", 1)),

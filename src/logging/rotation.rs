@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_is_etcds() {
+    fn the_rotation_flag_is_parsed_as_in_etcd() {
         let etcds = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
         assert_eq!(Rotation::parse(etcds), Ok(rotation(100 << 20)));
         let all = Rotation::parse(r#"{"maxsize":1,"maxage":2,"maxbackups":3,"compress":true,"filename":"x"}"#).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_no_line_is_cut_or_lost() {
+    fn a_full_file_is_rotated_and_no_line_is_cut_or_lost() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etcd.log");
         fs::write(&path, "from before\n").unwrap();

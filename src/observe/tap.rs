@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tap_shows_what_was_asked_for() {
+    fn events_are_formatted_and_filtered() {
         let event: Value = serde_json::from_str(
             r#"{"client":"ip=10.0.0.1","rpc":"Range","key":"/a/b","tookMicros":1500,"bytes":2048,"code":"Ok","rule":"default"}"#,
         )

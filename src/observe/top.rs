@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_factors_of_the_load_stand_beside_it() {
+    fn the_table_shows_the_load_and_its_factors() {
         let csv = top_table(&answer(), &Arguments::read(&[]).unwrap()).csv();
         let lines: Vec<_> = csv.lines().collect();
         assert_eq!(lines[0], "CLIENT,PREFIX,RPC,REQ/s,OBJ/req,B/obj,LOAD/s,%,p50 ms,p99 ms,QUEUED,REFUSED");
@@ -258,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn a_screen_shows_what_stands_first() {
+    fn a_small_screen_shows_the_first_rows() {
         let shown = redraw("head\nmost\nless\nleast\n", 3);
         assert!(shown.contains("head") && shown.contains("most\x1b[K\n") && !shown.contains("less"), "{shown:?}");
         assert!(redraw("a\nb\n", usize::MAX).contains("b\x1b[K\n"), "no terminal tells less than everything");
     }
 
     #[test]
-    fn rows_can_be_put_together_and_sorted_by_what_matters() {
+    fn rows_can_be_grouped_and_sorted() {
         let arguments = Arguments::read(&["--by=client".to_owned(), "--sort=req".to_owned()]).unwrap();
         let csv = top_table(&answer(), &arguments).csv();
         let lines: Vec<_> = csv.lines().skip(1).collect();

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_on_disk_is_taken_over_from_the_dead_and_never_from_the_living() {
+    async fn a_stale_unix_socket_is_replaced_and_a_live_one_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let living = listen_on_disk(&path).unwrap();

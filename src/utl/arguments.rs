@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_and_words_stand_in_any_order() {
+    fn flags_and_arguments_may_be_in_any_order() {
         let flags = [Flag::new("", "rev", Slot::Int(|rev: &mut i64| rev), "")];
         for line in ["--rev 7 file", "file --rev=7", "file -rev 7"] {
             let mut revision = 0;
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shape_may_stand_anywhere() {
+    fn the_output_format_may_be_given_anywhere() {
         for line in ["-w json hashkv db", "hashkv --write-out=json db", "hashkv db -o json"] {
             let (shape, rest) = take_output_format(&words(line)).expect("it reads");
             assert_eq!((shape, rest), (Shape::Json, words("hashkv db")), "{line}");

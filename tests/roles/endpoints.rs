@@ -108,7 +108,7 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_stands_in_front_of_endpoints_that_fail_in_any_way() {
+async fn a_gateway_survives_every_kind_of_endpoint_failure() {
     let dir = tempfile::tempdir().unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let authority = Authority::new(dir.path(), "authority");

@@ -124,7 +124,7 @@ fn keeps_to_the_rate(answered: usize, began: Instant) {
 const LASTS: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g11_no_number_of_connections_or_protocols_and_no_restart_gets_round_a_rate() {
+async fn g11_connections_protocols_and_restarts_cannot_bypass_a_rate_limit() {
     let setup = Setup::new();
     let here = Ipv4Addr::LOCALHOST;
     let connections = setup.connections(here, 16).await;
@@ -142,7 +142,7 @@ async fn g11_no_number_of_connections_or_protocols_and_no_restart_gets_round_a_r
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g11_who_opens_more_connections_gets_no_more_than_others() {
+async fn g11_more_connections_do_not_give_a_client_a_larger_share() {
     let setup = Setup::new();
     let many = setup.connections(Ipv4Addr::new(127, 0, 2, 1), 12).await;
     let few = setup.connections(Ipv4Addr::new(127, 0, 2, 2), 2).await;
@@ -208,7 +208,7 @@ async fn count(setup: &Setup) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g11_no_protocol_txn_lease_or_restart_gets_round_a_quota() {
+async fn g11_protocols_txns_leases_and_restarts_cannot_bypass_a_quota() {
     let setup = Setup::new();
     assert_eq!(create_in_every_way(&setup, "early").await, 6, "far from the limit all ways are open");
     let mut writers = JoinSet::new();

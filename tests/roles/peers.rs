@@ -45,7 +45,7 @@ fn member(dir: &Path, ours: &Authority, name: &str, cluster: &[(String, u16)], p
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_are_a_cluster_with_those_alone_whom_their_authority_signed() {
+async fn members_accept_only_peers_signed_by_their_ca() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     let cluster: Vec<(String, u16)> = (1..=3).map(|n| (format!("m{n}"), free_port())).collect();

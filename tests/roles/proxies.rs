@@ -65,7 +65,7 @@ impl Drop for Proxy {
 }
 
 #[tokio::test]
-async fn a_grpc_proxy_registers_confines_and_answers_as_etcds() {
+async fn a_grpc_proxy_registers_applies_its_namespace_and_serves_etcds_pages() {
     let dir = tempfile::tempdir().unwrap();
     let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let args = [

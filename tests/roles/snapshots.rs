@@ -45,7 +45,7 @@ const FOO: &str = "Zm9v";
 const BAR: &str = "YmFy";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_is_taken_by_root_alone_and_what_is_restored_has_the_same_users_and_rights() {
+async fn only_root_takes_a_snapshot_and_a_restore_keeps_users_and_permissions() {
     let dir = tempfile::tempdir().unwrap();
     let peer = free_port();
     let asked = server(dir.path(), "asked", peer);

@@ -6,7 +6,7 @@ use tokio::net::{TcpSocket, UnixStream};
 use crate::role::{Role, exchange, free_port, request};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_reach_each_other_by_sockets_on_disk() {
+async fn members_reach_each_other_by_unix_sockets() {
     let dir = tempfile::tempdir().unwrap();
     // Relative socket names must look like a host with a port, as in etcd.
     let urls = ["unix://localhost:20001", "unix://localhost:20006", &format!("unix://{}/m2", dir.path().display())];
@@ -32,7 +32,7 @@ async fn members_reach_each_other_by_sockets_on_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_is_reached_by_sockets_on_disk_as_by_any_port() {
+async fn a_server_serves_clients_on_unix_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let socket = |name: &str| dir.path().join(name);
     let clients = format!("--listen-client-http-urls=unix://{0}/clear,unixs://{0}/tls", dir.path().display());

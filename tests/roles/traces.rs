@@ -140,7 +140,7 @@ async fn a_put_is_one_trace_through_gateway_member_raft_and_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_one_process_gateway_and_member_are_told_apart() {
+async fn gateway_and_member_have_separate_spans_in_one_process() {
     let dir = tempfile::tempdir().unwrap();
     let (address, mut seen) = collector().await;
     let args = [single_member_flags(&dir.path().join("data")), tracing(&address, "both")].concat();

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_read_as_those_of_the_go_client() {
+    fn errors_have_the_texts_of_the_go_client() {
         for (code, text, shown) in [
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted", None),
             (Code::Unavailable, "etcdserver: no leader", None),

@@ -157,7 +157,7 @@ fn no_leader() -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn what_reads_is_asked_of_the_others_and_what_writes_is_not() {
+async fn reads_are_retried_on_other_endpoints_and_writes_are_not() {
     let (bad, asked) = serving(no_leader).await;
     let (good, _) = serving(|| Ok(())).await;
     let both = client(&[&bad, &good]).await;
@@ -187,7 +187,7 @@ async fn a_write_on_a_connection_that_breaks_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_repeated_at_all_is_told_at_once() {
+async fn a_request_that_cannot_be_retried_fails_at_once() {
     let (address, asked) = serving(|| Err(Status::out_of_range(Known::Compacted.message()))).await;
     let error = range(&client(&[&address]).await, soon()).await.expect_err("it is compacted");
     assert!(error.is(Known::Compacted) && asked.load(Ordering::SeqCst) == 1);
@@ -203,7 +203,7 @@ async fn without_a_connection_a_request_waits_and_then_says_why() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_large_stays_here() {
+async fn a_request_that_is_too_large_is_not_sent() {
     let (address, asked) = serving(|| Ok(())).await;
     const LONG: &str =
         "0123456789012345678901234567890123456789012345678901234567890123456789012345678901234567890123456789";

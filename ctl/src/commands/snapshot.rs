@@ -27,7 +27,7 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
     }
     let interrupted = |error: &Error| Failure::request(status::INTERRUPTED, error);
     let client = connect(call.settings(endpoints)?).await?;
-    // A large snapshot takes its time, so only a limit that somebody asks for holds.
+    // A large snapshot takes long, so only an explicit `--command-timeout` applies.
     let until = if call.given.has("command-timeout") { call.deadline() } else { None };
     let receive_max = client.settings.receive_max;
     let send =

@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_those_that_etcdctl_finds() {
+    fn lines_are_split_into_words_as_in_etcdctl() {
         let words = |line: &str| -> Vec<String> {
             let words = words(line.as_bytes()).unwrap_or_else(|_| panic!("{line}"));
             words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect()

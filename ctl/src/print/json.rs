@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_zero_is_left_out() {
+    fn zero_values_are_omitted() {
         let kv = KeyValue { key: "a".into(), version: 3, ..KeyValue::default() };
         assert_eq!(key_value(&kv), r#"{"key":"YQ==","version":3}"#);
         assert_eq!(Object::new().list("none", [""; 0]).raw("always", 0).end(), r#"{"always":0}"#);

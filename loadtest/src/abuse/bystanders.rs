@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_counts_where_it_was_due_and_one_without_an_answer_by_its_age() {
+    fn a_put_counts_in_its_scheduled_window_and_a_pending_one_by_its_age() {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
         let mut windows = Windows(vec![Window::new(at(0)), Window::new(at(10)), Window::new(at(20))]);

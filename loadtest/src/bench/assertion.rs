@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_held_against_what_was_measured() {
+    fn assertions_are_checked_against_the_measurements() {
         for (text, holds) in [
             ("p99<20ms", true),
             ("p99<9.8ms", false),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_is_named_after_the_load_all_of_it_is_meant() {
+    fn without_a_series_named_after_the_load_all_series_count() {
         let mut report = report();
         report.main = "k8s".to_owned();
         for (text, holds) in [("p99<20ms", true), ("max<5ms", false), ("rate>999", true), ("k8s.p99<20ms", false)] {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_condition_is_refused_with_examples() {
+    fn an_invalid_assertion_is_refused_with_examples() {
         for text in ["", "p99", "p99<20", "p101<1s", "rate>fast", "q<1ms"] {
             let error = text.parse::<Assertion>().expect_err(text);
             assert!(error.contains(FORM), "{error}");

@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_recorded_is_drained_once_and_survives_the_way_between_processes() {
+    fn measurements_are_drained_once_and_survive_serialization() {
         let meter = Meter::default();
         for client in 0..100 {
             meter.record(client, "put", Duration::from_micros(100 + client as u64));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_up_is_a_failure_and_as_slow_as_it_has_become() {
+    fn an_abandoned_request_counts_as_a_failure_with_its_latency() {
         let meter = Meter::default();
         meter.record(1, "put", Duration::from_millis(1));
         let failure = Failure { code: "(none)".to_owned(), text: "no answer".to_owned() };
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_never_repeat_do_not_fill_memory() {
+    fn distinct_error_texts_use_bounded_memory() {
         let mut interval = Interval::default();
         for n in 0..10_000 {
             interval.count_failures(Failure { code: "Unknown".to_owned(), text: format!("request {n}") }, 1);

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_come_in_the_order_in_which_they_began_and_without_what_belongs_to_another_cluster() {
+    fn requests_are_sorted_by_start_and_lose_cluster_specific_fields() {
         let recording = recording();
         assert_eq!((recording.clients, recording.left_out, recording.missed), (2, 1, 5));
         let times: Vec<u64> = recording.times().map(|at| at.as_secs()).collect();
@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn a_recording_can_be_faster_and_in_parts() {
+    fn a_recording_can_be_sped_up_and_split() {
         let recording = recording().at_speed(2.0);
         assert_eq!(recording.times().map(|at| at.as_millis()).collect::<Vec<_>>(), [0, 500, 1500]);
         assert_eq!(recording.part(0, 2).times().count() + recording.part(1, 2).times().count(), 3);
     }
 
     #[test]
-    fn what_is_no_recording_says_which_line_is_not() {
+    fn an_invalid_recording_is_refused_with_the_line_number() {
         let error = |text: &str| format!("{:#}", Recording::read(text.as_bytes()).expect_err(text));
         assert!(error("{}\nnothing").starts_with("line 2 is no line of `forebay tap -o json`"));
         assert!(error("").contains("nothing in it that can be sent again"));

@@ -269,7 +269,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn turns_are_added_up_and_compared_turn_by_turn() {
+    fn rounds_are_summed_and_compared_pairwise() {
         let report = report();
         let all = &report.targets[1].all;
         assert_eq!((all.seconds, all.all.answered(), all.all.failed()), (6.0, 3000, 18));
@@ -280,7 +280,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_middle_of_an_even_number_is_between_two_and_a_turn_without_an_answer_is_told() {
+    fn the_median_is_interpolated_and_a_round_without_responses_is_reported() {
         let shown = |values: &[f64]| Ratio::of(values.iter().copied()).map(|ratio| ratio.to_string());
         assert_eq!(shown(&[3.0, 1.0]).as_deref(), Some("x2.00 (1.00 to 3.00)"));
         assert_eq!(shown(&[3.0, 1.0, 2.5]).as_deref(), Some("x2.50 (1.00 to 3.00)"));
@@ -291,7 +291,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn programs_find_every_figure() {
+    fn the_json_report_has_every_figure() {
         let json = report().json();
         let put = &json["targets"][1]["series"]["put"];
         assert_eq!(put["operations"], 3000);

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_climb_sends_what_lies_under_it_and_later_ones_closer_together() {
+    fn a_ramp_sends_the_right_total_at_shrinking_intervals() {
         let schedule = schedule("0..100", 0, 10);
         assert_eq!(schedule.total(), 500);
         assert!(schedule.at(1) > schedule.at(499) - schedule.at(498));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn when_a_request_is_due_and_what_is_due_agree() {
+    fn due_times_and_due_counts_agree() {
         for rate in ["1000", "0..1000", "1000..10", "10,1000,50..60", "60/m"] {
             let schedule = schedule(rate, 2, 9);
             for request in (0..schedule.total()).step_by(7) {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_rate_says_how_to_write_one() {
+    fn an_invalid_rate_is_refused_with_examples() {
         for text in ["", "fast", "1/h", "-5", "1..x", "1e99"] {
             let error = text.parse::<Rate>().expect_err(text);
             assert!(error.contains("write"), "{error}");

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_tells_progress_rates_and_errors() {
+    fn a_line_shows_progress_rates_and_errors() {
         let mut interval = Interval::default();
         interval.series.entry("put".to_owned()).or_default().record(Duration::from_millis(2));
         let text = line("etcd 1/3", 0.5, &interval, 7);

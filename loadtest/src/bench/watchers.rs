@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_every_event_of_an_answered_put_that_did_not_come() {
+    fn undelivered_events_of_successful_puts_count_as_missing() {
         let (expected, at) = (ExpectedEvents::default(), Duration::from_nanos);
         for put in 1..=4 {
             expected.sent(at(put));

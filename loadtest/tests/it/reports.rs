@@ -65,7 +65,7 @@ async fn run(plan: &Plan, target: &Target) -> Measurements {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn as_many_are_reported_as_the_server_counted() {
+async fn the_reported_count_equals_the_servers() {
     let address = free_address().expect("an address");
     let empty = Empty::new(1, 64);
     let counted = Arc::clone(&empty.answered);
@@ -98,7 +98,7 @@ async fn as_many_are_reported_as_the_server_counted() {
 /// The server is stopped for one second of a run of 2 s, so half of the requests are due during the stop. Each waits
 /// for the rest of that second, so their latencies are spread evenly between zero and one second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_stalls_is_seen_to() {
+async fn a_server_stall_shows_in_the_latencies() {
     let (scratch, address) = (tempfile::tempdir().expect("a folder"), free_address().expect("an address"));
     let args = ["empty-server".to_owned(), address.to_string()];
     let program = env!("CARGO_BIN_EXE_versus");
@@ -125,7 +125,7 @@ async fn a_server_that_stalls_is_seen_to() {
 
 /// The server is stopped for longer than the timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_given_up_is_in_the_percentiles_and_not_among_the_answers() {
+async fn timeouts_count_in_the_percentiles_but_not_as_responses() {
     let (scratch, address) = (tempfile::tempdir().expect("a folder"), free_address().expect("an address"));
     let args = ["empty-server".to_owned(), address.to_string()];
     let program = env!("CARGO_BIN_EXE_versus");

@@ -75,7 +75,7 @@ fn status(facts: &mut Facts) -> &mut Status {
 }
 
 #[test]
-fn a_cluster_that_is_well_passes_in_the_talks_order() {
+fn a_healthy_cluster_passes_all_checks_in_order() {
     let findings = examine(&healthy_cluster());
     assert!(findings.iter().all(|finding| finding.verdict <= CheckStatus::Pass), "{findings:?}");
     let order: Vec<&str> = findings.iter().map(|finding| finding.check).collect();
@@ -101,7 +101,7 @@ fn a_member_without_memory_or_with_unreadable_values_is_found() {
 }
 
 #[test]
-fn a_member_that_is_down_sick_or_alone_is_found() {
+fn a_member_that_is_down_unhealthy_or_alone_is_found() {
     let silent = |facts: &mut Facts| {
         facts.endpoints[1] = Endpoint { silent: Some("connection refused".into()), ..Endpoint::default() };
     };
@@ -226,7 +226,7 @@ fn quotas_are_found_before_and_when_they_are_full() {
 }
 
 #[test]
-fn members_that_disagree_are_even_or_never_started_are_found() {
+fn disagreeing_members_an_even_count_and_unstarted_members_are_found() {
     assert_eq!(verdict("members", |facts| drop(facts.endpoints[1].members.pop())), CheckStatus::Fail);
     let even = |facts: &mut Facts| facts.endpoints.iter_mut().for_each(|endpoint| drop(endpoint.members.pop()));
     assert!(found("members", even).evidence.starts_with("2 voters tolerate the loss of 0"));
@@ -279,7 +279,7 @@ fn slow_reads_disks_networks_and_machines_are_found() {
 }
 
 #[test]
-fn elections_backlogs_and_history_without_end_are_found() {
+fn elections_backlogs_and_uncompacted_history_are_found() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs();
     let restless = format!("etcd_server_leader_changes_seen_total 9\nprocess_start_time_seconds {}\n", now - 60);
     assert_eq!(

@@ -62,7 +62,7 @@ fn outcome(asked: Result<Invocation<ServerConfig>, Box<Failure>>) -> (Status, Ve
 }
 
 #[test]
-fn etcd_was_seen_to_do_the_same() {
+fn outcomes_match_those_recorded_from_etcd() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("observed.json")).expect("the observations parse");
     assert!(cases.len() > 200);
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -209,7 +209,7 @@ fn a_secret_in_a_variable_does_not_reach_the_log() {
 }
 
 #[test]
-fn a_file_silences_flags_and_variables() {
+fn a_config_file_overrides_flags_and_variables() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("etcd.conf.yml");
     std::fs::write(

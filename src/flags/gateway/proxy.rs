@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn without_flags_it_is_where_etcds_proxy_is() {
+    fn default_addresses_are_those_of_etcds_proxy() {
         let (config, notices) = load(&[]).expect("accepted");
         assert_eq!(config.endpoints, ["http://127.0.0.1:2379"]);
         assert_eq!(config.listen_client_urls[0].as_str(), "http://127.0.0.1:23790");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_in_etcds_proxy_only_causes_a_warning() {
+    fn arguments_that_etcds_proxy_ignores_only_cause_a_warning() {
         let (plain, _) = load(&["--debug", "--endpoints", "a:1"]).expect("accepted");
         for ignored in [&["false"][..], &["--max-concurrent-streams=1"], &["--client-crl-file=x"]] {
             let (config, notices) = load(&[&["--debug"], ignored, &["--endpoints", "a:1"]].concat()).expect("accepted");

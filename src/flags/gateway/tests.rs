@@ -19,14 +19,14 @@ fn texts(args: &[&str], env: &[(&str, &str)]) -> Vec<String> {
 }
 
 #[test]
-fn endpoints_are_written_out() {
+fn endpoints_get_a_default_scheme_and_port() {
     let config = config(&["--endpoints=10.0.0.1,http://h:1/, [::1]:2379,[::2]"], &[]);
     assert_eq!(config.endpoints, ["http://10.0.0.1:2379", "http://h:1", "http://[::1]:2379", "http://[::2]:2379"]);
     assert_eq!(config.keepalive_time.as_secs(), 10);
 }
 
 #[test]
-fn a_flag_wins_over_our_variable_and_that_over_etcdctls_and_that_over_the_file() {
+fn precedence_is_flag_then_our_variable_then_etcdctls_then_the_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("gateway.yaml");
     std::fs::write(

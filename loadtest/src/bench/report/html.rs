@@ -232,7 +232,7 @@ mod tests {
     use crate::bench::report::tests::report;
 
     #[test]
-    fn the_page_needs_nothing_and_shows_everything() {
+    fn the_page_is_self_contained_and_complete() {
         let page = html(&report());
         for outside in ["http:", "https:", "src=", "@import", "url("] {
             assert!(!page.contains(outside), "{outside}");

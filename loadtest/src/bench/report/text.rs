@@ -84,7 +84,7 @@ mod tests {
     use crate::bench::report::tests::report;
 
     #[test]
-    fn percentiles_errors_and_ratios_are_told() {
+    fn percentiles_errors_and_ratios_are_printed() {
         let text = text(&report());
         assert!(text.starts_with("At b:2, 99 % of writes finish within 9.9 ms instead of 5.0 ms.\n\n"), "{text}");
         for part in ["p99.99 ", "18 x Unavailable: <no> leader & more", "as multiples of a:1: rate x1.00", "p50 x2.0"] {

@@ -335,7 +335,7 @@ pub fn set_header(response: &mut response_op::Response, revision: i64) {
 }
 
 #[test]
-fn an_honest_store_is_believed() {
+fn a_correct_history_passes() {
     let mut placed = 0;
     for seed in 0..80 {
         let report = check(&history(seed, 400, Fault::None));
@@ -347,7 +347,7 @@ fn an_honest_store_is_believed() {
 }
 
 #[test]
-fn an_honest_store_is_believed_without_watches_too() {
+fn a_correct_history_passes_without_watches() {
     for seed in 0..40 {
         let generated = History { watches: Vec::new(), ..history(seed, 400, Fault::None) };
         let report = check(&generated);
@@ -356,7 +356,7 @@ fn an_honest_store_is_believed_without_watches_too() {
 }
 
 #[test]
-fn an_honest_store_is_believed_where_others_write_too() {
+fn a_correct_history_passes_with_unrecorded_writers() {
     for seed in 0..40 {
         let generated = History { exclusive: false, ..history(seed, 400, Fault::None) };
         let report = check(&generated);
@@ -365,7 +365,7 @@ fn an_honest_store_is_believed_where_others_write_too() {
 }
 
 #[test]
-fn a_store_that_does_a_request_twice_or_not_at_all_is_found_out() {
+fn duplicated_and_lost_writes_are_detected() {
     for fault in [Fault::DoneTwice, Fault::NotDone] {
         let found = (0..40).filter(|seed| !kinds(&history(*seed, 800, fault)).is_empty()).count();
         assert!(found > 30, "{fault:?} was found in {found} of 40 runs");

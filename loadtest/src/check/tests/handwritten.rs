@@ -76,7 +76,7 @@ fn an_unanswered_write_does_not_happen_before_it_is_sent() {
 
 /// No client saw revision 1, so either write could have it. Only one of them explains the read at revision 2.
 #[test]
-fn of_several_writes_the_one_is_found_with_which_everything_fits() {
+fn the_search_finds_the_write_that_explains_the_history() {
     let [a, b] = [put(1, "a", "x", None), put(1, "b", "y", None)];
     for operations in [vec![a.clone(), b.clone()], vec![b, a]] {
         let mut operations = operations;
@@ -98,7 +98,7 @@ fn of_several_writes_the_one_is_found_with_which_everything_fits() {
 }
 
 #[test]
-fn a_revision_that_nobody_wrote_is_told_unless_others_write() {
+fn an_unexplained_revision_is_a_violation_unless_there_are_other_writers() {
     let gap = vec![put(1, "a", "x", Some((2, 2))), get(3, 4, 2, "a", Some(("x", 2, 1)))];
     assert_eq!(kinds(&history(gap.clone())), [Kind::Unwritten]);
     assert_eq!(kinds(&History { exclusive: false, ..history(gap) }), []);

@@ -111,7 +111,7 @@ fn a_value_that_was_never_written_is_a_wrong_answer() {
 }
 
 #[test]
-fn a_count_and_a_branch_can_be_wrong() {
+fn a_wrong_count_or_txn_branch_is_detected() {
     is_found(
         |history, rng| {
             let is_range = |r: &Response| matches!(r, Response::ResponseRange(_));
@@ -135,7 +135,7 @@ fn a_count_and_a_branch_can_be_wrong() {
 }
 
 #[test]
-fn a_previous_value_can_be_wrong() {
+fn a_wrong_previous_value_is_detected() {
     is_found(
         |history, rng| {
             let has_previous = |r: &Response| matches!(r, Response::ResponsePut(r) if r.prev_kv.is_some());
@@ -164,7 +164,7 @@ fn two_writes_cannot_share_a_revision() {
 }
 
 #[test]
-fn what_was_refused_must_not_have_happened() {
+fn a_refused_write_must_have_no_effect() {
     is_found(
         |history, rng| {
             // A put has a unique value. A delete could be confused with another client's.
@@ -178,7 +178,7 @@ fn what_was_refused_must_not_have_happened() {
 }
 
 #[test]
-fn nothing_is_seen_before_it_is_sent() {
+fn a_write_cannot_be_visible_before_it_is_sent() {
     is_found(
         |history, rng| {
             let (index, at) = answered(history)
@@ -234,7 +234,7 @@ fn an_event_that_is_left_out_is_lost() {
 }
 
 #[test]
-fn a_watch_that_stops_coming_has_lost_something() {
+fn a_stalled_watch_has_lost_events() {
     is_found(
         |history, rng| {
             let (watch, message) = with_events(history, |_| true).into_iter().choose(rng)?;
@@ -286,7 +286,7 @@ fn a_revision_in_two_messages_is_torn() {
 }
 
 #[test]
-fn progress_before_the_events_is_false() {
+fn a_progress_notification_must_not_precede_its_events() {
     is_found(
         |history, rng| {
             let (watch, message) = with_events(history, |_| true).into_iter().choose(rng)?;
@@ -303,7 +303,7 @@ fn progress_before_the_events_is_false() {
 }
 
 #[test]
-fn an_event_that_did_not_happen_so_is_wrong() {
+fn an_altered_event_is_detected() {
     is_found(
         |history, rng| {
             let (watch, message) = with_events(history, |_| true).into_iter().choose(rng)?;
@@ -316,7 +316,7 @@ fn an_event_that_did_not_happen_so_is_wrong() {
 }
 
 #[test]
-fn an_end_as_compacted_needs_a_compaction() {
+fn a_watch_cancelled_as_compacted_needs_a_compaction() {
     is_found(
         |history, rng| {
             let (watch, message) = with_events(history, |_| true).into_iter().choose(rng)?;

@@ -94,7 +94,7 @@ fn flags_of_older_releases_are_accepted_or_refused_with_what_to_write_instead() 
 }
 
 #[test]
-fn an_older_flag_does_what_it_did() {
+fn an_older_flag_keeps_its_effect() {
     let (config, _) = config(
         &[
             "--experimental-corrupt-check-time=4h",
