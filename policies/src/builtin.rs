@@ -12,9 +12,6 @@ const TEXT: &str = include_str!("builtin.yaml");
 /// A policy for the etcd of a Kubernetes control plane.
 const KUBERNETES: &str = include_str!("kubernetes.yaml");
 
-/// The name of the rule for the operator's requests.
-pub const ADMIN_RULE: &str = "forebay-admin";
-
 impl Policy {
     /// The policy that is used without a file.
     pub fn builtin() -> Policy {

@@ -102,7 +102,7 @@ mod tests {
     use forebay_proto::KeyRange;
 
     use super::*;
-    use crate::{Rpc, builtin::ADMIN_RULE, file};
+    use crate::{Rpc, file};
 
     const FILE: &str = "
 apiVersion: forebay.dev/v1alpha1
@@ -167,7 +167,7 @@ spec:
         let (policy, client) = (policy(""), Client::default());
         let root = Client { user: Some("root".into()), ..Client::default() };
         for &rpc in Rpc::ALL {
-            assert_eq!(rule(&policy, &root, rpc, &[], 0).0, ADMIN_RULE, "{rpc}");
+            assert_eq!(rule(&policy, &root, rpc, &[], 0).0, "forebay-admin", "{rpc}");
             let own = rule(&policy, &client, rpc, &[], 0).0.starts_with("forebay-");
             assert_eq!(own, rpc.is_reserved(), "{rpc}");
         }

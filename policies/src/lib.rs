@@ -55,7 +55,7 @@ pub use crate::{
     limits::{Accounts, Charge, Limit, Receipt, Refusal, Share, Verdict},
     policy::{Codel, HardLimits, Level, LevelId, Limits, Match, Namespace, Policy, Quota, Rule, RuleId},
     recording::Recording,
-    request::{Answer, KubernetesWrite, Request},
+    request::{Answer, Request},
     sizes::Sizes,
     watched::WatchCounts,
 };

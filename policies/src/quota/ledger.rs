@@ -462,7 +462,7 @@ fn signed(bytes: u64) -> i64 {
 
 #[cfg(test)]
 impl Ledger {
-    pub(super) fn keys_on_their_way(&self) -> usize {
+    pub(super) fn pending_entries(&self) -> usize {
         let pending = self.budgets.values().filter(|budget| budget.pending != UsageDelta::default()).count();
         self.keys.len() + self.requests.len() + pending
     }

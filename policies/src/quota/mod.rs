@@ -12,6 +12,7 @@
 //! | update that makes its object larger | refused if the limit for bytes is reached |
 //! | txn that puts and deletes | passes if it deletes as much as it adds |
 
+mod kubernetes_write;
 mod ledger;
 mod writes;
 

@@ -279,7 +279,7 @@ fn an_id_that_is_on_its_way_is_refused_and_changes_nothing() {
     store.ids -= 1;
     assert_eq!(store.begin(&txn(vec![put("/e/b", 10)])), Err(Verdict::Repeated));
     assert!(store.ledger.done(first));
-    assert_eq!(store.ledger.keys_on_their_way(), 0);
+    assert_eq!(store.ledger.pending_entries(), 0);
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn without_quotas_nothing_is_kept() {
     let mut store = Store::new([]);
     let id = store.begin(&txn(vec![put("/e/a", 10)])).expect("nothing is asked");
     assert!(!store.ledger.done(id));
-    assert_eq!(store.ledger.keys_on_their_way(), 0);
+    assert_eq!(store.ledger.pending_entries(), 0);
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn what_is_forgotten_leaves_what_is_stored() {
     let id = store.begin(&txn(vec![put("/e/b", 10), put("/e/a", 20)])).expect("there is room");
     store.ledger.forget();
     assert!(!store.ledger.done(id));
-    assert_eq!(store.ledger.keys_on_their_way(), 0);
+    assert_eq!(store.ledger.pending_entries(), 0);
     assert_eq!(store.used(0, "/e/"), Usage { objects: 1, bytes: 10, uncompacted_bytes: 10 });
 }
 
@@ -310,7 +310,7 @@ fn what_is_on_its_way_counts_under_the_quotas_that_replace_others() {
     let more = txn(vec![put("/e/c", 10)]);
     assert_eq!(store.begin(&more), Err(Verdict::Wait));
     assert!(store.ledger.done(coming));
-    assert_eq!(store.ledger.keys_on_their_way(), 0);
+    assert_eq!(store.ledger.pending_entries(), 0);
     assert!(store.begin(&more).is_ok(), "nothing of it came true");
 }
 
@@ -386,7 +386,7 @@ fn quotas_are_exact_whatever_becomes_of_what_is_on_its_way() {
             }
         }
         store.ledger.forget();
-        assert!(store.ledger.keys_on_their_way() == 0, "seed {seed}");
+        assert!(store.ledger.pending_entries() == 0, "seed {seed}");
     }
 }
 

@@ -7,8 +7,7 @@ use forebay_proto::{
     etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request},
 };
 
-use super::Objects;
-use crate::KubernetesWrite;
+use super::{Objects, kubernetes_write::KubernetesWrite};
 
 /// The branch that a txn takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
