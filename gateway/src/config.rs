@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    admission::AdmissionConfig,
-    gateway_id::GatewayId,
-    mirror::{Credentials, MirrorConfig},
+    admission::AdmissionConfig, gateway_id::GatewayId, mirror::MirrorConfig, own_calls::credentials::Credentials,
     registration::Registration,
 };
 

@@ -9,8 +9,8 @@ use forebay_proto::{
 use tonic::Status;
 
 use crate::{
-    admission::GatewayClient,
     config::EndpointSync,
+    own_calls::gateway_client::GatewayClient,
     upstream::{Address, Pool},
 };
 

@@ -10,12 +10,13 @@ use tokio::time;
 use tonic::Code;
 
 use crate::{
-    admission::{Admission, GatewayClient, PolicyFile},
+    admission::{Admission, PolicyFile},
     config::{Config, EndpointSync},
     endpoint_sync,
     gateway_id::GatewayId,
     layers::DrainSwitch,
     metrics::Metrics,
+    own_calls::gateway_client::GatewayClient,
     registration::{ClientUrls, Registrar},
     stack,
     upstream::Upstream,

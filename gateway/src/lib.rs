@@ -6,7 +6,6 @@
 mod admission;
 mod config;
 mod endpoint_sync;
-mod error_mapping;
 mod gateway;
 mod gateway_id;
 mod layers;
@@ -20,12 +19,15 @@ mod request;
 mod stack;
 pub mod upstream;
 
-pub use admission::{AdminToken, Admission, AdmissionConfig, OwnCall, PolicyError, PolicyFile};
+pub use admission::{Admission, AdmissionConfig, OwnCall, PolicyError, PolicyFile};
 pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;
 pub use gateway_id::GatewayId;
 pub use metrics::Metrics;
-pub use operator::tap_recording::{RecordingError, read_recording};
+pub use operator::{
+    admin_token::AdminToken,
+    tap_recording::{RecordingError, read_recording},
+};
 pub use probes::GatewayProbes;
 pub use registration::Registration;
 pub use upstream::{KEEPALIVE_MIN, PoolConfig, Upstream};

@@ -32,13 +32,13 @@ mod revision_waiters;
 mod rollback_detector;
 mod state;
 mod tail;
+mod upstream_watch;
 mod watch_authorizer;
 mod watch_protocol;
 mod watches;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use forebay_edge::{Response, grpc, listener::RequestMemory};
 use forebay_policies::Rpc;
 use forebay_services::watch::WatchService;
@@ -63,9 +63,8 @@ pub(crate) use self::{
     metrics::MirrorMetrics,
     mirror_view::{FilledMirror, FilledMirrorId, MirrorView},
 };
-pub(crate) use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 use crate::{
-    own_calls::identity::CallerIdentity,
+    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::call::{Call, CallFailure, Handler},
     upstream::Upstream,
 };
@@ -151,13 +150,7 @@ impl ActiveMirror {
         let caller = UpstreamCaller::new(upstream.clone());
         let leader = Arc::new(LeaderWatch::new(upstream));
         let renewals = LeaseRenewals::new(caller.clone(), Arc::clone(&leader), metrics.clone());
-        let state = MirrorState::new(
-            caller,
-            Arc::clone(&leader),
-            Bytes::from_static(b"\0"),
-            config.has_common_name,
-            metrics.clone(),
-        );
+        let state = MirrorState::new(caller, Arc::clone(&leader), config.has_common_name, metrics.clone());
         let authorizer = Arc::new(WatchAuthorizer::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(MirrorFeed::new(Arc::clone(&state), config.clone()).run());
@@ -186,17 +179,14 @@ impl ActiveMirror {
             Some(_) if has_unusual_metadata(call.request.headers()) || self.may_be_unsupported(&call) => {
                 ReadOutcome::Pass(call, Served::Uncovered)
             }
-            Some(serving) => match reads::read(call) {
-                Err(call) => ReadOutcome::Pass(call, Served::Uncovered),
-                Ok(range_call) => {
-                    let form = match range_call.call.method.rpc {
-                        Rpc::Range => RangeForm::Whole,
-                        _ => RangeForm::Chunks(self.max_request),
-                    };
-                    let answered = reads::range(&self.state, serving, range_call, form).boxed().await;
-                    answered.inspect_err(|_| self.state.metrics.served(Served::Unavailable))?
-                }
-            },
+            Some(serving) => {
+                let form = match call.method.rpc {
+                    Rpc::Range => RangeForm::Whole,
+                    _ => RangeForm::Chunks(self.max_request),
+                };
+                let answered = reads::range(&self.state, serving, call, form).boxed().await;
+                answered.inspect_err(|_| self.state.metrics.served(Served::Unavailable))?
+            }
         };
         self.state.metrics.served(match &outcome {
             ReadOutcome::Answered(_) => Served::Hit,

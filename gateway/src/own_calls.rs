@@ -4,4 +4,3 @@ pub(crate) mod caller;
 pub(crate) mod credentials;
 pub(crate) mod gateway_client;
 pub(crate) mod identity;
-pub(crate) mod messages;

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time;
 use tonic::Status;
 
-use crate::admission::GatewayClient;
+use crate::own_calls::gateway_client::GatewayClient;
 
 /// Client URLs for the member list, in place of the members' own.
 pub(crate) type ClientUrls = Arc<ArcSwap<Vec<String>>>;

@@ -5,14 +5,13 @@ use futures::future::BoxFuture;
 use tower::{ServiceBuilder, layer::layer_fn};
 
 use crate::{
-    admission::{Admission, AdmitLayer, SeatLayer},
+    admission::{Admission, AdmitLayer, PagedLists, QuotaLayer, SeatLayer},
     config::Config,
-    error_mapping::ErrorMappingLayer,
-    layers::{Deadline, Drain, DrainSwitch, KeepAlive, LoopGuard, MemberListLayer, MetricsLayer, route},
+    layers::{Deadline, Drain, DrainSwitch, ErrorMappingLayer, KeepAlive, LoopGuard, MemberListLayer, MetricsLayer},
     metrics::Metrics,
     mirror::{self, MirrorLayer},
     registration::ClientUrls,
-    request::call::Handler,
+    request::call::{Handler, route},
     upstream::Upstream,
 };
 
@@ -45,7 +44,7 @@ pub(crate) fn build(
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
         .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.
-        .layer(layer_fn(|inner| admission.quotas(inner, mirror_view.clone())))
+        .layer(layer_fn(|inner| QuotaLayer::new(inner, admission.clone(), mirror_view.clone())))
         // Keeps clients that follow the member list behind the gateways.
         .layer(layer_fn(|inner| MemberListLayer::new(inner, client_urls.clone())))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
@@ -53,7 +52,7 @@ pub(crate) fn build(
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller.
         .layer(layer_fn(|inner| MirrorLayer::new(inner, mirror.clone(), !is_remote_upstream)))
         // Reads large lists in pages, and shares one response between equal lists.
-        .layer(layer_fn(|inner| admission.lists(inner, config.admission.lists_in_pages)))
+        .layer(layer_fn(|inner| PagedLists::new(inner, admission, config.admission.lists_in_pages)))
         // Gives requests that keep the upstream busy a seat, in fair order.
         .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone())))
         // Chooses an endpoint, and forwards bytes in both directions. Retries only if that cannot repeat a write.

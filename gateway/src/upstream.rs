@@ -18,14 +18,13 @@
 //! - `leader_check` detects unusable members between probes, and `liveness` records them. `hedging` takes calls past
 //!   them, and `watchdog` ends the streams at them.
 //! - `host` is one IP address of an endpoint. `address_change` leaves it when the member has moved.
-//! - `cluster` detects endpoints of another cluster. `budget` limits retries.
+//! - `cluster` detects endpoints of another cluster. `retry_budget` limits retries.
 //! - `forward` takes a call through all of this. `crash_guard` first refuses requests that would crash an etcd member.
 //!   `removal` moves calls and the leadership away from a member before it is removed.
 //! - `member` is one particular member, which gets its calls by `direct_call`.
 
 mod address;
 mod address_change;
-mod budget;
 mod cluster;
 mod config;
 mod connect_error;
@@ -49,6 +48,7 @@ mod pool;
 mod probe;
 mod removal;
 mod request_head;
+mod retry_budget;
 mod unread_responses;
 mod upload;
 mod watchdog;

@@ -2,8 +2,11 @@
 
 use std::{
     mem,
-    net::{IpAddr, Ipv4Addr},
-    sync::Arc,
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,14 +16,18 @@ use forebay_edge::{
     grpc::{self, PREFIX},
     listener,
 };
-use forebay_policies::{Charge, Client, Cost, Limit, Policy, Request, Rpc, Verdict};
+use forebay_policies::{Charge, Cost, Limit, OnLimit, Policy, Request, Rpc, Verdict};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
-use tokio::time::{self, Instant};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{self, Instant},
+};
 use tonic::Status;
 
 use super::{
     Admission, AdmissionState,
+    flowcontrol::seats::now,
     memory::{self, MemoryLimiter, MemoryReservation, OutOfMemory},
     namespace::{ClientNamespace, each_message, rewrite_response_body},
     refusal::{Refusal, RefusalKind, RefusalReport},
@@ -31,7 +38,7 @@ use crate::request::{
     admitted::{AdmittedRequest, WaitTimes, attributes},
     buffered_request::{self, BufferedRequest},
     call::{Call, CallFailure, Handler},
-    summary::{RequestSummary, scan},
+    summary::scan,
 };
 
 /// Admits a request, passes it on, and settles its cost afterwards.
@@ -140,7 +147,7 @@ impl<S> AdmitLayer<S> {
         };
         let (admitted, namespace) = self.classify_call(call, message)?;
         let mut began = call.arrived_at;
-        let login_permit = match login(&admitted.client, admitted.summary.as_ref()) {
+        let login_permit = match admitted.login() {
             Some((address, user)) => {
                 let login_permit = shared.acquire_login_permit(address, user).boxed().await;
                 let login_permit = login_permit
@@ -156,7 +163,9 @@ impl<S> AdmitLayer<S> {
             Some(free) => free,
             None => shared.charge(began, &admitted, wait_max).boxed().await,
         };
-        shared.count_shadow(&active_policy.policy, charge.shadow);
+        if let Some(refusal) = charge.shadow {
+            shared.count_shadow(&active_policy.policy, refusal);
+        }
         let (wait, receipt) = match charge.verdict {
             Verdict::Pass(wait, receipt) => (wait, receipt),
             Verdict::Refuse(refused) => {
@@ -228,9 +237,7 @@ impl<S> AdmitLayer<S> {
         };
         Ok((Arc::new(admitted), namespace))
     }
-}
 
-impl<S> AdmitLayer<S> {
     /// The response to a request that could not be read for lack of memory.
     fn refuse_unread(&self, call: &mut Call, refusal: &Refusal) -> Box<Response> {
         let shared = &self.admission.0;
@@ -261,6 +268,75 @@ impl<S> AdmitLayer<S> {
             (_, after) => RefusalKind::RetryAfter(after.unwrap_or(Duration::from_secs(1))),
         };
         Refusal { rule: rule.name.as_str().into(), reason: refused.limit.name(), kind }
+    }
+}
+
+impl AdmissionState {
+    /// Waits until a login may start. The error tells the client how long it must wait because of earlier wrong
+    /// passwords.
+    async fn acquire_login_permit(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
+        let permit = self.logins.acquire(address).await;
+        let wait = self.failed_logins.lock().wait(now(), address, user);
+        if wait.is_zero() {
+            return Ok(permit);
+        }
+        Err(Refusal::guesses(wait))
+    }
+
+    /// Charges a request.
+    ///
+    /// If only the number of concurrent requests is over a limit, and the rule lets requests wait, this waits for
+    /// another request to end.
+    async fn charge(&self, began: Instant, admitted: &AdmittedRequest, wait_max: Duration) -> Charge {
+        let mut now = began;
+        let AdmittedRequest { class, cost, .. } = admitted;
+        let (policy, request) = (&admitted.policy.policy, admitted.request());
+        let rule = policy.rule(class.rule);
+        let until = now + wait_max.min(policy.level(class.level).max_wait);
+        loop {
+            let ended = self.ended.notified();
+            let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
+            match charge.verdict {
+                Verdict::Refuse(refusal) if refusal.limit == Limit::Concurrency && rule.on_limit != OnLimit::Reject => {
+                    let Some(_waiter) = ConcurrencyWaiter::try_new(&self.queued) else { return charge };
+                    if time::timeout_at(until, ended).boxed().await.is_err() {
+                        return charge;
+                    }
+                    now = Instant::now();
+                }
+                _ => {
+                    admitted.waits.rate(now - began);
+                    return charge;
+                }
+            }
+        }
+    }
+
+    /// Charges a refused request for its size. Returns how long the refusal must be delayed.
+    fn spend(&self, admitted: &AdmittedRequest) -> Duration {
+        let (policy, rule, request) = (&admitted.policy.policy, admitted.class.rule, admitted.request());
+        let flow = policy.flow(rule, &request);
+        self.accounts.lock().spend(now(), policy, rule, flow, request.bytes).unwrap_or_default()
+    }
+}
+
+/// Requests that may wait at once for other requests of their rule to end. Every end wakes all of them, so their number
+/// must be small.
+const QUEUED_MAX: u64 = 1_000;
+
+/// Counts a waiting request until it is dropped.
+struct ConcurrencyWaiter<'a>(&'a AtomicU64);
+
+impl ConcurrencyWaiter<'_> {
+    fn try_new(queued: &AtomicU64) -> Option<ConcurrencyWaiter<'_>> {
+        let waiter = ConcurrencyWaiter(queued);
+        (queued.fetch_add(1, Ordering::Relaxed) < QUEUED_MAX).then_some(waiter)
+    }
+}
+
+impl Drop for ConcurrencyWaiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -322,10 +398,4 @@ fn confine(
             "forebay: cannot apply the client's namespace: the request cannot be decoded",
         ))),
     }
-}
-
-/// The address and user name of a login; `None` if the request is not a login.
-pub(super) fn login<'a>(client: &Client, summary: Option<&'a RequestSummary>) -> Option<(IpAddr, &'a [u8])> {
-    let user = summary?.user.as_deref()?;
-    Some((client.peer.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), user))
 }

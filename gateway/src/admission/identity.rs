@@ -28,9 +28,14 @@ const TOKEN: HeaderName = HeaderName::from_static("token");
 /// The part of a `user-agent` that is used. A client can send any text, and a longer one does not identify it better.
 const AGENT_BYTES_MAX: usize = 128;
 
-/// Finds the clients of calls.
+/// Finds the clients of calls. Remembers the users of the tokens that the upstream issued through this gateway.
+///
+/// Only a keyed hash of each token is kept, so the gateway's memory does not contain usable tokens. A token that was
+/// issued elsewhere has no user here. The name inside a JWT is not used, because the gateway does not verify the
+/// signature.
 pub(crate) struct Identities {
-    users: TokenUsers,
+    hasher: RandomState,
+    users: Cache<TokenId, Arc<str>>,
 }
 
 /// Marks a call that this process makes itself, for example for its health page. No limit applies to it, so that health
@@ -93,7 +98,13 @@ impl IdentityRules {
 
 impl Identities {
     pub(crate) fn new() -> Identities {
-        Identities { users: TokenUsers::default() }
+        // By default, a full cache would not admit a token before it was used several times.
+        let users = Cache::builder().max_capacity(TOKENS_MAX).eviction_policy(EvictionPolicy::lru()).build();
+        Identities { hasher: RandomState::new(), users }
+    }
+
+    fn token_id(&self, token: &[u8]) -> TokenId {
+        TokenId(self.hasher.hash_one(token))
     }
 
     /// The client of a request, and its token. Removes metadata that only a trusted peer may send.
@@ -126,14 +137,14 @@ impl Identities {
         let has_admin_token = admin.zip(presented).is_some_and(|(token, presented)| token.is(presented.as_bytes()));
         let is_admin = has_admin_token || request.extensions().get::<OwnCall>().is_some();
         let token = has_token.then(|| request.headers().get(TOKEN)).flatten();
-        let token = token.map(|token| self.users.id(token.as_bytes()));
+        let token = token.map(|token| self.token_id(token.as_bytes()));
         let client = Client {
             common_name: request
                 .extensions()
                 .get::<TlsPeer>()
                 .and_then(|tls| tls.common_name.as_deref())
                 .map(Arc::from),
-            user: token.and_then(|token| self.users.known.get(&token)),
+            user: token.and_then(|token| self.users.get(&token)),
             metadata,
             agent: identity_rules.agents.then(|| agent(request.headers())).flatten(),
             listener: is_admin.then(|| Arc::from(ADMIN_LISTENER)),
@@ -144,13 +155,13 @@ impl Identities {
 
     /// Remembers that the upstream issued this token to `user`.
     pub(crate) fn logged_in(&self, user: &str, token: &str) {
-        let id = self.users.id(token.as_bytes());
-        self.users.known.insert(id, Arc::from(user));
+        let id = self.token_id(token.as_bytes());
+        self.users.insert(id, Arc::from(user));
     }
 
     /// Forgets a token that the upstream refused.
     pub(crate) fn refused(&self, token: TokenId) {
-        self.users.known.invalidate(&token);
+        self.users.invalidate(&token);
     }
 }
 
@@ -159,36 +170,12 @@ fn agent(headers: &HeaderMap) -> Option<Arc<str>> {
     Some(Arc::from(&text[..text.len().min(AGENT_BYTES_MAX)]))
 }
 
-/// The users of the tokens that the upstream issued through this gateway.
-///
-/// Only a keyed hash of each token is kept, so the gateway's memory does not contain usable tokens. A token that was
-/// issued elsewhere has no user here. The name inside a JWT is not used, because the gateway does not verify the
-/// signature.
-struct TokenUsers {
-    hasher: RandomState,
-    known: Cache<TokenId, Arc<str>>,
-}
-
 /// The keyed hash of a token. It reveals nothing about the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct TokenId(u64);
 
 /// The number of tokens that are remembered. The most recently used ones stay.
 const TOKENS_MAX: u64 = 40_000;
-
-impl Default for TokenUsers {
-    fn default() -> TokenUsers {
-        // By default, a full cache would not admit a token before it was used several times.
-        let known = Cache::builder().max_capacity(TOKENS_MAX).eviction_policy(EvictionPolicy::lru()).build();
-        TokenUsers { hasher: RandomState::new(), known }
-    }
-}
-
-impl TokenUsers {
-    fn id(&self, token: &[u8]) -> TokenId {
-        TokenId(self.hasher.hash_one(token))
-    }
-}
 
 #[cfg(test)]
 mod tests {

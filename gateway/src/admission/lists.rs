@@ -42,12 +42,13 @@ use self::{
     queue::{ListQueue, QueueFull, RequestIdentity},
 };
 use super::{
-    AdmittedRequest,
+    Admission,
     memory::MemoryLimiter,
     metrics::AdmissionMetrics,
     refusal::{Refusal, RefusalKind},
 };
 use crate::request::{
+    admitted::AdmittedRequest,
     call::{Call, CallFailure, Handler},
     summary::RangeSummary,
 };
@@ -85,7 +86,8 @@ pub(crate) struct PagedLists<S> {
 type SharedList = Result<Arc<AssembledList>, Arc<CallFailure>>;
 
 impl<S: Handler> PagedLists<S> {
-    pub(crate) fn new(inner: S, in_pages: bool, memory: MemoryLimiter, metrics: AdmissionMetrics) -> PagedLists<S> {
+    pub(crate) fn new(inner: S, admission: &Admission, in_pages: bool) -> PagedLists<S> {
+        let (memory, metrics) = (admission.0.memory.clone(), admission.0.metrics.clone());
         PagedLists { inner: Arc::new(inner), in_pages, list_queue: Arc::default(), memory, metrics }
     }
 

@@ -7,21 +7,13 @@ use forebay_policies::{
     file::{self, Problem},
     heavy::PARTS,
 };
-use parking_lot::MutexGuard;
-use tokio::{
-    task,
-    time::{self, MissedTickBehavior},
-};
+use tokio::time::{self, MissedTickBehavior};
 
-use super::{Admission, AdmissionState, config::WINDOW};
-use crate::operator::recent::ClientLoads;
+use super::{Admission, config::WINDOW};
 
 /// The time between two reads of the file. The gateway compares content, not file metadata: a Kubernetes mount swaps
 /// symbolic links and an editor renames files, and metadata does not show both in the same way.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows of the accounting that are updated at once. Every request needs the same lock, so this must take far less than
-/// 100 microseconds.
-const ROWS_AT_ONCE: usize = 128;
 
 /// A policy file.
 #[derive(Clone, Debug)]
@@ -128,33 +120,5 @@ impl Admission {
                 metrics.policy_is_current.set(0);
             }
         }
-    }
-}
-
-impl AdmissionState {
-    /// Ends a part of the accounting's window. Requests are counted in between.
-    async fn end_window_part(&self) {
-        let is_window_over = self.accounting.lock().begin_rotation();
-        let mut loads = ClientLoads::default();
-        while self.update_rows(is_window_over.then_some(&mut loads)) {
-            task::yield_now().await;
-        }
-        if is_window_over {
-            let (heaviest, all) = (loads.heaviest(), self.accounting.lock().all().last);
-            self.recent.lock().observe(heaviest, all);
-        }
-    }
-
-    /// Updates some rows of the accounting, and adds them to `loads`. Returns false if there were no more.
-    fn update_rows(&self, loads: Option<&mut ClientLoads>) -> bool {
-        let mut accounting = self.accounting.lock();
-        let rows = accounting.rotate_rows(ROWS_AT_ONCE);
-        let has_rows = !rows.is_empty();
-        if let Some(loads) = loads {
-            loads.add(rows);
-        }
-        // Gives the lock to a waiting request, if there is one.
-        MutexGuard::unlock_fair(accounting);
-        has_rows
     }
 }

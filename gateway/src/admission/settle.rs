@@ -6,11 +6,12 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
-use forebay_policies::{ActualCost, Client, Cost, Receipt, Request, Rpc, Work, heavy::Sums};
+use forebay_policies::{ActualCost, Client, Cost, Policy, Receipt, Request, Rpc, Work, heavy::Sums, prefix};
 use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
 use forebay_services::watch::HistoryLimiter;
 use http::HeaderMap;
@@ -20,8 +21,7 @@ use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tonic::Code;
 
 use super::{
-    Admission, AdmissionState, AdmittedRequest,
-    admit::login,
+    ACCOUNT_DEPTH, Admission, AdmissionState,
     flowcontrol::seats::now,
     memory::MemoryReservation,
     namespace::{ClientNamespace, rewrite_response_body},
@@ -29,10 +29,16 @@ use super::{
     response_counter::{self, ResponseCounter},
 };
 use crate::{
-    error_mapping,
-    operator::traffic_recorder::{StreamId, TrafficOutcome},
-    request::{call::CallFailure, response_reader},
+    operator::{
+        tap,
+        traffic_recorder::{StreamId, TrafficOutcome},
+    },
+    request::{admitted::AdmittedRequest, call::CallFailure, response_reader},
 };
+
+/// Bytes that HTTP/2 needs for a call in addition to its messages: frame headers, and indexed header fields. They are
+/// added so that the accounting agrees with the bytes on the wire.
+const HTTP2_OVERHEAD_BYTES: u64 = 87;
 
 /// An admitted call and the permits that it holds. Dropping it settles the call, whatever its outcome.
 ///
@@ -196,8 +202,8 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
                 Ok(Response::from_parts(head, Body::with_trailers(grpc::framed(&message), trailers)).into())
             }
             Err(trailers) => {
-                if error_mapping::text(&trailers) == Error::AuthFailed.message()
-                    && let Some((address, user)) = login(&self.admitted.client, self.admitted.summary.as_ref())
+                if response_reader::status_text(&trailers) == Error::AuthFailed.message()
+                    && let Some((address, user)) = self.admitted.login()
                 {
                     self.shared.failed_logins.lock().failed(now(), address, user);
                 }
@@ -272,7 +278,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
                 shared.recorder.add(&admitted.traffic_entry(&request), self.began.into_std(), served, outcome);
             }
         }
-        shared.publish_to_tap(admitted, sums, duration, self.code, self.report.as_ref(), counted.total);
+        shared.tap.publish(|| tap::event(admitted, sums, duration, self.code, self.report.as_ref(), counted.total));
         if let Some(report) = &self.report {
             let client = admitted.client.name(&admitted.policy.policy.identity);
             shared.report_refusal(client, admitted.rpc, admitted.key(), report);
@@ -286,6 +292,16 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         {
             shared.sizes.lock().learn(&request, actual, counted.total);
         }
+    }
+}
+
+impl AdmissionState {
+    /// Adds a request to the accounting.
+    pub(super) fn count(&self, policy: &Policy, request: &Request<'_>, sums: Sums, duration: Option<Duration>) {
+        let name = request.client.name(&policy.identity);
+        let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
+        let sums = Sums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
+        self.accounting.lock().record(name, folder, request.rpc, sums, duration);
     }
 }
 

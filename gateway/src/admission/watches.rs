@@ -211,7 +211,9 @@ impl WatchSession {
             let cost = Cost::predict(&request, None);
             let class = policy.policy.classify(&request, &cost);
             let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, RATE_WAIT_MAX);
-            shared.count_shadow(&policy.policy, charge.shadow);
+            if let Some(refusal) = charge.shadow {
+                shared.count_shadow(&policy.policy, refusal);
+            }
             let rule = policy.policy.rule(class.rule).name.clone();
             let entry = TrafficEntry {
                 request: &request,

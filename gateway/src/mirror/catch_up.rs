@@ -14,22 +14,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use forebay_edge::{
-    Body, BoxError, grpc,
-    listener::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT},
-};
+use forebay_edge::listener::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT};
 use forebay_keyspace::watch::{Events, FeedItem, FeedRequest};
 use forebay_proto::{
-    etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-    },
-    methods::WATCH,
+    etcdserverpb::{WatchCreateRequest, WatchResponse},
     mvccpb::Event,
 };
 use futures::stream::{BoxStream, StreamExt as _};
-use http_body::Frame;
-use http_body_util::StreamBody;
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
@@ -37,15 +28,15 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use super::{
     metrics::OpenWatches,
     state::MirrorState,
+    upstream_watch::{WatchRequestSender, open, request_progress},
     watch_protocol::{has_reliable_progress, split_unfinished},
 };
 use crate::{
-    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
+    own_calls::identity::CallerIdentity,
     request::response_reader::{ResponsePart, ResponseReader},
 };
 
@@ -65,34 +56,6 @@ const UNREAD_MAX: Duration = Duration::from_millis(250);
 const MEMORY_FACTOR: usize = 2;
 /// How long opening a stream may take.
 const OPEN_MAX: Duration = Duration::from_secs(5);
-
-/// Sends requests on an open watch stream.
-pub(super) type WatchRequestSender = mpsc::Sender<Result<Frame<Bytes>, BoxError>>;
-
-/// Opens an upstream watch stream, and creates these watchers on it.
-pub(super) async fn open(
-    caller: &UpstreamCaller,
-    identity: &CallerIdentity,
-    creates: Vec<WatchCreateRequest>,
-) -> Result<(WatchRequestSender, ResponseReader), Status> {
-    // Room for every create request, and for a progress request.
-    let (requests, sent) = mpsc::channel(creates.len() + 2);
-    for create in creates {
-        let sent = requests.try_send(Ok(framed(RequestUnion::CreateRequest(create))));
-        sent.expect("the channel has room for every watcher");
-    }
-    let body = Body::new(StreamBody::new(ReceiverStream::new(sent)));
-    Ok((requests, caller.stream(WATCH, body, identity).await?))
-}
-
-fn framed(request: RequestUnion) -> Frame<Bytes> {
-    Frame::data(grpc::encode(&WatchRequest { request_union: Some(request) }))
-}
-
-/// Requests a progress notification. Returns false if the channel has no room for the request.
-pub(super) fn request_progress(requests: &WatchRequestSender) -> bool {
-    requests.try_send(Ok(framed(RequestUnion::ProgressRequest(WatchProgressRequest {})))).is_ok()
-}
 
 /// Returns a stream of everything that the watcher must see. It ends if the upstream cannot deliver the events.
 pub(super) fn catch_up(

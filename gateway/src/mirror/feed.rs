@@ -23,7 +23,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, MirrorLoader, Ranges};
 use tokio::time::{self, Instant};
-use tonic::Status;
 
 use super::{
     config::{MirrorConfig, pair, with_prefix},
@@ -33,11 +32,9 @@ use super::{
     quorum_read_request::ReadCheck,
     resume,
     revision_waiters::RevisionWaiters,
-    rollback_detector::Rollback,
     state::{MirrorState, ServingMirror},
     tail,
-    tail::TailEnd,
-    watch_protocol::{ProtocolViolation, WatchError, has_reliable_progress},
+    watch_protocol::has_reliable_progress,
 };
 use crate::own_calls::credentials::GatewayUser;
 
@@ -198,7 +195,7 @@ impl MirrorFeed {
         };
         let filled = Instant::now();
         let (mirror, file) = (self.mirror.as_mut().expect("a mirror was listed"), self.file.as_ref());
-        let end = match tail::follow(
+        let end = tail::follow(
             &self.state,
             &mut self.gateway_user,
             &self.config,
@@ -207,24 +204,7 @@ impl MirrorFeed {
             present,
             self.behind_max,
         )
-        .await
-        {
-            TailEnd::Break(WatchError::Compacted(revision)) => {
-                mirror.set_compacted(revision);
-                FeedError::Compacted
-            }
-            TailEnd::Break(WatchError::Fault(ProtocolViolation::Cluster)) => FeedError::Rollback(Rollback::Cluster),
-            TailEnd::Break(WatchError::Fault(fault)) => FeedError::Fault(fault),
-            TailEnd::Break(WatchError::Canceled(reason)) => FeedError::Unreachable(Status::unavailable(reason)),
-            TailEnd::Desync(desync) => FeedError::Desync(desync),
-            TailEnd::Rollback(rollback) => FeedError::Rollback(rollback),
-            TailEnd::Status(status) => FeedError::of(status),
-            TailEnd::TooLarge => FeedError::TooLarge,
-            TailEnd::File(error) => FeedError::File(error),
-            TailEnd::Audit => FeedError::Audit,
-            TailEnd::Late => FeedError::Late,
-            TailEnd::Behind => FeedError::Behind,
-        };
+        .await;
         if filled.elapsed() > PAUSE_TOO_LARGE {
             self.file_failures = 0;
         }
@@ -263,7 +243,7 @@ impl MirrorFeed {
             && reader.revision() <= present
             && match resume::has_same_history(&state.caller, self.gateway_user.identity(), &reader)
                 .await
-                .map_err(FeedError::of)
+                .map_err(FeedError::from)
             {
                 Err(FeedError::Compacted) => false,
                 compared => compared?,
@@ -297,7 +277,7 @@ impl MirrorFeed {
         }
         let (caller, identity) = (&self.state.caller, self.gateway_user.identity());
         let live_bytes = self.config.max_bytes - self.config.window_bytes();
-        Ok(list::list(caller, identity, self.ranges(), revision, live_bytes, self.file.as_ref()).await?)
+        list::list(caller, identity, self.ranges(), revision, live_bytes, self.file.as_ref()).await
     }
 
     /// Fills the mirror from a list.
@@ -329,12 +309,12 @@ impl MirrorFeed {
     async fn fill(&mut self) -> Result<(Arc<ServingMirror>, i64), FeedError> {
         let ranges = self.ranges();
         let MirrorFeed { state, gateway_user, .. } = self;
-        gateway_user.authenticate(&state.caller).await.map_err(FeedError::of)?;
+        gateway_user.authenticate(&state.caller).await?;
         if !ranges.is_all() && !state.caller.version().is_some_and(has_reliable_progress) {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
-        let present = state.authorize(gateway_user.identity(), false, &read_check).await.map_err(FeedError::of)?;
+        let present = state.authorize(gateway_user.identity(), false, &read_check).await?;
         self.is_resumed = self.resume(present).await?;
         if !self.is_resumed {
             self.list(present).await?;

@@ -4,7 +4,7 @@ use forebay_keyspace::mirror::Desync;
 use forebay_proto::Error;
 use tonic::{Code, Status};
 
-use super::{file::FileError, list::ListError, rollback_detector::Rollback, watch_protocol::ProtocolViolation};
+use super::{file::FileError, rollback_detector::Rollback, watch_protocol::ProtocolViolation};
 
 /// Reason why there is no mirror at the moment.
 #[derive(Debug, thiserror::Error)]
@@ -75,25 +75,16 @@ impl FeedError {
             FeedError::Rollback(Rollback::Revision) => "revision",
         }
     }
+}
 
+impl From<Status> for FeedError {
     /// Classifies the status of a failed call.
-    pub(super) fn of(status: Status) -> FeedError {
+    fn from(status: Status) -> FeedError {
         let is_auth = DENIALS.iter().any(|error| status.message() == error.message());
         match status.code() {
             Code::OutOfRange if status.message() == Error::Compacted.message() => FeedError::Compacted,
             _ if is_auth => FeedError::Unauthorised(status),
             _ => FeedError::Unreachable(status),
-        }
-    }
-}
-
-impl From<ListError> for FeedError {
-    fn from(error: ListError) -> FeedError {
-        match error {
-            ListError::Status(status) => FeedError::of(status),
-            ListError::Desync(desync) => FeedError::Desync(desync),
-            ListError::File(error) => FeedError::File(error),
-            ListError::TooLarge => FeedError::TooLarge,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_edge::{Body, grpc};
-use forebay_keyspace::mirror::{Desync, MirrorLoader, Ranges};
+use forebay_keyspace::mirror::{MirrorLoader, Ranges};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse},
@@ -14,10 +14,7 @@ use prost::Message as _;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{
-    config::pair,
-    file::{FileError, MirrorFile},
-};
+use super::{config::pair, feed_error::FeedError, file::MirrorFile};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::response_reader::{self, ResponsePart},
@@ -35,22 +32,6 @@ const STALL_MAX: Duration = Duration::from_secs(5);
 
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
-/// Reason why listing failed.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ListError {
-    /// The upstream refused the request or is unreachable.
-    #[error(transparent)]
-    Status(#[from] Status),
-    /// The upstream's data contradicts itself.
-    #[error(transparent)]
-    Desync(#[from] Desync),
-    /// The records need more memory than allowed.
-    #[error("the listed keys exceed the mirror's memory limit")]
-    TooLarge,
-    #[error(transparent)]
-    File(#[from] FileError),
-}
-
 /// Lists the ranges at `revision`, also into an empty `file`. Fails if the records need more than `max_bytes` of memory.
 pub(super) async fn list(
     caller: &UpstreamCaller,
@@ -59,7 +40,7 @@ pub(super) async fn list(
     revision: i64,
     max_bytes: u64,
     file: Option<&MirrorFile>,
-) -> Result<MirrorLoader, ListError> {
+) -> Result<MirrorLoader, FeedError> {
     let wanted: Vec<KeyRange> = ranges.iter().collect();
     let mut load = MirrorLoader::new(ranges, revision);
     if let Some(file) = file {
@@ -91,7 +72,7 @@ struct Lister<'a> {
 
 impl Lister<'_> {
     /// Lists a whole range with one RangeStream call. Returns false if the upstream does not support it.
-    async fn stream(&mut self, range: &KeyRange) -> Result<bool, ListError> {
+    async fn stream(&mut self, range: &KeyRange) -> Result<bool, FeedError> {
         let (key, range_end) = pair(range);
         let request = RangeRequest { key, range_end, revision: self.load.revision(), ..Default::default() };
         let body = Body::full(grpc::encode(&request));
@@ -117,7 +98,7 @@ impl Lister<'_> {
         }
     }
 
-    async fn pages(&mut self, range: &KeyRange) -> Result<(), ListError> {
+    async fn pages(&mut self, range: &KeyRange) -> Result<(), FeedError> {
         let (mut key, range_end) = pair(range);
         let mut limit = PAGE_KEYS;
         loop {
@@ -133,14 +114,14 @@ impl Lister<'_> {
         }
     }
 
-    async fn add(&mut self, kvs: &[KeyValue]) -> Result<(), ListError> {
+    async fn add(&mut self, kvs: &[KeyValue]) -> Result<(), FeedError> {
         for kv in kvs {
             self.load.add(kv)?;
         }
         if let Some(file) = self.file {
             file.add_listed(self.load.take_journal()).await?;
         }
-        if self.load.bytes() > self.max_bytes { Err(ListError::TooLarge) } else { Ok(()) }
+        if self.load.bytes() > self.max_bytes { Err(FeedError::TooLarge) } else { Ok(()) }
     }
 }
 

@@ -14,8 +14,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_proto::{Error, methods::RANGE};
+use forebay_proto::{Error, etcdserverpb::ResponseHeader, methods::RANGE};
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::{
     sync::oneshot,
     time::{self, Instant},
@@ -27,12 +28,14 @@ use super::{
     quorum_read_request::{QuorumReadRequest, ReadCheck, ReadChecks},
     rollback_detector::{Rollback, RollbackDetector},
 };
-use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity, messages::AnyResponse};
+use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// How long the upstream may take for one round. etcd's own limit for a quorum read is 7 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a read waits in total, including the round before its own.
 const WAIT_MAX: Duration = Duration::from_secs(7);
+/// The key that a round reads if it checks no range.
+static DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// Runs the quorum-read rounds of a mirror. Clones share them.
 #[derive(Clone)]
@@ -40,8 +43,6 @@ pub(super) struct QuorumReadBatcher(Arc<BatcherState>);
 
 struct BatcherState {
     caller: UpstreamCaller,
-    /// The key that a round reads if it checks no range.
-    key: Bytes,
     rollback_detector: Arc<RollbackDetector>,
     /// Called if the upstream contradicts its own past, before any waiting read gets the result.
     report_rollback: Box<dyn Fn(Rollback) + Send + Sync>,
@@ -76,7 +77,6 @@ struct PendingBatch {
 impl QuorumReadBatcher {
     pub(super) fn new(
         caller: UpstreamCaller,
-        key: Bytes,
         rollback_detector: Arc<RollbackDetector>,
         report_rollback: impl Fn(Rollback) + Send + Sync + 'static,
         metrics: MirrorMetrics,
@@ -84,7 +84,6 @@ impl QuorumReadBatcher {
         let report_rollback = Box::new(report_rollback);
         QuorumReadBatcher(Arc::new(BatcherState {
             caller,
-            key,
             rollback_detector,
             report_rollback,
             metrics,
@@ -165,7 +164,7 @@ async fn run(shared: Arc<BatcherState>, batch_key: BatchKey) {
 impl BatcherState {
     async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
         let (before, began) = (self.rollback_detector.now(), Instant::now());
-        let response: Result<AnyResponse, Status> = match checks.probe(&self.key, batch_key.serializable) {
+        let response: Result<AnyResponse, Status> = match checks.probe(&DEFAULT_KEY, batch_key.serializable) {
             QuorumReadRequest::Range(range) => self.caller.unary(RANGE, &range, &batch_key.identity, TIMEOUT).await,
             QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &batch_key.identity, TIMEOUT).await,
         };
@@ -181,4 +180,11 @@ impl BatcherState {
         }
         Ok(header.revision)
     }
+}
+
+/// The header with which every response of the KV and Lease services begins. Other fields are skipped.
+#[derive(Clone, PartialEq, Message)]
+struct AnyResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
 }

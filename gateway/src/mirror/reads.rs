@@ -71,12 +71,6 @@ impl RangeForm {
     }
 }
 
-/// A decoded range request, with the call that is needed to pass it on.
-pub(super) struct RangeCall {
-    pub(super) call: Box<Call>,
-    pub(super) request: RangeRequest,
-}
-
 /// The result of trying to answer a range from the mirror.
 pub(super) enum ReadOutcome {
     Answered(Box<Response>),
@@ -90,22 +84,17 @@ impl ReadOutcome {
     }
 }
 
-/// Decodes the request. If that fails, returns the call, so that the upstream reports the error.
-pub(super) fn read(call: Box<Call>) -> Result<RangeCall, Box<Call>> {
-    match RangeRequest::decode(&*call.message) {
-        Ok(request) => Ok(RangeCall { call, request }),
-        Err(_) => Err(call),
-    }
-}
-
 /// Answers a range from the mirror if possible.
 pub(super) async fn range(
     state: &Arc<MirrorState>,
     serving: Arc<ServingMirror>,
-    asked: RangeCall,
+    call: Box<Call>,
     form: RangeForm,
 ) -> Result<ReadOutcome, CallFailure> {
-    let RangeCall { call, request } = asked;
+    // The upstream reports the error of a request that cannot be decoded.
+    let Ok(request) = RangeRequest::decode(&*call.message) else {
+        return Ok(ReadOutcome::Pass(call, Served::Uncovered));
+    };
     let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
     let memory = RequestMemory::of(call.request.extensions());
     if !form.is_possible(&request) || keys.is_empty() || !serving.reader.ranges().covers(&keys) {
@@ -113,8 +102,10 @@ pub(super) async fn range(
     }
     let identity = CallerIdentity::of(call.request.headers());
     let read_check = ReadCheck { range: state.may_be_user(&identity).then_some(keys), revision: request.revision };
-    if let Err(refused) = wait_until_fresh(state, &serving, &identity, request.serializable, &read_check).await {
-        return pass(call, refused);
+    match wait_until_fresh(state, &serving, &identity, request.serializable, &read_check).await {
+        Ok(()) => {}
+        Err(NotServable::Pass(why)) => return Ok(ReadOutcome::Pass(call, why)),
+        Err(NotServable::Unavailable(status)) => return Err(CallFailure::Refused(status)),
     }
     let count = |counting: &RangeRequest| serving.reader.range(counting).ok().map(|counted| counted.count);
     let result = if range::is_quick(&request, count) {
@@ -158,13 +149,6 @@ pub(super) enum NotServable {
     Pass(Served),
     /// The upstream is unreachable, so passing the call on would not help.
     Unavailable(Status),
-}
-
-fn pass(call: Box<Call>, refused: NotServable) -> Result<ReadOutcome, CallFailure> {
-    match refused {
-        NotServable::Pass(why) => Ok(ReadOutcome::Pass(call, why)),
-        NotServable::Unavailable(status) => Err(CallFailure::Refused(status)),
-    }
 }
 
 /// Waits until the mirror contains everything that a read must see which arrived now. Fails if the upstream does not

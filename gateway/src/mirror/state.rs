@@ -9,7 +9,6 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
 use forebay_keyspace::{mirror::MirrorReader, watch::Hub};
 use parking_lot::Mutex;
 use tokio::{
@@ -80,7 +79,6 @@ impl MirrorState {
     pub(super) fn new(
         caller: UpstreamCaller,
         leader: Arc<LeaderWatch>,
-        key: Bytes,
         has_common_name: bool,
         metrics: MirrorMetrics,
     ) -> Arc<MirrorState> {
@@ -95,7 +93,6 @@ impl MirrorState {
             MirrorState {
                 quorum_reads: QuorumReadBatcher::new(
                     caller.clone(),
-                    key,
                     Arc::clone(&rollback_detector),
                     report_rollback,
                     metrics.clone(),

@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_keyspace::mirror::{Desync, Mirror, Ranges};
+use forebay_keyspace::mirror::{Mirror, Ranges};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{WatchCreateRequest, WatchResponse},
@@ -23,15 +23,14 @@ use tokio::{
 use tonic::Status;
 
 use super::{
-    audit,
-    audit::{AuditResult, Cursor, audit},
-    catch_up::{open, request_progress},
+    audit::{self, AuditResult, Cursor, audit},
     config::{MirrorConfig, pair},
     feed_error::{FeedError, denial},
-    file::{FileError, MirrorFile},
+    file::MirrorFile,
     quorum_read_request::ReadCheck,
     rollback_detector::Rollback,
     state::{MirrorState, ServingMirror},
+    upstream_watch::{open, request_progress},
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
 };
 use crate::{
@@ -60,24 +59,6 @@ const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
 
-/// Reason why the mirror must be listed again.
-#[derive(Debug)]
-pub(super) enum TailEnd {
-    Break(WatchError),
-    Desync(Desync),
-    Rollback(Rollback),
-    /// The gateway may no longer read.
-    Status(Status),
-    TooLarge,
-    File(FileError),
-    /// The audit found a difference between the mirror and the upstream.
-    Audit,
-    /// There is so much history that the mirror does not reach the present in time.
-    Late,
-    /// The mirror has lagged for too long. A new list is faster.
-    Behind,
-}
-
 /// Reason why one stream ended.
 enum StreamEnd {
     /// Another stream can continue. The text is the label in metrics.
@@ -85,12 +66,12 @@ enum StreamEnd {
     /// Another stream can continue if the gateway's user may still watch.
     Denied(Status),
     /// No stream can continue.
-    Tail(TailEnd),
+    Rebuild(FeedError),
 }
 
-impl From<TailEnd> for StreamEnd {
-    fn from(end: TailEnd) -> StreamEnd {
-        StreamEnd::Tail(end)
+impl From<FeedError> for StreamEnd {
+    fn from(end: FeedError) -> StreamEnd {
+        StreamEnd::Rebuild(end)
     }
 }
 
@@ -105,7 +86,7 @@ pub(super) async fn follow(
     serving: &Arc<ServingMirror>,
     present: i64,
     behind_max: Duration,
-) -> TailEnd {
+) -> FeedError {
     let ranges = mirror.reader().ranges().clone();
     let list_time = Duration::from_secs(file.map_or(0, MirrorFile::size) / LIST_BYTES_PER_SECOND);
     let mut tail = WatchTail {
@@ -131,8 +112,8 @@ pub(super) async fn follow(
         let ended = tail.stream().await;
         state.set_following(false);
         let reason = match ended {
-            StreamEnd::Tail(end) => return end,
-            StreamEnd::Denied(status) if !tail.log_in_again().await => return TailEnd::Status(status),
+            StreamEnd::Rebuild(end) => return end,
+            StreamEnd::Denied(status) if !tail.log_in_again().await => return FeedError::Unauthorised(status),
             StreamEnd::Denied(_) => "denied",
             StreamEnd::Reopen(reason) => reason,
         };
@@ -205,7 +186,7 @@ impl WatchTail<'_> {
             let late_at = self.due.map_or(self.last_event_at, |(_, until)| until);
             let relist_at = self.behind.map_or(opened, |(_, since)| since.max(opened)) + self.behind_max;
             let ended = tokio::select! {
-                rollback = next_rollback(&mut rollbacks) => Err(TailEnd::Rollback(rollback).into()),
+                rollback = next_rollback(&mut rollbacks) => Err(FeedError::Rollback(rollback).into()),
                 reply = replies.next() => match reply {
                     Ok(ResponsePart::Message(message)) => self.receive(&mut protocol, message, &mut progress_requested),
                     Ok(ResponsePart::End(trailers)) => {
@@ -223,7 +204,7 @@ impl WatchTail<'_> {
                 {
                     (comparison, self.cursor) = (None, cursor);
                     self.state.metrics.audited(audited.outcome());
-                    if audited == AuditResult::Different { Err(TailEnd::Audit.into()) } else { Ok(()) }
+                    if audited == AuditResult::Different { Err(FeedError::Audit.into()) } else { Ok(()) }
                 }
                 _ = auditing.tick(), if comparison.is_none() => {
                     comparison = Some(self.compare());
@@ -241,9 +222,9 @@ impl WatchTail<'_> {
                     Ok(())
                 }
                 () = time::sleep_until(stalled_at), if self.behind.is_some() => Err(StreamEnd::Reopen(STALLED)),
-                () = time::sleep_until(late_at), if self.due.is_some() => Err(TailEnd::Late.into()),
+                () = time::sleep_until(late_at), if self.due.is_some() => Err(FeedError::Late.into()),
                 () = time::sleep_until(relist_at), if self.due.is_none() && self.behind.is_some() => {
-                    Err(TailEnd::Behind.into())
+                    Err(FeedError::Behind.into())
                 }
             };
             if let Err(end) = ended {
@@ -252,7 +233,7 @@ impl WatchTail<'_> {
             if let Some(file) = self.file
                 && let Err(error) = file.follow(self.mirror, self.state.rollback_detector.now()).await
             {
-                return TailEnd::File(error).into();
+                return FeedError::File(error).into();
             }
             self.state.metrics.filled(self.file.map_or(self.mirror.bytes(), MirrorFile::memory));
         }
@@ -265,7 +246,7 @@ impl WatchTail<'_> {
         message: Bytes,
         progress_requested: &mut bool,
     ) -> Result<(), StreamEnd> {
-        let malformed = |_| TailEnd::Break(WatchError::Fault(ProtocolViolation::Malformed));
+        let malformed = |_| FeedError::Fault(ProtocolViolation::Malformed);
         let response = WatchResponse::decode(message).map_err(malformed)?;
         if !response.events.is_empty() {
             self.last_event_at = Instant::now();
@@ -276,7 +257,14 @@ impl WatchTail<'_> {
                 tracing::debug!(reason, "the upstream cancelled the watch");
                 return Err(denial(&reason).map_or(StreamEnd::Reopen("cancelled"), StreamEnd::Denied));
             }
-            Err(end) => return Err(TailEnd::Break(end).into()),
+            Err(WatchError::Compacted(revision)) => {
+                self.mirror.set_compacted(revision);
+                return Err(FeedError::Compacted.into());
+            }
+            Err(WatchError::Fault(ProtocolViolation::Cluster)) => {
+                return Err(FeedError::Rollback(Rollback::Cluster).into());
+            }
+            Err(WatchError::Fault(fault)) => return Err(FeedError::Fault(fault).into()),
         };
         let mut events: Vec<Event> = Vec::new();
         let mut quiet_until = None;
@@ -296,10 +284,10 @@ impl WatchTail<'_> {
         // Do this before readers can see the revision. A round that begins afterwards must not return an older one.
         self.state.rollback_detector.watched(last);
         if !events.is_empty() {
-            self.mirror.apply(&events).map_err(TailEnd::Desync)?;
+            self.mirror.apply(&events).map_err(FeedError::Desync)?;
         }
         if let Some(revision) = quiet_until {
-            self.mirror.advance(revision).map_err(TailEnd::Desync)?;
+            self.mirror.advance(revision).map_err(FeedError::Desync)?;
         }
         let revision = self.mirror.revision();
         self.serving.reached.advance(revision);
@@ -308,7 +296,7 @@ impl WatchTail<'_> {
             (self.behind, self.stall_timeout) = (None, STALL_MAX);
         }
         if self.mirror.bytes() > self.config.max_bytes {
-            return Err(TailEnd::TooLarge.into());
+            return Err(FeedError::TooLarge.into());
         }
         Ok(())
     }
@@ -354,7 +342,7 @@ impl WatchTail<'_> {
             }
             Err(status) => status,
         };
-        match FeedError::of(status) {
+        match FeedError::from(status) {
             FeedError::Compacted => {
                 let identity = self.gateway_user.identity().clone();
                 let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
@@ -364,7 +352,7 @@ impl WatchTail<'_> {
                 Ok(())
             }
             FeedError::Unauthorised(_) if self.log_in_again().await => Ok(()),
-            FeedError::Unauthorised(status) => Err(TailEnd::Status(status).into()),
+            FeedError::Unauthorised(status) => Err(FeedError::Unauthorised(status).into()),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
             _ => Ok(()),
         }

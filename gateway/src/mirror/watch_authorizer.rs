@@ -74,7 +74,7 @@ impl WatchAuthorizer {
             let asking: FuturesUnordered<_> = asked
                 .iter()
                 .map(async |(identity, read_check)| match state.authorize(identity, true, read_check).await {
-                    Err(status) if matches!(FeedError::of(status.clone()), FeedError::Unauthorised(_)) => {
+                    Err(status) if matches!(FeedError::from(status.clone()), FeedError::Unauthorised(_)) => {
                         Some(identity)
                     }
                     // If the upstream does not respond, streams stay open.

@@ -119,7 +119,7 @@ impl PendingWatcher {
                 Ok(_) => Status::unavailable("the mirror cannot confirm the upstream's state"),
                 Err(status) => status,
             };
-            match FeedError::of(status.clone()) {
+            match FeedError::from(status.clone()) {
                 // The private upstream watch reports the compaction with its revision. An error has no header, so it
                 // does not show a rollback. Believe it only while the upstream watch is open.
                 FeedError::Compacted if is_following && is_sure => return CreateDecision::Feed,

@@ -18,7 +18,7 @@ use super::identity::CallerIdentity;
 use crate::{
     request::{
         call::{Call, CallFailure, Handler, OwnStream},
-        response_reader::{self, ResponsePart, ResponseReader},
+        response_reader::{self, ResponseReader},
     },
     upstream::Upstream,
 };
@@ -100,14 +100,8 @@ impl UpstreamCaller {
         let deadline = Instant::now() + timeout;
         let answered = time::timeout_at(deadline, async {
             let request = request(path, Body::full(grpc::encode(message)), identity);
-            let mut replies = self.send(method, request, Some(deadline)).await?;
-            let mut message = None;
-            loop {
-                match replies.next().await? {
-                    ResponsePart::Message(bytes) => message = Some(bytes),
-                    ResponsePart::End(trailers) => return message.ok_or_else(|| failure_of(&trailers)),
-                }
-            }
+            let response = self.send(method, request, Some(deadline)).await?.into_unary().await?;
+            response.map(|(message, _)| message).map_err(|trailers| failure_of(&trailers))
         })
         .await;
         let answered = answered.unwrap_or(Err(CallFailure::DeadlineExceeded));

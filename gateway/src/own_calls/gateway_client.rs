@@ -13,7 +13,10 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 use crate::{
-    mirror::{Credentials, GatewayUser, UpstreamCaller},
+    own_calls::{
+        caller::UpstreamCaller,
+        credentials::{Credentials, GatewayUser},
+    },
     upstream::Upstream,
 };
 

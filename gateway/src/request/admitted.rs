@@ -1,6 +1,7 @@
 //! A request that admission has accepted, with everything that admission found out about it.
 
 use std::{
+    net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -64,6 +65,12 @@ impl AdmittedRequest {
     /// Returns whether the response shows how many objects the ranges have, and of which size.
     pub(crate) fn reveals_sizes(&self) -> bool {
         self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.plain))
+    }
+
+    /// Returns the address and user name of a login; `None` if the request is not a login.
+    pub(crate) fn login(&self) -> Option<(IpAddr, &[u8])> {
+        let user = self.summary.as_ref()?.user.as_deref()?;
+        Some((self.client.peer.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), user))
     }
 
     /// Returns the length of the message, or 0 if it could not be read.

@@ -7,7 +7,7 @@ use forebay_edge::{
     Body, Response,
     grpc::{self, PREFIX},
 };
-use forebay_proto::etcdserverpb::ResponseHeader;
+use forebay_proto::{Error, etcdserverpb::ResponseHeader};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use prost::Message as _;
@@ -75,6 +75,22 @@ impl ResponseReader {
         }
     }
 
+    /// Reads a unary response to its end. See [`unary`].
+    pub(crate) async fn into_unary(mut self) -> Result<Result<(Bytes, HeaderMap), HeaderMap>, CallFailure> {
+        let mut message = None;
+        loop {
+            match self.next().await? {
+                ResponsePart::Message(bytes) => message = Some(bytes),
+                ResponsePart::End(trailers) => {
+                    return Ok(match message {
+                        Some(message) => Ok((message, trailers)),
+                        None => Err(trailers),
+                    });
+                }
+            }
+        }
+    }
+
     async fn read_on(&mut self) -> Result<(), CallFailure> {
         let Some(frame) = self.body.frame().await else {
             return Err(CallFailure::Broken("the upstream ended its response without a status".into()));
@@ -103,34 +119,29 @@ impl ResponseReader {
 
 /// Reads a unary response: either its message and trailers, or the trailers of an error.
 pub(crate) async fn unary(response: Box<Response>) -> Result<Result<(Bytes, HeaderMap), HeaderMap>, CallFailure> {
-    only(ResponseReader::new(response)).await
+    ResponseReader::new(response).into_unary().await
 }
 
 /// Like [`unary`], but without a size limit, for responses as large as the client asked for.
 pub(crate) async fn unary_of_any_length(
     response: Box<Response>,
 ) -> Result<Result<(Bytes, HeaderMap), HeaderMap>, CallFailure> {
-    only(ResponseReader::with_limit(response, usize::MAX)).await
-}
-
-async fn only(mut replies: ResponseReader) -> Result<Result<(Bytes, HeaderMap), HeaderMap>, CallFailure> {
-    let mut message = None;
-    loop {
-        match replies.next().await? {
-            ResponsePart::Message(bytes) => message = Some(bytes),
-            ResponsePart::End(trailers) => {
-                return Ok(match message {
-                    Some(message) => Ok((message, trailers)),
-                    None => Err(trailers),
-                });
-            }
-        }
-    }
+    ResponseReader::with_limit(response, usize::MAX).into_unary().await
 }
 
 /// Returns the status in trailers.
 pub(crate) fn status(trailers: &HeaderMap) -> Status {
     Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown("no status"))
+}
+
+/// Returns the decoded text of a status.
+pub(crate) fn status_text(headers: &HeaderMap) -> String {
+    Status::from_header_map(headers).map(|status| status.message().to_owned()).unwrap_or_default()
+}
+
+/// Returns whether a status has etcd's text for an overloaded member.
+pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
+    status_text(headers) == Error::TooManyRequests.message()
 }
 
 /// Decodes the header at the beginning of a response. Returns `None` if `data` does not contain all of it.

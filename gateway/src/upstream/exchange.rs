@@ -13,6 +13,7 @@ use forebay_http2::{
     Error,
     client::{self, UploadSender},
 };
+use forebay_proto::methods::{Effect, Method, Scope};
 use futures::{FutureExt as _, future::BoxFuture};
 use http_body::Frame;
 use tokio::time::Instant;
@@ -23,11 +24,10 @@ use super::{
     unread_responses::UnreadResponse,
     upload::Upload,
 };
-use crate::{
-    error_mapping,
-    request::call::{CallFailure, OwnStream},
+use crate::request::{
+    call::{CallFailure, OwnStream},
+    response_reader,
 };
-use forebay_proto::methods::{Effect, Method, Scope};
 
 /// Reason why a call got no response, or one that another member may improve on.
 pub(super) enum ExchangeError {
@@ -115,7 +115,7 @@ pub(super) async fn exchange(
     let (mut head, download) = response.into_parts();
     head.version = http::Version::default();
     let code = grpc::code(&head.headers);
-    if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && error_mapping::is_overload(&head.headers) {
+    if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response_reader::is_overload(&head.headers) {
         return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
     }
     upload.settle();

@@ -69,7 +69,7 @@ impl Pool {
         if method.shape != Shape::Duplex {
             upload.prime().await?;
         }
-        pool.budget.earn();
+        pool.retry_budget.earn();
         // Calls without facts from admission are the gateway's own.
         let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
         let read = if pool.may_hedge(method) { upload.take_whole() } else { None };
@@ -133,7 +133,7 @@ impl Pool {
                     let endpoints = pool.endpoints.load();
                     let other = pool.candidate(&endpoints, method.scope, start_index, tried);
                     let has_other = other.is_some_and(|other| other.present_rank() == EndpointRank::Good);
-                    if !has_other || !upload.rewind() || !pool.budget.spend() {
+                    if !has_other || !upload.rewind() || !pool.retry_budget.spend() {
                         return Ok(refusal);
                     }
                     // Only one member is avoided. If all are overloaded, the last one would otherwise get every call.
@@ -144,7 +144,7 @@ impl Pool {
                 }
                 ExchangeError::Lost(error) => {
                     tried.add(&endpoint);
-                    if method.effect == Effect::Mutation || !upload.rewind() || !pool.budget.spend() {
+                    if method.effect == Effect::Mutation || !upload.rewind() || !pool.retry_budget.spend() {
                         return Err(CallFailure::Broken(error));
                     }
                     failure = Some(CallFailure::Broken(error));

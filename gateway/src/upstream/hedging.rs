@@ -181,7 +181,10 @@ impl PoolState {
             let is_late = began.elapsed() >= LATE;
             if let Some((other_report, other, _)) = other
                 && (other_report > report
-                    || (is_late && other_report == LeaderReport::HasLeader && read.is_small() && self.budget.spend()))
+                    || (is_late
+                        && other_report == LeaderReport::HasLeader
+                        && read.is_small()
+                        && self.retry_budget.spend()))
                 && let Some(slot) = other.pick_connection()
             {
                 return slot;

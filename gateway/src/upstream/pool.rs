@@ -23,11 +23,11 @@ use tonic::{Code, Status};
 
 use super::{
     Address, Connector, EndpointHealth, EndpointRank,
-    budget::RetryBudget,
     connection::ConnectionSlot,
     endpoint::{Endpoint, StreamUnavailable},
     endpoints::{EndpointContext, Endpoints},
     removal::LeaderTransfer,
+    retry_budget::RetryBudget,
     unread_responses::UnreadResponses,
 };
 use crate::{gateway_id::GatewayId, metrics::Metrics, request::call::CallFailure, upstream::config::PoolConfig};
@@ -51,7 +51,7 @@ pub(super) struct PoolState {
     /// because clients compare such responses (status, hashes, snapshots) with each other.
     chosen: AtomicUsize,
     changed: watch::Sender<()>,
-    pub(super) budget: RetryBudget,
+    pub(super) retry_budget: RetryBudget,
     pub(super) leader_transfer: LeaderTransfer,
     pub(super) metrics: Metrics,
     pub(super) hold: Duration,
@@ -91,7 +91,7 @@ impl Pool {
             next: AtomicUsize::new(0),
             chosen: AtomicUsize::new(0),
             changed,
-            budget: RetryBudget::default(),
+            retry_budget: RetryBudget::default(),
             leader_transfer: LeaderTransfer::default(),
             metrics,
             hold,

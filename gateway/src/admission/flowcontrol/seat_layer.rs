@@ -35,11 +35,12 @@ use super::{
 };
 use crate::{
     admission::{
-        Admission, AdmittedRequest,
+        Admission,
         memory::{MemoryReservation, SMALL},
         refusal::{Refusal, RefusalKind},
     },
     request::{
+        admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},
         response_reader,
     },

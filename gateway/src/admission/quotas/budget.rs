@@ -1,6 +1,7 @@
 //! A budget: a prefix, and the number of objects that may exist under it.
 
 use std::{
+    collections::{HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -9,10 +10,12 @@ use std::{
 };
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use forebay_policies::prefix;
+use forebay_policies::{Policy, Quota, prefix};
 use forebay_proto::KeyRange;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use super::Usage;
 
 /// The prefix of the guard keys. If auth is enabled, clients need permission to write them.
 const GUARDS: &[u8] = b"forebay/quota/";
@@ -41,6 +44,13 @@ pub(super) struct GuardedCount {
     pub(super) mod_revision: i64,
     /// The number of objects. It is an upper limit for as long as the guard does not change.
     pub(super) objects: u64,
+}
+
+/// The state of one budget, as read from the upstream.
+pub(super) struct CountedBudget {
+    pub(super) guarded_count: GuardedCount,
+    /// How many of the write's keys exist.
+    pub(super) existing: u64,
 }
 
 impl GuardState {
@@ -120,5 +130,57 @@ impl Budget {
             *objects += keys;
         }
         PendingObjects { budget: Arc::clone(self), keys }
+    }
+}
+
+/// The budgets that are in use, by quota and prefix. A budget can be counted again at any time, so unused ones are
+/// dropped.
+#[derive(Default)]
+pub(in crate::admission) struct Budgets(Mutex<HashMap<BudgetName, Arc<Budget>>>);
+
+/// The name of a quota, and the prefix of one of its budgets.
+type BudgetName = (Arc<str>, Bytes);
+
+/// From this number of budgets on, unused ones are dropped.
+const BUDGETS_MAX: usize = 10_000;
+
+impl Budgets {
+    pub(super) fn of(&self, quota: &Quota, key: &[u8], limit: u64) -> Arc<Budget> {
+        let prefix = quota.budget(key).unwrap_or(&quota.prefix);
+        let name = (Arc::from(quota.name.as_str()), Bytes::copy_from_slice(prefix));
+        let mut budgets = self.0.lock();
+        if budgets.len() >= BUDGETS_MAX {
+            budgets.retain(|_, budget| Arc::strong_count(budget) > 1);
+        }
+        let budget = budgets.entry(name).or_insert_with(|| Arc::new(Budget::new(&quota.name, prefix, limit)));
+        if budget.limit != limit {
+            // The policy has changed the limit, so the budget is counted again.
+            *budget = Arc::new(Budget::new(&quota.name, prefix, limit));
+        }
+        Arc::clone(budget)
+    }
+
+    /// Sets the budgets of a quota to 0, except those in `counted`.
+    pub(super) fn empty_all_but(&self, quota: &Quota, counted: &HashSet<Bytes>) {
+        for ((name, prefix), budget) in &*self.0.lock() {
+            if **name == quota.name && !counted.contains(prefix) {
+                budget.count(0);
+            }
+        }
+    }
+
+    /// The last counts of the budgets in a policy.
+    pub(super) fn usage(&self, policy: &Policy) -> Vec<Usage> {
+        let budgets = self.0.lock();
+        let usage = budgets.iter().filter_map(|((quota, prefix), budget)| {
+            let is_own = |own: &&Quota| own.name == **quota && own.budget(prefix) == Some(prefix);
+            let own = policy.quotas.iter().find(is_own).filter(|own| own.hard.objects == Some(budget.limit))?;
+            // A quota for each folder can have any number of budgets, and most become empty over time. Empty ones are
+            // left out.
+            let used = budget.known().filter(|used| *used > 0 || own.per.is_none())?;
+            let prefix = prefix.escape_ascii().to_string();
+            Some(Usage { quota: Arc::clone(quota), prefix, resource: "objects", used, hard: budget.limit })
+        });
+        usage.collect()
     }
 }

@@ -33,12 +33,9 @@ use tonic::Code;
 
 use super::{QuotaLayer, Usage, superseded::SupersededBytes, undecided};
 use crate::{
-    admission::{
-        Admission, AdmissionState, AdmittedRequest, flowcontrol::active_policy::ActivePolicy, refusal::Refusal,
-        wait_limit,
-    },
+    admission::{Admission, AdmissionState, flowcontrol::active_policy::ActivePolicy, refusal::Refusal, wait_limit},
     mirror::{FilledMirror, FilledMirrorId, MirrorView},
-    request::{call::CallFailure, response_reader},
+    request::{admitted::AdmittedRequest, call::CallFailure, response_reader},
 };
 
 /// How long a write without a response counts. If the upstream carries it out later, it is uncounted for a while. With

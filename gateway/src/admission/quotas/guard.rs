@@ -18,13 +18,9 @@ use forebay_proto::{
 };
 use prost::{Message as _, encoding};
 
-use super::{
-    CountedBudget,
-    budget::{Budget, GuardedCount},
-};
+use super::budget::{Budget, CountedBudget, GuardedCount};
 use crate::request::summary::{FieldValue, next_field};
 
-pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Operations that an etcd accepts in a txn by default. Its flag `--max-txn-ops` changes the limit.

@@ -6,6 +6,7 @@ use forebay_keyspace::Version;
 use forebay_proto::{
     Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
+    methods::RANGE,
 };
 use tonic::Status;
 
@@ -67,7 +68,7 @@ impl Admission {
             let range_end = range_end.clone();
             let request =
                 RangeRequest { key, range_end, revision, limit: PAGE_KEYS, keys_only: true, ..RangeRequest::default() };
-            let page: RangeResponse = gateway_client.unary(guard::RANGE, &request, PAGE_MAX).await?;
+            let page: RangeResponse = gateway_client.unary(RANGE, &request, PAGE_MAX).await?;
             revision = page.header.map_or(0, |header| header.revision);
             for kv in &page.kvs {
                 let (bytes, version) = (kv.key.len() as u64, kv.version.cast_unsigned());

@@ -7,12 +7,16 @@ use forebay_policies::{Policy, Quota, prefix};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
+    methods::RANGE,
 };
 use tokio::time;
 use tonic::Status;
 
 use super::{Usage, guard};
-use crate::admission::{Admission, AdmissionState, GatewayClient};
+use crate::{
+    admission::{Admission, AdmissionState},
+    own_calls::gateway_client::GatewayClient,
+};
 
 /// How long the upstream may take to count.
 const COUNT_MAX: Duration = Duration::from_secs(2);
@@ -63,7 +67,7 @@ impl AdmissionState {
             let range_end = range_end.clone();
             let request =
                 RangeRequest { key, range_end, revision, limit: 1, keys_only: true, ..RangeRequest::default() };
-            let answer: RangeResponse = gateway_client.unary(guard::RANGE, &request, COUNT_MAX).await?;
+            let answer: RangeResponse = gateway_client.unary(RANGE, &request, COUNT_MAX).await?;
             revision = answer.header.map_or(0, |header| header.revision);
             let left = answer.count.cast_unsigned();
             if quota.per.is_none() {

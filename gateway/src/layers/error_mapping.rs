@@ -40,7 +40,10 @@ use tonic::{Code, Status};
 
 use crate::{
     metrics::Metrics,
-    request::call::{Call, CallFailure, Handler},
+    request::{
+        call::{Call, CallFailure, Handler},
+        response_reader::{is_overload, status_text},
+    },
 };
 
 /// Pause before a client is told that its stream or call broke. It keeps the client from retrying in a tight loop.
@@ -108,7 +111,7 @@ fn of_status(method: &Method, headers: &HeaderMap) -> Option<SafeStatus> {
         }
         (Effect::Stream, Code::Internal | Code::Cancelled) => Some(unavailable(method, headers, "broken")),
         (Effect::Stream, Code::Unknown) if is_overload(headers) => Some(unavailable(method, headers, "overloaded")),
-        (Effect::Stream, Code::ResourceExhausted) if !text(headers).starts_with(OVERSIZED) => {
+        (Effect::Stream, Code::ResourceExhausted) if !status_text(headers).starts_with(OVERSIZED) => {
             Some(unavailable(method, headers, "overloaded"))
         }
         (Effect::Stream, Code::Unavailable) if method.is_keep_alive() => {
@@ -127,17 +130,7 @@ fn never_sent() -> Status {
 
 /// Keeps the upstream's text, but uses UNAVAILABLE, after which clients resume the stream.
 fn unavailable(method: &Method, headers: &HeaderMap, reason: &'static str) -> SafeStatus {
-    SafeStatus::later(method, Status::unavailable(text(headers)), reason)
-}
-
-/// Returns whether a status has etcd's text for an overloaded member.
-pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
-    text(headers) == Error::TooManyRequests.message()
-}
-
-/// Returns the decoded text of a status.
-pub(crate) fn text(headers: &HeaderMap) -> String {
-    Status::from_header_map(headers).map(|status| status.message().to_owned()).unwrap_or_default()
+    SafeStatus::later(method, Status::unavailable(status_text(headers)), reason)
 }
 
 /// Replaces the status in trailers and keeps all other metadata.
@@ -366,7 +359,7 @@ mod tests {
         trailers.insert("x-kept", "yes".parse().unwrap());
         overwrite(&mut trailers, &Error::Timeout.into());
         assert_eq!(trailers["grpc-status"], "14");
-        assert_eq!(text(&trailers), "etcdserver: request timed out");
+        assert_eq!(status_text(&trailers), "etcdserver: request timed out");
         assert_eq!(trailers["x-kept"], "yes");
         assert!(!trailers.contains_key("grpc-status-details-bin"));
     }
