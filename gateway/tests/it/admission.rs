@@ -11,8 +11,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_edge::{Api, Body, Request, Response, Service, grpc, listener::Peer};
-use forebay_gateway::{AdminToken, AdmissionConfig, Config, Gateway, Metrics, PolicyFile, Upstream};
+use forebay_edge::{Body, Request, Response, Service, grpc, listener::Peer};
+use forebay_gateway::{AdminToken, AdmissionConfig, Config, Gateway, PolicyFile};
 use forebay_policies::{Policy, file};
 use forebay_proto::{
     KeyRange,
@@ -20,29 +20,34 @@ use forebay_proto::{
         PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, WatchRequest, WatchResponse,
         watch_request::RequestUnion,
     },
+    methods::{AUTHENTICATE, RANGE, STATUS, WATCH},
     mvccpb::KeyValue,
 };
-use futures::{StreamExt as _, future::BoxFuture, future::join_all, stream};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, join_all},
+    stream,
+};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use prometheus::Registry;
 use prost::Message as _;
 use tokio::time::{self, Instant};
 
+use crate::{
+    client::{Answer, PUT, Reader, call, request, within},
+    gateways::{local_gateway, metric_sum},
+};
+
 mod gateway_client;
+mod lists;
+mod operator_api;
 mod predictions;
 mod quotas;
 mod refusals;
 mod watches;
 
-use crate::client::{Answer, Reader, call, request, within};
-
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const PUT: &str = "/etcdserverpb.KV/Put";
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 
 const EXHAUSTED: i32 = 8;
@@ -169,11 +174,9 @@ pub(crate) fn policy(spec: &str) -> Policy {
 
 impl Setup {
     fn new(store: Store, policy: Policy) -> Setup {
-        let registry = Registry::new();
-        let metrics = Metrics::new(&registry).unwrap();
         let admission = AdmissionConfig { policy, memory_bytes: 64 << 20, ..AdmissionConfig::default() };
         let config = Config { admission, ..Config::default() };
-        let gateway = Gateway::new(&config, Upstream::Local(Api::new(store.clone())), metrics);
+        let (gateway, registry) = local_gateway(&config, store.clone());
         Setup { store, gateway, registry }
     }
 
@@ -187,12 +190,7 @@ impl Setup {
 
     /// Returns the sum of a metric over all series with this label value, or over all series if `label` is empty.
     fn metric_of(&self, name: &str, label: &str) -> f64 {
-        let families = self.registry.gather();
-        let metrics = families.iter().filter(|family| family.name() == name).flat_map(|family| family.get_metric());
-        let is_asked = |own: &&prometheus::proto::Metric| {
-            label.is_empty() || own.get_label().iter().any(|own| own.value() == label)
-        };
-        metrics.filter(is_asked).map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value()).sum()
+        metric_sum(&self.registry, name, label)
     }
 }
 
@@ -236,94 +234,6 @@ const FIVE_A_SECOND: &str = "
       limits: {requests: 5/s, burst: 5}
       onLimit: Reject
 ";
-
-#[tokio::test]
-async fn who_does_what_is_told_to_this_machine_or_if_there_is_a_token_to_who_brings_it() {
-    let asked = async |admin_token: Option<&str>, address: &str, field: Option<(&'static str, &str)>| {
-        let metrics = Metrics::new(&Registry::new()).unwrap();
-        let admin_token = admin_token.and_then(AdminToken::new);
-        let admission = AdmissionConfig { admin_token, ..AdmissionConfig::default() };
-        let config = Config { admission, ..Config::default() };
-        let gateway = Gateway::new(&config, Upstream::Local(Api::new(Store::default())), metrics);
-        let mut request = http::Request::get("/forebay/v1/top").header("host", "127.0.0.1:2379");
-        if let Some((name, value)) = field {
-            request = request.header(name, value);
-        }
-        let request = from(address, request.body(Body::empty()).unwrap());
-        operate(&gateway, request).await.status().as_u16()
-    };
-    assert_eq!(asked(None, "127.0.0.1", None).await, 200);
-    assert_eq!(asked(None, "127.0.0.1", Some(("x-forwarded-for", "10.0.0.2"))).await, 403, "a proxy asks for another");
-    assert_eq!(asked(None, "10.0.0.2", None).await, 403);
-    for address in ["127.0.0.1", "10.0.0.2"] {
-        assert_eq!(asked(Some("secret"), address, None).await, 403, "{address}");
-        assert_eq!(asked(Some("secret"), address, Some(("authorization", "Bearer wrong"))).await, 403, "{address}");
-        assert_eq!(asked(Some("secret"), address, Some(("authorization", "Bearer secret"))).await, 200, "{address}");
-    }
-}
-
-#[tokio::test]
-async fn a_flood_of_policy_files_is_refused_and_other_routes_still_answer() {
-    let setup = Setup::new(Store::default(), Policy::builtin());
-    let router = setup.gateway.admission().operator_routes(axum::Router::new());
-    let send = async |request: http::request::Builder| {
-        let request = request.header("host", "127.0.0.1:2379").body(Body::full("{}")).unwrap();
-        forebay_edge::http::serve(&router, from("127.0.0.1", request)).await.status().as_u16()
-    };
-    let statuses = join_all((0..300).map(|_| send(http::Request::post("/forebay/v1/policy/check")))).await;
-    assert_eq!(statuses[..100], [200; 100]);
-    assert!(statuses.contains(&429));
-    assert_eq!(send(http::Request::get("/forebay/v1/top")).await, 200);
-}
-
-#[tokio::test]
-async fn a_web_page_of_another_server_cannot_try_a_policy() {
-    let setup = Setup::new(Store::default(), Policy::builtin());
-    let post = async |origin: &str| {
-        let request = http::Request::post("/forebay/v1/policy/try").header("host", "127.0.0.1:2379");
-        let request = request.header("origin", origin).body(Body::full("no policy")).unwrap();
-        operate(&setup.gateway, from("127.0.0.1", request)).await.status().as_u16()
-    };
-    assert_eq!(post("http://127.0.0.1:2379").await, 400, "the console may; this is only no policy");
-    for foreign in ["http://example.com", "http://127.0.0.1:8080", "null"] {
-        assert_eq!(post(foreign).await, 403, "{foreign}");
-    }
-}
-
-#[tokio::test]
-async fn a_rule_is_enforced_or_only_counted_at_the_word_of_who_brings_the_token() {
-    let gateway = |admin_token: Option<&str>| {
-        let admin_token = admin_token.and_then(AdminToken::new);
-        let admission = AdmissionConfig { policy: policy(FIVE_A_SECOND), admin_token, ..AdmissionConfig::default() };
-        let metrics = Metrics::new(&Registry::new()).unwrap();
-        Gateway::new(&Config { admission, ..Config::default() }, Upstream::Local(Api::new(Store::default())), metrics)
-    };
-    let post = async |gateway: &Gateway, query: &str, token: &str| {
-        let request = http::Request::post(format!("/forebay/v1/policy/mode?{query}")).header("host", "127.0.0.1:2379");
-        let request = request.header("authorization", format!("Bearer {token}")).body(Body::empty()).unwrap();
-        let response = operate(gateway, from("127.0.0.1", request)).await;
-        let status = response.status().as_u16();
-        (status, String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().into()).unwrap())
-    };
-    let open = gateway(None);
-    assert_eq!(post(&open, "rule=five&mode=Shadow", "").await.0, 403, "this machine may look, and change nothing");
-    let held = gateway(Some("secret"));
-    assert_eq!(post(&held, "rule=five&mode=Shadow", "wrong").await.0, 403);
-    for wrong in ["", "rule=five", "rule=five&mode=Off", "rule=five&mode=Shadow&more=1", "rule=%zz&mode=Shadow"] {
-        assert_eq!(post(&held, wrong, "secret").await.0, 400, "{wrong}");
-    }
-    for foreign in ["six", "forebay-reserved"] {
-        assert_eq!(post(&held, &format!("rule={foreign}&mode=Shadow"), "secret").await.0, 404, "{foreign}");
-    }
-    for mode in ["Shadow", "Enforce"] {
-        // Of a repeated parameter, the last value counts.
-        let (status, text) = post(&held, &format!("rule=six&rule=five&mode={mode}"), "secret").await;
-        let now: serde_json::Value = serde_json::from_str(&text).unwrap();
-        let rules = now["rules"].as_array().unwrap();
-        let five = rules.iter().find(|rule| rule["name"] == "five").unwrap();
-        assert_eq!((status, five["mode"].as_str()), (200, Some(mode)));
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_client_over_its_rate_hears_it_once_and_others_hear_nothing() {
@@ -449,8 +359,7 @@ impl Service for Prompt {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_that_is_answered_at_once_waits_for_no_seat_and_one_that_is_not_does() {
-    let metrics = Metrics::new(&Registry::new()).unwrap();
-    let api = Gateway::new(&Config::default(), Upstream::Local(Api::new(Prompt)), metrics).api();
+    let api = local_gateway(&Config::default(), Prompt).0.api();
     let took = async |key| {
         let began = Instant::now();
         assert_eq!(call(&api, within(get(key), Duration::from_secs(60))).await.status().0, 0, "{key}");
@@ -504,25 +413,6 @@ async fn without_a_policy_an_operator_may_do_anything_as_often_as_an_etcd_lets_h
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_that_lists_the_same_gets_one_answer_in_pages() {
-    let store = Store::new(12_345, 300, Duration::from_millis(20));
-    let setup = Setup::new(store, Policy::builtin());
-    let want = setup.store.range(&list());
-    let answers = join_all((0..200).map(|_| setup.call(request(RANGE, list().encode_to_vec())))).await;
-    for answer in &answers {
-        assert_eq!(answer.status(), (0, String::new()));
-        assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), want);
-    }
-    let pages: Vec<_> =
-        setup.store.seen(RANGE).iter().map(|seen| RangeRequest::decode(seen.message.clone()).unwrap()).collect();
-    assert!(pages.iter().all(|page| page.limit > 0 && page.limit <= 10_000));
-    let begun = pages.iter().filter(|page| page.revision == 0).count();
-    assert!(begun <= 2, "{begun} lists for 200 callers");
-    assert_eq!(setup.store.0.running_max.load(Ordering::SeqCst), 1, "lists of the same keys take turns");
-    assert_eq!(setup.metric("forebay_admission_joined_lists_total"), 198.0);
-}
-
-#[tokio::test(start_paused = true)]
 async fn long_writes_take_turns_and_short_ones_pass_beside_them() {
     const TAKES: Duration = Duration::from_millis(20);
     let setup = Setup::new(Store::new(0, 0, TAKES), policy("  flowRules: []\n"));
@@ -541,54 +431,6 @@ async fn long_writes_take_turns_and_short_ones_pass_beside_them() {
     assert!(short < 2 * TAKES, "{short:?}");
     assert!(long.iter().zip(1..).all(|(took, turn)| *took >= turn * TAKES), "{long:?}");
     assert_eq!(setup.store.0.running_max.load(Ordering::SeqCst), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_list_whose_turn_does_not_come_in_time_is_shed() {
-    let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
-    let keys = RangeRequest { keys_only: true, ..list() };
-    let first = setup.call(request(RANGE, list().encode_to_vec()));
-    let second = setup.call(within(request(RANGE, keys.encode_to_vec()), Duration::from_secs(2)));
-    let third = setup.call(within(request(RANGE, keys.encode_to_vec()), Duration::from_secs(60)));
-    let (first, second, third) = tokio::join!(first, second, third);
-    assert_eq!((first.status().0, third.status().0), (0, 0), "the one that goes, and the one that can wait");
-    assert_eq!(second.status(), (EXHAUSTED, TOO_MANY.into()));
-    assert_eq!(second.headers["forebay-reason"], "crowded");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_list_that_is_known_to_be_small_passes_as_it_came() {
-    let setup = Setup::new(Store::new(10, 100, Duration::ZERO), Policy::builtin());
-    for _ in 0..2 {
-        let answer = setup.call(request(RANGE, list().encode_to_vec())).await;
-        assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), setup.store.range(&list()));
-    }
-    let seen = setup.store.seen(RANGE);
-    assert_eq!(RangeRequest::decode(seen[0].message.clone()).unwrap().limit, 500, "nothing is known of it");
-    assert_eq!(seen[1].message, list().encode_to_vec());
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_a_list_costs_is_settled_when_it_is_known() {
-    let spec = "
-  identity: [peerIP]
-  flowRules:
-    - name: load
-      matchingPrecedence: 100
-      priorityLevel: catch-all
-      mode: Enforce
-      match: {rpcs: [Range]}
-      limits: {load: 100KiB/s, loadBurst: 1MiB}
-      onLimit: Reject
-";
-    let setup = Setup::new(Store::new(1000, 1000, Duration::ZERO), policy(spec));
-    let listed = || setup.call(from("10.0.0.1", request(RANGE, list().encode_to_vec())));
-    // The size of this list is unknown, so it is charged the whole burst. It turns out to be about a megabyte.
-    assert_eq!(listed().await.status().0, 0);
-    assert_eq!(listed().await.status().0, EXHAUSTED);
-    time::sleep(Duration::from_secs(11)).await;
-    assert_eq!(listed().await.status().0, 0, "it was charged what it was, not what it might have been");
-    assert!(setup.metric("forebay_admission_load_bytes_total") > 2e6);
 }
 
 #[tokio::test(start_paused = true)]

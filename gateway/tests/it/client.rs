@@ -4,11 +4,16 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{Api, Body, BoxError, Request, Response, grpc};
+use forebay_proto::methods::WATCH;
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+
+pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
+pub(crate) const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
+pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A complete response.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -53,6 +58,15 @@ pub(crate) fn within(mut request: Request, timeout: Duration) -> Request {
 /// Sends a request and collects the complete response.
 pub(crate) async fn call(api: &Api, request: Request) -> Answer {
     collect(api.call(request).await).await
+}
+
+/// Opens a stream that the member echoes, and waits for the first echo.
+pub(crate) async fn echoed_watch(api: &Api) -> (Writer, Reader) {
+    let (writer, body) = Writer::new();
+    writer.send("w").await;
+    let mut watch = Reader::new(api.call(with_body(WATCH, body)).await.into_body());
+    assert_eq!(watch.next().await.unwrap(), "w");
+    (writer, watch)
 }
 
 /// Collects a complete response.

@@ -8,22 +8,16 @@ use std::{
     time::Duration,
 };
 
-use forebay_gateway::{
-    Config, Gateway, Metrics, PoolConfig, Upstream,
-    upstream::{Address, Pool},
-};
+use forebay_gateway::Config;
+use forebay_proto::methods::RANGE;
 use h2::Reason;
-use prometheus::Registry;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    client::{Reader, Writer, call, request, with_body, within},
+    client::{PUT, call, echoed_watch, request, within},
     fake::{Act, Fake, GoesAway, Setup},
+    gateways::remote_gateway,
 };
-
-const PUT: &str = "/etcdserverpb.KV/Put";
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 const UNAVAILABLE: i32 = 14;
 const TIMED_OUT: &str = "etcdserver: request timed out";
@@ -44,8 +38,7 @@ async fn b41_a_mutation_whose_stream_breaks_is_never_sent_again() {
         setup.fakes.iter().for_each(|fake| _ = fake.then(act.clone()));
         let answer = call(&setup.gateway.api(), request(PUT, "p")).await;
         assert_eq!(answer.status(), (UNAVAILABLE, CONNECTION_LOST.into()), "{act:?}");
-        let seen: usize = setup.fakes.iter().map(|fake| fake.seen().len()).sum();
-        assert_eq!(seen, 1, "{act:?}");
+        assert_eq!(setup.calls_received(), 1, "{act:?}");
     }
 }
 
@@ -64,14 +57,8 @@ async fn a_mutation_that_was_refused_unprocessed_goes_elsewhere() {
 #[tokio::test(start_paused = true)]
 async fn a_mutation_above_the_last_stream_of_a_goaway_surely_never_left() {
     let calls = Arc::new(AtomicUsize::new(0));
-    let metrics = Metrics::new(&Registry::new()).unwrap();
-    let config = Config::default();
-    let pool_config = PoolConfig { connections: 1, ..PoolConfig::default() };
-    let connector = Arc::new(GoesAway(Arc::clone(&calls)));
-    let addresses = Address::list("a").unwrap();
-    let pool = Pool::connect(config.id, config.max_message_bytes, pool_config, addresses, connector, metrics.clone());
+    let (gateway, pool, _) = remote_gateway(&Config::default(), "a", 1, Arc::new(GoesAway(Arc::clone(&calls))));
     pool.ready().await;
-    let gateway = Gateway::new(&config, Upstream::Remote(pool), metrics);
     let answer = call(&gateway.api(), request(PUT, "p")).await;
     assert_eq!(answer.status(), (UNAVAILABLE, NEVER_LEFT.into()));
     assert!(calls.load(Ordering::SeqCst) > 1, "it was offered again and again while it was held");
@@ -131,9 +118,9 @@ async fn a_read_whose_response_has_not_begun_is_retried_within_the_budget() {
     }
     let mut retried = 0;
     for _ in 0..100 {
-        let before: usize = setup.fakes.iter().map(|fake| fake.seen().len()).sum();
+        let before = setup.calls_received();
         call(&setup.gateway.api(), request(RANGE, "r")).await;
-        let after: usize = setup.fakes.iter().map(|fake| fake.seen().len()).sum();
+        let after = setup.calls_received();
         retried += after - before - 1;
     }
     // Ten retries are allowed from the start, and one more for every ten calls.
@@ -147,8 +134,7 @@ async fn a_read_whose_response_has_begun_is_not_retried() {
     let answer = call(&setup.gateway.api(), request(RANGE, "r")).await;
     assert_eq!(answer.status(), (UNAVAILABLE, CONNECTION_LOST.into()));
     assert_eq!(answer.messages, ["half"]);
-    let seen: usize = setup.fakes.iter().map(|fake| fake.seen().len()).sum();
-    assert_eq!(seen, 1);
+    assert_eq!(setup.calls_received(), 1);
 }
 
 /// Longest time that a client may wait for a member that has stopped answering although its connections are open.
@@ -191,8 +177,7 @@ async fn a_read_that_takes_long_is_left_with_its_member() {
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Slow(Duration::from_secs(20), "long")));
     assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.messages, ["long"]);
-    let seen: usize = setup.fakes.iter().map(|fake| fake.seen().len()).sum();
-    assert_eq!(seen, 1);
+    assert_eq!(setup.calls_received(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,10 +216,7 @@ async fn a_broken_watch_ends_so_that_clients_resume_it_and_not_at_once() {
     ] {
         let setup = Setup::new(1).await;
         setup.fakes[0].then(act.clone());
-        let (writer, body) = Writer::new();
-        writer.send("w").await;
-        let mut reader = Reader::new(setup.gateway.api().call(with_body(WATCH, body)).await.into_body());
-        assert_eq!(reader.next().await.unwrap(), "w");
+        let (_writer, mut reader) = echoed_watch(&setup.gateway.api()).await;
         let began = Instant::now();
         assert_eq!(reader.next().await, None);
         assert_eq!(reader.status().0, UNAVAILABLE, "{act:?}");
@@ -254,19 +236,13 @@ async fn a_client_that_goes_away_resets_the_upstreams_stream_at_once() {
     assert_eq!(setup.fakes[0].next_reset().await, Reason::CANCEL);
     // The client drops the response after the head.
     setup.fakes[0].then(Act::Echo);
-    let (writer, body) = Writer::new();
-    writer.send("w").await;
-    let mut reader = Reader::new(setup.gateway.api().call(with_body(WATCH, body)).await.into_body());
-    assert_eq!(reader.next().await.unwrap(), "w");
+    let (writer, reader) = echoed_watch(&setup.gateway.api()).await;
     drop(reader);
     assert_eq!(setup.fakes[0].next_reset().await, Reason::CANCEL);
     writer.closed().await;
     // The client resets the request after the head.
     setup.fakes[0].then(Act::Echo);
-    let (writer, body) = Writer::new();
-    writer.send("w").await;
-    let mut reader = Reader::new(setup.gateway.api().call(with_body(WATCH, body)).await.into_body());
-    assert_eq!(reader.next().await.unwrap(), "w");
+    let (writer, mut reader) = echoed_watch(&setup.gateway.api()).await;
     writer.reset().await;
     assert_eq!(reader.next().await, None);
     assert_eq!(setup.fakes[0].next_reset().await, Reason::CANCEL);
@@ -284,10 +260,7 @@ async fn b44_an_oversized_message_is_refused_before_it_is_forwarded() {
     assert_eq!(answer.status(), (8, "grpc: received message larger than max (101 vs. 100)".into()));
     assert_eq!(setup.fakes[0].seen().len(), 1);
     setup.fakes[0].then(Act::Echo);
-    let (writer, body) = Writer::new();
-    writer.send("w").await;
-    let mut reader = Reader::new(setup.gateway.api().call(with_body(WATCH, body)).await.into_body());
-    assert_eq!(reader.next().await.unwrap(), "w");
+    let (writer, mut reader) = echoed_watch(&setup.gateway.api()).await;
     writer.send(vec![7; 101]).await;
     assert_eq!(reader.next().await, None);
     assert_eq!(reader.status(), (8, "grpc: received message larger than max (101 vs. 100)".into()));
@@ -330,6 +303,6 @@ async fn overload_reaches_the_client_if_all_members_have_it_or_the_call_may_have
         setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Status(2, "etcdserver: too many requests")));
         let answer = call(&setup.gateway.api(), request(path, "p")).await;
         assert_eq!(answer.status(), (8, "etcdserver: too many requests".into()));
-        assert_eq!(setup.fakes.iter().map(|fake| fake.seen().len()).sum::<usize>(), sent, "{path}");
+        assert_eq!(setup.calls_received(), sent, "{path}");
     }
 }

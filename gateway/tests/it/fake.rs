@@ -14,7 +14,7 @@ use std::{
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::grpc;
 use forebay_gateway::{
-    Config, Gateway, Metrics, PoolConfig, Upstream,
+    Config, Gateway,
     upstream::{Address, Connector, OpenedStream, Pool},
 };
 use forebay_proto::{
@@ -31,6 +31,8 @@ use tokio::{
     sync::{mpsc, watch},
     time,
 };
+
+use crate::gateways::remote_gateway;
 
 /// Maximum number of open streams on a connection, unless a test sets another.
 pub(crate) const STREAMS_MAX: u32 = 100;
@@ -515,15 +517,8 @@ impl Setup {
 
     /// Starts a gateway and does not wait for connections.
     pub(crate) fn start(fakes: Vec<Fake>, config: Config) -> Setup {
-        let registry = Registry::new();
-        let metrics = Metrics::new(&registry).unwrap();
         let names: Vec<_> = (0..fakes.len()).map(|i| char::from(b'a' + i as u8).to_string()).collect();
-        let addresses = Address::list(&names.join(",")).unwrap();
-        let pool_config = PoolConfig { connections: 1, ..PoolConfig::default() };
-        let connector = Arc::new(Fakes(fakes.clone()));
-        let pool =
-            Pool::connect(config.id, config.max_message_bytes, pool_config, addresses, connector, metrics.clone());
-        let gateway = Gateway::new(&config, Upstream::Remote(pool.clone()), metrics);
+        let (gateway, pool, registry) = remote_gateway(&config, &names.join(","), 1, Arc::new(Fakes(fakes.clone())));
         Setup { gateway, pool, fakes, registry }
     }
 
@@ -535,6 +530,11 @@ impl Setup {
         })
         .await
         .expect("all endpoints connect");
+    }
+
+    /// Returns how many calls all members have received, without probes.
+    pub(crate) fn calls_received(&self) -> usize {
+        self.fakes.iter().map(|fake| fake.seen().len()).sum()
     }
 
     /// Returns the value of a counter or gauge that has these labels.

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use forebay_edge::{Api, Request, Response, Service, grpc};
-use forebay_gateway::{Config, Gateway, Metrics, Upstream, upstream::EndpointRank};
-use forebay_proto::etcdserverpb::{Member, MemberListResponse};
+use forebay_edge::{Request, Response, Service, grpc};
+use forebay_gateway::{Config, upstream::EndpointRank};
+use forebay_proto::{
+    etcdserverpb::{Member, MemberListResponse},
+    methods::RANGE,
+};
 use futures::future::BoxFuture;
-use prometheus::Registry;
 use prost::Message as _;
 use tokio::time::sleep;
 
 use crate::{
-    client::{Reader, Writer, call, request, with_body, within},
+    client::{PUT, Reader, Writer, call, request, with_body, within},
     fake::{Act, Fake, Setup},
+    gateways::local_gateway,
 };
-
-const PUT: &str = "/etcdserverpb.KV/Put";
-const RANGE: &str = "/etcdserverpb.KV/Range";
 
 #[tokio::test(start_paused = true)]
 async fn metadata_and_bytes_pass_both_ways() {
@@ -152,8 +152,7 @@ async fn b43_the_member_list_names_the_gateway() {
     let config = Config { advertise_client_urls: vec!["http://gateway:2379".into()], ..Config::default() };
     let member = Member { id: 7, name: "m".into(), client_ur_ls: vec!["http://m:2379".into()], ..Member::default() };
     let list = MemberListResponse { members: vec![member], ..MemberListResponse::default() };
-    let metrics = Metrics::new(&Registry::new()).unwrap();
-    let gateway = Gateway::new(&config, Upstream::Local(Api::new(Fixed(list))), metrics);
+    let (gateway, _) = local_gateway(&config, Fixed(list));
     let answer = call(&gateway.api(), request("/etcdserverpb.Cluster/MemberList", "")).await;
     assert_eq!(answer.status().0, 0);
     let list = MemberListResponse::decode(answer.messages[0].clone()).unwrap();

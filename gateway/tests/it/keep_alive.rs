@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_proto::etcdserverpb::LeaseKeepAliveResponse;
+use forebay_proto::{etcdserverpb::LeaseKeepAliveResponse, methods::LEASE_KEEP_ALIVE};
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
 
@@ -12,8 +12,6 @@ use crate::{
     fake::{Act, Setup},
 };
 
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-
 /// Creates a renewal. The upstream echoes messages, so the test sends the response as its request.
 fn renewal(id: i64, ttl: i64) -> Bytes {
     LeaseKeepAliveResponse { id, ttl, ..Default::default() }.encode_to_vec().into()
@@ -21,7 +19,7 @@ fn renewal(id: i64, ttl: i64) -> Bytes {
 
 async fn open(setup: &Setup) -> (Writer, Reader) {
     let (writer, body) = Writer::new();
-    let response = setup.gateway.api().call(with_body(KEEP_ALIVE, body)).await;
+    let response = setup.gateway.api().call(with_body(LEASE_KEEP_ALIVE, body)).await;
     (writer, Reader::new(response.into_body()))
 }
 
@@ -101,7 +99,7 @@ async fn a_lost_leader_reaches_a_client_that_asks_nothing_if_it_requires_one() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::EchoThen(0, 14, "etcdserver: no leader"));
     let (_silent, body) = Writer::new();
-    let mut request = with_body(KEEP_ALIVE, body);
+    let mut request = with_body(LEASE_KEEP_ALIVE, body);
     request.headers_mut().insert("hasleader", "true".parse().unwrap());
     let began = Instant::now();
     let mut reader = Reader::new(setup.gateway.api().call(request).await.into_body());

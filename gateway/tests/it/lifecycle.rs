@@ -1,36 +1,16 @@
 //! Long-lived connections, forwarding loops, and shutdown.
 
-use std::{
-    future::ready,
-    io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
-use forebay_edge::Api;
-use forebay_gateway::{
-    Config, Gateway, GatewayId, Metrics, PoolConfig, Upstream,
-    upstream::{Address, Connector, EndpointRank, OpenedStream, Pool},
-};
-use forebay_proto::{
-    etcdserverpb::ResponseHeader,
-    methods::{RANGE, WATCH},
-};
-use futures::future::{BoxFuture, join_all};
-use parking_lot::Mutex;
-use prometheus::Registry;
+use forebay_gateway::{Config, GatewayId, upstream::EndpointRank};
+use forebay_proto::{etcdserverpb::ResponseHeader, methods::RANGE};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    client::{Reader, Writer, call, request, with_body},
+    client::{PUT, Reader, Writer, call, echoed_watch, request},
     fake::{Act, Fake, Setup},
+    gateways::tcp_gateway,
 };
-
-const PUT: &str = "/etcdserverpb.KV/Put";
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_endpoint_is_found_again() {
@@ -78,173 +58,6 @@ async fn an_endpoint_that_closes_every_connection_gets_no_calls_until_it_serves(
         sleep(Duration::from_secs(1)).await;
         assert!(setup.pool.health()[0].1.is_some());
         assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
-    }
-}
-
-/// A name that resolves to some of three members. Each member has its own address.
-struct Moving {
-    members: [Fake; 3],
-    /// The members that the name stands for.
-    listed: Mutex<Vec<u8>>,
-    opened: AtomicUsize,
-    /// A member to which there is no route.
-    unreachable: Mutex<Option<u8>>,
-}
-
-impl Moving {
-    fn list(&self, members: &[u8]) {
-        *self.listed.lock() = members.to_vec();
-    }
-}
-
-impl Connector for Moving {
-    fn resolve(&self, _: &Address) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
-        Box::pin(ready(Ok(self.listed.lock().iter().map(|&at| SocketAddr::from(([127, 0, 0, at], 2379))).collect())))
-    }
-
-    /// Connects to the addresses in turn.
-    fn open(&self, _: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
-        let peer = found[self.opened.fetch_add(1, Ordering::SeqCst) % found.len()];
-        let SocketAddr::V4(address) = peer else { unreachable!("all are of this kind") };
-        let opened = match address.ip().octets()[3] {
-            at if Some(at) == *self.unreachable.lock() => Err(io::ErrorKind::HostUnreachable.into()),
-            at => self.members[usize::from(at)].accept(),
-        };
-        Box::pin(ready(opened.map(|io| OpenedStream { io: Box::new(io), peer: Some(peer) })))
-    }
-}
-
-/// Starts a gateway whose only endpoint is a name for these members, and writes through it.
-async fn behind_a_name(listed: &[u8], connections: usize) -> (Arc<Moving>, Api) {
-    let (members, listed) = ([1, 2, 3].map(Fake::new), Mutex::new(listed.to_vec()));
-    let host = Arc::new(Moving { members, listed, opened: AtomicUsize::new(0), unreachable: Mutex::default() });
-    let (config, metrics) = (Config::default(), Metrics::new(&Registry::new()).unwrap());
-    let addresses = Address::list("etcd").unwrap();
-    let pool = Pool::connect(
-        config.id,
-        config.max_message_bytes,
-        PoolConfig { connections, ..PoolConfig::default() },
-        addresses,
-        host.clone(),
-        metrics.clone(),
-    );
-    pool.ready().await;
-    let api = Gateway::new(&config, Upstream::Remote(pool), metrics).api();
-    assert_eq!(call(&api, request(PUT, "p")).await.status().0, 0);
-    (host, api)
-}
-
-/// Opens a stream that the member echoes, and waits for the first echo.
-async fn echoed_watch(api: &Api) -> (Writer, Reader) {
-    let (writer, body) = Writer::new();
-    writer.send("w").await;
-    let mut watch = Reader::new(api.call(with_body(WATCH, body)).await.into_body());
-    assert_eq!(watch.next().await.unwrap(), "w");
-    (writer, watch)
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
-    for absence_ms in [0, 300, 1_000, 4_900, 7_100, 10_000] {
-        let (host, api) = behind_a_name(&[0], 2).await;
-        let [old, new, _] = &host.members;
-        old.then(Act::Echo);
-        let (_writer, mut watch) = echoed_watch(&api).await;
-        // The old address does not respond at all, not even by refusing connections.
-        old.freeze();
-        old.set_mute(true);
-        let returning = async {
-            sleep(Duration::from_millis(absence_ms)).await;
-            host.list(&[1]);
-            Instant::now()
-        };
-        let puts = (0..120).map(async |n| {
-            sleep(Duration::from_millis(100) * n).await;
-            (call(&api, request(PUT, "p")).await.status().0 == 0).then(Instant::now)
-        });
-        let (returned, written, ended) =
-            tokio::join!(returning, join_all(puts), async { (watch.next().await, Instant::now()) });
-        let written: Vec<_> = written.into_iter().flatten().collect();
-        let recovery = *written.iter().min().expect("a put succeeds") - returned;
-        assert!(recovery < Duration::from_secs(1), "{recovery:?} after {absence_ms} ms");
-        assert_eq!((ended.0, watch.status().0), (None, 14), "the client can resume its watch");
-        assert!(ended.1 - returned < Duration::from_millis(2_500), "{:?} after {absence_ms} ms", ended.1 - returned);
-        assert_eq!(new.seen().len(), written.len());
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_member_that_is_only_slow_keeps_its_calls_when_its_name_gets_another_address() {
-    for delay_ms in [0, 300, 1_500] {
-        let (host, api) = behind_a_name(&[0], 2).await;
-        host.list(&[1]);
-        host.members[0].set_check_delay(Duration::from_millis(delay_ms));
-        host.members[0].then(Act::Slow(Duration::from_secs(20), "late"));
-        assert_eq!(call(&api, request(PUT, "p")).await.messages, ["late"], "with a delay of {delay_ms} ms");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn one_of_several_members_behind_a_name_is_left_within_a_second_when_it_moves() {
-    // With one connection, the member that stays has none. With more, it answers all the time.
-    for (connections, absence_ms) in [1, 2, 4].into_iter().flat_map(|n| [0, 300, 1_000, 4_900].map(|ms| (n, ms))) {
-        let (host, api) = behind_a_name(&[0, 1], connections).await;
-        let old = &host.members[0];
-        sleep(Duration::from_secs(2)).await;
-        assert!(old.connections() > 0);
-        old.freeze();
-        old.set_mute(true);
-        let returning = async {
-            sleep(Duration::from_millis(absence_ms)).await;
-            host.list(&[2, 1]);
-            Instant::now()
-        };
-        let puts = (0..240).map(async |n| {
-            sleep(Duration::from_millis(50) * n).await;
-            let sent = Instant::now();
-            (call(&api, request(PUT, "p")).await.status().0 != 0).then(|| (sent, Instant::now()))
-        });
-        let (returned, failed) = tokio::join!(returning, join_all(puts));
-        let (sent, ended): (Vec<_>, Vec<_>) = failed.into_iter().flatten().unzip();
-        let [sent, ended] = [sent, ended].map(|times| times.into_iter().max().expect("a put fails") - returned);
-        let case = format!("{connections} connections, after {absence_ms} ms");
-        assert!(sent < Duration::from_secs(1), "a put failed that was sent {sent:?} later, with {case}");
-        assert!(ended < Duration::from_millis(2_500), "a put ended {ended:?} later, with {case}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stream_ends_when_its_member_moves_although_no_call_goes_there() {
-    let (host, api) = behind_a_name(&[0], 2).await;
-    sleep(Duration::from_secs(1)).await;
-    host.list(&[1]);
-    host.members[1].then(Act::Echo);
-    let (writer, mut watch) = echoed_watch(&api).await;
-    // A host that answers keeps its streams, whatever the name server says.
-    host.list(&[0, 2]);
-    sleep(Duration::from_secs(60)).await;
-    writer.send("still").await;
-    assert_eq!(watch.next().await.unwrap(), "still");
-
-    host.members[1].freeze();
-    let ended = timeout(Duration::from_secs(3), watch.next()).await.expect("the stream ends");
-    assert_eq!((ended, watch.status().0), (None, 14));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_call_at_a_former_address_without_a_free_stream_ends_only_if_the_address_is_unreachable() {
-    for (unreachable, code) in [(None, 0), (Some(1), 14)] {
-        let (host, api) = behind_a_name(&[0], 1).await;
-        host.members[1].set_streams_max(1);
-        host.members[1].then(Act::Slow(Duration::from_secs(4), "late"));
-        host.list(&[1]);
-        let moving = async {
-            sleep(Duration::from_millis(100)).await;
-            host.list(&[0]);
-            *host.unreachable.lock() = unreachable;
-        };
-        let (answer, ()) = tokio::join!(call(&api, request("/v3lockpb.Lock/Lock", "l")), moving);
-        assert_eq!((answer.status().0, host.members[1].seen().len()), (code, 1));
     }
 }
 
@@ -390,21 +203,9 @@ async fn an_endpoint_of_another_cluster_gets_no_call_unless_most_are_of_it() {
 #[tokio::test]
 async fn g12_a_gateway_that_is_its_own_endpoint_notices() {
     use forebay_edge::listener::{Drain, Limits, serve};
-    use forebay_gateway::upstream::TcpConnector;
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = Address::list(&listener.local_addr().unwrap().to_string()).unwrap();
-    let config = Config::default();
-    let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
-    let pool = Pool::connect(
-        config.id,
-        config.max_message_bytes,
-        PoolConfig::default(),
-        addresses,
-        Arc::new(TcpConnector),
-        metrics.clone(),
-    );
-    let gateway = Gateway::new(&config, Upstream::Remote(pool.clone()), metrics);
+    let (gateway, pool, _) = tcp_gateway(&Config::default(), &listener.local_addr().unwrap().to_string());
     let api = gateway.api();
     let serving = tokio::spawn(serve(listener, api, Limits::default(), Drain::default(), Duration::ZERO));
     let noticed = async {
@@ -423,10 +224,7 @@ async fn g12_a_gateway_that_is_its_own_endpoint_notices() {
 async fn draining_finishes_calls_ends_streams_and_takes_nothing_new() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::Echo);
-    let (writer, body) = Writer::new();
-    writer.send("w").await;
-    let mut watch = Reader::new(setup.gateway.api().call(with_body(WATCH, body)).await.into_body());
-    assert_eq!(watch.next().await.unwrap(), "w");
+    let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
     setup.fakes[0].then(Act::Slow(Duration::from_secs(3), "late"));
     let api = setup.gateway.api();
     let put = tokio::spawn(async move { call(&api, request(PUT, "p")).await });

@@ -6,6 +6,7 @@ use forebay_edge::listener::Peer;
 use forebay_proto::{
     Error,
     etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
+    methods::AUTHENTICATE,
 };
 use prost::Message as _;
 use tokio::time::sleep;
@@ -14,8 +15,6 @@ use crate::{
     client::{Answer, call, request},
     fake::{Act, Setup},
 };
-
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 async fn log_in(setup: &Setup, address: &str, user: &str) -> Answer {
     let login = AuthenticateRequest { name: user.into(), password: "guess".into() };

@@ -1,15 +1,17 @@
 //! Tests of the gateway in front of upstreams that misbehave on purpose, and in front of real etcd.
 
+mod address_changes;
 mod admission;
 mod client;
+mod etcd;
 mod failures;
 mod fake;
 mod forwarding;
+mod gateways;
 mod keep_alive;
 mod lifecycle;
 mod logins;
 mod mirror;
-mod peers;
 mod real;
 mod restarts;
 mod streams;

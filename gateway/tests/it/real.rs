@@ -4,42 +4,29 @@
 //! revisions are equal, and complete responses can be compared. Values that differ between clusters (IDs, terms, sizes)
 //! are masked.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{
     Api,
     listener::{Drain, Limits, serve},
 };
-use forebay_gateway::{
-    Config, Gateway, Metrics, PoolConfig, Upstream,
-    upstream::{Address, Pool, TcpConnector},
-};
+use forebay_gateway::Config;
 use forebay_proto::etcdserverpb::{self as pb, request_op, watch_request};
 use http::HeaderMap;
-use prometheus::Registry;
 use prost::Message;
 use tokio::time::timeout;
 
 use crate::{
     client::{Answer, Reader, Writer, call, request, with_body},
-    peers::{Etcd, RELEASES, connect},
+    etcd::{Etcd, RELEASES, connect},
+    gateways::tcp_gateway,
 };
 
 /// Starts a gateway on a socket in front of a member, and connects a client to it.
 async fn gateway(etcd: &Etcd, config: Config) -> Api {
-    let metrics = Metrics::new(&Registry::new()).unwrap();
-    let addresses = Address::list(&etcd.url).unwrap();
-    let pool = Pool::connect(
-        config.id,
-        config.max_message_bytes,
-        PoolConfig::default(),
-        addresses,
-        Arc::new(TcpConnector),
-        metrics.clone(),
-    );
+    let (gateway, pool, _) = tcp_gateway(&config, &etcd.url);
     timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
-    let gateway = Gateway::new(&config, Upstream::Remote(pool), metrics);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let api = gateway.api();

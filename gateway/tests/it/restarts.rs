@@ -9,13 +9,11 @@ use std::{
 };
 
 use forebay_edge::Api;
-use forebay_gateway::{
-    Config, Gateway, Metrics, PoolConfig, Upstream,
-    mirror::MirrorConfig,
-    upstream::{Address, Pool, TcpConnector},
+use forebay_gateway::{Config, mirror::MirrorConfig};
+use forebay_proto::{
+    etcdserverpb as pb,
+    methods::{LEASE_KEEP_ALIVE, WATCH},
 };
-use forebay_proto::etcdserverpb as pb;
-use prometheus::Registry;
 use prost::Message as _;
 use tokio::{
     sync::Mutex,
@@ -25,11 +23,9 @@ use tokio::{
 
 use crate::{
     client::{Reader, Writer, call, request, with_body},
-    peers::{Cluster, RELEASES},
+    etcd::{Cluster, RELEASES},
+    gateways::{metric_sum, tcp_gateway},
 };
-
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 const CLIENTS: usize = 8;
 /// Held while a test restarts a cluster, so that only one does so at a time: elections take long if members get too
@@ -73,18 +69,9 @@ async fn go_on(api: Api, client: usize, stop: Arc<AtomicBool>) -> Told {
 async fn a_rolling_restart_of_the_upstream_shows_clients_nothing_but_its_election_and_loses_no_write() {
     let _turn = CLUSTERS.lock().await;
     let Some(mut cluster) = Cluster::start("3.7", 3).await else { return };
-    let (config, metrics) = (Config::default(), Metrics::new(&Registry::new()).unwrap());
-    let addresses = Address::list(&cluster.urls().join(",")).unwrap();
-    let pool = Pool::connect(
-        config.id,
-        config.max_message_bytes,
-        PoolConfig::default(),
-        addresses,
-        Arc::new(TcpConnector),
-        metrics.clone(),
-    );
+    let (gateway, pool, _) = tcp_gateway(&Config::default(), &cluster.urls().join(","));
     timeout(Duration::from_secs(10), pool.ready()).await.expect("the gateway connects");
-    let api = Gateway::new(&config, Upstream::Remote(pool), metrics).api();
+    let api = gateway.api();
 
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
@@ -123,25 +110,9 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
     for release in RELEASES {
         let Some(mut cluster) = Cluster::start(release, 3).await else { continue };
         let config = Config { mirror: Some(MirrorConfig::default()), ..Config::default() };
-        let registry = Registry::new();
-        let metrics = Metrics::new(&registry).unwrap();
-        let addresses = Address::list(&cluster.urls().join(",")).unwrap();
-        let pool = Pool::connect(
-            config.id,
-            config.max_message_bytes,
-            PoolConfig::default(),
-            addresses,
-            Arc::new(TcpConnector),
-            metrics.clone(),
-        );
-        let gateway = Gateway::new(&config, Upstream::Remote(pool), metrics);
+        let (gateway, _, registry) = tcp_gateway(&config, &cluster.urls().join(","));
         let api = gateway.api();
-        let is_mirrored = || {
-            let families = registry.gather();
-            let serving = families.iter().find(|family| family.name() == "forebay_mirror_serving");
-            serving.is_some_and(|family| family.get_metric()[0].get_gauge().get_value() == 1.0)
-        };
-        while !is_mirrored() {
+        while metric_sum(&registry, "forebay_mirror_serving", "") != 1.0 {
             sleep(Duration::from_millis(20)).await;
         }
 

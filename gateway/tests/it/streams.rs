@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_gateway::Config;
+use forebay_proto::methods::{LEASE_KEEP_ALIVE, RANGE, WATCH};
 use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
@@ -16,9 +17,6 @@ use crate::{
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 const NO_STREAM: &str =
     "forebay: the upstream has no free streams for watches, locks, elections and other long-running calls";
@@ -101,7 +99,7 @@ async fn beyond_the_bound_a_call_that_may_last_is_refused_and_none_that_keeps_ot
     short_calls_are_answered(&setup).await;
     setup.fakes[0].then(Act::Echo);
     let (writer, body) = Writer::new();
-    let mut keep_alive = Reader::new(setup.gateway.api().call(with_body(KEEP_ALIVE, body)).await.into_body());
+    let mut keep_alive = Reader::new(setup.gateway.api().call(with_body(LEASE_KEEP_ALIVE, body)).await.into_body());
     writer.send("\x08\x07").await;
     assert_eq!(keep_alive.next().await.unwrap(), "\x08\x07");
 

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::{Api, Request, Response, Service, grpc};
-use forebay_gateway::{AdmissionConfig, Config, Gateway, Metrics, Upstream, mirror::Credentials};
+use forebay_edge::{Request, Response, Service, grpc};
+use forebay_gateway::{AdmissionConfig, Config, mirror::Credentials};
 use forebay_proto::{
     Error,
     etcdserverpb::{
@@ -12,11 +12,10 @@ use forebay_proto::{
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use prometheus::Registry;
 use tokio::time;
 
 use super::{policy, put};
-use crate::client::call;
+use crate::{client::call, gateways::local_gateway};
 
 /// An upstream that accepts alice's token, and from the gateway only the last token that it issued.
 #[derive(Clone, Default)]
@@ -77,8 +76,7 @@ async fn the_gateway_has_a_name_of_its_own_for_its_own_keys_and_lends_it_to_nobo
     let admission = AdmissionConfig { policy: policy(spec), ..AdmissionConfig::default() };
     let user = Some(Credentials { name: "gateway".into(), password: "secret".into() });
     let config = Config { admission, user, ..Config::default() };
-    let metrics = Metrics::new(&Registry::new()).unwrap();
-    let gateway = Gateway::new(&config, Upstream::Local(Api::new(upstream.clone())), metrics);
+    let (gateway, _) = local_gateway(&config, upstream.clone());
     let running = gateway.clone();
     let running = tokio::spawn(async move { running.run(None).await });
     let shares_are_told_by = async |token: &str| {

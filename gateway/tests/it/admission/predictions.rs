@@ -7,9 +7,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 
 use super::{quotas::Txns, *};
-
-const TXN: &str = "/etcdserverpb.KV/Txn";
-const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
+use crate::client::{DELETE, TXN};
 
 /// Refusals by client, and by rule or quota.
 type Refusals = BTreeMap<(String, String), u64>;

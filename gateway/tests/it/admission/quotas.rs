@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Api, Request, Response, Service, grpc};
-use forebay_gateway::{AdmissionConfig, Config, Gateway, Metrics, Upstream};
+use forebay_edge::{Request, Response, Service, grpc};
+use forebay_gateway::{AdmissionConfig, Config, Gateway};
 use forebay_policies::Policy;
 use forebay_proto::{
     KeyRange,
@@ -19,16 +19,14 @@ use forebay_proto::{
 use futures::future::{BoxFuture, join_all};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use prometheus::Registry;
 use prost::Message as _;
 use tokio::time;
 
 use super::{page, policy};
-use crate::client::{Answer, Reader, call, request};
-
-const PUT: &str = "/etcdserverpb.KV/Put";
-const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
-const TXN: &str = "/etcdserverpb.KV/Txn";
+use crate::{
+    client::{Answer, DELETE, PUT, Reader, TXN, call, request},
+    gateways::local_gateway,
+};
 
 /// Keys with their create and mod revisions. Each call takes a while, so other calls run in between.
 #[derive(Clone, Default)]
@@ -148,7 +146,7 @@ impl Service for Txns {
 
 pub(super) fn gateway(store: &Txns, policy: Policy) -> Gateway {
     let config = Config { admission: AdmissionConfig { policy, ..AdmissionConfig::default() }, ..Config::default() };
-    Gateway::new(&config, Upstream::Local(Api::new(store.clone())), Metrics::new(&Registry::new()).unwrap())
+    local_gateway(&config, store.clone()).0
 }
 
 fn objects(hard: u32, per: &str) -> Policy {

@@ -8,20 +8,22 @@ use std::{
     time::Duration,
 };
 
-use forebay_edge::{Api, Body, Request, Response, Service, grpc};
-use forebay_gateway::{Config, Gateway, Metrics, Upstream};
+use forebay_edge::{Body, Request, Response, Service, grpc};
+use forebay_gateway::Config;
 use forebay_policies::Policy;
 use forebay_proto::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use http_body_util::BodyExt as _;
-use prometheus::Registry;
 use prost::Message as _;
 use tokio::time::{self, Instant};
 
 use super::{Setup, Store, TOO_MANY, WATCH, from, header, policy};
-use crate::client::{Reader, Writer, with_body};
+use crate::{
+    client::{Reader, Writer, with_body},
+    gateways::local_gateway,
+};
 
 /// The client's side of a Watch stream.
 struct Watching {
@@ -131,9 +133,8 @@ impl Service for Listening {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_does_not_listen_keeps_no_seat_and_the_upstream_hears_one_create_of_it() {
-    let (upstream, registry) = (Listening::default(), Registry::new());
-    let metrics = Metrics::new(&registry).unwrap();
-    let gateway = Gateway::new(&Config::default(), Upstream::Local(Api::new(upstream.clone())), metrics);
+    let upstream = Listening::default();
+    let (gateway, registry) = local_gateway(&Config::default(), upstream.clone());
     let (requests, body) = Writer::new();
     for _ in 0..5 {
         requests.send(create()).await;

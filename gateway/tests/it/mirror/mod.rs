@@ -16,14 +16,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_edge::Api;
-use forebay_gateway::{AdmissionConfig, Config, Gateway, Metrics, Upstream, mirror::MirrorConfig};
+use forebay_gateway::{AdmissionConfig, Config, Gateway, mirror::MirrorConfig};
 use forebay_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use prometheus::Registry;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use self::upstream::World;
-use crate::client::{Answer, Reader, Writer, call, request, with_body};
+use crate::{
+    client::{Answer, Reader, Writer, call, request, with_body},
+    gateways::{local_gateway, metric_sum},
+};
 
 /// A gateway with a mirror, and its upstream.
 struct Setup {
@@ -59,9 +62,7 @@ impl Setup {
 
     /// Starts a gateway and does not wait for its mirror.
     fn begun(world: World, config: Config) -> Setup {
-        let registry = Registry::new();
-        let upstream = Upstream::Local(Api::new(world.clone()));
-        let gateway = Gateway::new(&config, upstream, Metrics::new(&registry).unwrap());
+        let (gateway, registry) = local_gateway(&config, world.clone());
         Setup { world, api: gateway.api(), _gateway: gateway, registry }
     }
 
@@ -80,11 +81,7 @@ impl Setup {
 
     /// Returns the sum of a metric over all series with this label value, or over all series if `label` is empty.
     fn metric(&self, name: &str, label: &str) -> f64 {
-        let families = self.registry.gather();
-        let metrics = families.iter().filter(|family| family.name() == name).flat_map(|family| family.get_metric());
-        let matching =
-            metrics.filter(|metric| label.is_empty() || metric.get_label().iter().any(|own| own.value() == label));
-        matching.map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value()).sum()
+        metric_sum(&self.registry, name, label)
     }
 
     fn served(&self, how: &str) -> f64 {

@@ -4,7 +4,7 @@ use forebay_edge::listener::{Drain, Limits, serve};
 use tokio::{net::TcpListener, time::Instant};
 
 use super::*;
-use crate::{admission::policy, peers::connect};
+use crate::{admission::policy, etcd::connect};
 
 #[tokio::test(start_paused = true)]
 async fn many_watches_are_one_at_the_upstream() {

@@ -1,0 +1,70 @@
+//! Large lists: pages, shared responses, and their cost.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_crowd_that_lists_the_same_gets_one_answer_in_pages() {
+    let store = Store::new(12_345, 300, Duration::from_millis(20));
+    let setup = Setup::new(store, Policy::builtin());
+    let want = setup.store.range(&list());
+    let answers = join_all((0..200).map(|_| setup.call(request(RANGE, list().encode_to_vec())))).await;
+    for answer in &answers {
+        assert_eq!(answer.status(), (0, String::new()));
+        assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), want);
+    }
+    let pages: Vec<_> =
+        setup.store.seen(RANGE).iter().map(|seen| RangeRequest::decode(seen.message.clone()).unwrap()).collect();
+    assert!(pages.iter().all(|page| page.limit > 0 && page.limit <= 10_000));
+    let begun = pages.iter().filter(|page| page.revision == 0).count();
+    assert!(begun <= 2, "{begun} lists for 200 callers");
+    assert_eq!(setup.store.0.running_max.load(Ordering::SeqCst), 1, "lists of the same keys take turns");
+    assert_eq!(setup.metric("forebay_admission_joined_lists_total"), 198.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_whose_turn_does_not_come_in_time_is_shed() {
+    let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
+    let keys = RangeRequest { keys_only: true, ..list() };
+    let first = setup.call(request(RANGE, list().encode_to_vec()));
+    let second = setup.call(within(request(RANGE, keys.encode_to_vec()), Duration::from_secs(2)));
+    let third = setup.call(within(request(RANGE, keys.encode_to_vec()), Duration::from_secs(60)));
+    let (first, second, third) = tokio::join!(first, second, third);
+    assert_eq!((first.status().0, third.status().0), (0, 0), "the one that goes, and the one that can wait");
+    assert_eq!(second.status(), (EXHAUSTED, TOO_MANY.into()));
+    assert_eq!(second.headers["forebay-reason"], "crowded");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_is_known_to_be_small_passes_as_it_came() {
+    let setup = Setup::new(Store::new(10, 100, Duration::ZERO), Policy::builtin());
+    for _ in 0..2 {
+        let answer = setup.call(request(RANGE, list().encode_to_vec())).await;
+        assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), setup.store.range(&list()));
+    }
+    let seen = setup.store.seen(RANGE);
+    assert_eq!(RangeRequest::decode(seen[0].message.clone()).unwrap().limit, 500, "nothing is known of it");
+    assert_eq!(seen[1].message, list().encode_to_vec());
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_list_costs_is_settled_when_it_is_known() {
+    let spec = "
+  identity: [peerIP]
+  flowRules:
+    - name: load
+      matchingPrecedence: 100
+      priorityLevel: catch-all
+      mode: Enforce
+      match: {rpcs: [Range]}
+      limits: {load: 100KiB/s, loadBurst: 1MiB}
+      onLimit: Reject
+";
+    let setup = Setup::new(Store::new(1000, 1000, Duration::ZERO), policy(spec));
+    let listed = || setup.call(from("10.0.0.1", request(RANGE, list().encode_to_vec())));
+    // The size of this list is unknown, so it is charged the whole burst. It turns out to be about a megabyte.
+    assert_eq!(listed().await.status().0, 0);
+    assert_eq!(listed().await.status().0, EXHAUSTED);
+    time::sleep(Duration::from_secs(11)).await;
+    assert_eq!(listed().await.status().0, 0, "it was charged what it was, not what it might have been");
+    assert!(setup.metric("forebay_admission_load_bytes_total") > 2e6);
+}
