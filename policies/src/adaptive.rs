@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_settles_a_little_above_what_the_upstream_bears() {
+    fn the_limit_settles_a_little_above_the_upstreams_capacity() {
         for capacity in [40.0, 100.0, 300.0] {
             let mut limit = AdaptiveLimit::new(Gradient::default());
             let limits = run(&mut limit, start(), capacity, 60);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_overload_does_not_become_what_is_usual() {
+    fn a_long_overload_does_not_become_the_baseline() {
         let mut limit = AdaptiveLimit::new(Gradient::default());
         let first = run(&mut limit, start(), 100.0, 20);
         let later = run(&mut limit, start() + Duration::from_secs(60), 100.0, 120);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upstream_that_slows_down_is_given_less_and_one_that_recovers_more() {
+    fn the_limit_falls_with_a_slow_upstream_and_rises_after_recovery() {
         let mut limit = AdaptiveLimit::new(Gradient::default());
         let begin = start();
         let good = *run(&mut limit, begin, 300.0, 60).last().expect("one");
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_word_of_the_upstream_counts_at_once() {
+    fn an_overload_error_lowers_the_limit_at_once() {
         let (begin, mut limit) = (start(), AdaptiveLimit::new(Gradient { initial: 100, ..Gradient::default() }));
         limit.record(begin, Duration::from_millis(1), 125, 100, Outcome::Overloaded);
         let changed =

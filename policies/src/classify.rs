@@ -143,7 +143,7 @@ spec:
     }
 
     #[test]
-    fn the_first_rule_that_holds_acts_and_shadows_only_watch() {
+    fn the_first_matching_rule_applies_and_shadow_rules_only_count() {
         let (policy, client) = (policy("greedy"), Client::default());
         let key = |key: &'static str| KeyRange::Key(Bytes::from_static(key.as_bytes()));
         let all = KeyRange::all();
@@ -163,7 +163,7 @@ spec:
     }
 
     #[test]
-    fn no_file_reaches_the_operator_or_what_keeps_the_cluster_alive() {
+    fn no_file_overrides_the_admin_and_reserved_rules() {
         let (policy, client) = (policy(""), Client::default());
         let root = Client { user: Some("root".into()), ..Client::default() };
         for &rpc in Rpc::ALL {
@@ -174,7 +174,7 @@ spec:
     }
 
     #[test]
-    fn flows_are_what_the_rule_tells_apart() {
+    fn flows_follow_the_distinguishers_of_the_rule() {
         let policy = Policy { seed: 7, ..policy("greedy") };
         let flow = |policy: &Policy, user: &str, key: &str| {
             let client = Client { user: Some(user.into()), ..Client::default() };
@@ -193,7 +193,7 @@ spec:
     }
 
     #[test]
-    fn a_client_is_confined_to_the_first_namespace_that_is_its() {
+    fn a_client_is_confined_to_the_first_matching_namespace() {
         let policy = policy("");
         let user = |user: &str| Client { user: Some(user.into()), ..Client::default() };
         assert_eq!(policy.namespace(&user("alice")).map(|namespace| &namespace.prefix[..]), Some(&b"/teams/a/"[..]));

@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_subject_is_refused_with_the_nearest() {
+    fn an_invalid_subject_is_refused_with_a_suggestion() {
         for (text, part) in [
             ("kube-apiserver", "expected *, or one of"),
             ("CN=", "has no value"),

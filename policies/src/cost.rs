@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_talks_list_costs_what_the_talk_says() {
+    fn a_large_list_costs_its_payload_and_its_scan() {
         let (client, keys) = (Client::default(), [prefix::range(b"/registry/jobs/")]);
         let jobs = Some(ExpectedObjects { objects: 320_186, object_bytes: 1_100 });
         let cost = Cost::predict(&list(&client, &keys, 0), jobs);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn counting_carries_nothing_but_walks() {
+    fn a_count_costs_a_scan_and_no_payload() {
         let (client, keys) = (Client::default(), [prefix::range(b"/registry/jobs/")]);
         let request = Request { answer: Answer::Count, ..list(&client, &keys, 0) };
         let cost = Cost::predict(&request, Some(ExpectedObjects { objects: 5_000, object_bytes: 1_000 }));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_range_is_taken_for_the_worst_and_an_unknown_key_is_not() {
+    fn an_unknown_range_is_assumed_large_and_an_unknown_key_is_not() {
         let client = Client::default();
         let range = [prefix::range(b"/a/")];
         assert_eq!(Cost::predict(&list(&client, &range, 0), None).seats, SEATS_MAX);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_many_watch_is_wider_and_a_read_is_not() {
+    fn watchers_add_seats_to_writes_and_not_to_reads() {
         let (client, keys) = (Client::default(), [KeyRange::Key(Bytes::from_static(b"/a/b"))]);
         let put = |watchers| Request { keys: &keys, bytes: 1 << 10, watchers, ..Request::new(&client, Rpc::Put) };
         let seats = |watchers| Cost::predict(&put(watchers), None).seats;

@@ -232,7 +232,7 @@ mod tests {
     use crate::{Client, ExpectedObjects, Rpc, file, prefix};
 
     #[test]
-    fn the_rule_the_level_the_cost_and_the_reasons_are_told() {
+    fn an_explanation_has_rule_level_cost_and_reasons() {
         let policy = file::load(include_str!("../testdata/full.yaml")).expect("a valid file").policy;
         let client = Client { common_name: Some("kube-apiserver".into()), ..Client::default() };
         let keys = [prefix::range(b"/registry/jobs/")];
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_never_pass_and_what_only_counts_is_told() {
+    fn an_explanation_shows_permanent_refusals_and_shadow_rules() {
         let policy = file::load(include_str!("../testdata/full.yaml")).expect("a valid file").policy;
         let client = Client { common_name: Some("kube-apiserver".into()), ..Client::default() };
         let keys = [prefix::range(b"/registry/jobs/")];

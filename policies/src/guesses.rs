@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_guessed_at_once_a_second_and_is_let_in_from_elsewhere() {
+    fn guesses_are_limited_to_one_a_second_for_each_user_and_address() {
         let (begin, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
         let passed = guesses(&mut table, begin, 60, |_| (HERE, "root".into()));
         assert!((68..=70).contains(&passed), "{passed}");
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn one_password_for_every_user_is_held_back_too() {
+    fn guesses_across_users_are_limited_too() {
         let (begin, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
         let passed = guesses(&mut table, begin, 60, |attempt| (HERE, format!("user-{attempt}")));
         assert!((345..=350).contains(&passed), "{passed}");
@@ -137,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_under_way_makes_a_debt_of_one_burst_and_no_more() {
+    fn concurrent_failures_leave_at_most_one_burst_of_debt() {
         let (now, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
         (0..1_000).for_each(|_| table.failed(now, HERE, b"root"));
         assert_eq!(table.wait(now, HERE, b"root"), Duration::from_secs(11));
     }
 
     #[test]
-    fn addresses_that_one_client_chooses_from_are_one() {
+    fn addresses_of_one_ipv6_network_share_a_limit() {
         let (now, mut table) = (start(), FailedLoginLimiter::new(RandomState::new(), start(), 1));
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         (0..10).for_each(|n| table.failed(now, address(&format!("2001:db8::{n}")), b"root"));

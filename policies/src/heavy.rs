@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_conserved_and_the_heavy_stay_while_many_light_ones_pass() {
+    fn totals_stay_exact_and_heavy_rows_survive_many_light_ones() {
         let mut random = StdRng::seed_from_u64(5);
         let mut accounting = Accounting::new(100);
         let mut sent = 0;
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_heavy_long_ago_makes_room() {
+    fn a_formerly_heavy_row_is_replaced() {
         let mut accounting = Accounting::new(16);
         (0..16)
             .for_each(|old| accounting.record(ClientName::User(&old.to_string()), b"", Rpc::Put, bytes(1 << 30), None));
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn latencies_are_told_to_a_factor_of_two() {
+    fn latencies_are_accurate_to_a_factor_of_two() {
         let mut latency = Latency::default();
         assert_eq!(latency.quantile(0.5), None);
         (1..=100).for_each(|millis| latency.record(Duration::from_millis(millis)));

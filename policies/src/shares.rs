@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_busy_get_what_the_idle_do_not_ask_for() {
+    fn busy_gateways_get_the_unused_shares_of_idle_ones() {
         assert_eq!(divide(200, &[1_000, 0, 0, 0]), [185, 5, 5, 5]);
         assert_eq!(divide(200, &[1_000, 1_000, 0, 0]), [95, 95, 5, 5]);
         assert_eq!(divide(200, &[0, 0, 0, 0]), [50, 50, 50, 50]);

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_less_important_is_refused_first_and_comes_back() {
+    fn less_important_classes_are_shed_first_and_recover() {
         let (begin, mut shedder) = (start(), LoadShedder::new(Duration::from_millis(20)));
         let (important, others) = offer(&mut shedder, begin, 500.0, 60);
         assert!(important >= 80, "{important} of about 100 of the important");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn another_hour_refuses_others_first() {
+    fn the_order_of_cohorts_changes_every_hour() {
         let cohorts: Vec<usize> = (0..24).map(|hour| cohort(42, hour)).collect();
         assert!(cohorts.iter().any(|cohort| *cohort != cohorts[0]));
         assert!(cohorts.iter().all(|cohort| *cohort < COHORTS));

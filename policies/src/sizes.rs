@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_teaches_what_the_next_will_cost() {
+    fn a_list_predicts_the_cost_of_the_next() {
         let (client, mut sizes) = (Client::default(), Sizes::new(10));
         let pods = [prefix::range(b"/r/pods/")];
         assert_eq!(sizes.expected(&read(&client, &pods)), None);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_teaches_by_the_count_it_names() {
+    fn a_page_updates_the_estimate_from_its_count() {
         let (client, mut sizes) = (Client::default(), Sizes::new(10));
         let pods = [prefix::range(b"/r/pods/")];
         let page = Request { limit: 10, ..read(&client, &pods) };
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn single_objects_teach_sizes_and_no_counts() {
+    fn single_objects_update_sizes_and_not_counts() {
         let (client, mut sizes) = (Client::default(), Sizes::new(10));
         sizes.learn(&read(&client, &key("/r/pods/a")), ActualCost { objects: 1, bytes: 1_600 }, Some(1));
         assert_eq!(sizes.expected(&read(&client, &[prefix::range(b"/r/pods/")])), None);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_is_forgotten_and_memory_is_bounded() {
+    fn unused_prefixes_are_evicted_and_memory_is_bounded() {
         let (client, mut sizes) = (Client::default(), Sizes::new(100));
         sizes.learn(&read(&client, &key("/hot/a")), ActualCost { objects: 1, bytes: 10 }, None);
         for folder in 0..10_000 {

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_well_upstream_is_sent_everything_and_a_sick_one_little() {
+    fn only_an_overloaded_upstream_is_throttled() {
         let (begin, mut random) = (start(), StdRng::seed_from_u64(7));
         let mut throttle = Throttle::new(Admission::default());
         assert_eq!(offer(&mut throttle, &mut random, begin, 1_000, 40), 1_000);

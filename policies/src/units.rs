@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_per_second_minute_or_hour_and_never_nothing() {
+    fn rates_are_per_second_minute_or_hour_and_never_zero() {
         let rate = Rate::parse("50MiB/s").expect("a rate");
         assert_eq!((rate.amount(), rate.period().as_secs()), (50 << 20, 1));
         assert_eq!(Rate::parse("300/m").expect("a rate").time_for(5), Duration::from_secs(1));
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_gos() {
+    fn durations_have_go_syntax() {
         for (text, millis) in
             [("250ms", 250), ("2s", 2_000), ("1m30s", 90_000), ("1.5s", 1_500), ("0", 0), ("1h", 3_600_000)]
         {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_can_be_read_again() {
+    fn formatted_values_parse_again() {
         for value in [0, 1, 999, 1000, 1024, 20_000, 1 << 20, (1 << 30) + 1, 5 << 40, u64::MAX] {
             assert_eq!(Quantity::parse(&Quantity(value).to_string()), Ok(Quantity(value)));
         }

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_heard_by_whoever_watches_its_key_or_a_folder_around_it() {
+    fn a_write_counts_watches_of_its_key_and_its_parent_folders() {
         let mut watched = WatchCounts::default();
         let ranges = [
             prefix::range(b"/registry/pods/"),

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn who_brings_the_admin_token_is_the_operator_and_it_goes_no_further() {
+    fn the_admin_token_identifies_the_operator_and_is_not_forwarded() {
         let (identities, identity_rules, token) =
             (Identities::new(), IdentityRules::default(), AdminToken::new("s3cret").unwrap());
         let listener = |presented: &str, token: Option<&AdminToken>| {

@@ -102,7 +102,7 @@ mod tests {
     const SOON: Duration = Duration::from_secs(2);
 
     #[tokio::test(start_paused = true)]
-    async fn what_does_not_fit_waits_for_room_and_then_is_refused() {
+    async fn a_reservation_waits_for_memory_and_then_fails() {
         let memory = MemoryLimiter::new(20 * MIB);
         let mut first = memory.none();
         first.grow(15 * MIB, SOON).await.unwrap();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn more_than_all_is_all() {
+    async fn a_reservation_above_the_limit_gets_all_memory() {
         let memory = MemoryLimiter::new(16 * MIB);
         let mut all = memory.none();
         all.grow(MIB, SOON).await.unwrap();

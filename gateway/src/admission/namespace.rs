@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_show_keys_without_the_prefix_and_leases_none_of_others() {
+    fn responses_hide_the_prefix_and_lease_keys_outside_it() {
         let record = KeyValue { key: "/t1/k".into(), value: "/t1/v".into(), ..Default::default() };
         let range = RangeResponse { kvs: vec![record], count: 1, ..Default::default() };
         let outward = confined().rewrite_response(Rpc::Range, range.encode_to_vec().into()).unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_reaches_beyond_keys_or_cannot_be_read_is_refused() {
+    fn cluster_wide_and_malformed_requests_are_refused() {
         for rpc in
             [Rpc::Snapshot, Rpc::Compact, Rpc::Defragment, Rpc::UserAdd, Rpc::MemberRemove, Rpc::HashKV, Rpc::Other]
         {

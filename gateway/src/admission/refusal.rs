@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_passes_says_when() {
+    fn a_temporary_refusal_has_a_retry_time() {
         let response = refused(RefusalKind::RetryAfter(Duration::from_secs(2)));
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, "etcdserver: too many requests"));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_is_no_matter_of_time() {
+    fn a_quota_refusal_has_no_retry_time() {
         let response = refused(RefusalKind::Quota("forebay: quota events: 5 of 5 objects under /a/ are used".into()));
         assert!(!response.headers().contains_key(PUSHBACK));
         let status = Status::from_header_map(response.headers()).unwrap();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_can_never_pass_is_invalid_in_etcds_words() {
+    fn an_invalid_request_gets_etcds_error() {
         let response = refused(RefusalKind::Invalid(Error::RequestTooLarge));
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, "etcdserver: request is too large"));

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_refusal_is_told_at_once_and_the_others_are_counted() {
+    fn the_first_refusal_is_logged_and_later_ones_are_counted() {
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
         let mut log = RefusalLog::default();
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_make_up_names_take_no_more_memory_for_it() {
+    fn memory_is_bounded_for_any_number_of_client_names() {
         let now = Instant::now();
         let mut log = RefusalLog::default();
         let lines = (0..10 * PAIRS_MAX).filter_map(|name| log.add(now, name.to_string(), &report("lists"))).count();

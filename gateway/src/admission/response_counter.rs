@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_still_measured() {
+    fn bytes_of_a_malformed_message_are_counted() {
         for bytes in [
             &b"\x01\0\0\0\x02ab"[..],
             b"\0\0\0\0\x02\x12\x7f",

@@ -424,7 +424,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_create_has_its_seat_until_it_is_answered_and_not_for_as_long_as_its_client_likes() {
+    async fn a_create_holds_its_seat_until_its_response_or_a_timeout() {
         let seats = Seats::new(&Policy::builtin().levels, Gradient::default());
         let entry = Entry { level: LevelId(1), flow: 1, seats: 1, wait_max: RATE_WAIT_MAX };
         let take = || take_seat(Arc::clone(&seats), entry);

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_message_on_a_stream_is_told_as_it_is() {
+    fn the_error_for_an_oversized_stream_message_passes_unchanged() {
         let oversized = headers(Code::ResourceExhausted, "grpc: received message larger than max (9 vs. 8)");
         assert!(of_status(method(WATCH), &oversized).is_none());
     }

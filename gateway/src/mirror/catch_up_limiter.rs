@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_while_others_wait_a_place_is_left_empty() {
+    async fn a_permit_cools_down_only_while_others_wait() {
         assert_eq!(catch_ups(SHORT_MAX).await, Duration::from_millis(10));
         // No catch-up waits for the end of the second group, so it has no pause.
         assert_eq!(catch_ups(2 * SHORT_MAX).await.as_millis(), u128::from(10 * (1 + COOLDOWN_FACTOR) + 10));

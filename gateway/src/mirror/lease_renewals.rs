@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn b42_a_renewal_answers_those_who_asked_before_it_was_sent() {
+    fn b42_a_renewal_answers_only_earlier_requests() {
         let mut leases = PendingRenewals::default();
         let (first, mut first_answered) = renewal(5);
         assert_eq!(leases.enqueue(first), Some(5), "sent at once");
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_out_of_order_is_not_believed() {
+    fn a_response_out_of_order_is_an_error() {
         let mut leases = PendingRenewals::default();
         let (five, _five) = renewal(5);
         let (six, _six) = renewal(6);

@@ -101,7 +101,7 @@ mod tests {
     const KEY: Bytes = Bytes::from_static(b"\0");
 
     #[test]
-    fn b26_without_a_token_the_probe_is_a_read_of_one_key() {
+    fn b26_without_a_token_the_quorum_read_is_a_read_of_one_key() {
         let mut checks = ReadChecks::default();
         assert!(checks.add(&read_check(None, 0)));
         let expected = RangeRequest { key: KEY, ..Default::default() };

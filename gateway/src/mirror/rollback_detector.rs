@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn b40_a_quorum_read_below_what_was_known_before_it_is_a_setback() {
+    fn b40_a_quorum_read_below_a_known_revision_is_a_rollback() {
         let rollback_detector = RollbackDetector::default();
         let nothing = rollback_detector.now();
         assert_eq!(rollback_detector.quorum(&header(7, 10, 3), &nothing), Ok(()));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn b40_a_quorum_read_below_what_a_watch_told_before_it_is_a_setback() {
+    fn b40_a_quorum_read_below_a_watched_revision_is_a_rollback() {
         let rollback_detector = RollbackDetector::default();
         rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
         let before = rollback_detector.now();
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_was_overtaken_is_no_setback() {
+    fn an_overtaken_response_is_no_rollback() {
         let rollback_detector = RollbackDetector::default();
         rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
         let before = rollback_detector.now();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_before_everything_was_forgotten_proves_nothing() {
+    fn a_response_from_before_a_reset_is_ignored() {
         let rollback_detector = RollbackDetector::default();
         rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
         let before = rollback_detector.now();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn b39_a_member_that_lags_is_no_setback() {
+    fn b39_a_lagging_member_is_no_rollback() {
         let rollback_detector = RollbackDetector::default();
         rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
         assert_eq!(rollback_detector.member(&header(7, 4, 2), &rollback_detector.now()), Ok(()));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn b03_who_answers_stays_the_same_and_its_term_never_falls() {
+    fn b03_the_member_id_is_stable_and_the_term_never_decreases() {
         let rollback_detector = RollbackDetector::default();
         for (member_id, raft_term) in [(1, 4), (2, 3)] {
             let header = ResponseHeader { cluster_id: 7, member_id, revision: 5, raft_term };

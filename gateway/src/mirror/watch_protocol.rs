@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn b10_of_a_long_response_what_is_whole_is_applied_while_the_rest_is_on_its_way() {
+    fn b10_complete_revisions_are_applied_before_the_last_fragment() {
         let mut follower = whole(5);
         let fragment = |events: &[Event]| WatchResponse { fragment: true, ..response(0, 9, events) };
         let [a5, b5, a6, b6, a7] = [event("a", 5), event("b", 5), event("a", 6), event("b", 6), event("a", 7)];
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn b32_a_skipped_revision_of_the_whole_keyspace_is_a_fault_and_of_a_part_is_none() {
+    fn b32_a_skipped_revision_is_a_fault_only_if_all_keys_are_watched() {
         assert_eq!(whole(5).receive(response(0, 6, &[event("a", 6)])), Err(WatchError::Fault(ProtocolViolation::Gap)));
         let mut part = WatchProtocol::new(7, 1, false, 5);
         assert_eq!(
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn b39_what_was_delivered_before_a_stream_was_opened_anew_is_dropped() {
+    fn b39_revisions_repeated_after_a_reconnect_are_dropped() {
         let mut follower = whole(5);
         let steps = follower.receive(response(0, 6, &[event("a", 3), event("b", 4), event("a", 5)])).unwrap();
         assert_eq!(steps, [MirrorChange::Apply(5, vec![event("a", 5)])]);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upstream_that_lies_is_found_out() {
+    fn protocol_violations_are_detected() {
         let fault = |response| whole(5).receive(response).unwrap_err();
         assert_eq!(fault(response(0, 6, &[event("a", 6), event("a", 5)])), WatchError::Fault(ProtocolViolation::Order));
         assert_eq!(fault(response(0, 4, &[event("a", 5)])), WatchError::Fault(ProtocolViolation::Future));

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_secret_is_the_secret() {
+    fn only_the_exact_token_matches() {
         let token = AdminToken::new(" s3cret\n").unwrap();
         assert!(token.is(b"s3cret"));
         assert!(!token.is(b"s3creT") && !token.is(b"") && !token.is(b"s3cret "));

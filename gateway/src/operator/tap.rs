@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_shown_as_the_json_api_has_it_and_of_values_their_lengths() {
+    fn a_request_is_shown_as_json_with_value_lengths() {
         let range = RangeRequest { key: "a".into(), range_end: "b".into(), limit: 7, ..Default::default() };
         let shown = request(Rpc::Range, &range.encode_to_vec().into());
         assert_eq!(shown, Some(json!({"key": "YQ==", "range_end": "Yg==", "limit": "7"})));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_is_shown_of_a_txn_wherever_it_stands() {
+    fn no_value_in_a_txn_is_shown() {
         let put = PutRequest { key: "a".into(), value: "secret".into(), ..Default::default() };
         let compare = Compare { target_union: Some(TargetUnion::Value("secret".into())), ..Default::default() };
         let op = RequestOp { request: Some(Op::RequestPut(put)) };
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_large_even_without_its_values_is_not_shown() {
+    fn a_request_that_is_large_without_its_values_is_omitted() {
         let put = PutRequest { key: vec![b'k'; SHOWN_MAX].into(), ..Default::default() };
         assert_eq!(request(Rpc::Put, &put.encode_to_vec().into()), None);
         let put = PutRequest { key: "k".into(), value: vec![b'v'; SHOWN_MAX].into(), ..Default::default() };

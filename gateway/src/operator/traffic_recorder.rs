@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_recorded_is_read_again_in_order() {
+    fn recorded_requests_are_read_in_order() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let recorder = TrafficRecorder::new(start);

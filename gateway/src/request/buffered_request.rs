@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_read_passes() {
+    async fn an_unreadable_message_passes_unchanged() {
         for bytes in [&b""[..], b"\0\0\0", b"\0\0\0\0\x03ab", b"\x01\0\0\0\x01a", b"\0\0\0\0\x04abcd"] {
             let (message, body) = intake(bytes, 2, 3).await;
             assert_eq!((message, &body[..]), (None, bytes));

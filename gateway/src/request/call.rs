@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_grpc_gos_words() {
+    fn invalid_paths_get_the_error_texts_of_grpc_go() {
         let text = |path| routed(path).err().expect(path).message().to_owned();
         assert_eq!(text("/etcdserverpb.KV/Range?x"), "unknown method Range?x for service etcdserverpb.KV");
         assert_eq!(text("/etcdserverpb.KV//Range"), "unknown service etcdserverpb.KV/");

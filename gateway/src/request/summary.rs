@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_tells_its_keys_and_whether_it_can_be_paged() {
+    fn a_range_summary_has_its_keys_and_whether_it_can_be_paged() {
         let mut range = RangeRequest { key: "a".into(), range_end: "b".into(), limit: 7, ..Default::default() };
         let summary = scanned("/etcdserverpb.KV/Range", &range).unwrap();
         assert_eq!(summary.keys.as_slice(), [KeyRange::Range("a".into(), "b".into())]);
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_of_etcds_clients_is_told_from_other_writes() {
+    fn lock_writes_are_distinguished_from_other_writes() {
         let put = |key: &str, lease| PutRequest { key: key.to_owned().into(), lease, ..Default::default() };
         let lock = |put: PutRequest| TxnRequest {
             success: vec![op(Request::RequestPut(put)), op(Request::RequestRange(RangeRequest::default()))],
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_no_copy_and_an_unknown_field_is_no_hindrance() {
+    fn keys_are_not_copied_and_unknown_fields_are_skipped() {
         let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let mut message = put.encode_to_vec();
         encoding::fixed64::encode(99, &5, &mut message);
@@ -421,14 +421,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_nothing() {
+    fn a_malformed_message_has_no_summary() {
         for bytes in [&b"\x0a"[..], b"\x0a\x05ab", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", b"\x00"] {
             assert_eq!(scan(Rpc::Range, &Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
         }
     }
 
     #[test]
-    fn a_watch_request_is_a_create_or_nothing_to_us() {
+    fn only_create_requests_of_a_watch_are_summarized() {
         let create = WatchCreateRequest { key: "a".into(), start_revision: 9, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let summary = scan_watch(&create.encode_to_vec().into());

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_of_most_is_ours_and_a_tie_changes_nothing() {
+    fn the_majority_cluster_is_used_and_a_tie_changes_nothing() {
         for (present, reported, ours) in [
             (0, [0, 0, 0], 0),
             (0, [0, 5, 0], 5),

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_state_is_told_when_it_changes_and_at_most_once_a_minute() {
+    async fn a_state_is_logged_when_it_changes_and_at_most_once_a_minute() {
         let mut logged = LoggedStates::default();
         let mut should_log = |state| logged.should_log(state, Instant::now());
         assert!(should_log("refused") && !should_log("refused"));

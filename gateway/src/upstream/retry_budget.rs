@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_is_bounded() {
+    fn the_retry_budget_is_bounded() {
         let budget = RetryBudget::default();
         (0..100_000).for_each(|_| budget.earn());
         assert_eq!((0..1000).filter(|_| budget.spend()).count(), 100);

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_keeps_the_upstream_waiting_for_long_is_given_up_and_nothing_else() {
+    async fn only_responses_that_block_the_upstream_for_long_are_dropped() {
         let (unread, window) = (UnreadResponses::default(), STREAM_WINDOW as usize);
         let at_once = |len| (Duration::ZERO, len);
         let lens = [window, window / 2, window, window];
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_comes_after_a_long_silence_has_its_time() {
+    async fn data_after_a_long_silence_gets_the_full_timeout() {
         let (unread, window, silence) = (UnreadResponses::default(), STREAM_WINDOW as usize, 10 * UNREAD_TIMEOUT);
         let responses = responses(&unread, &[(silence, window), (silence, window)]).await;
         look_for(&unread, silence, 0).await;
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn of_too_much_what_has_lain_longest_is_given_up() {
+    async fn over_the_limit_the_oldest_unread_response_is_dropped() {
         let (unread, len) = (UnreadResponses::default(), 10_000);
         let responses = responses(&unread, &[(Duration::ZERO, len); 4]).await;
         look_for(&unread, 2 * GRACE_PERIOD, usize::MAX).await;
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_asked_for_while_it_is_looked_at_is_in_no_bodys_way() {
+    async fn reading_a_response_during_a_check_does_not_block() {
         let unread = UnreadResponses::default();
         let responses = responses(&unread, &[(Duration::ZERO, 1); 500]).await;
         std::thread::scope(|scope| {

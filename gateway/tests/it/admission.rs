@@ -236,7 +236,7 @@ const FIVE_A_SECOND: &str = "
 ";
 
 #[tokio::test(start_paused = true)]
-async fn a_client_over_its_rate_hears_it_once_and_others_hear_nothing() {
+async fn only_the_client_over_its_rate_is_refused() {
     let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND));
     for _ in 0..5 {
         assert_eq!(setup.call(from("10.0.0.1", get("a"))).await.status().0, 0);
@@ -279,7 +279,7 @@ async fn a_rule_in_shadow_mode_counts_and_refuses_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_can_never_pass_is_invalid_and_an_unreadable_one_is_the_upstreams_to_refuse() {
+async fn an_oversized_request_is_refused_and_a_malformed_one_is_forwarded() {
     let spec = "
   flowRules:
     - name: small
@@ -298,7 +298,7 @@ async fn a_request_that_can_never_pass_is_invalid_and_an_unreadable_one_is_the_u
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_sends_what_is_too_large_without_end_is_refused_at_the_rate_of_its_load() {
+async fn refusals_of_oversized_requests_are_delayed_by_the_load_limit() {
     let spec = "
   identity: [peerIP]
   flowRules:
@@ -322,7 +322,7 @@ async fn who_sends_what_is_too_large_without_end_is_refused_at_the_rate_of_its_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_keeps_others_alive_passes_whatever_else_waits() {
+async fn reserved_methods_do_not_queue_during_a_flood() {
     let store = Store::new(0, 0, Duration::from_secs(10));
     let setup = Setup::new(store, Policy::builtin());
     let flood = join_all((0..2000).map(|_| setup.call(within(put("a", 10), Duration::from_secs(20)))));
@@ -358,7 +358,7 @@ impl Service for Prompt {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_is_answered_at_once_waits_for_no_seat_and_one_that_is_not_does() {
+async fn reads_need_no_seat_while_the_upstream_responds_immediately() {
     let api = local_gateway(&Config::default(), Prompt).0.api();
     let took = async |key| {
         let began = Instant::now();
@@ -401,7 +401,7 @@ async fn only_a_trusted_peer_says_who_the_client_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_policy_an_operator_may_do_anything_as_often_as_an_etcd_lets_him() {
+async fn the_built_in_policy_limits_neither_logins_nor_defragmentations() {
     let setup = Setup::new(Store::default(), Policy::builtin());
     for (path, times) in [(DEFRAGMENT, 50), (AUTHENTICATE, 200)] {
         for _ in 0..times {
@@ -413,7 +413,7 @@ async fn without_a_policy_an_operator_may_do_anything_as_often_as_an_etcd_lets_h
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_writes_take_turns_and_short_ones_pass_beside_them() {
+async fn long_writes_are_queued_and_short_ones_are_not() {
     const TAKES: Duration = Duration::from_millis(20);
     let setup = Setup::new(Store::new(0, 0, TAKES), policy("  flowRules: []\n"));
     let began = Instant::now();

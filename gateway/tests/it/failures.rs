@@ -55,7 +55,7 @@ async fn a_mutation_that_was_refused_unprocessed_goes_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mutation_above_the_last_stream_of_a_goaway_surely_never_left() {
+async fn a_mutation_above_the_last_stream_of_a_goaway_counts_as_unsent() {
     let calls = Arc::new(AtomicUsize::new(0));
     let (gateway, pool, _) = remote_gateway(&Config::default(), "a", 1, Arc::new(GoesAway(Arc::clone(&calls))));
     pool.ready().await;
@@ -89,7 +89,7 @@ async fn b41_a_mutation_never_ends_in_a_code_on_which_clients_repeat_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_runs_out_of_time_says_so() {
+async fn a_read_fails_with_deadline_exceeded() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::Stall);
     let answer = call(&setup.gateway.api(), within(request(RANGE, "r"), Duration::from_millis(300))).await;
@@ -156,7 +156,7 @@ async fn calls_are_answered_soon_though_two_of_three_members_are_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_a_member_froze_with_is_answered_by_another() {
+async fn a_read_at_a_frozen_member_is_hedged() {
     let setup = Setup::new(2).await;
     for _ in 0..2 {
         setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Slow(Duration::from_millis(50), "late")));
@@ -173,7 +173,7 @@ async fn a_read_that_a_member_froze_with_is_answered_by_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_that_takes_long_is_left_with_its_member() {
+async fn a_slow_read_at_a_healthy_member_is_not_hedged() {
     let setup = Setup::new(2).await;
     setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Slow(Duration::from_secs(20), "long")));
     assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.messages, ["long"]);
@@ -267,7 +267,7 @@ async fn b44_an_oversized_message_is_refused_before_it_is_forwarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_http_error_from_something_in_between_gets_grpc_gos_code() {
+async fn an_http_error_of_a_proxy_is_mapped_as_in_grpc_go() {
     let setup = Setup::new(1).await;
     for (http, code) in [(404, 12), (403, 7), (503, 14), (418, 2)] {
         setup.fakes[0].then(Act::Http(http));
@@ -276,7 +276,7 @@ async fn an_http_error_from_something_in_between_gets_grpc_gos_code() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn etcds_overload_is_told_with_the_code_of_its_own_table() {
+async fn too_many_requests_becomes_resource_exhausted() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::Status(2, "etcdserver: too many requests"));
     let answer = call(&setup.gateway.api(), request(PUT, "p")).await;

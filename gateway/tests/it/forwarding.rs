@@ -68,7 +68,7 @@ async fn the_upstream_gets_the_time_that_is_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn services_and_methods_that_nobody_knows_pass() {
+async fn unknown_services_and_methods_are_forwarded() {
     let setup = Setup::new(1).await;
     for path in ["/etcdserverpb.KV/FromTheFuture", "/some.other.Service/Do"] {
         setup.fakes[0].then(Act::Status(12, "unknown method"));
@@ -99,7 +99,7 @@ async fn a_path_that_can_be_read_in_two_ways_is_not_forwarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_go_round_the_healthy_endpoints() {
+async fn calls_are_balanced_over_healthy_endpoints() {
     let setup = Setup::new(3).await;
     setup.fakes[1].set_status(|status| status.is_learner = true);
     setup.fakes[2].set_status(|status| status.leader = 0);
@@ -127,7 +127,7 @@ async fn calls_go_round_the_healthy_endpoints() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b43_one_member_answers_for_itself_until_it_is_gone() {
+async fn b43_member_specific_calls_stay_with_one_member_until_it_fails() {
     let setup = Setup::new(2).await;
     let ask = async || {
         for path in ["/etcdserverpb.Maintenance/HashKV", "/etcdserverpb.Maintenance/Status"] {

@@ -42,7 +42,7 @@ async fn a_clients_stream_outlives_the_upstreams() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unanswered_renewal_is_sent_again_on_the_new_path() {
+async fn an_unanswered_renewal_is_sent_again_on_the_new_stream() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::EchoThenDrop(0)).then(Act::Echo);
     let (writer, mut reader) = open(&setup).await;
@@ -55,7 +55,7 @@ async fn an_unanswered_renewal_is_sent_again_on_the_new_path() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_path_that_stays_away_is_told_after_a_third_of_the_ttl() {
+async fn an_outage_is_reported_after_a_third_of_the_ttl() {
     for (ttl, least) in [(30, 10.0), (1, 0.5)] {
         let setup = Setup::new(1).await;
         setup.fakes[0].then(Act::Echo);
@@ -95,7 +95,7 @@ async fn an_error_about_the_renewal_reaches_the_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_leader_reaches_a_client_that_asks_nothing_if_it_requires_one() {
+async fn a_lost_leader_is_reported_to_an_idle_client_that_requires_one() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::EchoThen(0, 14, "etcdserver: no leader"));
     let (_silent, body) = Writer::new();

@@ -140,7 +140,7 @@ async fn an_idle_connection_stays_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_on_a_dead_connection_hears_of_it_and_the_endpoint_is_reached_anew() {
+async fn a_dead_connection_ends_its_watch_and_is_replaced() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(Act::Echo);
     let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
@@ -168,7 +168,7 @@ async fn g12_an_upstream_that_leads_back_here_is_never_used() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_endpoint_of_another_cluster_gets_no_call_unless_most_are_of_it() {
+async fn an_endpoint_of_a_minority_cluster_gets_no_calls() {
     let setup = Setup::new(3).await;
     let belongs = |fake: usize, cluster_id: u64| {
         let header = Some(ResponseHeader { cluster_id, ..Default::default() });

@@ -66,7 +66,7 @@ async fn go_on(api: Api, client: usize, stop: Arc<AtomicBool>) -> Told {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_of_the_upstream_shows_clients_nothing_but_its_election_and_loses_no_write() {
+async fn a_rolling_restart_causes_only_election_errors_and_loses_no_write() {
     let _turn = CLUSTERS.lock().await;
     let Some(mut cluster) = Cluster::start("3.7", 3).await else { return };
     let (gateway, pool, _) = tcp_gateway(&Config::default(), &cluster.urls().join(","));

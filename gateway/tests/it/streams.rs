@@ -85,7 +85,7 @@ async fn locks_and_elections_that_wait_leave_room_for_all_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn beyond_the_bound_a_call_that_may_last_is_refused_and_none_that_keeps_others_alive() {
+async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
     let setup = with_streams_max(1).await;
     let mut watches = Vec::new();
     for _ in 0..100 {

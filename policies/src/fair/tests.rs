@@ -39,7 +39,7 @@ fn poll(scheduler: &mut Scheduler, now: Instant) -> Vec<WakeOutcome> {
 }
 
 #[test]
-fn what_finds_a_seat_is_admitted_and_what_does_not_waits_for_one() {
+fn a_request_takes_a_free_seat_or_waits_for_one() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 2));
     let first = admit(&mut scheduler, now, entry(0, 1, 1));
     let second = admit(&mut scheduler, now, entry(0, 2, 1));
@@ -55,7 +55,7 @@ fn what_finds_a_seat_is_admitted_and_what_does_not_waits_for_one() {
 }
 
 #[test]
-fn a_wait_ends_with_the_patience_of_its_caller_or_of_its_level() {
+fn a_wait_ends_at_the_timeout_of_its_caller_or_its_level() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 1));
     let running = admit(&mut scheduler, now, entry(0, 1, 1));
     let long = queue(&mut scheduler, now, Entry { wait_max: Duration::from_secs(60), ..entry(0, 1, 1) });
@@ -109,7 +109,7 @@ fn a_level_borrows_what_is_idle_and_gives_it_back_first() {
 }
 
 #[test]
-fn what_a_level_does_not_lend_is_free_when_it_comes() {
+fn seats_that_are_not_lendable_stay_free_for_their_level() {
     let kept = policy::Level { lendable: Percent(0), ..level("kept", 10) };
     let (now, mut scheduler) = (start(), Scheduler::new(&[kept, level("greedy", 30)], 40));
     let is_admitted = |flow| matches!(scheduler.enqueue(now, entry(1, flow, 1)), Enqueued::Admitted(_));
@@ -120,7 +120,7 @@ fn what_a_level_does_not_lend_is_free_when_it_comes() {
 }
 
 #[test]
-fn who_has_seats_leaves_the_last_ones_to_those_who_have_none() {
+fn the_last_seats_are_reserved_for_queues_without_any() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 64));
     let taken = (0..100).filter(|_| matches!(scheduler.enqueue(now, entry(0, 1, 1)), Enqueued::Admitted(_))).count();
     assert_eq!(taken, 60);
@@ -244,7 +244,7 @@ fn a_full_queue_rejects_and_a_full_overloaded_one_drops_its_oldest() {
 }
 
 #[test]
-fn another_policy_takes_over_and_nobody_is_lost() {
+fn reconfiguring_loses_no_request() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("old", 1), level("stays", 1)], 1));
     let running = admit(&mut scheduler, now, entry(0, 1, 1));
     let in_old = queue(&mut scheduler, now, entry(0, 2, 1));
@@ -319,7 +319,7 @@ fn flows_share_the_time_of_the_seats_whatever_their_requests_take() {
 /// For any sequence of calls: seats are counted correctly, each request gets one outcome, no request waits beyond its
 /// deadline, and while requests wait, others are running.
 #[test]
-fn nothing_is_lost_or_told_twice() {
+fn every_request_gets_exactly_one_outcome() {
     for seed in 0..40u64 {
         let mut random = StdRng::seed_from_u64(seed);
         let levels = [

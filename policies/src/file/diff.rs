@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_told_by_name_and_nothing_else_is() {
+    fn only_differences_are_listed_by_name() {
         assert_eq!(lines(FULL), Vec::<String>::new());
         let new = FULL
             .replace("requests: 5/s", "requests: 9/s")

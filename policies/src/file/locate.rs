@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_found_where_they_stand() {
+    fn nodes_are_located_by_their_path() {
         let text = "a: 1\nb:\n  - c: x\n    d: [1, {e: 2}]\n  - 7\nf: null\n";
         for (steps, place) in [
             ("a", Some((1, 1))),

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotas_are_the_same_after_the_way_to_a_member() {
+    fn quotas_survive_a_json_round_trip() {
         let text = "apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec:\n  quotas:\n  \
                     - {name: a, prefix: /a/, per: segment(4), hard: {objects: 20k, objectBytes: 1Ki}}\n  \
                     - {name: b, prefix: /b/, hard: {bytes: 1Gi}, warnAt: 95%, allowWhenExceeded: [Delete, LeaseRevoke]}\n";

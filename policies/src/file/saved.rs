@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_of_windows_are_read_and_others_have_their_place() {
+    fn windows_encodings_are_read_and_others_are_refused_with_a_position() {
         let utf16: Vec<u8> = "\u{feff}a: ü".encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(decode(&utf16).as_deref(), Ok("a: ü"));
         assert_eq!(decode("a: ü".as_bytes()).as_deref(), Ok("a: ü"));

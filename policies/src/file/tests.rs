@@ -23,7 +23,7 @@ fn warnings(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_policy_that_abuse_is_measured_with_has_nothing_to_warn_of() {
+fn the_policy_of_the_abuse_benchmark_has_no_warnings() {
     assert_eq!(warnings(include_str!("../../testdata/one-client.yaml")), [""; 0]);
 }
 
@@ -134,7 +134,7 @@ fn a_part_that_cannot_be_read_causes_no_false_reports() {
 }
 
 #[test]
-fn limits_that_a_wider_range_evades_and_rules_that_let_a_crowd_pass_are_warned_of() {
+fn limits_that_wider_ranges_or_many_clients_evade_cause_warnings() {
     let text = spec(
         "  flowRules:
     - {name: a, matchingPrecedence: 1, match: {keys: [/jobs/], rpcs: [Range]}, limits: {requests: 1/s}}
@@ -231,7 +231,7 @@ fn the_schema_and_the_types_have_the_same_keys() {
 }
 
 #[test]
-fn every_unknown_key_is_found_with_its_place_and_the_nearest() {
+fn every_unknown_key_is_reported_with_position_and_suggestion() {
     let text = spec(
         "  flowrules: []\n  priorityLevels:\n    - {name: a, share: 3}\n    - name: b\n      queuelength: 4\n  xyzzy: 1",
     );
@@ -248,7 +248,7 @@ fn every_unknown_key_is_found_with_its_place_and_the_nearest() {
 }
 
 #[test]
-fn values_that_cannot_be_read_have_their_place() {
+fn invalid_values_are_reported_with_their_position() {
     let rule = |line: &str| {
         spec(&format!(
             "  flowRules:\n    - name: a\n      matchingPrecedence: 1\n      match: {{}}\n      priorityLevel: exempt\n      {line}"
@@ -276,7 +276,7 @@ fn values_that_cannot_be_read_have_their_place() {
 }
 
 #[test]
-fn what_contradicts_or_starves_is_refused_with_the_line() {
+fn contradictions_and_starvation_are_refused_with_their_line() {
     let text = spec(
         "  identity: []
   admin: ['*']
@@ -336,7 +336,7 @@ fn what_contradicts_or_starves_is_refused_with_the_line() {
 }
 
 #[test]
-fn what_is_hardly_meant_is_warned_about() {
+fn likely_mistakes_cause_warnings() {
     let text = spec(
         "  identity: [userAgent, peerIP]
   priorityLevels:

@@ -56,7 +56,7 @@ const PATIENT: Duration = Duration::from_secs(2);
 
 /// One client with a hundred connections, or many clients: neither can exceed a rule of 200/s.
 #[test]
-fn a_rule_of_200_a_second_is_held_to_two_in_a_hundred() {
+fn a_rate_of_200_a_second_is_kept_within_two_percent() {
     for clients in [1, 50] {
         let mut random = StdRng::seed_from_u64(clients);
         let (begin, mut front) = (start(), Front::new("total: {requests: 200/s, burst: 1}, onLimit: Reject"));
@@ -71,7 +71,7 @@ fn a_rule_of_200_a_second_is_held_to_two_in_a_hundred() {
 }
 
 #[test]
-fn who_may_wait_is_paced_and_who_would_wait_too_long_is_refused() {
+fn requests_wait_for_the_rate_unless_the_wait_is_too_long() {
     let (now, mut front) = (start(), Front::new("limits: {requests: 10/s, burst: 1}"));
     let waits: Vec<_> = (0..22).map(|_| front.get(now, "a", PATIENT).map_err(|refusal| refusal.limit)).collect();
     for (nth, wait) in waits[..21].iter().enumerate() {
@@ -84,7 +84,7 @@ fn who_may_wait_is_paced_and_who_would_wait_too_long_is_refused() {
 }
 
 #[test]
-fn what_bounds_nothing_is_free() {
+fn a_rule_without_limits_needs_no_account() {
     for (rule, is_free) in
         [("onLimit: Reject", true), ("limits: {concurrency: 9}", false), ("total: {load: 1M/s}", false)]
     {
@@ -101,7 +101,7 @@ fn what_bounds_nothing_is_free() {
 }
 
 #[test]
-fn load_is_settled_to_what_it_was() {
+fn settling_charges_the_actual_load() {
     let (now, mut front) =
         (start(), Front::new("limits: {load: 1MB/s, loadBurst: 1M}, onLimit: Reject".replace("MB", "M").as_str()));
     let (client, keys) = (user("a"), key("/a/b"));
@@ -117,7 +117,7 @@ fn load_is_settled_to_what_it_was() {
 }
 
 #[test]
-fn what_is_held_is_held_until_it_is_settled() {
+fn concurrency_is_held_until_the_receipt_is_settled() {
     let (now, mut front) = (start(), Front::new("limits: {concurrency: 2, watches: 1, streams: 1}"));
     let (client, keys) = (user("a"), key("/a/b"));
     let get = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
@@ -138,7 +138,7 @@ fn what_is_held_is_held_until_it_is_settled() {
 }
 
 #[test]
-fn what_is_too_large_is_refused_for_good_and_lists_may_be_paged() {
+fn oversized_requests_are_refused_permanently_and_lists_may_be_paged() {
     let limits = "limits: {requestBytes: 100, ops: 3, objects: 10}";
     let (now, client, keys) = (start(), user("a"), key("/a/b"));
     let list = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
@@ -189,7 +189,7 @@ fn a_rule_in_shadow_mode_says_what_it_would_do_and_does_nothing() {
 }
 
 #[test]
-fn a_policy_that_is_loaded_anew_forgets_no_debt_and_no_watch() {
+fn a_reload_keeps_debts_and_open_watches() {
     let (now, mut front) = (start(), Front::new("limits: {requests: 1/m, watches: 1}, onLimit: Reject"));
     let (client, keys) = (user("a"), key("/a/b"));
     let watch = Request { keys: &keys, ..Request::new(&client, Rpc::Watch) };
@@ -243,7 +243,7 @@ fn a_rule_of_the_cluster_is_held_to_this_gateways_share() {
 }
 
 #[test]
-fn load_without_a_request_is_charged_and_the_flow_rests_until_there_is_more() {
+fn load_without_a_request_is_charged_and_delays_the_flow() {
     let (now, mut front) = (start(), Front::new("limits: {load: 100/s, loadBurst: 200}"));
     let client = user("a");
     let request = Request::new(&client, Rpc::Watch);

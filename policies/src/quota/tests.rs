@@ -149,7 +149,7 @@ fn only_growth_is_refused() {
 }
 
 #[test]
-fn what_exceeds_a_lowered_quota_may_stay_and_shrink() {
+fn objects_over_a_lowered_quota_may_stay_and_shrink() {
     let mut store = Store::new([quota("/e/", None, objects(2))]);
     for key in ["/e/a", "/e/b", "/e/c", "/e/d"] {
         store.put(key.as_bytes(), 10);
@@ -260,7 +260,7 @@ fn the_room_that_a_delete_makes_is_used_once() {
 }
 
 #[test]
-fn an_update_on_its_way_keeps_the_place_of_an_object_that_is_deleted_meanwhile() {
+fn a_pending_update_counts_an_object_that_is_deleted_meanwhile() {
     let mut store = Store::new([quota("/e/", None, objects(1))]);
     store.put(b"/e/a", 10);
     let update = txn(vec![put("/e/a", 10)]);
@@ -273,7 +273,7 @@ fn an_update_on_its_way_keeps_the_place_of_an_object_that_is_deleted_meanwhile()
 }
 
 #[test]
-fn an_id_that_is_on_its_way_is_refused_and_changes_nothing() {
+fn a_pending_id_is_refused_and_changes_nothing() {
     let mut store = Store::new([quota("/e/", None, objects(2))]);
     let first = store.begin(&txn(vec![put("/e/a", 10)])).expect("there is room");
     store.ids -= 1;
@@ -291,7 +291,7 @@ fn without_quotas_nothing_is_kept() {
 }
 
 #[test]
-fn what_is_forgotten_leaves_what_is_stored() {
+fn forgetting_pending_requests_keeps_stored_usage() {
     let mut store = Store::new([quota("/e/", None, HardLimits { bytes: Some(100), ..objects(3) })]);
     assert_eq!(store.write(vec![put("/e/a", 10)]), None);
     let id = store.begin(&txn(vec![put("/e/b", 10), put("/e/a", 20)])).expect("there is room");
@@ -302,7 +302,7 @@ fn what_is_forgotten_leaves_what_is_stored() {
 }
 
 #[test]
-fn what_is_on_its_way_counts_under_the_quotas_that_replace_others() {
+fn pending_requests_carry_over_to_new_quotas() {
     let mut store = Store::new([quota("/e/", None, objects(5))]);
     let coming = store.begin(&txn(vec![put("/e/a", 10), put("/e/b", 10)])).expect("there is room");
     let before = std::mem::replace(&mut store.ledger, Ledger::new(vec![quota("/e/", None, objects(2))]));
@@ -344,7 +344,7 @@ fn count(objects: &Objects, prefix: &[u8]) -> (u64, u64) {
 /// in between. No budget may ever exceed its quota, and the ledger must always equal a count of all objects. When no
 /// request is pending, nothing that fits may be refused.
 #[test]
-fn quotas_are_exact_whatever_becomes_of_what_is_on_its_way() {
+fn quotas_are_exact_for_any_outcome_of_pending_requests() {
     for seed in 0..40u64 {
         let mut random = StdRng::seed_from_u64(seed);
         let quotas =

@@ -16,7 +16,7 @@ const PEAK: f64 = CAPACITY / 0.020;
 /// Twenty clients together send nine tenths of the peak until 20 s, ten times the peak until 40 s, then nine tenths
 /// again.
 #[test]
-fn ten_times_the_load_leaves_the_goodput_and_the_latency_of_what_is_admitted() {
+fn tenfold_overload_keeps_goodput_and_latency() {
     let policy = Policy::builtin();
     let mut loads = Vec::new();
     for client in 0..20 {

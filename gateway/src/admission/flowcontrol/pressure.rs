@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_upstream_that_refuses_is_sent_less_and_one_that_serves_everything() {
+    async fn only_an_overloaded_upstream_is_throttled() {
         let pressure = Pressure::new();
         let refused =
             |kind| (0..200).filter(|flow| pressure.refuses(now(), kind, LevelId(0), *flow, 0).is_some()).count();

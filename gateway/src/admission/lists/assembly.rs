@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_at_a_revision_of_the_clients_stays_at_it() {
+    async fn all_pages_use_the_requested_revision() {
         let keys: Vec<String> = (0..10).map(|number| format!("k{number}")).collect();
         let summary = RangeRequest { key: "k".into(), range_end: "l".into(), revision: 6, ..Default::default() };
         let (_, revisions) = in_pages(&keys, &summary, 3).await;

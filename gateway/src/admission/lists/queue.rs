@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crowd_makes_two_lists_and_nobody_joins_one_that_has_begun() {
+    async fn equal_requests_share_two_lists_and_never_join_a_running_one() {
         let lists = Lists::new();
         let first = lists.list(identity("all", None));
         let crowd = join_all((0..1000).map(|_| async {
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn other_questions_and_other_credentials_have_their_own_turn() {
+    async fn different_requests_and_credentials_do_not_share_a_list() {
         let lists = Lists::new();
         let began = time::Instant::now();
         let (a, b, c) = tokio::join!(
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_list_whose_turn_does_not_come_in_time_is_given_up_and_one_that_has_begun_is_not() {
+    async fn a_queued_list_times_out_and_a_running_one_does_not() {
         let lists = Lists::new();
         let soon = Duration::from_millis(500);
         let (first, second, third) = tokio::join!(
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_so_many_different_lists_of_the_same_keys_wait() {
+    async fn the_queue_of_lists_for_the_same_keys_is_bounded() {
         let lists = Lists::new();
         let summary = (0..WAITING_MAX + 10).map(|number| {
             let message = Bytes::from(number.to_string());
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_list_that_nobody_waits_for_is_let_go() {
+    async fn a_list_without_waiters_is_dropped() {
         let lists = Lists::new();
         let running = lists.list(identity("all", None));
         let impatient = time::timeout(Duration::from_millis(10), lists.list(identity("all", None)));

@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_goes_up_unchanged_behind_its_guard() {
+    fn a_guarded_txn_contains_the_unchanged_put() {
         let put = PutRequest { key: "/q/a".into(), value: "v".into(), ..Default::default() };
         let budget = Budget::new("small", b"/q/", 10);
         let message = put.encode_to_vec().into();

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compacted_is_gone_and_nothing_else() {
+    fn a_compaction_frees_only_compacted_revisions() {
         let mut superseded = SupersededBytes::default();
         (1..=10 * SPAN_REVISIONS).for_each(|revision| superseded.add(revision, b"/a/", 2));
         assert_eq!(sum(superseded.compact(SPAN_REVISIONS - 1)), 0, "a stretch goes as a whole");
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upstream_that_never_compacts_takes_no_more_memory_for_it() {
+    fn memory_is_bounded_without_compactions() {
         let mut superseded = SupersededBytes::default();
         let revisions = 3 * SPANS_MAX as i64;
         (1..=revisions).for_each(|n| superseded.add(n * SPAN_REVISIONS, b"/a/", 1));

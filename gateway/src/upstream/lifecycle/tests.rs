@@ -217,7 +217,7 @@ impl World {
 }
 
 #[test]
-fn whatever_an_endpoint_does_it_is_tried_with_pauses_and_used_within_a_second_of_its_return() {
+fn a_failing_endpoint_is_retried_with_backoff_and_used_within_a_second_of_recovery() {
     for seed in 0..150 {
         let mut world = World::new(seed);
         for _ in 0..10 {
@@ -279,7 +279,7 @@ fn a_silent_connection_is_used_until_another_takes_its_place() {
 }
 
 #[test]
-fn what_drains_is_let_finish_unless_the_endpoint_takes_no_new_connections() {
+fn a_draining_connection_stays_unless_the_endpoint_refuses_new_ones() {
     for (mode, left) in [(Mode::Serves, 1), (Mode::Refuses, 0)] {
         let mut world = World::new(1);
         world.machine.want(1);

@@ -65,7 +65,7 @@ impl Service for Locked {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_gateway_has_a_name_of_its_own_for_its_own_keys_and_lends_it_to_nobody() {
+async fn only_the_gateways_own_calls_use_its_user() {
     let upstream = Locked::default();
     let spec = "
   flowRules:

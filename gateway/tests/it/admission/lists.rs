@@ -22,7 +22,7 @@ async fn a_crowd_that_lists_the_same_gets_one_answer_in_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_list_whose_turn_does_not_come_in_time_is_shed() {
+async fn a_list_that_queues_too_long_is_refused() {
     let setup = Setup::new(Store::new(12_345, 300, Duration::from_secs(1)), Policy::builtin());
     let keys = RangeRequest { keys_only: true, ..list() };
     let first = setup.call(request(RANGE, list().encode_to_vec()));
@@ -47,7 +47,7 @@ async fn a_list_that_is_known_to_be_small_passes_as_it_came() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_list_costs_is_settled_when_it_is_known() {
+async fn a_list_is_charged_its_actual_cost() {
     let spec = "
   identity: [peerIP]
   flowRules:

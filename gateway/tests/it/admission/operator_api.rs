@@ -55,7 +55,7 @@ async fn a_web_page_of_another_server_cannot_try_a_policy() {
 }
 
 #[tokio::test]
-async fn a_rule_is_enforced_or_only_counted_at_the_word_of_who_brings_the_token() {
+async fn changing_the_mode_of_a_rule_needs_the_admin_token() {
     let gateway = |admin_token: Option<&str>| {
         let admin_token = admin_token.and_then(AdminToken::new);
         let admission = AdmissionConfig { policy: policy(FIVE_A_SECOND), admin_token, ..AdmissionConfig::default() };

@@ -26,7 +26,7 @@ async fn line(tap: &mut Body) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_told_alike_to_the_client_in_a_tap_and_in_the_metrics() {
+async fn a_refusal_is_the_same_in_the_response_the_tap_and_the_metrics() {
     let setup = Setup::new(Store::default(), policy(POLICY));
     let mut tap = page(&setup.gateway, "tap").await;
     assert_eq!(setup.call(from("10.0.0.1", get("a"))).await.status().0, 0);

@@ -153,7 +153,7 @@ async fn a_client_that_does_not_listen_keeps_no_seat_and_the_upstream_hears_one_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_is_dearer_the_more_watches_hear_of_it() {
+async fn a_write_needs_more_seats_with_more_watchers() {
     let setup = Setup::new(Store::default(), Policy::builtin());
     let seats = async || {
         let asked = http::Request::get("/forebay/v1/explain?rpc=Put&key=%2Fw%2Fa").header("host", "127.0.0.1:2379");

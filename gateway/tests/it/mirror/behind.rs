@@ -36,7 +36,7 @@ async fn b45_a_watch_begins_at_the_upstreams_revision_however_far_the_mirror_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn b45_progress_is_told_at_no_revision_before_one_that_was_told() {
+async fn b45_progress_is_never_older_than_an_earlier_response() {
     let (setup, current) = behind().await;
     let mut stream = setup.watch(None).await;
     stream.create(pb::WatchCreateRequest { key: "other".into(), progress_notify: true, ..Default::default() }).await;
@@ -85,7 +85,7 @@ impl Setup {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b45_nothing_that_is_asked_later_is_answered_at_an_earlier_revision() {
+async fn b45_revisions_never_decrease_between_calls() {
     let (setup, current) = behind().await;
     setup.world.lag_at(current - 10);
     let mut last = ("nothing", current);
@@ -102,7 +102,7 @@ async fn b45_nothing_that_is_asked_later_is_answered_at_an_earlier_revision() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b45_without_a_quorum_a_serializable_read_is_answered_by_who_has_seen_most() {
+async fn b45_without_a_quorum_a_serializable_read_does_not_go_back() {
     let setup = Setup::new().await;
     let current = setup.put("k", "v3").await;
     assert_eq!(revision(&setup.get("k").await), current);

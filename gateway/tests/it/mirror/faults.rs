@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{upstream::LEADERLESS_MAX, *};
 
 #[tokio::test(start_paused = true)]
-async fn b23_a_watch_that_is_dead_without_saying_so_is_replaced() {
+async fn b23_a_stalled_upstream_watch_is_replaced() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
@@ -21,7 +21,7 @@ async fn b23_a_watch_that_is_dead_without_saying_so_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b23_an_upstream_that_looks_through_its_past_for_long_is_given_the_time() {
+async fn b23_the_stall_timeout_grows_for_a_slow_upstream() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
@@ -95,7 +95,7 @@ async fn b32_a_lost_event_is_fatal_for_the_mirror_and_not_for_its_clients() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b32_what_no_event_shows_a_comparison_finds() {
+async fn b32_the_audit_finds_a_difference_that_no_event_shows() {
     let setup = Setup::new().await;
     setup.until("a page is compared", || setup.metric("forebay_mirror_audits_total", "same") >= 1.0).await;
     setup.world.falsify("k", "another past");
@@ -105,7 +105,7 @@ async fn b32_what_no_event_shows_a_comparison_finds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b40_an_upstream_that_was_set_back_is_believed_and_the_past_is_not() {
+async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
     for cluster_id in [7, 8] {
         let setup = Setup::new().await;
         let mut stream = setup.watch(None).await;
@@ -126,7 +126,7 @@ async fn b40_an_upstream_that_was_set_back_is_believed_and_the_past_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b40_an_upstream_that_was_set_back_to_what_no_read_had_seen_is_found_out_too() {
+async fn b40_a_rollback_below_a_watched_revision_is_detected() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
@@ -145,7 +145,7 @@ async fn b40_an_upstream_that_was_set_back_to_what_no_read_had_seen_is_found_out
 }
 
 #[tokio::test(start_paused = true)]
-async fn b40_a_watch_from_before_what_a_restored_upstream_compacted_hears_nothing_of_the_past_that_was() {
+async fn b40_a_watch_from_a_compacted_revision_gets_no_events_from_before_a_restore() {
     let setup = Setup::new().await;
     for value in ["v3", "v4", "v5"] {
         setup.world.put("k", value);
@@ -191,7 +191,7 @@ async fn b38_streams_that_require_a_leader_can_be_resumed_after_the_upstream_was
 }
 
 #[tokio::test(start_paused = true)]
-async fn b38_a_lost_leader_ends_the_streams_that_asked_to_hear_of_it() {
+async fn b38_a_lost_leader_ends_the_streams_that_require_one() {
     let setup = Setup::new().await;
     let (writer, request) = requiring_a_leader("/etcdserverpb.Watch/Watch");
     let response = setup.api.call(request).await;

@@ -79,7 +79,7 @@ async fn b33_a_revocation_reaches_new_reads_at_once_and_open_streams_within_a_se
 }
 
 #[tokio::test(start_paused = true)]
-async fn b34_a_token_that_is_not_good_any_more_is_nobody_elses_loss() {
+async fn b34_an_invalid_token_does_not_affect_other_clients() {
     let setup = with_auth().await;
     let watch = pb::WatchCreateRequest { key: "b".into(), ..Default::default() };
     let mut bob = setup.watch(Some("bob")).await;
@@ -99,7 +99,7 @@ async fn b34_a_token_that_is_not_good_any_more_is_nobody_elses_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b36_a_common_name_gives_those_without_a_token_that_users_rights_and_no_more() {
+async fn b36_clients_without_a_token_get_only_the_permissions_of_the_common_name() {
     let world = World::new();
     world.put("a", "for all");
     world.put("b", "for few");

@@ -60,7 +60,7 @@ fn stored(others: &[&str]) -> World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quota_of_objects_is_exact_whatever_the_mirror_is_like() {
+async fn an_object_quota_is_exact_in_every_mirror_state() {
     for mirror in MIRRORS {
         for others in [&[][..], &["/r/1", "/r/2", "/r/3"], &["/p/1", "/p/2", "/p/3", "/r/1", "/r/2", "/r/3"]] {
             let setup = in_front_of(stored(others), "objects: 3", mirror).await;
@@ -77,7 +77,7 @@ async fn a_quota_of_objects_is_exact_whatever_the_mirror_is_like() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quota_of_bytes_lets_in_what_fits_or_says_why_it_cannot_tell() {
+async fn a_byte_quota_admits_writes_that_fit_or_reports_why_it_is_undecided() {
     for mirror in MIRRORS {
         let setup = in_front_of(stored(&["/r/1", "/r/2", "/r/3"]), "bytes: 3M", mirror).await;
         let began = Instant::now();
@@ -119,7 +119,7 @@ fn put_op(key: String, bytes: usize) -> pb::RequestOp {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_txn_that_an_etcd_takes_is_not_too_much_for_a_quota() {
+async fn the_largest_txns_that_etcd_accepts_work_under_a_quota() {
     let setup = in_front_of(stored(&["/r/1", "/r/2", "/r/3"]), "objects: 200", Mirror::Current).await;
     let many = |prefix: &str| {
         let success = (0..128).map(|n| put_op(format!("/q/{prefix}{n}"), 1)).collect();
@@ -138,7 +138,7 @@ async fn a_txn_that_an_etcd_takes_is_not_too_much_for_a_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_may_read_nothing_else_hears_which_quota_is_used_up() {
+async fn a_client_with_narrow_permissions_gets_the_quota_error() {
     let user = Credentials { name: "gateway".into(), password: "secret".into() };
     let mirror = MirrorConfig { user: Some(user), ..MirrorConfig::default() };
     let world = World::new();

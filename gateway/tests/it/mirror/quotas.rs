@@ -52,7 +52,7 @@ async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
 
 /// The gateway counts the objects of a quota by a range of its own, which must not include keys after the prefix.
 #[tokio::test]
-async fn objects_are_counted_under_the_prefix_alone_however_much_lies_behind_it() {
+async fn keys_after_the_prefix_are_not_counted() {
     for (hard, mode) in [("objects: 2", "Enforce"), ("objects: 2", "Shadow"), ("objects: 100000", "Enforce")] {
         let world = World::new();
         for key in ["/r/1", "/r/2", "/r/3"] {
@@ -100,7 +100,7 @@ async fn a_compaction_makes_room_for_revisions() {
 }
 
 #[tokio::test]
-async fn what_was_set_back_is_counted_anew() {
+async fn bytes_are_recounted_after_a_rollback() {
     let setup = limited(World::new(), "bytes: 100").await;
     assert_eq!(setup.put_object("/q/a", 100).await.0, 0);
     setup.world.restore(8);

@@ -54,7 +54,7 @@ async fn b27_a_mirror_that_is_behind_does_not_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b28_every_option_of_a_range_is_the_mirrors_to_answer() {
+async fn b28_the_mirror_supports_every_range_option() {
     let setup = Setup::new().await;
     for at in 0..5 {
         setup.world.put(&format!("p/{at}"), &at.to_string());
@@ -71,7 +71,7 @@ async fn b28_every_option_of_a_range_is_the_mirrors_to_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b29_a_compaction_by_somebody_else_holds_at_once() {
+async fn b29_a_compaction_past_the_gateway_takes_effect_at_once() {
     let setup = Setup::new().await;
     let first = setup.world.put("k", "v3");
     setup.world.put("k", "v4");
@@ -110,7 +110,7 @@ async fn a_revision_before_the_window_is_read_at_the_upstream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b30_a_serializable_read_is_young_and_not_behind_a_write_that_was_acknowledged() {
+async fn b30_a_serializable_read_is_recent_and_sees_acknowledged_writes() {
     let setup = Setup::new().await;
     let serializable = pb::RangeRequest { serializable: true, ..get("k") };
     assert_eq!(value(&setup.range(&serializable, None).await.unwrap()), "v2");
@@ -122,7 +122,7 @@ async fn b30_a_serializable_read_is_young_and_not_behind_a_write_that_was_acknow
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_serializable_read_needs_no_leader_and_a_linearizable_one_says_so() {
+async fn without_a_leader_only_serializable_reads_succeed() {
     let setup = Setup::new().await;
     setup.world.set_leaderless(true);
     let serializable = pb::RangeRequest { serializable: true, ..get("k") };
@@ -142,7 +142,7 @@ async fn b31_a_txn_is_never_answered_from_the_mirror() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b37_two_gateways_each_ask_for_themselves() {
+async fn b37_a_read_sees_writes_through_another_gateway() {
     let one = Setup::new().await;
     let other = Setup::over(one.world.clone(), MirrorConfig::default()).await;
     for value_written in ["a", "b", "c"] {
@@ -154,7 +154,7 @@ async fn b37_two_gateways_each_ask_for_themselves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_that_do_not_fit_are_the_upstreams_to_answer() {
+async fn reads_of_unmirrored_keys_are_forwarded() {
     let world = World::new();
     for at in 0..100 {
         world.put(&format!("big/{at}"), &"x".repeat(10_000));

@@ -7,7 +7,7 @@ use super::*;
 use crate::{admission::policy, etcd::connect};
 
 #[tokio::test(start_paused = true)]
-async fn many_watches_are_one_at_the_upstream() {
+async fn many_watches_share_one_upstream_watch() {
     let setup = Setup::new().await;
     let mut streams = Vec::new();
     for _ in 0..10 {
@@ -25,7 +25,7 @@ async fn many_watches_are_one_at_the_upstream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b04_a_watch_begins_behind_what_was_acknowledged_before_it() {
+async fn b04_a_watch_begins_after_acknowledged_writes() {
     let setup = Setup::new().await;
     for round in 0..20 {
         let written = setup.put("k", "before").await;
@@ -97,14 +97,14 @@ async fn b11_after_a_start_everything_that_is_not_compacted_is_resumed_in_the_wi
 }
 
 #[tokio::test(start_paused = true)]
-async fn b21_what_is_before_the_window_is_the_upstreams_to_tell() {
+async fn b21_revisions_before_the_window_come_from_the_upstream() {
     let setup = Setup::over(compacted_world(), MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }).await;
     assert_eq!(past_is_as_it_was(&setup).await, 1.0);
     assert_eq!(setup.metric("forebay_mirror_catch_ups_total", ""), 2.0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_watches_from_long_ago_receives_in_turns_and_those_that_are_not_read_hold_no_turn() {
+async fn catch_ups_are_limited_and_unread_ones_hold_no_permit() {
     const STREAMS: usize = 100;
     const WRITES: usize = 40;
     let world = World::new();
@@ -142,7 +142,7 @@ async fn a_flood_of_watches_from_long_ago_receives_in_turns_and_those_that_are_n
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_watches_read_of_the_past_is_load_of_their_client_and_what_happens_is_told_at_once() {
+async fn watch_history_counts_as_load_and_new_events_are_not_delayed() {
     const WRITES: i64 = 64;
     let world = World::new();
     let value = "v".repeat(64 << 10);
@@ -180,7 +180,7 @@ async fn what_watches_read_of_the_past_is_load_of_their_client_and_what_happens_
 }
 
 #[tokio::test]
-async fn b20_a_revision_that_is_larger_than_all_memory_comes_as_well() {
+async fn b20_a_revision_larger_than_the_memory_limit_is_delivered() {
     const EACH: usize = 512 << 10;
     const KEYS: usize = 24;
     let world = World::new();
@@ -213,7 +213,7 @@ async fn b20_a_revision_that_is_larger_than_all_memory_comes_as_well() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b16_a_start_that_somebody_else_compacted_is_told_with_the_stores_own_revision() {
+async fn b16_a_compacted_start_reports_the_upstreams_compact_revision() {
     let setup = Setup::new().await;
     for value in ["v3", "v4", "v5"] {
         setup.world.put("k", value);
@@ -242,7 +242,7 @@ async fn b17_a_start_in_the_future_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b13_progress_is_told_behind_what_was_acknowledged() {
+async fn b13_progress_follows_acknowledged_writes() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
@@ -256,7 +256,7 @@ async fn b13_progress_is_told_behind_what_was_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b24_a_client_that_has_nothing_more_to_ask_goes_on_watching() {
+async fn b24_a_half_closed_stream_keeps_its_watchers() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
@@ -269,7 +269,7 @@ async fn b24_a_client_that_has_nothing_more_to_ask_goes_on_watching() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b09_what_the_upstream_tells_at_once_a_watcher_hears_at_once() {
+async fn b09_events_of_one_upstream_response_arrive_in_one_response() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
