@@ -67,7 +67,7 @@ async fn main() -> Result<()> {
 #[derive(Clone, PartialEq, prost::Message)]
 struct Value(#[prost(bytes = "bytes", tag = "1")] Bytes);
 
-struct Measured {
+struct Measurement {
     cpu_per_call: Duration,
     calls_per_second: f64,
     p50: Duration,
@@ -75,7 +75,7 @@ struct Measured {
 }
 
 #[expect(clippy::print_stdout, reason = "a bench reports on stdout")]
-fn report(name: &str, direct: &Measured, through: &Measured) {
+fn report(name: &str, direct: &Measurement, through: &Measurement) {
     for (path, measured) in [("direct", direct), ("gateway", through)] {
         println!(
             "{name:13} {path:8} {:>6.1} us CPU/call  {:>7.0} calls/s  p50 {:>6} us  p99 {:>6} us",
@@ -93,7 +93,7 @@ fn report(name: &str, direct: &Measured, through: &Measured) {
 #[expect(clippy::print_stdout, reason = "a bench reports on stdout")]
 async fn layers_alone(calls: u32) -> Result<()> {
     let answer = grpc::encode(&Value(Bytes::from(vec![7; 150])));
-    let local = Api::new(Canned(answer));
+    let local = Api::new(FixedResponse(answer));
     let gateway = Gateway::new(&Config::default(), Upstream::Local(local.clone()), Metrics::new(&Registry::new())?);
     let key = Bytes::from_static(b"/registry/pods/default/some-pod");
     let put = grpc::encode(&PutRequest { key, value: vec![7; 256].into(), ..PutRequest::default() });
@@ -113,9 +113,9 @@ async fn layers_alone(calls: u32) -> Result<()> {
     Ok(())
 }
 
-struct Canned(Bytes);
+struct FixedResponse(Bytes);
 
-impl Service for Canned {
+impl Service for FixedResponse {
     fn call(&self, _: Request) -> BoxFuture<'static, Response> {
         Box::pin(std::future::ready(grpc::reply(self.0.clone())))
     }
@@ -146,7 +146,7 @@ async fn gateway(upstream: &str) -> Result<String> {
 }
 
 /// Calls as fast as responses arrive, over four connections.
-async fn measure(authority: &str, calls: usize) -> Result<Measured> {
+async fn measure(authority: &str, calls: usize) -> Result<Measurement> {
     let mut senders = Vec::new();
     for _ in 0..4 {
         let stream = TcpStream::connect(authority).await?;
@@ -172,7 +172,7 @@ async fn measure(authority: &str, calls: usize) -> Result<Measured> {
     let wall = began.elapsed();
     let cpu = cpu_time()? - cpu;
     latencies.sort_unstable();
-    Ok(Measured {
+    Ok(Measurement {
         cpu_per_call: cpu / u32::try_from(latencies.len())?,
         calls_per_second: latencies.len() as f64 / wall.as_secs_f64(),
         p50: latencies[latencies.len() / 2],

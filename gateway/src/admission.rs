@@ -2,8 +2,8 @@
 //!
 //! Four layers share one [`Admission`]. [`AdmitLayer`] is near the top of the stack. It reads the client and the keys
 //! of a request, applies the limits of its rule, and settles the cost when the response has passed. [`QuotaLayer`]
-//! follows it. [`PagedLists`] and [`SeatLayer`] stand right before the upstream, below all layers that can respond
-//! without it. `PagedLists` reads large lists in pages and shares them between equal requests. `SeatLayer` gives
+//! follows it. [`PagedListLayer`] and [`SeatLayer`] stand right before the upstream, below all layers that can respond
+//! without it. `PagedListLayer` reads large lists in pages and shares them between equal requests. `SeatLayer` gives
 //! requests a seat in fair order.
 //!
 //! The crate `forebay-policies` makes the decisions. This module has the bytes, the clock and the waiting tasks. Read
@@ -38,7 +38,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use forebay_policies::{Accounts, Policy, Sizes, WatchCounts, guesses::FailedLoginLimiter, heavy::Accounting};
+use forebay_policies::{
+    Accounts, Policy, SizeEstimates, WatchCounts, accounting::Accounting, guesses::FailedLoginLimiter,
+};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -47,7 +49,7 @@ pub(crate) use self::{
     admit::AdmitLayer,
     flowcontrol::{active_policy::ActivePolicy, seat_layer::SeatLayer, seats::now},
     identity::TokenId,
-    lists::PagedLists,
+    lists::PagedListLayer,
     metrics::AdmissionMetrics,
     quotas::QuotaLayer,
 };
@@ -61,12 +63,14 @@ use self::{
     identity::Identities,
     login_limiter::LoginLimiter,
     memory::MemoryLimiter,
-    quotas::{Budgets, ByteQuotas},
+    quotas::{ByteQuotas, ObjectBudgets},
     refusal_log::RefusalLog,
     upstream_quotas::UpstreamQuotas,
 };
 use crate::{
-    operator::{admin_token::AdminToken, recent::Recent, tap::TapSubscribers, traffic_recorder::TrafficRecorder},
+    operator::{
+        admin_token::AdminToken, recent::RecentActivity, tap::TapSubscribers, traffic_recorder::TrafficRecorder,
+    },
     own_calls::gateway_client::GatewayClient,
 };
 
@@ -97,13 +101,13 @@ pub(crate) struct AdmissionState {
     pub(crate) failed_logins: Mutex<FailedLoginLimiter>,
     /// Limits the logins that run at once.
     logins: LoginLimiter,
-    pub(crate) sizes: Mutex<Sizes>,
+    pub(crate) sizes: Mutex<SizeEstimates>,
     /// The text of the policy file when it was last read.
     pub(crate) policy_text: Mutex<Option<String>>,
     /// The watches that clients have open, whether the mirror or the upstream serves them.
-    pub(crate) watched: Mutex<WatchCounts>,
+    pub(crate) watch_counts: Mutex<WatchCounts>,
     pub(crate) memory: MemoryLimiter,
-    budgets: Budgets,
+    budgets: ObjectBudgets,
     byte_quotas: ByteQuotas,
     /// Quotas that the upstream enforces.
     upstream_quotas: UpstreamQuotas,
@@ -122,7 +126,7 @@ pub(crate) struct AdmissionState {
     /// The load of each client, prefix and method.
     pub(crate) accounting: Mutex<Accounting>,
     /// The load and the refusals of the last hour.
-    pub(crate) recent: Mutex<Recent>,
+    pub(crate) recent: Mutex<RecentActivity>,
     /// The requests of the last hour, to try other policies on them.
     pub(crate) recorder: TrafficRecorder,
     /// Receives every request that has ended, for the operator's tap.
@@ -145,10 +149,10 @@ impl Admission {
             failed_logins: Mutex::new(FailedLoginLimiter::new(RandomState::new(), now(), 1)),
             logins: LoginLimiter::default(),
             policy_text: Mutex::default(),
-            sizes: Mutex::new(Sizes::new(SIZES)),
-            watched: Mutex::default(),
+            sizes: Mutex::new(SizeEstimates::new(SIZES)),
+            watch_counts: Mutex::default(),
             memory,
-            budgets: Budgets::default(),
+            budgets: ObjectBudgets::default(),
             byte_quotas: ByteQuotas::default(),
             upstream_quotas: UpstreamQuotas::default(),
             gateway_client: OnceLock::new(),

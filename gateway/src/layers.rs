@@ -9,9 +9,9 @@ mod loop_guard;
 mod member_list;
 
 pub(crate) use call_metrics::MetricsLayer;
-pub(crate) use deadline::Deadline;
-pub(crate) use drain::{Drain, DrainSwitch};
+pub(crate) use deadline::DeadlineLayer;
+pub(crate) use drain::{DrainLayer, DrainSwitch};
 pub(crate) use error_mapping::ErrorMappingLayer;
-pub(crate) use keep_alive::KeepAlive;
-pub(crate) use loop_guard::{LOOP, LoopGuard, VIA};
+pub(crate) use keep_alive::KeepAliveLayer;
+pub(crate) use loop_guard::{LOOP, LoopGuardLayer, VIA};
 pub(crate) use member_list::MemberListLayer;

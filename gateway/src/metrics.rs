@@ -26,10 +26,10 @@ const CODES: usize = 17;
 
 /// Handles to all metrics. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<Handles>);
+pub struct Metrics(Arc<MetricHandles>);
 
 #[derive(Debug)]
-pub struct Handles {
+pub struct MetricHandles {
     requests: IntCounterVec,
     request_seconds: HistogramVec,
     /// Metrics of each method, in the order of [`Rpc::ALL`].
@@ -49,7 +49,7 @@ impl Metrics {
     /// Creates the metrics and registers them.
     pub fn new(registry: &Registry) -> prometheus::Result<Metrics> {
         let buckets = || exponential_buckets(0.0005, 2.0, 15);
-        let metrics = Handles {
+        let metrics = MetricHandles {
             requests: IntCounterVec::new(
                 Opts::new("forebay_gateway_requests_total", "Calls completed, by method and gRPC code."),
                 &["method", "code"],
@@ -121,14 +121,14 @@ impl Metrics {
 }
 
 impl std::ops::Deref for Metrics {
-    type Target = Handles;
+    type Target = MetricHandles;
 
-    fn deref(&self) -> &Handles {
+    fn deref(&self) -> &MetricHandles {
         &self.0
     }
 }
 
-impl Handles {
+impl MetricHandles {
     /// Returns the number of calls that have begun and not ended.
     pub(crate) fn in_flight(&self) -> i64 {
         self.requests_in_flight.get()

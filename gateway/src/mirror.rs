@@ -49,11 +49,11 @@ use tonic::Status;
 
 pub use self::config::{Credentials, MAX_BYTES, MirrorConfig};
 use self::{
-    bypass::BypassLayer,
+    bypass::MirrorBypass,
     feed::MirrorFeed,
     leader_watch::LeaderWatch,
     lease_renewals::LeaseRenewals,
-    metrics::Served,
+    metrics::MirrorOutcome,
     reads::{RangeForm, ReadOutcome},
     state::MirrorState,
     watch_authorizer::WatchAuthorizer,
@@ -77,7 +77,7 @@ const FILL_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct MirrorLayer<S> {
     inner: Arc<S>,
     /// `None` if a single member in this process answers all calls.
-    bypass: Option<BypassLayer>,
+    bypass: Option<MirrorBypass>,
     active: Option<Arc<ActiveMirror>>,
 }
 
@@ -98,7 +98,7 @@ impl<S> MirrorLayer<S> {
     /// leads to a single member, whose responses are always in order.
     pub(crate) fn new(inner: S, active: Option<Arc<ActiveMirror>>, is_single_member: bool) -> MirrorLayer<S> {
         let state = active.as_ref().map(|active| Arc::clone(&active.state));
-        let bypass = (state.is_some() || !is_single_member).then(|| BypassLayer::new(state));
+        let bypass = (state.is_some() || !is_single_member).then(|| MirrorBypass::new(state));
         MirrorLayer { inner: Arc::new(inner), bypass, active }
     }
 }
@@ -175,9 +175,9 @@ impl ActiveMirror {
 
     async fn range(&self, call: Box<Call>) -> Result<ReadOutcome, CallFailure> {
         let outcome = match self.state.serving() {
-            None => ReadOutcome::Pass(call, Served::Absent),
+            None => ReadOutcome::Pass(call, MirrorOutcome::Absent),
             Some(_) if has_unusual_metadata(call.request.headers()) || self.may_be_unsupported(&call) => {
-                ReadOutcome::Pass(call, Served::Uncovered)
+                ReadOutcome::Pass(call, MirrorOutcome::Uncovered)
             }
             Some(serving) => {
                 let form = match call.method.rpc {
@@ -185,11 +185,11 @@ impl ActiveMirror {
                     _ => RangeForm::Chunks(self.max_request),
                 };
                 let answered = reads::range(&self.state, serving, call, form).boxed().await;
-                answered.inspect_err(|_| self.state.metrics.served(Served::Unavailable))?
+                answered.inspect_err(|_| self.state.metrics.served(MirrorOutcome::Unavailable))?
             }
         };
         self.state.metrics.served(match &outcome {
-            ReadOutcome::Answered(_) => Served::Hit,
+            ReadOutcome::Answered(_) => MirrorOutcome::Hit,
             ReadOutcome::Pass(_, why) => *why,
         });
         Ok(outcome)
@@ -203,14 +203,14 @@ impl ActiveMirror {
     /// Serves a watch stream. Returns the call if there is no mirror for it.
     async fn watch(&self, call: Box<Call>) -> Result<Result<Response, Box<Call>>, CallFailure> {
         if has_unusual_metadata(call.request.headers()) {
-            self.state.metrics.served(Served::Uncovered);
+            self.state.metrics.served(MirrorOutcome::Uncovered);
             return Ok(Err(call));
         }
         let Some(serving) = self.state.wait_until_serving(FILL_MAX).await else {
-            self.state.metrics.served(Served::Absent);
+            self.state.metrics.served(MirrorOutcome::Absent);
             return Ok(Err(call));
         };
-        self.state.metrics.served(Served::Hit);
+        self.state.metrics.served(MirrorOutcome::Hit);
         let (authorization, mut denied) = self.authorizer.admit(CallerIdentity::of(call.request.headers()));
         let streams_ended = self.state.streams_ended();
         let lost_leader = self.state.leader.lost_by(call.request.headers());

@@ -5,9 +5,12 @@ use futures::future::BoxFuture;
 use tower::{ServiceBuilder, layer::layer_fn};
 
 use crate::{
-    admission::{Admission, AdmitLayer, PagedLists, QuotaLayer, SeatLayer},
+    admission::{Admission, AdmitLayer, PagedListLayer, QuotaLayer, SeatLayer},
     config::Config,
-    layers::{Deadline, Drain, DrainSwitch, ErrorMappingLayer, KeepAlive, LoopGuard, MemberListLayer, MetricsLayer},
+    layers::{
+        DeadlineLayer, DrainLayer, DrainSwitch, ErrorMappingLayer, KeepAliveLayer, LoopGuardLayer, MemberListLayer,
+        MetricsLayer,
+    },
     metrics::Metrics,
     mirror::{self, MirrorLayer},
     registration::ClientUrls,
@@ -36,11 +39,11 @@ pub(crate) fn build(
         // Turns failures of the layers below into statuses that are safe for clients.
         .layer(layer_fn(|inner| ErrorMappingLayer::new(inner, metrics.clone())))
         // During a shutdown: accepts no new calls, lets unary calls finish, and ends streams.
-        .layer(layer_fn(|inner| Drain::new(inner, draining.clone())))
+        .layer(layer_fn(|inner| DrainLayer::new(inner, draining.clone())))
         // Refuses calls that go in circles between gateways.
-        .layer(layer_fn(|inner| LoopGuard::new(inner, config.id, config.max_hops, is_remote_upstream)))
+        .layer(layer_fn(|inner| LoopGuardLayer::new(inner, config.id, config.max_hops, is_remote_upstream)))
         // Ends a call at its deadline, so that `ErrorMappingLayer` can choose the status of an interrupted write.
-        .layer(layer_fn(Deadline::new))
+        .layer(layer_fn(DeadlineLayer::new))
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
         .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.
@@ -48,11 +51,11 @@ pub(crate) fn build(
         // Keeps clients that follow the member list behind the gateways.
         .layer(layer_fn(|inner| MemberListLayer::new(inner, client_urls.clone())))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
-        .layer(layer_fn(|inner| KeepAlive::new(inner, mirror_view.clone())))
+        .layer(layer_fn(|inner| KeepAliveLayer::new(inner, mirror_view.clone())))
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller.
         .layer(layer_fn(|inner| MirrorLayer::new(inner, mirror.clone(), !is_remote_upstream)))
         // Reads large lists in pages, and shares one response between equal lists.
-        .layer(layer_fn(|inner| PagedLists::new(inner, admission, config.admission.lists_in_pages)))
+        .layer(layer_fn(|inner| PagedListLayer::new(inner, admission, config.admission.lists_in_pages)))
         // Gives requests that keep the upstream busy a seat, in fair order.
         .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone())))
         // Chooses an endpoint, and forwards bytes in both directions. Retries only if that cannot repeat a write.

@@ -12,11 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use forebay_policies::{
-    Accounts, ActualCost, Client, Cost, Enqueued, Entry, Policy, Request, Rpc, Scheduler, Sizes, Verdict,
-    adaptive::{AdaptiveLimit, Gradient, Outcome},
-    file,
-    heavy::{Accounting, Sums},
-    prefix,
+    Accounts, ActualCost, ChargeDecision, Client, Cost, EnqueueOutcome, Policy, Request, Rpc, Scheduler, SeatRequest,
+    SizeEstimates,
+    accounting::{Accounting, RequestSums},
+    adaptive::{AdaptiveLimit, GradientConfig, UpstreamOutcome},
+    file, prefix,
 };
 use forebay_proto::KeyRange;
 use rustix::time::{ClockId, clock_gettime};
@@ -67,10 +67,10 @@ fn main() {
     };
     let at = |step: u32| begin + Duration::from_micros(10) * step;
     let actual = ActualCost { objects: 1, bytes: 1_200 };
-    let mut sizes = Sizes::new(10_000);
+    let mut sizes = SizeEstimates::new(10_000);
     let mut accounts = Accounts::new();
     let mut scheduler = Scheduler::new(&policy.levels, 100);
-    let mut limit = AdaptiveLimit::new(Gradient::default());
+    let mut limit = AdaptiveLimit::new(GradientConfig::default());
     let mut accounting = Accounting::new(1_000);
     let mut woken = Vec::new();
 
@@ -86,16 +86,16 @@ fn main() {
         let request = request(step);
         let class = policy.classify(&request, &cost);
         match accounts.charge(at(step), &policy, &class, &request, &cost, Duration::ZERO).verdict {
-            Verdict::Pass(_, receipt) => accounts.settle(at(step), &policy, receipt, 1_200),
-            Verdict::Refuse(refusal) => panic!("{refusal:?}"),
+            ChargeDecision::Pass(_, receipt) => accounts.settle(at(step), &policy, receipt, 1_200),
+            ChargeDecision::Refuse(refusal) => panic!("{refusal:?}"),
         }
     });
     cpu("find a seat and give it back", |step| {
         let request = request(step);
         let class = policy.classify(&request, &cost);
         let flow = policy.flow(class.rule, &request);
-        let entry = Entry { level: class.level, flow, seats: 1, wait_max: Duration::from_secs(1) };
-        if let Enqueued::Admitted(ticket) = scheduler.enqueue(at(step), entry) {
+        let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: Duration::from_secs(1) };
+        if let EnqueueOutcome::Admitted(ticket) = scheduler.enqueue(at(step), entry) {
             scheduler.finish(at(step), ticket);
         }
         scheduler.poll(at(step), &mut woken);
@@ -106,11 +106,11 @@ fn main() {
         let mut running: std::collections::VecDeque<_> = std::collections::VecDeque::new();
         move |step| {
             let (now, flow) = (at(step), u64::from(step).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-            let entry = Entry { level: class.level, flow, seats: 1, wait_max: Duration::from_secs(1) };
+            let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: Duration::from_secs(1) };
             match busy.enqueue(now, entry) {
-                Enqueued::Admitted(ticket) => running.push_back(ticket),
-                Enqueued::Queued(_) => {}
-                Enqueued::Rejected(reason) => panic!("{reason:?}"),
+                EnqueueOutcome::Admitted(ticket) => running.push_back(ticket),
+                EnqueueOutcome::Queued(_) => {}
+                EnqueueOutcome::Rejected(reason) => panic!("{reason:?}"),
             }
             if step >= 200 {
                 busy.finish(now, running.pop_front().expect("a hundred run"));
@@ -125,7 +125,7 @@ fn main() {
     });
     cpu("account", |step| {
         let request = request(step);
-        let did = Sums { requests: 1, objects: 1, bytes: 1_200, ..Sums::default() };
+        let did = RequestSums { requests: 1, objects: 1, bytes: 1_200, ..RequestSums::default() };
         let name = request.client.name(&policy.identity);
         accounting.record(name, prefix::folder(request.key(), 3), request.rpc, did, Some(Duration::from_millis(1)));
     });
@@ -136,19 +136,19 @@ fn main() {
         let cost = Cost::predict(&request, sizes.expected(&request));
         let class = policy.classify(&request, &cost);
         let charge = accounts.charge(now, &policy, &class, &request, &cost, Duration::ZERO);
-        let Verdict::Pass(_, receipt) = charge.verdict else { panic!("refused") };
+        let ChargeDecision::Pass(_, receipt) = charge.verdict else { panic!("refused") };
         let flow = policy.flow(class.rule, &request);
-        let entry = Entry { level: class.level, flow, seats: cost.seats, wait_max: Duration::from_secs(1) };
-        let Enqueued::Admitted(ticket) = scheduler.enqueue(now, entry) else { panic!("not admitted") };
+        let entry = SeatRequest { level: class.level, flow, seats: cost.seats, wait_max: Duration::from_secs(1) };
+        let EnqueueOutcome::Admitted(ticket) = scheduler.enqueue(now, entry) else { panic!("not admitted") };
         let settled = Cost::settle(&request, actual);
         scheduler.finish(now, ticket);
         scheduler.poll(now, &mut woken);
-        if let Some(changed) = limit.record(now, Duration::from_millis(1), settled.units, 50, Outcome::Served) {
+        if let Some(changed) = limit.record(now, Duration::from_millis(1), settled.units, 50, UpstreamOutcome::Served) {
             scheduler.set_limit(changed);
         }
         accounts.settle(now, &policy, receipt, settled.load);
         sizes.learn(&request, actual, Some(1));
-        let did = Sums { requests: 1, objects: 1, bytes: settled.load, ..Sums::default() };
+        let did = RequestSums { requests: 1, objects: 1, bytes: settled.load, ..RequestSums::default() };
         let name = request.client.name(&policy.identity);
         accounting.record(name, prefix::folder(request.key(), 3), request.rpc, did, Some(Duration::from_millis(1)));
     });

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// The parameters of an [`AdaptiveLimit`].
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Gradient {
+pub struct GradientConfig {
     pub initial: u32,
     /// The lowest limit. If it is too low, an upstream that has become slower may never be fully used again.
     pub min: u32,
@@ -33,9 +33,9 @@ pub struct Gradient {
     pub long_windows: f64,
 }
 
-impl Default for Gradient {
-    fn default() -> Gradient {
-        Gradient {
+impl Default for GradientConfig {
+    fn default() -> GradientConfig {
+        GradientConfig {
             initial: 40,
             min: 20,
             max: 1_000,
@@ -49,7 +49,7 @@ impl Default for Gradient {
 
 /// The result of a request at the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum UpstreamOutcome {
     Served,
     /// The upstream reported overload, by "too many requests" or by its own timeout.
     Overloaded,
@@ -58,7 +58,7 @@ pub enum Outcome {
 /// The concurrency limit of one upstream for one kind of request.
 #[derive(Debug)]
 pub struct AdaptiveLimit {
-    gradient: Gradient,
+    gradient: GradientConfig,
     /// Invariant: between the gradient's `min` and `max`.
     limit: f64,
     /// Indexed by the binary logarithm of the cost.
@@ -93,7 +93,7 @@ const SAMPLES_MIN: u32 = 10;
 
 impl AdaptiveLimit {
     /// Starts with the initial limit and without measurements.
-    pub fn new(gradient: Gradient) -> AdaptiveLimit {
+    pub fn new(gradient: GradientConfig) -> AdaptiveLimit {
         AdaptiveLimit {
             gradient,
             limit: f64::from(gradient.initial),
@@ -116,20 +116,20 @@ impl AdaptiveLimit {
         duration: Duration,
         units: u64,
         in_flight: u32,
-        outcome: Outcome,
+        outcome: UpstreamOutcome,
     ) -> Option<u32> {
         let window = &mut self.window;
         let since = *window.since.get_or_insert(now);
         window.in_flight_max = window.in_flight_max.max(in_flight);
         match outcome {
-            Outcome::Served => {
+            UpstreamOutcome::Served => {
                 window.samples += 1;
                 let class = (units / 64).checked_ilog2().unwrap_or(0) as usize;
                 let class = &mut self.classes[class.min(COST_CLASSES - 1)];
                 class.samples += 1;
                 class.nanos += duration.as_nanos() as f64;
             }
-            Outcome::Overloaded => window.overloaded = true,
+            UpstreamOutcome::Overloaded => window.overloaded = true,
         }
         let ripe = window.samples >= SAMPLES_MIN || window.overloaded;
         if !ripe || now.saturating_duration_since(since) < self.gradient.window {
@@ -142,7 +142,7 @@ impl AdaptiveLimit {
     }
 
     fn update(&mut self, window: &SampleWindow) {
-        let Gradient { min, max, tolerance, smoothing, long_windows, .. } = self.gradient;
+        let GradientConfig { min, max, tolerance, smoothing, long_windows, .. } = self.gradient;
         let bounded = |limit: f64| limit.clamp(f64::from(min), f64::from(max));
         if window.overloaded {
             self.limit = bounded(self.limit * 0.9);
@@ -202,7 +202,7 @@ mod tests {
                 let in_flight = limit.limit();
                 let duration = Duration::from_secs_f64(0.010 * (f64::from(in_flight) / capacity).max(1.0));
                 now += duration / in_flight;
-                limit.record(now, duration, 125, in_flight, Outcome::Served);
+                limit.record(now, duration, 125, in_flight, UpstreamOutcome::Served);
             }
             each_second.push(limit.limit());
         }
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn the_limit_settles_a_little_above_the_upstreams_capacity() {
         for capacity in [40.0, 100.0, 300.0] {
-            let mut limit = AdaptiveLimit::new(Gradient::default());
+            let mut limit = AdaptiveLimit::new(GradientConfig::default());
             let limits = run(&mut limit, start(), capacity, 60);
             let settled = f64::from(*limits.last().expect("a limit"));
             assert!(settled >= capacity && settled <= capacity * 1.5 + 20.0, "{capacity}: {limits:?}");
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_long_overload_does_not_become_the_baseline() {
-        let mut limit = AdaptiveLimit::new(Gradient::default());
+        let mut limit = AdaptiveLimit::new(GradientConfig::default());
         let first = run(&mut limit, start(), 100.0, 20);
         let later = run(&mut limit, start() + Duration::from_secs(60), 100.0, 120);
         let (first, later) = (*first.last().expect("one"), *later.last().expect("one"));
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn the_limit_falls_with_a_slow_upstream_and_rises_after_recovery() {
-        let mut limit = AdaptiveLimit::new(Gradient::default());
+        let mut limit = AdaptiveLimit::new(GradientConfig::default());
         let begin = start();
         let good = *run(&mut limit, begin, 300.0, 60).last().expect("one");
         let bad = *run(&mut limit, begin + Duration::from_secs(100), 50.0, 10).last().expect("one");
@@ -241,30 +241,43 @@ mod tests {
 
     #[test]
     fn a_limit_that_is_not_used_does_not_grow() {
-        let (begin, mut limit) = (start(), AdaptiveLimit::new(Gradient::default()));
+        let (begin, mut limit) = (start(), AdaptiveLimit::new(GradientConfig::default()));
         for step in 0..10_000u32 {
-            limit.record(begin + Duration::from_millis(1) * step, Duration::from_millis(10), 125, 5, Outcome::Served);
+            limit.record(
+                begin + Duration::from_millis(1) * step,
+                Duration::from_millis(10),
+                125,
+                5,
+                UpstreamOutcome::Served,
+            );
         }
-        assert_eq!(limit.limit(), Gradient::default().initial);
+        assert_eq!(limit.limit(), GradientConfig::default().initial);
     }
 
     #[test]
     fn an_overload_error_lowers_the_limit_at_once() {
-        let (begin, mut limit) = (start(), AdaptiveLimit::new(Gradient { initial: 100, ..Gradient::default() }));
-        limit.record(begin, Duration::from_millis(1), 125, 100, Outcome::Overloaded);
-        let changed =
-            limit.record(begin + Duration::from_millis(100), Duration::from_millis(1), 125, 100, Outcome::Served);
+        let (begin, mut limit) =
+            (start(), AdaptiveLimit::new(GradientConfig { initial: 100, ..GradientConfig::default() }));
+        limit.record(begin, Duration::from_millis(1), 125, 100, UpstreamOutcome::Overloaded);
+        let changed = limit.record(
+            begin + Duration::from_millis(100),
+            Duration::from_millis(1),
+            125,
+            100,
+            UpstreamOutcome::Served,
+        );
         assert_eq!(changed, Some(90));
     }
 
     #[test]
     fn lists_after_gets_are_not_taken_for_overload() {
-        let (begin, mut limit) = (start(), AdaptiveLimit::new(Gradient { initial: 100, ..Gradient::default() }));
+        let (begin, mut limit) =
+            (start(), AdaptiveLimit::new(GradientConfig { initial: 100, ..GradientConfig::default() }));
         let mut now = begin;
         for (millis, units) in [(2u64, 125u64), (300, 9_125)] {
             for _ in 0..20_000 {
                 now += Duration::from_micros(100);
-                limit.record(now, Duration::from_millis(millis), units, 80, Outcome::Served);
+                limit.record(now, Duration::from_millis(millis), units, 80, UpstreamOutcome::Served);
             }
         }
         assert!(limit.limit() >= 100, "{}", limit.limit());

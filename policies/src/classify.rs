@@ -11,7 +11,7 @@ pub(crate) const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The class of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Class {
+pub struct RequestClass {
     /// The rule that applies to the request.
     pub rule: RuleId,
     /// The priority level of the rule.
@@ -22,14 +22,14 @@ pub struct Class {
 
 impl Policy {
     /// Finds the first matching rule. A matching rule in Shadow mode is only noted, and the search continues.
-    pub fn classify(&self, request: &Request<'_>, predicted: &Cost) -> Class {
+    pub fn classify(&self, request: &Request<'_>, predicted: &Cost) -> RequestClass {
         let mut shadow = None;
         for (at, rule) in self.rules.iter().enumerate() {
             if !rule.matches.holds(request, predicted) {
                 continue;
             }
             match rule.mode {
-                Mode::Enforce => return Class { rule: RuleId(at), level: rule.level, shadow },
+                Mode::Enforce => return RequestClass { rule: RuleId(at), level: rule.level, shadow },
                 Mode::Shadow => shadow = shadow.or(Some(RuleId(at))),
             }
         }

@@ -62,19 +62,19 @@ impl Client {
         sources
             .iter()
             .chain(&[IdentitySource::Listener])
-            .find_map(|source| self.by(source))
+            .find_map(|source| self.name_from(source))
             .unwrap_or(ClientName::Unknown)
     }
 
     /// Adds an attribute, written as in a [`Subject`]: `CN=kube-apiserver` or `ip=10.0.0.1`.
     pub fn with(mut self, attribute: &str) -> Result<Client, String> {
         match attribute.parse()? {
-            Subject::CommonName(Text::Exactly(text)) => self.common_name = Some(text.into()),
-            Subject::User(Text::Exactly(text)) => self.user = Some(text.into()),
-            Subject::Metadata(Text::Exactly(text)) => self.metadata = Some(text.into()),
-            Subject::Agent(Text::Exactly(text)) => self.agent = Some(text.into()),
-            Subject::Listener(Text::Exactly(text)) => self.listener = Some(text.into()),
-            Subject::Ip(network) if network.is_one() => self.peer = Some(network.address),
+            Subject::CommonName(TextPattern::Exactly(text)) => self.common_name = Some(text.into()),
+            Subject::User(TextPattern::Exactly(text)) => self.user = Some(text.into()),
+            Subject::Metadata(TextPattern::Exactly(text)) => self.metadata = Some(text.into()),
+            Subject::Agent(TextPattern::Exactly(text)) => self.agent = Some(text.into()),
+            Subject::Listener(TextPattern::Exactly(text)) => self.listener = Some(text.into()),
+            Subject::Ip(network) if network.is_single_address() => self.peer = Some(network.address),
             _ => return Err(format!("{attribute:?} matches more than one client; use an exact name or address")),
         }
         Ok(self)
@@ -93,7 +93,7 @@ impl Client {
         texts.into_iter().flatten().map(|name| name.to_string()).collect()
     }
 
-    fn by<'a>(&'a self, source: &IdentitySource) -> Option<ClientName<'a>> {
+    fn name_from<'a>(&'a self, source: &IdentitySource) -> Option<ClientName<'a>> {
         match source {
             IdentitySource::TlsCommonName => self.common_name.as_deref().map(ClientName::CommonName),
             IdentitySource::AuthUser => self.user.as_deref().map(ClientName::User),
@@ -198,26 +198,26 @@ impl fmt::Display for IdentitySource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     Everybody,
-    CommonName(Text),
-    User(Text),
-    Metadata(Text),
-    Agent(Text),
-    Listener(Text),
+    CommonName(TextPattern),
+    User(TextPattern),
+    Metadata(TextPattern),
+    Agent(TextPattern),
+    Listener(TextPattern),
     Ip(Network),
 }
 
 /// A text that must match completely, or by its beginning.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Text {
+pub enum TextPattern {
     Exactly(String),
     StartsWith(String),
 }
 
-impl Text {
+impl TextPattern {
     fn matches(&self, text: Option<&Arc<str>>) -> bool {
         text.is_some_and(|text| match self {
-            Text::Exactly(own) => **own == **text,
-            Text::StartsWith(own) => text.starts_with(own.as_str()),
+            TextPattern::Exactly(own) => **own == **text,
+            TextPattern::StartsWith(own) => text.starts_with(own.as_str()),
         })
     }
 }
@@ -266,8 +266,8 @@ impl FromStr for Subject {
             return Err(format!("subject {subject:?} has no value"));
         }
         let text = match value.strip_suffix('*') {
-            Some(start) => Text::StartsWith(start.to_owned()),
-            None => Text::Exactly(value.to_owned()),
+            Some(start) => TextPattern::StartsWith(start.to_owned()),
+            None => TextPattern::Exactly(value.to_owned()),
         };
         Ok(match attribute {
             "CN" => Subject::CommonName(text),
@@ -297,8 +297,8 @@ impl fmt::Display for Subject {
             Subject::Listener(text) => ("listener", text),
         };
         match text {
-            Text::Exactly(text) => write!(f, "{attribute}={text}"),
-            Text::StartsWith(text) => write!(f, "{attribute}={text}*"),
+            TextPattern::Exactly(text) => write!(f, "{attribute}={text}"),
+            TextPattern::StartsWith(text) => write!(f, "{attribute}={text}*"),
         }
     }
 }
@@ -313,7 +313,7 @@ pub struct Network {
 
 impl Network {
     /// Returns true if the network is a single address.
-    pub fn is_one(&self) -> bool {
+    pub fn is_single_address(&self) -> bool {
         self.bits == if self.address.is_ipv4() { 32 } else { 128 }
     }
 
@@ -351,11 +351,11 @@ impl FromStr for Network {
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_one() { self.address.fmt(f) } else { write!(f, "{}/{}", self.address, self.bits) }
+        if self.is_single_address() { self.address.fmt(f) } else { write!(f, "{}/{}", self.address, self.bits) }
     }
 }
 
-crate::text::as_text!(IdentitySource, Subject, Network);
+crate::serde_text::as_text!(IdentitySource, Subject, Network);
 
 #[cfg(test)]
 mod tests {

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use crate::{Class, Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, RuleId, units::Rate};
+use crate::{Cost, ExpectedObjects, Limits, Mode, OnLimit, Policy, Request, RequestClass, RuleId, units::Rate};
 
 /// The treatment of one request by a policy.
 #[derive(Clone, Debug)]
@@ -11,7 +11,7 @@ pub struct Explanation<'p> {
     /// The client's name and its source.
     pub client: String,
     pub cost: Cost,
-    pub class: Class,
+    pub class: RequestClass,
     /// Every rule that was compared, in order, with the first condition that did not hold; `None` if the rule matched.
     pub compared: Vec<(RuleId, Option<&'static str>)>,
     /// Limits that the request exceeds by its own size, so that a retry cannot help.

@@ -13,7 +13,7 @@
 mod client;
 pub mod prefix;
 mod request;
-mod text;
+mod serde_text;
 
 pub mod builtin;
 pub mod file;
@@ -26,16 +26,16 @@ mod cost;
 mod fair;
 mod limits;
 mod sizes;
-mod watched;
+mod watch_counts;
 
 pub mod adaptive;
 pub mod memory;
 pub mod shed;
 pub mod throttle;
 
+pub mod accounting;
 pub mod explain;
 pub mod guesses;
-pub mod heavy;
 pub mod quota;
 pub mod recording;
 pub mod replay;
@@ -47,15 +47,15 @@ mod testing;
 pub use forebay_proto::methods::{Rpc, Work};
 
 pub use crate::{
-    classify::Class,
+    classify::RequestClass,
     client::{Client, ClientName, IdentitySource, Network, Subject},
     cost::{ActualCost, Cost, ExpectedObjects, SEATS_MAX},
-    fair::{Enqueued, Entry, Occupancy, Rejected, Scheduler, Ticket, WakeOutcome},
+    fair::{EnqueueOutcome, Occupancy, RejectReason, Scheduler, SeatRequest, Ticket, WakeOutcome},
     file::{Distinguisher, Mode, OnLimit, Scope},
-    limits::{Accounts, Charge, Limit, Receipt, Refusal, Share, Verdict},
+    limits::{Accounts, Charge, ChargeDecision, Limit, LimitRefusal, Receipt, Share},
     policy::{Codel, HardLimits, Level, LevelId, Limits, Match, Namespace, Policy, Quota, Rule, RuleId},
     recording::Recording,
     request::{Answer, Request},
-    sizes::Sizes,
-    watched::WatchCounts,
+    sizes::SizeEstimates,
+    watch_counts::WatchCounts,
 };

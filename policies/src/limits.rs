@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use crate::{
-    Class, Cost, Limits, OnLimit, Policy, Request, Rule, RuleId, Scope, Work,
+    Cost, Limits, OnLimit, Policy, Request, RequestClass, Rule, RuleId, Scope, Work,
     bucket::{Bucket, RateLimit},
     units::{Quantity, Rate},
 };
@@ -55,7 +55,7 @@ impl Limit {
 
 /// The reason why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct LimitRefusal {
     pub rule: RuleId,
     pub limit: Limit,
     /// The time after which a retry may succeed; `None` if the request itself is too large.
@@ -65,28 +65,28 @@ pub struct Refusal {
 /// The result of charging a request.
 #[derive(Debug)]
 pub struct Charge {
-    pub verdict: Verdict,
+    pub verdict: ChargeDecision,
     /// The refusal by a rule in Shadow mode, if it were enforced.
-    pub shadow: Option<Refusal>,
+    pub shadow: Option<LimitRefusal>,
 }
 
 impl Charge {
     /// The result of [`Accounts::charge`] for all requests of a class whose rules have no limits. Returns `None` for
     /// other classes.
-    pub fn free(policy: &Policy, class: &Class) -> Option<Charge> {
+    pub fn free(policy: &Policy, class: &RequestClass) -> Option<Charge> {
         let rule = policy.rule(class.rule);
         let is_free = class.shadow.is_none() && rule.limits.is_empty() && rule.total.is_empty();
         let receipt = Receipt { accounts: [None; 2], shadow: [None; 2], load: 0, occupies: Limit::Concurrency };
-        is_free.then_some(Charge { verdict: Verdict::Pass(Duration::ZERO, receipt), shadow: None })
+        is_free.then_some(Charge { verdict: ChargeDecision::Pass(Duration::ZERO, receipt), shadow: None })
     }
 }
 
 /// The decision about a request.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum ChargeDecision {
     /// The request passes after this wait, which is usually zero.
     Pass(Duration, Receipt),
-    Refuse(Refusal),
+    Refuse(LimitRefusal),
 }
 
 /// The charge of a request. It must be returned by [`Accounts::settle`] exactly once, whatever happened to the request.
@@ -182,7 +182,7 @@ impl Accounts {
         &mut self,
         now: Instant,
         policy: &Policy,
-        class: &Class,
+        class: &RequestClass,
         request: &Request<'_>,
         cost: &Cost,
         wait_max: Duration,
@@ -195,17 +195,17 @@ impl Accounts {
             _ => Limit::Concurrency,
         };
         let rule = policy.rule(class.rule);
-        self.note_asked(rule, 1, cost.load);
+        self.record_demand(rule, 1, cost.load);
         let demand = ChargeRequest { now, request, cost, occupies, wait_max, pages: false, share: Share::WHOLE };
         let flow = policy.flow(class.rule, request);
-        let verdict = self.weigh(&demand, class.rule, rule, flow);
+        let verdict = self.required_wait(&demand, class.rule, rule, flow);
         let shadow = class.shadow.map(|rule| {
             let flow = policy.flow(rule, request);
-            (rule, flow, self.weigh(&demand, rule, policy.rule(rule), flow))
+            (rule, flow, self.required_wait(&demand, rule, policy.rule(rule), flow))
         });
         let refused_by_shadow = shadow.as_ref().and_then(|(_, _, verdict)| verdict.as_ref().err().copied());
         let verdict = match verdict {
-            Err(refusal) => Verdict::Refuse(refusal),
+            Err(refusal) => ChargeDecision::Refuse(refusal),
             Ok(wait) => {
                 let accounts = self.take(&demand, rule, flow);
                 // A request that the shadow rule would have refused is not charged at its accounts.
@@ -213,7 +213,7 @@ impl Accounts {
                     Some((rule, flow, Ok(_))) => self.take(&demand, policy.rule(rule), flow),
                     _ => [None; 2],
                 };
-                Verdict::Pass(wait, Receipt { accounts, shadow, load: cost.load, occupies })
+                ChargeDecision::Pass(wait, Receipt { accounts, shadow, load: cost.load, occupies })
             }
         };
         Charge { verdict, shadow: refused_by_shadow }
@@ -229,8 +229,8 @@ impl Accounts {
             // If the rule no longer exists, its load needs no correction.
             if let Some(rule) = rule {
                 let limits = if key.1 == TOTAL { &rule.total } else { &rule.limits };
-                if let Some(pace) = limits.load_pace(share) {
-                    account.load.settle(now, pace, receipt.load, load);
+                if let Some(rate_limit) = limits.load_limit(share) {
+                    account.load.settle(now, rate_limit, receipt.load, load);
                 }
             }
             let occupied = account.occupied(receipt.occupies);
@@ -242,16 +242,16 @@ impl Accounts {
     /// more load; `None` if its load is not limited.
     pub fn spend(&mut self, now: Instant, policy: &Policy, rule: RuleId, flow: u64, load: u64) -> Option<Duration> {
         let rule = policy.rule(rule);
-        self.note_asked(rule, 0, load);
-        let pace = rule.limits.load_pace(self.share(rule))?;
+        self.record_demand(rule, 0, load);
+        let rate_limit = rule.limits.load_limit(self.share(rule))?;
         let key = (rule.key, self.account_of(rule, flow));
         let account = self.accounts.entry(key).or_insert_with(|| Account::new(now));
-        account.load.settle(now, pace, 0, load);
-        Some(account.load.wait(now, pace, 1))
+        account.load.settle(now, rate_limit, 0, load);
+        Some(account.load.wait(now, rate_limit, 1))
     }
 
     /// Records the demand under a rule whose limits are divided among gateways.
-    fn note_asked(&mut self, rule: &Rule, requests: u64, load: u64) {
+    fn record_demand(&mut self, rule: &Rule, requests: u64, load: u64) {
         if rule.scope == Scope::Cluster {
             let limits_requests = rule.limits.requests.or(rule.total.requests).is_some();
             *self.demand.entry(rule.key).or_default() += if limits_requests { requests } else { load };
@@ -280,23 +280,30 @@ impl Accounts {
         let rule = policy.rule(rule);
         let (limits, share) = (&rule.limits, self.share(rule));
         let account = self.accounts.get(&(rule.key, self.account_of(rule, flow)));
-        let level = |pace: Option<RateLimit>, bucket: fn(&Account) -> &Bucket| {
+        let level = |rate_limit: Option<RateLimit>, bucket: fn(&Account) -> &Bucket| {
             let fresh = Bucket::new(now);
-            pace.map(|pace| account.map_or(&fresh, bucket).level(now, pace))
+            rate_limit.map(|rate_limit| account.map_or(&fresh, bucket).level(now, rate_limit))
         };
         (
-            level(limits.requests_pace(share), |account| &account.requests),
-            level(limits.load_pace(share), |account| &account.load),
+            level(limits.requests_limit(share), |account| &account.requests),
+            level(limits.load_limit(share), |account| &account.load),
         )
     }
 
     /// The time that the request has to wait, or the limit that refuses it.
-    fn weigh(&self, demand: &ChargeRequest<'_>, id: RuleId, rule: &Rule, flow: u64) -> Result<Duration, Refusal> {
+    fn required_wait(
+        &self,
+        demand: &ChargeRequest<'_>,
+        id: RuleId,
+        rule: &Rule,
+        flow: u64,
+    ) -> Result<Duration, LimitRefusal> {
         let (pages, share) = (rule.on_limit == OnLimit::Paginate, self.share(rule));
         let demand = &ChargeRequest { pages, share, ..*demand };
-        let flow_limits = demand.weigh(&rule.limits, self.accounts.get(&(rule.key, self.account_of(rule, flow))));
-        let total = demand.weigh(&rule.total, self.accounts.get(&(rule.key, TOTAL)));
-        let refuse = |(limit, retry_after)| Refusal { rule: id, limit, retry_after };
+        let flow_limits =
+            demand.required_wait(&rule.limits, self.accounts.get(&(rule.key, self.account_of(rule, flow))));
+        let total = demand.required_wait(&rule.total, self.accounts.get(&(rule.key, TOTAL)));
+        let refuse = |(limit, retry_after)| LimitRefusal { rule: id, limit, retry_after };
         let (wait, limit) = flow_limits.map_err(refuse)?.max(total.map_err(refuse)?);
         let wait_max = if rule.on_limit == OnLimit::Reject { Duration::ZERO } else { demand.wait_max };
         if wait > wait_max { Err(refuse((limit, Some(wait)))) } else { Ok(wait) }
@@ -310,11 +317,11 @@ impl Accounts {
         for (key, limits) in [(own, &rule.limits), (total, &rule.total)] {
             let Some(key) = key else { continue };
             let account = self.accounts.entry(key).or_insert_with(|| Account::new(demand.now));
-            if let Some(pace) = limits.requests_pace(share) {
-                account.requests.take(demand.now, pace, 1);
+            if let Some(rate_limit) = limits.requests_limit(share) {
+                account.requests.take(demand.now, rate_limit, 1);
             }
-            if let Some(pace) = limits.load_pace(share) {
-                account.load.take(demand.now, pace, demand.cost.load);
+            if let Some(rate_limit) = limits.load_limit(share) {
+                account.load.take(demand.now, rate_limit, demand.cost.load);
             }
             *account.occupied(demand.occupies) += 1;
         }
@@ -341,7 +348,7 @@ impl Accounts {
 impl ChargeRequest<'_> {
     /// The longest wait for these limits, and the limit that causes it. The error is the limit that refuses the
     /// request.
-    fn weigh(
+    fn required_wait(
         &self,
         limits: &Limits,
         account: Option<&Account>,
@@ -370,11 +377,11 @@ impl ChargeRequest<'_> {
         if limits.bound(self.occupies).is_some_and(|bound| account.occupies(self.occupies) >= bound) {
             return Err((self.occupies, Some(RETRY_OCCUPIED)));
         }
-        let wait = |bucket: &Bucket, pace: Option<RateLimit>, cost| {
-            pace.map_or(Duration::ZERO, |pace| bucket.wait(self.now, pace, cost))
+        let wait = |bucket: &Bucket, rate_limit: Option<RateLimit>, cost| {
+            rate_limit.map_or(Duration::ZERO, |rate_limit| bucket.wait(self.now, rate_limit, cost))
         };
-        let requests = wait(&account.requests, limits.requests_pace(self.share), 1);
-        let load = wait(&account.load, limits.load_pace(self.share), self.cost.load);
+        let requests = wait(&account.requests, limits.requests_limit(self.share), 1);
+        let load = wait(&account.load, limits.load_limit(self.share), self.cost.load);
         Ok(if load > requests { (load, Limit::Load) } else { (requests, Limit::Requests) })
     }
 }
@@ -407,12 +414,12 @@ impl Account {
 }
 
 impl Limits {
-    fn requests_pace(&self, share: Share) -> Option<RateLimit> {
-        pace(self.requests, self.burst, share)
+    fn requests_limit(&self, share: Share) -> Option<RateLimit> {
+        rate_limit(self.requests, self.burst, share)
     }
 
-    fn load_pace(&self, share: Share) -> Option<RateLimit> {
-        pace(self.load, self.load_burst, share)
+    fn load_limit(&self, share: Share) -> Option<RateLimit> {
+        rate_limit(self.load, self.load_burst, share)
     }
 
     fn bound(&self, limit: Limit) -> Option<u32> {
@@ -424,7 +431,7 @@ impl Limits {
     }
 }
 
-fn pace(rate: Option<Rate>, burst: Option<Quantity>, Share(millionths): Share) -> Option<RateLimit> {
+fn rate_limit(rate: Option<Rate>, burst: Option<Quantity>, Share(millionths): Share) -> Option<RateLimit> {
     let rate = rate?;
     let burst = u128::from(burst.map_or(rate.amount_per_second(), |burst| burst.0));
     let burst = u64::try_from(burst * u128::from(millionths) / 1_000_000).unwrap_or(u64::MAX);

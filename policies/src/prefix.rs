@@ -111,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_prefix_holds_and_touches_what_its_keys_say(prefix in bytes(), key in bytes(), end in bytes(), probe in bytes()) {
+        fn holds_and_touches_agree_with_the_keys(prefix in bytes(), key in bytes(), end in bytes(), probe in bytes()) {
             let requested = KeyRange::new(key, end);
             let own = range(&prefix);
             prop_assert_eq!(own.contains(&probe), probe.starts_with(&prefix));

@@ -11,7 +11,7 @@ use crate::{ActualCost, Answer, ExpectedObjects, Request, prefix};
 /// The counts and mean sizes of recently read prefixes. Every read looks up its prefix, so this is not a cache of
 /// `moka`, in which a lookup takes 0.2 µs.
 #[derive(Debug)]
-pub struct Sizes {
+pub struct SizeEstimates {
     prefixes: HashMap<Vec<u8>, PrefixSize>,
     capacity: usize,
     /// A counter of lookups and updates, to find the least recently used prefixes.
@@ -26,10 +26,10 @@ struct PrefixSize {
     used: u64,
 }
 
-impl Sizes {
+impl SizeEstimates {
     /// Creates an empty table for at most `capacity` prefixes.
-    pub fn new(capacity: usize) -> Sizes {
-        Sizes { prefixes: HashMap::default(), capacity: capacity.max(1), clock: 0 }
+    pub fn new(capacity: usize) -> SizeEstimates {
+        SizeEstimates { prefixes: HashMap::default(), capacity: capacity.max(1), clock: 0 }
     }
 
     /// The expected content of a request's ranges; `None` if one of them is unknown.
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_list_predicts_the_cost_of_the_next() {
-        let (client, mut sizes) = (Client::default(), Sizes::new(10));
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
         let pods = [prefix::range(b"/r/pods/")];
         assert_eq!(sizes.expected(&read(&client, &pods)), None);
         sizes.learn(&read(&client, &pods), ActualCost { objects: 100, bytes: 50_000 }, None);
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_page_updates_the_estimate_from_its_count() {
-        let (client, mut sizes) = (Client::default(), Sizes::new(10));
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
         let pods = [prefix::range(b"/r/pods/")];
         let page = Request { limit: 10, ..read(&client, &pods) };
         sizes.learn(&page, ActualCost { objects: 10, bytes: 1_000 }, Some(5_000));
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn single_objects_update_sizes_and_not_counts() {
-        let (client, mut sizes) = (Client::default(), Sizes::new(10));
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
         sizes.learn(&read(&client, &key("/r/pods/a")), ActualCost { objects: 1, bytes: 1_600 }, Some(1));
         assert_eq!(sizes.expected(&read(&client, &[prefix::range(b"/r/pods/")])), None);
         sizes.learn(&read(&client, &key("/r/pods/b")), ActualCost { objects: 1, bytes: 3_200 }, Some(1));
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn unused_prefixes_are_evicted_and_memory_is_bounded() {
-        let (client, mut sizes) = (Client::default(), Sizes::new(100));
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(100));
         sizes.learn(&read(&client, &key("/hot/a")), ActualCost { objects: 1, bytes: 10 }, None);
         for folder in 0..10_000 {
             assert!(sizes.expected(&read(&client, &key("/hot/a"))).is_some());

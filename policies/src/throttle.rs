@@ -8,27 +8,27 @@ use std::time::{Duration, Instant};
 
 /// The parameters of a [`Throttle`], as in Envoy's admission control.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Admission {
+pub struct ThrottleConfig {
     /// The time for which requests count.
     pub window: Duration,
     /// The fraction of requests that a healthy upstream accepts.
     pub threshold: f64,
     /// The maximum fraction of refused requests.
-    pub most: f64,
+    pub refused_part_max: f64,
     /// Minimum number of requests in the window before any are refused.
-    pub least: u64,
+    pub requests_min: u64,
 }
 
-impl Default for Admission {
-    fn default() -> Admission {
-        Admission { window: Duration::from_secs(30), threshold: 0.95, most: 0.8, least: 50 }
+impl Default for ThrottleConfig {
+    fn default() -> ThrottleConfig {
+        ThrottleConfig { window: Duration::from_secs(30), threshold: 0.95, refused_part_max: 0.8, requests_min: 50 }
     }
 }
 
 /// The recent requests to one upstream.
 #[derive(Debug)]
 pub struct Throttle {
-    admission: Admission,
+    config: ThrottleConfig,
     /// The window in slots. The oldest slot is reused for the next period.
     slots: [ThrottleSlot; SLOTS],
     /// The index of the newest slot, and the time when it ends.
@@ -45,19 +45,19 @@ const SLOTS: usize = 10;
 
 impl Throttle {
     /// Creates a throttle without requests.
-    pub fn new(admission: Admission) -> Throttle {
-        Throttle { admission, slots: [ThrottleSlot::default(); SLOTS], newest: None }
+    pub fn new(config: ThrottleConfig) -> Throttle {
+        Throttle { config, slots: [ThrottleSlot::default(); SLOTS], newest: None }
     }
 
     /// The fraction of requests that must be refused now. The caller selects them at random.
     pub fn refused_part(&mut self, now: Instant) -> f64 {
         let sums = self.sums(now);
-        if sums.requests < self.admission.least {
+        if sums.requests < self.config.requests_min {
             return 0.0;
         }
         let (requests, accepted) = (sums.requests as f64, sums.accepted as f64);
-        let part = (requests - accepted / self.admission.threshold) / (requests + 1.0);
-        part.clamp(0.0, self.admission.most)
+        let part = (requests - accepted / self.config.threshold) / (requests + 1.0);
+        part.clamp(0.0, self.config.refused_part_max)
     }
 
     /// Records requests that were accepted, or refused because of overload. Responses with any other error count as
@@ -80,13 +80,13 @@ impl Throttle {
     fn slot(&mut self, now: Instant) -> &mut ThrottleSlot {
         let at = match self.newest {
             Some((at, end)) if now < end => at,
-            newest => self.move_on(now, newest),
+            newest => self.advance(now, newest),
         };
         &mut self.slots[at]
     }
 
-    fn move_on(&mut self, now: Instant, newest: Option<(usize, Instant)>) -> usize {
-        let width = self.admission.window / SLOTS as u32;
+    fn advance(&mut self, now: Instant, newest: Option<(usize, Instant)>) -> usize {
+        let width = self.config.window / SLOTS as u32;
         let (mut at, mut end) = newest.unwrap_or((0, now + width));
         if now >= end + width * (SLOTS as u32 - 1) {
             (self.slots, end) = ([ThrottleSlot::default(); SLOTS], now + width);
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn only_an_overloaded_upstream_is_throttled() {
         let (begin, mut random) = (start(), StdRng::seed_from_u64(7));
-        let mut throttle = Throttle::new(Admission::default());
+        let mut throttle = Throttle::new(ThrottleConfig::default());
         assert_eq!(offer(&mut throttle, &mut random, begin, 1_000, 40), 1_000);
         // At most 80 % are refused here.
         let sick = offer(&mut throttle, &mut random, begin + Duration::from_secs(40), 0, 60);

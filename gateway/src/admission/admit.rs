@@ -16,7 +16,7 @@ use forebay_edge::{
     grpc::{self, PREFIX},
     listener,
 };
-use forebay_policies::{Charge, Cost, Limit, OnLimit, Policy, Request, Rpc, Verdict};
+use forebay_policies::{Charge, ChargeDecision, Cost, Limit, OnLimit, Policy, Request, Rpc};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
 use tokio::{
@@ -167,8 +167,8 @@ impl<S> AdmitLayer<S> {
             shared.count_shadow(&active_policy.policy, refusal);
         }
         let (wait, receipt) = match charge.verdict {
-            Verdict::Pass(wait, receipt) => (wait, receipt),
-            Verdict::Refuse(refused) => {
+            ChargeDecision::Pass(wait, receipt) => (wait, receipt),
+            ChargeDecision::Refuse(refused) => {
                 let refusal = self.refusal(&active_policy.policy, &refused, cost);
                 let response = shared.refuse(&admitted, &refusal, began);
                 if refused.retry_after.is_none() {
@@ -216,7 +216,7 @@ impl<S> AdmitLayer<S> {
             (message, *call.request.body_mut()) = confine(namespace, rpc, call.method.shape, message, body)?;
         }
         let summary = message.as_ref().and_then(|message| scan(rpc, message));
-        let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watched));
+        let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
         let request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
         let expected = rpc.answers_objects().then(|| shared.sizes.lock().expected(&request)).flatten();
         let cost = Cost::predict(&request, expected);
@@ -252,7 +252,7 @@ impl<S> AdmitLayer<S> {
     }
 
     /// Translates the refusal of a limit to a response for the client.
-    fn refusal(&self, policy: &Policy, refused: &forebay_policies::Refusal, cost: &Cost) -> Refusal {
+    fn refusal(&self, policy: &Policy, refused: &forebay_policies::LimitRefusal, cost: &Cost) -> Refusal {
         let rule = policy.rule(refused.rule);
         let kind = match (refused.limit, refused.retry_after) {
             (Limit::RequestBytes, _) => RefusalKind::Invalid(Error::RequestTooLarge),
@@ -297,7 +297,9 @@ impl AdmissionState {
             let ended = self.ended.notified();
             let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
             match charge.verdict {
-                Verdict::Refuse(refusal) if refusal.limit == Limit::Concurrency && rule.on_limit != OnLimit::Reject => {
+                ChargeDecision::Refuse(refusal)
+                    if refusal.limit == Limit::Concurrency && rule.on_limit != OnLimit::Reject =>
+                {
                     let Some(_waiter) = ConcurrencyWaiter::try_new(&self.queued) else { return charge };
                     if time::timeout_at(until, ended).boxed().await.is_err() {
                         return charge;
@@ -365,7 +367,7 @@ async fn receive(
     let mut reserved = None;
     if bytes > memory::SMALL {
         let wait_max = super::wait_limit(Instant::now(), call.deadline);
-        let grown = reserved.insert(memory.none()).grow(bytes, wait_max).await;
+        let grown = reserved.insert(memory.empty_reservation()).grow(bytes, wait_max).await;
         grown.map_err(|OutOfMemory| AdmissionError::from(Refusal::no_memory()))?;
     }
     drop(listener_permit);

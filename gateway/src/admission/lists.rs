@@ -38,7 +38,7 @@ use http::request;
 use tokio::time::Instant;
 
 use self::{
-    assembly::{AssembledList, Assembly},
+    assembly::{AssembledList, ListAssembly},
     queue::{ListQueue, QueueFull, RequestIdentity},
 };
 use super::{
@@ -73,7 +73,7 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_secs(60);
 const ATTEMPTS: u32 = 4;
 
 /// Reads large lists in pages.
-pub(crate) struct PagedLists<S> {
+pub(crate) struct PagedListLayer<S> {
     inner: Arc<S>,
     /// True if large lists are read in pages. Otherwise, every call passes unchanged.
     in_pages: bool,
@@ -85,10 +85,10 @@ pub(crate) struct PagedLists<S> {
 /// The result of a list, for all calls that joined it.
 type SharedList = Result<Arc<AssembledList>, Arc<CallFailure>>;
 
-impl<S: Handler> PagedLists<S> {
-    pub(crate) fn new(inner: S, admission: &Admission, in_pages: bool) -> PagedLists<S> {
+impl<S: Handler> PagedListLayer<S> {
+    pub(crate) fn new(inner: S, admission: &Admission, in_pages: bool) -> PagedListLayer<S> {
         let (memory, metrics) = (admission.0.memory.clone(), admission.0.metrics.clone());
-        PagedLists { inner: Arc::new(inner), in_pages, list_queue: Arc::default(), memory, metrics }
+        PagedListLayer { inner: Arc::new(inner), in_pages, list_queue: Arc::default(), memory, metrics }
     }
 
     /// The number of objects in the first page; `None` if the call is not to be read in pages.
@@ -113,7 +113,7 @@ impl<S: Handler> PagedLists<S> {
     }
 }
 
-impl<S: Handler> Handler for PagedLists<S> {
+impl<S: Handler> Handler for PagedListLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let may_page = self.in_pages && call.method.rpc == Rpc::Range;
         let admitted = call.admitted.as_ref().filter(|_| may_page);
@@ -124,7 +124,7 @@ impl<S: Handler> Handler for PagedLists<S> {
     }
 }
 
-impl<S: Handler> PagedLists<S> {
+impl<S: Handler> PagedListLayer<S> {
     /// Reads a list in pages, after earlier lists of the same keys. `page` is the number of objects in the first page.
     async fn read_queued(
         &self,
@@ -150,7 +150,7 @@ impl<S: Handler> PagedLists<S> {
             self.list_queue.take(keys, identity, reading.read().boxed(), wait_max, || self.metrics.joined_lists.inc());
         match list.await {
             Ok(Ok(list)) => Ok(list.response().into()),
-            Ok(Err(failure)) => Err(failure.again()),
+            Ok(Err(failure)) => Err(failure.duplicate()),
             Err(QueueFull) => {
                 let rule = admitted.policy.policy.rule(admitted.class.rule).name.as_str();
                 let refusal =
@@ -197,7 +197,7 @@ impl<S: Handler> PagedRead<S> {
     /// Reads all pages. Returns `None` if their revision was compacted before the end.
     async fn attempt(&self, mut objects: u64) -> Result<Option<AssembledList>, CallFailure> {
         let limit = limit(self.range);
-        let mut assembly = Assembly::new(self.memory.none(), self.range.revision);
+        let mut assembly = ListAssembly::new(self.memory.empty_reservation(), self.range.revision);
         loop {
             let left = limit - assembly.objects();
             let request = page::request(&self.admitted.message, assembly.next(), objects.min(left));

@@ -42,7 +42,7 @@ impl MemoryLimiter {
     }
 
     /// An empty reservation.
-    pub(crate) fn none(&self) -> MemoryReservation {
+    pub(crate) fn empty_reservation(&self) -> MemoryReservation {
         MemoryReservation { memory: self.clone(), units: 0 }
     }
 
@@ -104,9 +104,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reservation_waits_for_memory_and_then_fails() {
         let memory = MemoryLimiter::new(20 * MIB);
-        let mut first = memory.none();
+        let mut first = memory.empty_reservation();
         first.grow(15 * MIB, SOON).await.unwrap();
-        let mut second = memory.none();
+        let mut second = memory.empty_reservation();
         assert_eq!(second.grow(6 * MIB, SOON).await, Err(OutOfMemory));
         let waiting = second.grow(6 * MIB, SOON);
         let giving = async {
@@ -122,7 +122,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reservation_above_the_limit_gets_all_memory() {
         let memory = MemoryLimiter::new(16 * MIB);
-        let mut all = memory.none();
+        let mut all = memory.empty_reservation();
         all.grow(MIB, SOON).await.unwrap();
         all.grow(1 << 40, SOON).await.unwrap();
         assert_eq!(memory.reserved_bytes(), memory.total());

@@ -17,12 +17,12 @@ mod usage;
 use std::{sync::Arc, time::Duration};
 
 use forebay_edge::Response;
-use forebay_policies::{Mode, Quota, quota::Exceeded};
+use forebay_policies::{Mode, Quota, quota::QuotaExceeded};
 use futures::FutureExt as _;
 use tokio::task::JoinSet;
 
 pub(crate) use self::stored_objects::StoredObject;
-pub(super) use self::{budget::Budgets, byte_quotas::ByteQuotas};
+pub(super) use self::{budget::ObjectBudgets, byte_quotas::ByteQuotas};
 use super::{
     Admission,
     refusal::{Refusal, RefusalKind},
@@ -43,7 +43,7 @@ pub(crate) struct QuotaLayer<S> {
 
 /// The usage of a budget.
 #[derive(Clone, Debug)]
-pub(crate) struct Usage {
+pub(crate) struct BudgetUsage {
     pub(crate) quota: Arc<str>,
     pub(crate) prefix: String,
     /// The resource, by its name in policy files.
@@ -64,7 +64,7 @@ impl<S> QuotaLayer<S> {
     }
 
     /// Handles a write that exceeds a quota. Returns the refusal, or counts the write if the quota is in Shadow mode.
-    fn exceeded(&self, quota: &Quota, exceeded: &Exceeded) -> Result<(), Refusal> {
+    fn exceeded(&self, quota: &Quota, exceeded: &QuotaExceeded) -> Result<(), Refusal> {
         if quota.mode == Mode::Shadow {
             self.count_shadow(quota);
             return Ok(());

@@ -4,8 +4,8 @@ use std::{fs, io, path::PathBuf, time::Duration};
 
 use forebay_policies::{
     Policy,
+    accounting::PARTS,
     file::{self, Problem},
-    heavy::PARTS,
 };
 use tokio::time::{self, MissedTickBehavior};
 
@@ -66,12 +66,11 @@ impl PolicyFile {
     }
 
     fn parse(&self, text: &str) -> Result<Policy, PolicyError> {
-        let active_policy =
-            file::load(text).map_err(|problems| PolicyError::Invalid { path: self.path.clone(), problems })?;
-        for warning in &active_policy.warnings {
+        let loaded = file::load(text).map_err(|problems| PolicyError::Invalid { path: self.path.clone(), problems })?;
+        for warning in &loaded.warnings {
             tracing::warn!(policy = %self.path.display(), "{warning}");
         }
-        Ok(if self.shadow { active_policy.policy.shadowed() } else { active_policy.policy })
+        Ok(if self.shadow { loaded.policy.shadowed() } else { loaded.policy })
     }
 }
 
@@ -86,7 +85,7 @@ impl Admission {
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = polls.tick() => self.0.observe(),
+                _ = polls.tick() => self.0.update_gauges(),
                 _ = window_parts.tick() => {
                     self.0.end_window_part().await;
                     self.0.log_refusal_summaries();

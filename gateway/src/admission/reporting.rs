@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
-use forebay_policies::{ClientName, Policy, Rpc, heavy::Sums, prefix};
+use forebay_policies::{ClientName, Policy, Rpc, accounting::RequestSums, prefix};
 use parking_lot::MutexGuard;
 use tokio::{task, time::Instant};
 use tonic::Code;
@@ -28,7 +28,7 @@ impl AdmissionState {
     pub(super) fn refuse(&self, admitted: &AdmittedRequest, refusal: &Refusal, began: Instant) -> Box<Response> {
         let response = refusal.response();
         let (policy, request) = (&admitted.policy.policy, &admitted.request());
-        let sums = Sums { requests: 1, bytes: request.bytes, refused: 1, ..Sums::default() };
+        let sums = RequestSums { requests: 1, bytes: request.bytes, refused: 1, ..RequestSums::default() };
         self.count(policy, request, sums, None);
         let report = RefusalReport::from_headers(response.headers());
         let code = grpc::code(response.headers()).unwrap_or(Code::Unknown);
@@ -64,7 +64,7 @@ impl AdmissionState {
     }
 
     /// Counts a request that a rule in Shadow mode would have refused.
-    pub(super) fn count_shadow(&self, policy: &Policy, refusal: forebay_policies::Refusal) {
+    pub(super) fn count_shadow(&self, policy: &Policy, refusal: forebay_policies::LimitRefusal) {
         let rule = &policy.rule(refusal.rule).name;
         self.metrics.shadow_refused.with_label_values(&[rule, refusal.limit.name()]).inc();
     }
@@ -85,7 +85,13 @@ impl AdmissionState {
     }
 
     /// Logs a slow request. Under overload all requests are slow, so the number of log lines is limited.
-    pub(super) fn log_slow_request(&self, admitted: &AdmittedRequest, sums: Sums, duration: Duration, code: Code) {
+    pub(super) fn log_slow_request(
+        &self,
+        admitted: &AdmittedRequest,
+        sums: RequestSums,
+        duration: Duration,
+        code: Code,
+    ) {
         if self.slow_lines.check().is_err() {
             return;
         }
@@ -107,7 +113,7 @@ impl AdmissionState {
     }
 
     /// Updates the gauges.
-    pub(super) fn observe(&self) {
+    pub(super) fn update_gauges(&self) {
         let active_policy = self.active_policy.load();
         let recorded = self.recorder.covered(now());
         self.metrics.recorded_seconds.set(i64::try_from(recorded.as_secs()).unwrap_or(i64::MAX));

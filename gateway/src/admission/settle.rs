@@ -11,7 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
-use forebay_policies::{ActualCost, Client, Cost, Policy, Receipt, Request, Rpc, Work, heavy::Sums, prefix};
+use forebay_policies::{
+    ActualCost, Client, Cost, Policy, Receipt, Request, Rpc, Work, accounting::RequestSums, prefix,
+};
 use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
 use forebay_services::watch::HistoryLimiter;
 use http::HeaderMap;
@@ -256,7 +258,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         }
         shared.metrics.load.inc_by(load);
         let duration = now.saturating_duration_since(self.began.into_std());
-        let sums = Sums {
+        let sums = RequestSums {
             requests: 1,
             objects: counted.objects + u64::from(request.writes),
             bytes: request.bytes + counted.bytes,
@@ -297,10 +299,10 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
 
 impl AdmissionState {
     /// Adds a request to the accounting.
-    pub(super) fn count(&self, policy: &Policy, request: &Request<'_>, sums: Sums, duration: Option<Duration>) {
+    pub(super) fn count(&self, policy: &Policy, request: &Request<'_>, sums: RequestSums, duration: Option<Duration>) {
         let name = request.client.name(&policy.identity);
         let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
-        let sums = Sums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
+        let sums = RequestSums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
         self.accounting.lock().record(name, folder, request.rpc, sums, duration);
     }
 }

@@ -78,15 +78,15 @@ impl Admission {
     }
 }
 
-fn demands(policy: &Policy, summary: &HashMap<u64, u64>) -> RuleDemands {
+fn demands(policy: &Policy, demand: &HashMap<u64, u64>) -> RuleDemands {
     let cluster = policy.rules.iter().filter(|rule| rule.scope == Scope::Cluster);
     let demands = cluster.map(|rule| {
-        let summary = summary.get(&rule.key).copied().unwrap_or(0);
+        let demand = demand.get(&rule.key).copied().unwrap_or(0);
         let requests = rule.total.requests.or(rule.limits.requests);
         let rate = requests.or(rule.total.load).or(rule.limits.load);
         let per_round =
             rate.map_or(u64::MAX, |rate| rate.amount_per_second().saturating_mul(EXCHANGE_INTERVAL.as_secs()));
-        (rule.name.clone(), summary.saturating_mul(WHOLE) / per_round)
+        (rule.name.clone(), demand.saturating_mul(WHOLE) / per_round)
     });
     demands.collect()
 }

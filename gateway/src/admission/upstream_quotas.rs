@@ -16,7 +16,7 @@ use forebay_proto::quotas::{HOLD, HoldRequest, HoldResponse};
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{Admission, quotas::Usage};
+use super::{Admission, quotas::BudgetUsage};
 use crate::own_calls::gateway_client::GatewayClient;
 
 /// The time between two requests to the upstream.
@@ -35,7 +35,7 @@ pub(super) struct UpstreamQuotas {
 #[derive(Default)]
 struct QuotaReport {
     quotas: Vec<Quota>,
-    usage: Vec<Usage>,
+    usage: Vec<BudgetUsage>,
 }
 
 impl UpstreamQuotas {
@@ -45,7 +45,7 @@ impl UpstreamQuotas {
     }
 
     /// The usage that the upstream reported last, for the operator.
-    pub(super) fn usage(&self) -> Vec<Usage> {
+    pub(super) fn usage(&self) -> Vec<BudgetUsage> {
         self.report.load().usage.clone()
     }
 
@@ -63,7 +63,7 @@ impl UpstreamQuotas {
             let hard = hard(&usage.quota)?;
             let (quota, prefix): (Arc<str>, _) = (usage.quota.as_str().into(), usage.prefix.escape_ascii().to_string());
             let row = |resource: &'static str, used: u64, hard: Option<u64>| {
-                Some(Usage { quota: Arc::clone(&quota), prefix: prefix.clone(), resource, used, hard: hard? })
+                Some(BudgetUsage { quota: Arc::clone(&quota), prefix: prefix.clone(), resource, used, hard: hard? })
             };
             Some([
                 row("objects", usage.objects, hard.objects),

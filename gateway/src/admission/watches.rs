@@ -19,7 +19,9 @@ use forebay_edge::{
     Body, BoxError, Request as HttpRequest, Response,
     grpc::{self, Messages},
 };
-use forebay_policies::{ActualCost, Client, Cost, Entry, Limit, Receipt, Rejected, Request, Rpc, Verdict};
+use forebay_policies::{
+    ActualCost, ChargeDecision, Client, Cost, Limit, Receipt, RejectReason, Request, Rpc, SeatRequest,
+};
 use forebay_proto::{Error, KeyRange, etcdserverpb::WatchRequest};
 use futures::{future::BoxFuture, stream, task::AtomicWaker};
 use http_body::Frame;
@@ -61,7 +63,7 @@ const SEAT_HOLD_MAX: Duration = Duration::from_millis(500);
 /// Waits for a seat. The seat is held until the returned sender is dropped, for [`SEAT_HOLD_MAX`] at most.
 ///
 /// This runs in its own task, because the stream's task stops while the client does not read.
-async fn take_seat(seats: Arc<Seats>, entry: Entry) -> Result<(Duration, oneshot::Sender<()>), Rejected> {
+async fn take_seat(seats: Arc<Seats>, entry: SeatRequest) -> Result<(Duration, oneshot::Sender<()>), RejectReason> {
     let (answered, mut is_answered) = oneshot::channel();
     let (outcome_sender, outcome_receiver) = oneshot::channel();
     tokio::spawn(async move {
@@ -81,7 +83,7 @@ async fn take_seat(seats: Arc<Seats>, entry: Entry) -> Result<(Duration, oneshot
             let _ = time::timeout(SEAT_HOLD_MAX, is_answered).await;
         }
     });
-    let waited = outcome_receiver.await.unwrap_or(Err(Rejected::TimedOut))?;
+    let waited = outcome_receiver.await.unwrap_or(Err(RejectReason::TimedOut))?;
     Ok((waited, answered))
 }
 
@@ -134,7 +136,7 @@ impl OpenWatch {
         receipt: Receipt,
         recorded: StreamId,
     ) -> OpenWatch {
-        admission.0.watched.lock().open(&keys);
+        admission.0.watch_counts.lock().open(&keys);
         OpenWatch { admission, keys, policy, receipt: Some(receipt), recorded }
     }
 }
@@ -144,7 +146,7 @@ impl Drop for OpenWatch {
         if let Some(receipt) = self.receipt.take() {
             self.admission.0.accounts.lock().settle(now(), &self.policy.policy, receipt, 0);
         }
-        self.admission.0.watched.lock().close(&self.keys);
+        self.admission.0.watch_counts.lock().close(&self.keys);
         self.admission.0.recorder.close(self.recorded, now(), ActualCost::default());
     }
 }
@@ -223,14 +225,14 @@ impl WatchSession {
                 wait_max: RATE_WAIT_MAX,
             };
             let receipt = match charge.verdict {
-                Verdict::Pass(wait, receipt) => {
+                ChargeDecision::Pass(wait, receipt) => {
                     if !wait.is_zero() {
                         shared.metrics.rate_wait.observe(wait.as_secs_f64());
                         time::sleep(wait).await;
                     }
                     receipt
                 }
-                Verdict::Refuse(refusal) => match (refusal.limit, refusal.retry_after) {
+                ChargeDecision::Refuse(refusal) => match (refusal.limit, refusal.retry_after) {
                     (Limit::Requests | Limit::Load, Some(after)) => {
                         time::sleep(after).await;
                         continue;
@@ -250,7 +252,7 @@ impl WatchSession {
             let recorded = shared.recorder.open(&entry, began);
             let open = OpenWatch::new(self.admission.clone(), keys.clone(), Arc::clone(&policy), receipt, recorded);
             let flow = policy.policy.flow(class.rule, &request);
-            let entry = Entry { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };
+            let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };
             match take_seat(Arc::clone(&policy.reads), entry).await {
                 Ok((waited, answered)) => {
                     shared.metrics.waited_for_seat(waited);
@@ -419,14 +421,14 @@ impl http_body::Body for WatchResponseBody {
 
 #[cfg(test)]
 mod tests {
-    use forebay_policies::{LevelId, Policy, adaptive::Gradient};
+    use forebay_policies::{LevelId, Policy, adaptive::GradientConfig};
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_create_holds_its_seat_until_its_response_or_a_timeout() {
-        let seats = Seats::new(&Policy::builtin().levels, Gradient::default());
-        let entry = Entry { level: LevelId(1), flow: 1, seats: 1, wait_max: RATE_WAIT_MAX };
+        let seats = Seats::new(&Policy::builtin().levels, GradientConfig::default());
+        let entry = SeatRequest { level: LevelId(1), flow: 1, seats: 1, wait_max: RATE_WAIT_MAX };
         let take = || take_seat(Arc::clone(&seats), entry);
         let ((_, first), (_, _second)) = (take().await.unwrap(), take().await.unwrap());
         let taken_after = async |time| {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::{
-    metrics::{Handles, Metrics},
+    metrics::{MetricHandles, Metrics},
     request::call::{Call, CallFailure, Handler},
 };
 use forebay_proto::methods::{Method, Shape};
@@ -50,7 +50,7 @@ impl<S: Handler> Handler for MetricsLayer<S> {
 }
 
 /// One call. It is counted when this value is dropped, however the call ends.
-struct CallRecord<M: Deref<Target = Handles>> {
+struct CallRecord<M: Deref<Target = MetricHandles>> {
     method: &'static Method,
     /// `None` if another record counts the call.
     metrics: Option<M>,
@@ -59,14 +59,14 @@ struct CallRecord<M: Deref<Target = Handles>> {
     code: Code,
 }
 
-impl<M: Deref<Target = Handles>> CallRecord<M> {
+impl<M: Deref<Target = MetricHandles>> CallRecord<M> {
     fn begin(call: &Call, metrics: M) -> CallRecord<M> {
         metrics.began();
         CallRecord { method: call.method, metrics: Some(metrics), began: call.arrived_at, code: Code::Cancelled }
     }
 }
 
-impl CallRecord<&Handles> {
+impl CallRecord<&MetricHandles> {
     /// Moves the record to a response body, which outlives the layer's future.
     fn into_owned(mut self, metrics: Metrics) -> CallRecord<Metrics> {
         self.metrics = None;
@@ -74,7 +74,7 @@ impl CallRecord<&Handles> {
     }
 }
 
-impl<M: Deref<Target = Handles>> Drop for CallRecord<M> {
+impl<M: Deref<Target = MetricHandles>> Drop for CallRecord<M> {
     fn drop(&mut self) {
         let Some(metrics) = &self.metrics else { return };
         let unary = (self.method.shape == Shape::Unary).then(|| self.began.elapsed());

@@ -18,18 +18,18 @@ use crate::request::call::{Call, CallFailure, Handler};
 
 /// Layer that ends calls at their deadline.
 #[derive(Debug)]
-pub(crate) struct Deadline<S> {
+pub(crate) struct DeadlineLayer<S> {
     inner: S,
 }
 
-impl<S> Deadline<S> {
+impl<S> DeadlineLayer<S> {
     /// Bounds the calls of `inner`.
-    pub(crate) fn new(inner: S) -> Deadline<S> {
-        Deadline { inner }
+    pub(crate) fn new(inner: S) -> DeadlineLayer<S> {
+        DeadlineLayer { inner }
     }
 }
 
-impl<S: Handler> Handler for Deadline<S> {
+impl<S: Handler> Handler for DeadlineLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let Some(deadline) = call.deadline else { return self.inner.handle(call).boxed().await };
         let response = match time::timeout_at(deadline, self.inner.handle(call).boxed()).await {

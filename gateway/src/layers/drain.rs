@@ -75,19 +75,19 @@ impl DrainSwitch {
 
 /// Layer that stops calls during a shutdown.
 #[derive(Debug)]
-pub(crate) struct Drain<S> {
+pub(crate) struct DrainLayer<S> {
     inner: S,
     draining: DrainSwitch,
 }
 
-impl<S> Drain<S> {
+impl<S> DrainLayer<S> {
     /// Stops the calls of `inner` once `draining` starts.
-    pub(crate) fn new(inner: S, draining: DrainSwitch) -> Drain<S> {
-        Drain { inner, draining }
+    pub(crate) fn new(inner: S, draining: DrainSwitch) -> DrainLayer<S> {
+        DrainLayer { inner, draining }
     }
 }
 
-impl<S: Handler> Handler for Drain<S> {
+impl<S: Handler> Handler for DrainLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         if self.draining.is_closed.load(Ordering::SeqCst) {
             return Err(CallFailure::Draining);

@@ -56,19 +56,19 @@ const ELECTION_MAX: Duration = Duration::from_secs(3);
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Layer that keeps the clients' keep-alive streams open.
-pub(crate) struct KeepAlive<S> {
+pub(crate) struct KeepAliveLayer<S> {
     inner: Arc<S>,
     mirror: Option<MirrorView>,
 }
 
-impl<S> KeepAlive<S> {
+impl<S> KeepAliveLayer<S> {
     /// Keeps the keep-alive streams of `inner` open. A mirror tells a lost leader from an election.
-    pub(crate) fn new(inner: S, mirror: Option<MirrorView>) -> KeepAlive<S> {
-        KeepAlive { inner: Arc::new(inner), mirror }
+    pub(crate) fn new(inner: S, mirror: Option<MirrorView>) -> KeepAliveLayer<S> {
+        KeepAliveLayer { inner: Arc::new(inner), mirror }
     }
 }
 
-impl<S: Handler> Handler for KeepAlive<S> {
+impl<S: Handler> Handler for KeepAliveLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         if !call.method.is_keep_alive() {
             return self.inner.handle(call).await;
@@ -94,7 +94,7 @@ struct KeepAliveSession<S> {
     /// Renewals without a response, in order, including those that wait for an upstream stream. etcd answers each once,
     /// in this order.
     unanswered: VecDeque<Bytes>,
-    path: Option<UpstreamStream>,
+    upstream: Option<UpstreamStream>,
     /// Shortest TTL seen.
     ttl: Option<Duration>,
     /// Since when there is no working upstream stream. `None` while there is one.
@@ -148,7 +148,7 @@ impl<S: Handler> KeepAliveSession<S> {
             head,
             client: Some(client),
             unanswered: VecDeque::new(),
-            path: None,
+            upstream: None,
             ttl: None,
             outage_since: None,
         }
@@ -157,7 +157,7 @@ impl<S: Handler> KeepAliveSession<S> {
     /// Returns the next framed response, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            let Some(path) = &mut self.path else {
+            let Some(upstream) = &mut self.upstream else {
                 if self.unanswered.is_empty() {
                     let Some(client) = &mut self.client else { return Ok(None) };
                     // A client that does not require a leader needs an upstream stream only when it sends a renewal.
@@ -171,21 +171,21 @@ impl<S: Handler> KeepAliveSession<S> {
                 if self.outage_since.is_some() {
                     time::sleep(REOPEN_PAUSE).await;
                 }
-                self.path = Some(self.open());
+                self.upstream = Some(self.open());
                 continue;
             };
             let has_capacity = self.unanswered.len() < UNANSWERED_MAX;
             let reply = tokio::select! {
                 biased;
-                reply = path.responses.next() => reply,
+                reply = upstream.responses.next() => reply,
                 renewal = next_renewal(&mut self.client), if self.client.is_some() && has_capacity => {
                     match renewal? {
                         Some(renewal) => {
-                            if self.unanswered.is_empty() && path.is_stable() {
+                            if self.unanswered.is_empty() && upstream.is_stable() {
                                 self.outage_since = None;
                             }
                             self.unanswered.push_back(renewal.clone());
-                            if let Some(renewals) = &path.renewals {
+                            if let Some(renewals) = &upstream.renewals {
                                 // The channel has room for all unanswered renewals. If it is closed, the upstream
                                 // stream broke, and the next response reports that.
                                 let _ = renewals.try_send(renewal);
@@ -193,7 +193,7 @@ impl<S: Handler> KeepAliveSession<S> {
                         }
                         None => {
                             self.client = None;
-                            path.renewals = None;
+                            upstream.renewals = None;
                         }
                     }
                     continue;
@@ -245,7 +245,7 @@ impl<S: Handler> KeepAliveSession<S> {
     /// Handles the loss of the upstream stream. Returns an error if there has been no working one for too long.
     fn on_stream_lost(&mut self, why: &dyn fmt::Display) -> Result<(), Status> {
         tracing::debug!(%why, "lost the upstream keep-alive stream");
-        if self.path.take().is_some_and(|path| self.unanswered.is_empty() && path.is_stable()) {
+        if self.upstream.take().is_some_and(|upstream| self.unanswered.is_empty() && upstream.is_stable()) {
             self.outage_since = None;
         }
         let since = *self.outage_since.get_or_insert_with(Instant::now);

@@ -20,7 +20,7 @@ pub(crate) const LOOP: &str = "forebay: the upstream leads back to this gateway"
 
 /// Layer that refuses calls that go in circles.
 #[derive(Debug)]
-pub(crate) struct LoopGuard<S> {
+pub(crate) struct LoopGuardLayer<S> {
     inner: S,
     id: HeaderValue,
     hops_max: usize,
@@ -28,12 +28,12 @@ pub(crate) struct LoopGuard<S> {
     is_remote_upstream: bool,
 }
 
-impl<S> LoopGuard<S> {
+impl<S> LoopGuardLayer<S> {
     /// Lets a call pass through at most `hops_max` gateways, this one included. Without `is_remote_upstream`, calls are
     /// not checked.
-    pub(crate) fn new(inner: S, id: GatewayId, hops_max: usize, is_remote_upstream: bool) -> LoopGuard<S> {
+    pub(crate) fn new(inner: S, id: GatewayId, hops_max: usize, is_remote_upstream: bool) -> LoopGuardLayer<S> {
         let id = HeaderValue::try_from(id.to_string()).expect("an id is hexadecimal");
-        LoopGuard { inner, id, hops_max, is_remote_upstream }
+        LoopGuardLayer { inner, id, hops_max, is_remote_upstream }
     }
 
     fn via(&self, hops: Option<&HeaderValue>) -> Result<HeaderValue, Status> {
@@ -51,7 +51,7 @@ impl<S> LoopGuard<S> {
     }
 }
 
-impl<S: Handler> Handler for LoopGuard<S> {
+impl<S: Handler> Handler for LoopGuardLayer<S> {
     async fn handle(&self, mut call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         if self.is_remote_upstream {
             let headers = call.request.headers_mut();
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_call_passes_each_gateway_once_and_only_so_many() {
-        let [a, b, c] = [1, 2, 3].map(|id| LoopGuard::new((), GatewayId(id), 2, true));
+        let [a, b, c] = [1, 2, 3].map(|id| LoopGuardLayer::new((), GatewayId(id), 2, true));
         let first = a.via(None).unwrap();
         let second = b.via(Some(&first)).unwrap();
         assert_eq!(second, "0000000000000001,0000000000000002");

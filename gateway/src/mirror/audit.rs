@@ -19,7 +19,7 @@ use forebay_proto::{
 };
 use tonic::Status;
 
-use super::config::pair;
+use super::config::key_and_range_end;
 use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// How often a page is compared.
@@ -50,17 +50,17 @@ impl AuditResult {
 }
 
 /// The key at which the next page begins, or `None` to begin with the first key.
-pub(super) type Cursor = Option<Bytes>;
+pub(super) type AuditCursor = Option<Bytes>;
 
 /// Compares the page at the cursor. Returns the result and the next cursor.
 pub(super) async fn audit(
     caller: &UpstreamCaller,
     identity: &CallerIdentity,
     reader: &MirrorReader,
-    cursor: Cursor,
-) -> (AuditResult, Cursor) {
+    cursor: AuditCursor,
+) -> (AuditResult, AuditCursor) {
     let Some(range) = rest(reader, cursor.as_ref()) else { return (AuditResult::Skipped, None) };
-    let (key, range_end) = pair(&range);
+    let (key, range_end) = key_and_range_end(&range);
     let request = RangeRequest { key, range_end, limit: PAGE_KEYS, revision: reader.revision(), ..Default::default() };
     let (outcome, upstream_page) = match compare(caller, identity, reader, &request).await {
         Ok((AuditResult::Skipped, _)) | Err(_) => return (AuditResult::Skipped, cursor),
@@ -103,8 +103,8 @@ fn rest(reader: &MirrorReader, cursor: Option<&Bytes>) -> Option<KeyRange> {
 }
 
 /// Returns the start of the mirrored range after this one.
-fn next_range_start(reader: &MirrorReader, range: &KeyRange) -> Cursor {
-    reader.ranges().iter().map(|next| pair(&next).0).find(|start| range.is_past(start))
+fn next_range_start(reader: &MirrorReader, range: &KeyRange) -> AuditCursor {
+    reader.ranges().iter().map(|next| key_and_range_end(&next).0).find(|start| range.is_past(start))
 }
 
 fn is_same(ours: &RangeResult, theirs: &RangeResponse) -> bool {

@@ -56,7 +56,7 @@ const HEADER_MAX: usize = 128;
 
 /// Layer that forwards calls past the mirror. Clones share their state.
 #[derive(Clone)]
-pub(super) struct BypassLayer {
+pub(super) struct MirrorBypass {
     rollback_detector: Arc<RollbackDetector>,
     /// State of the mirror, if there is one.
     state: Option<Arc<MirrorState>>,
@@ -126,10 +126,10 @@ fn linearizable(mut txn: TxnRequest) -> TxnRequest {
     txn
 }
 
-impl BypassLayer {
+impl MirrorBypass {
     /// Creates the layer, with the state of the mirror if there is one.
-    pub(super) fn new(state: Option<Arc<MirrorState>>) -> BypassLayer {
-        BypassLayer {
+    pub(super) fn new(state: Option<Arc<MirrorState>>) -> MirrorBypass {
+        MirrorBypass {
             rollback_detector: state.as_ref().map_or_else(Arc::default, |state| Arc::clone(&state.rollback_detector)),
             state,
         }
@@ -137,7 +137,7 @@ impl BypassLayer {
 
     /// Forwards a call, and checks the revision of its response.
     pub(super) async fn pass(&self, inner: &Arc<impl Handler>, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let before = self.rollback_detector.now();
+        let before = self.rollback_detector.position();
         match ResponseRevision::to(&call) {
             ResponseRevision::Any => inner.handle(call).await,
             ResponseRevision::Watch => watch::forward(self, inner, call).boxed().await,
@@ -173,12 +173,12 @@ impl BypassLayer {
         if grpc::code(response.headers()).is_some() {
             return response;
         }
-        let opened = self.rollback_detector.now();
-        let next = move |(mut filter, bypass): (MessageFilter, BypassLayer)| async move {
+        let opened = self.rollback_detector.position();
+        let next = move |(mut filter, bypass): (MessageFilter, MirrorBypass)| async move {
             let passes = |head: &Bytes| {
                 let Some(response_header) = header(head) else { return true };
                 bypass.record_member_header(&response_header, &opened);
-                !is_older(&response_header, &bypass.rollback_detector.now())
+                !is_older(&response_header, &bypass.rollback_detector.position())
             };
             let frame = filter.next(passes).await?.map(|part| match part {
                 StreamPart::Passed(frame) => frame,
@@ -231,7 +231,7 @@ impl BypassLayer {
         if response_header.revision == 0 || response_header.cluster_id == 0 {
             return;
         }
-        if let Err(rollback) = self.rollback_detector.quorum(response_header, before) {
+        if let Err(rollback) = self.rollback_detector.check_quorum_header(response_header, before) {
             self.report_rollback(rollback);
         }
     }
@@ -239,7 +239,7 @@ impl BypassLayer {
     /// Notes the revision of a message on a stream that was opened at the position `opened`.
     fn record_member_header(&self, response_header: &ResponseHeader, opened: &UpstreamPosition) {
         // A stream of another cluster may be a remnant. Only a quorum read decides that the upstream was replaced.
-        let _ = self.rollback_detector.member(response_header, opened);
+        let _ = self.rollback_detector.check_member_header(response_header, opened);
     }
 
     fn report_rollback(&self, rollback: Rollback) {
@@ -268,7 +268,7 @@ fn framed(
 
 /// Reads the header of a response before the client gets it.
 struct HeaderRecorder {
-    bypass: BypassLayer,
+    bypass: MirrorBypass,
     before: UpstreamPosition,
     done: bool,
 }

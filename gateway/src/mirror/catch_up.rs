@@ -64,7 +64,7 @@ pub(super) fn catch_up(
     memory: RequestMemory,
     wanted: FeedRequest,
 ) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
-    state.metrics.caught_up();
+    state.metrics.catch_up_started();
     let private = PrivateWatch {
         requests_progress: state.caller.version().is_some_and(has_reliable_progress),
         state: Arc::clone(&state),
@@ -268,7 +268,7 @@ impl PrivateWatch {
             ));
             return Some(fed.unwrap_or(ReceiveOutcome::Refused));
         }
-        if header.cluster_id != self.state.rollback_detector.now().cluster_id {
+        if header.cluster_id != self.state.rollback_detector.position().cluster_id {
             return Some(ReceiveOutcome::Refused);
         }
         let open = self.open.as_mut()?;

@@ -75,7 +75,7 @@ pub(super) fn with_prefix(prefix: &Bytes) -> KeyRange {
 }
 
 /// Returns `key` and `range_end` of a request for this range.
-pub(super) fn pair(range: &KeyRange) -> (Bytes, Bytes) {
+pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
     match range.clone() {
         KeyRange::Key(key) => (key, Bytes::new()),
         KeyRange::Range(key, end) => (key, end),

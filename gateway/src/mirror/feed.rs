@@ -25,7 +25,7 @@ use forebay_keyspace::mirror::{Mirror, MirrorLoader, Ranges};
 use tokio::time::{self, Instant};
 
 use super::{
-    config::{MirrorConfig, pair, with_prefix},
+    config::{MirrorConfig, key_and_range_end, with_prefix},
     feed_error::FeedError,
     file::{FileError, MirrorDir, MirrorFile, SavedMirror},
     list,
@@ -239,7 +239,7 @@ impl MirrorFeed {
     async fn resume(&mut self, present: i64) -> Result<bool, FeedError> {
         let (Some(cluster_id), Some(mirror)) = (self.saved_cluster, &self.mirror) else { return Ok(false) };
         let (state, reader) = (&self.state, mirror.reader());
-        let continues = cluster_id == state.rollback_detector.now().cluster_id
+        let continues = cluster_id == state.rollback_detector.position().cluster_id
             && reader.revision() <= present
             && match resume::has_same_history(&state.caller, self.gateway_user.identity(), &reader)
                 .await
@@ -289,7 +289,7 @@ impl MirrorFeed {
         };
         let load = match self.list_at(begin).await {
             Err(FeedError::Compacted) if begin < present => {
-                let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
+                let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| key_and_range_end(&range).0);
                 let oldest =
                     tail::compacted_revision(&self.state.caller, self.gateway_user.identity(), key, begin).await;
                 self.list_at(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?

@@ -28,7 +28,7 @@ use forebay_storage::{
 use serde::{Deserialize, Serialize};
 
 use self::writer::{FileWriter, WriterState};
-use super::{config::pair, metrics::MirrorMetrics, rollback_detector::UpstreamPosition};
+use super::{config::key_and_range_end, metrics::MirrorMetrics, rollback_detector::UpstreamPosition};
 
 const CHECKPOINT_BUCKET: &[u8] = b"mirror";
 const CHECKPOINT_KEY: &[u8] = b"checkpoint";
@@ -72,7 +72,7 @@ impl Checkpoint {
 }
 
 fn pairs(ranges: &Ranges) -> Vec<(Vec<u8>, Vec<u8>)> {
-    ranges.iter().map(|range| pair(&range)).map(|(key, end)| (key.into(), end.into())).collect()
+    ranges.iter().map(|range| key_and_range_end(&range)).map(|(key, end)| (key.into(), end.into())).collect()
 }
 
 /// The directory of the file, locked against other gateways. Its methods wait for the disk.

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{config::pair, feed_error::FeedError, file::MirrorFile};
+use super::{config::key_and_range_end, feed_error::FeedError, file::MirrorFile};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::response_reader::{self, ResponsePart},
@@ -73,7 +73,7 @@ struct Lister<'a> {
 impl Lister<'_> {
     /// Lists a whole range with one RangeStream call. Returns false if the upstream does not support it.
     async fn stream(&mut self, range: &KeyRange) -> Result<bool, FeedError> {
-        let (key, range_end) = pair(range);
+        let (key, range_end) = key_and_range_end(range);
         let request = RangeRequest { key, range_end, revision: self.load.revision(), ..Default::default() };
         let body = Body::full(grpc::encode(&request));
         let late = |_| Status::unavailable("timed out listing the upstream's keys");
@@ -99,7 +99,7 @@ impl Lister<'_> {
     }
 
     async fn pages(&mut self, range: &KeyRange) -> Result<(), FeedError> {
-        let (mut key, range_end) = pair(range);
+        let (mut key, range_end) = key_and_range_end(range);
         let mut limit = PAGE_KEYS;
         loop {
             let revision = self.load.revision();

@@ -61,7 +61,7 @@ pub(crate) struct MirrorMetrics {
 
 /// How a request was answered that the mirror might have answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Served {
+pub(super) enum MirrorOutcome {
     /// From the mirror.
     Hit,
     /// By the upstream, because there is no mirror at the moment.
@@ -78,26 +78,26 @@ pub(super) enum Served {
     Unavailable,
 }
 
-impl Served {
-    const ALL: [Served; 7] = [
-        Served::Hit,
-        Served::Absent,
-        Served::Uncovered,
-        Served::Lagging,
-        Served::Window,
-        Served::Unconfirmed,
-        Served::Unavailable,
+impl MirrorOutcome {
+    const ALL: [MirrorOutcome; 7] = [
+        MirrorOutcome::Hit,
+        MirrorOutcome::Absent,
+        MirrorOutcome::Uncovered,
+        MirrorOutcome::Lagging,
+        MirrorOutcome::Window,
+        MirrorOutcome::Unconfirmed,
+        MirrorOutcome::Unavailable,
     ];
 
     fn label(self) -> &'static str {
         match self {
-            Served::Hit => "hit",
-            Served::Absent => "absent",
-            Served::Uncovered => "uncovered",
-            Served::Lagging => "lagging",
-            Served::Window => "window",
-            Served::Unconfirmed => "unvouched",
-            Served::Unavailable => "unavailable",
+            MirrorOutcome::Hit => "hit",
+            MirrorOutcome::Absent => "absent",
+            MirrorOutcome::Uncovered => "uncovered",
+            MirrorOutcome::Lagging => "lagging",
+            MirrorOutcome::Window => "window",
+            MirrorOutcome::Unconfirmed => "unvouched",
+            MirrorOutcome::Unavailable => "unavailable",
         }
     }
 }
@@ -140,7 +140,7 @@ impl MirrorMetrics {
                 "forebay_mirror_requests_total",
                 "Ranges and watch streams that the mirror might answer, by how they were answered.",
                 "served",
-                &Served::ALL.map(Served::label),
+                &MirrorOutcome::ALL.map(MirrorOutcome::label),
             )?,
             freshness_waits: counter(
                 "forebay_mirror_freshness_waits_total",
@@ -211,7 +211,7 @@ impl MirrorMetrics {
         })
     }
 
-    pub(super) fn served(&self, served: Served) {
+    pub(super) fn served(&self, served: MirrorOutcome) {
         self.requests.with_label_values(&[served.label()]).inc();
     }
 
@@ -265,7 +265,7 @@ impl MirrorMetrics {
         self.renewals_sent.inc();
     }
 
-    pub(super) fn caught_up(&self) {
+    pub(super) fn catch_up_started(&self) {
         self.catch_ups.inc();
     }
 

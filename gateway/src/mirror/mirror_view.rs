@@ -10,7 +10,7 @@ use http::HeaderMap;
 use tokio::time;
 
 use super::{
-    metrics::Served,
+    metrics::MirrorOutcome,
     quorum_read_request::ReadCheck,
     reads::{NotServable, wait_until_fresh},
     state::{MirrorState, ServingMirror},
@@ -31,13 +31,13 @@ pub(crate) struct FilledMirrorId(Weak<ServingMirror>);
 
 impl MirrorView {
     /// Returns the mirror if it is filled.
-    pub(crate) fn now(&self) -> Option<FilledMirror> {
+    pub(crate) fn filled(&self) -> Option<FilledMirror> {
         self.0.serving().map(FilledMirror)
     }
 
     /// Waits for the mirror for at most `at_most`. Returns `None` if it is not filled by then, or will not be filled.
     pub(crate) async fn filled_within(&self, at_most: Duration) -> Option<FilledMirror> {
-        match self.now() {
+        match self.filled() {
             Some(mirror) => Some(mirror),
             None => self.0.wait_until_serving(at_most).await.map(FilledMirror),
         }
@@ -56,7 +56,7 @@ impl MirrorView {
     /// Waits until the mirror contains everything that was committed before this call. Returns false if that fails.
     pub(crate) async fn catch_up(&self, mirror: &FilledMirror, caller: &HeaderMap) -> bool {
         match wait_until_fresh(&self.0, &mirror.0, &CallerIdentity::of(caller), false, &ReadCheck::default()).await {
-            Err(NotServable::Pass(Served::Unconfirmed)) => {
+            Err(NotServable::Pass(MirrorOutcome::Unconfirmed)) => {
                 // The caller may not read the key of this round, although it may write elsewhere. Wait for the
                 // gateway's next heartbeat, which learns the upstream's revision with the gateway's own identity.
                 time::sleep(2 * HEARTBEAT).await;
@@ -73,13 +73,13 @@ impl FilledMirror {
         &self.0.reader
     }
 
-    /// Returns whether `remembered` identifies this mirror.
-    pub(crate) fn is(&self, remembered: &FilledMirrorId) -> bool {
-        std::ptr::eq(Arc::as_ptr(&self.0), remembered.0.as_ptr())
+    /// Returns whether `id` identifies this mirror.
+    pub(crate) fn is(&self, id: &FilledMirrorId) -> bool {
+        std::ptr::eq(Arc::as_ptr(&self.0), id.0.as_ptr())
     }
 
     /// Returns an ID that does not keep the mirror in memory.
-    pub(crate) fn remember(&self) -> FilledMirrorId {
+    pub(crate) fn id(&self) -> FilledMirrorId {
         FilledMirrorId(Arc::downgrade(&self.0))
     }
 }

@@ -163,16 +163,16 @@ async fn run(shared: Arc<BatcherState>, batch_key: BatchKey) {
 
 impl BatcherState {
     async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
-        let (before, began) = (self.rollback_detector.now(), Instant::now());
-        let response: Result<AnyResponse, Status> = match checks.probe(&DEFAULT_KEY, batch_key.serializable) {
+        let (before, began) = (self.rollback_detector.position(), Instant::now());
+        let response: Result<AnyResponse, Status> = match checks.request(&DEFAULT_KEY, batch_key.serializable) {
             QuorumReadRequest::Range(range) => self.caller.unary(RANGE, &range, &batch_key.identity, TIMEOUT).await,
             QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &batch_key.identity, TIMEOUT).await,
         };
         self.metrics.round(began.elapsed());
         let header = response?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;
         let checked = match batch_key.serializable {
-            true => self.rollback_detector.member(&header, &before),
-            false => self.rollback_detector.quorum(&header, &before),
+            true => self.rollback_detector.check_member_header(&header, &before),
+            false => self.rollback_detector.check_quorum_header(&header, &before),
         };
         if let Err(rollback) = checked {
             (self.report_rollback)(rollback);

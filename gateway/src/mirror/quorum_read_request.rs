@@ -21,7 +21,7 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op},
 };
 
-use super::config::pair;
+use super::config::key_and_range_end;
 
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
 const RANGES_MAX: usize = 128;
@@ -69,14 +69,14 @@ impl ReadChecks {
 
     /// Builds the request for all checks. Without ranges, it reads `key`, and fails if the caller may not read that
     /// key.
-    pub(super) fn probe(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
+    pub(super) fn request(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
         let own = RangeRequest { key: key.clone(), revision: self.revision, serializable, ..Default::default() };
         if self.ranges.is_empty() {
             return QuorumReadRequest::Range(own);
         }
         let op = |range| RequestOp { request: Some(request_op::Request::RequestRange(range)) };
         // Read a key that the user wants to read anyway. A missing permission for another key would fail the request.
-        let readable = self.ranges.iter().map(|range| pair(range).0).min();
+        let readable = self.ranges.iter().map(|range| key_and_range_end(range).0).min();
         let taken = RangeRequest { key: readable.unwrap_or_default(), ..own };
         let success = if self.revision > 0 { vec![op(taken)] } else { Vec::new() };
         let failure = self.ranges.iter().map(|range| op(permission_check(range, serializable))).collect();
@@ -85,7 +85,7 @@ impl ReadChecks {
 }
 
 fn permission_check(range: &KeyRange, serializable: bool) -> RangeRequest {
-    let (key, range_end) = pair(range);
+    let (key, range_end) = key_and_range_end(range);
     RangeRequest { key, range_end, serializable, limit: 1, ..Default::default() }
 }
 
@@ -105,11 +105,11 @@ mod tests {
         let mut checks = ReadChecks::default();
         assert!(checks.add(&read_check(None, 0)));
         let expected = RangeRequest { key: KEY, ..Default::default() };
-        assert_eq!(checks.probe(&KEY, false), QuorumReadRequest::Range(expected.clone()));
+        assert_eq!(checks.request(&KEY, false), QuorumReadRequest::Range(expected.clone()));
         for revision in [9, 7, 8] {
             assert!(checks.add(&read_check(None, revision)));
         }
-        assert_eq!(checks.probe(&KEY, false), QuorumReadRequest::Range(RangeRequest { revision: 7, ..expected }));
+        assert_eq!(checks.request(&KEY, false), QuorumReadRequest::Range(RangeRequest { revision: 7, ..expected }));
     }
 
     #[test]
@@ -119,11 +119,11 @@ mod tests {
             assert!(checks.add(&read_check(Some((b"b", b"")), 0)));
             assert!(checks.add(&read_check(Some((b"c", b"\0")), 0)));
         }
-        let QuorumReadRequest::Txn(txn) = checks.probe(&KEY, false) else { panic!("a txn") };
+        let QuorumReadRequest::Txn(txn) = checks.request(&KEY, false) else { panic!("a txn") };
         assert!(txn.compare.is_empty() && txn.success.is_empty());
         assert_eq!(txn.failure.len(), 2, "each range once");
         assert!(checks.add(&read_check(Some((b"b", b"d")), 5)));
-        let QuorumReadRequest::Txn(txn) = checks.probe(&KEY, true) else { panic!("a txn") };
+        let QuorumReadRequest::Txn(txn) = checks.request(&KEY, true) else { panic!("a txn") };
         let ranges = |ops: &[RequestOp]| -> Vec<RangeRequest> {
             ops.iter()
                 .map(|op| match &op.request {

@@ -28,7 +28,7 @@ use tokio::time;
 use tonic::{Code, Status};
 
 use super::{
-    metrics::Served,
+    metrics::MirrorOutcome,
     quorum_read_request::ReadCheck,
     state::{MirrorState, ServingMirror},
 };
@@ -75,7 +75,7 @@ impl RangeForm {
 pub(super) enum ReadOutcome {
     Answered(Box<Response>),
     /// The upstream must answer the call, for this reason.
-    Pass(Box<Call>, Served),
+    Pass(Box<Call>, MirrorOutcome),
 }
 
 impl ReadOutcome {
@@ -93,12 +93,12 @@ pub(super) async fn range(
 ) -> Result<ReadOutcome, CallFailure> {
     // The upstream reports the error of a request that cannot be decoded.
     let Ok(request) = RangeRequest::decode(&*call.message) else {
-        return Ok(ReadOutcome::Pass(call, Served::Uncovered));
+        return Ok(ReadOutcome::Pass(call, MirrorOutcome::Uncovered));
     };
     let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
     let memory = RequestMemory::of(call.request.extensions());
     if !form.is_possible(&request) || keys.is_empty() || !serving.reader.ranges().covers(&keys) {
-        return Ok(ReadOutcome::Pass(call, Served::Uncovered));
+        return Ok(ReadOutcome::Pass(call, MirrorOutcome::Uncovered));
     }
     let identity = CallerIdentity::of(call.request.headers());
     let read_check = ReadCheck { range: state.may_be_user(&identity).then_some(keys), revision: request.revision };
@@ -116,13 +116,13 @@ pub(super) async fn range(
         evaluated.map_err(|error| CallFailure::Broken(error.into()))?
     };
     if !state.is_serving(&serving) {
-        return Ok(ReadOutcome::Pass(call, Served::Absent));
+        return Ok(ReadOutcome::Pass(call, MirrorOutcome::Absent));
     }
     Ok(match result {
         Ok(EvaluatedRange::Whole(result)) if result.cold.is_some() => {
             match range::load_at_once(serving.reader.keyspace(), result).boxed().await {
                 Ok(result) => ReadOutcome::answered(range::respond(result, &header(state), &memory)),
-                Err(_) => ReadOutcome::Pass(call, Served::Absent),
+                Err(_) => ReadOutcome::Pass(call, MirrorOutcome::Absent),
             }
         }
         Ok(EvaluatedRange::Whole(result)) => ReadOutcome::answered(range::respond(result, &header(state), &memory)),
@@ -136,17 +136,19 @@ pub(super) async fn range(
             });
             ReadOutcome::answered(range::respond_stream(chunks, move || header(&state), at_once, memory))
         }
-        Err(Unanswered::Outside { .. }) => ReadOutcome::Pass(call, Served::Window),
-        Err(Unanswered::Unmirrored) => ReadOutcome::Pass(call, Served::Uncovered),
+        Err(Unanswered::Outside { .. }) => ReadOutcome::Pass(call, MirrorOutcome::Window),
+        Err(Unanswered::Unmirrored) => ReadOutcome::Pass(call, MirrorOutcome::Uncovered),
         // The mirror may lag. A member may already have the requested revision.
-        Err(Unanswered::Refused(Error::FutureRev)) if request.serializable => ReadOutcome::Pass(call, Served::Lagging),
+        Err(Unanswered::Refused(Error::FutureRev)) if request.serializable => {
+            ReadOutcome::Pass(call, MirrorOutcome::Lagging)
+        }
         Err(Unanswered::Refused(error)) => ReadOutcome::answered(grpc::refuse(error.into())),
     })
 }
 
 /// Reason why the mirror must not answer.
 pub(super) enum NotServable {
-    Pass(Served),
+    Pass(MirrorOutcome),
     /// The upstream is unreachable, so passing the call on would not help.
     Unavailable(Status),
 }
@@ -163,21 +165,21 @@ pub(super) async fn wait_until_fresh(
     let _span = trace::part("freshness round");
     let authorized = state.authorize(identity, serializable, read_check).await;
     if !state.is_serving(serving) {
-        return Err(NotServable::Pass(Served::Absent));
+        return Err(NotServable::Pass(MirrorOutcome::Absent));
     }
     let revision = match authorized {
         Ok(revision) if !serializable => revision,
-        Ok(_) => state.recent().ok_or(NotServable::Pass(Served::Lagging))?,
+        Ok(_) => state.serializable_revision().ok_or(NotServable::Pass(MirrorOutcome::Lagging))?,
         // Do not pass the call on. All other reads of the round would be passed on as well, and fail one by one.
         Err(status) if status.code() == Code::Unavailable && !serializable => {
             return Err(NotServable::Unavailable(status));
         }
-        Err(_) => return Err(NotServable::Pass(Served::Unconfirmed)),
+        Err(_) => return Err(NotServable::Pass(MirrorOutcome::Unconfirmed)),
     };
     if serving.reached.revision() < revision {
         state.progress_wanted.notify_one();
         let reached = time::timeout(LAG_MAX, serving.reached.wait(revision)).await;
-        reached.map_err(|_| NotServable::Pass(Served::Lagging))?;
+        reached.map_err(|_| NotServable::Pass(MirrorOutcome::Lagging))?;
     }
     Ok(())
 }

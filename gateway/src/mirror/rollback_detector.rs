@@ -40,18 +40,22 @@ impl RollbackDetector {
     /// Returns the highest known revision of the upstream. No client has seen a later one, and no new response may be
     /// older.
     pub(super) fn revision(&self) -> i64 {
-        self.now().revision
+        self.position().revision
     }
 
-    /// Returns the current position. Take it before a quorum read begins, and pass it to [`RollbackDetector::quorum`]
-    /// with the response.
-    pub(super) fn now(&self) -> UpstreamPosition {
+    /// Returns the current position. Take it before a quorum read begins, and pass it to
+    /// [`RollbackDetector::check_quorum_header`] with the response.
+    pub(super) fn position(&self) -> UpstreamPosition {
         *self.0.lock()
     }
 
     /// Checks the header of the response to a quorum read. `before` is the position before the read began.
-    pub(super) fn quorum(&self, header: &ResponseHeader, before: &UpstreamPosition) -> Result<(), Rollback> {
-        if self.now().epoch != before.epoch {
+    pub(super) fn check_quorum_header(
+        &self,
+        header: &ResponseHeader,
+        before: &UpstreamPosition,
+    ) -> Result<(), Rollback> {
+        if self.position().epoch != before.epoch {
             // The old position is invalid by now, so nothing can be concluded. The caller finds out that the mirror is
             // gone.
             return Ok(());
@@ -67,8 +71,12 @@ impl RollbackDetector {
     }
 
     /// Checks the header of any other response. It may come from a member that lags.
-    pub(super) fn member(&self, header: &ResponseHeader, before: &UpstreamPosition) -> Result<(), Rollback> {
-        let position = self.now();
+    pub(super) fn check_member_header(
+        &self,
+        header: &ResponseHeader,
+        before: &UpstreamPosition,
+    ) -> Result<(), Rollback> {
+        let position = self.position();
         if position.epoch != before.epoch {
             return Ok(());
         }
@@ -103,7 +111,7 @@ impl RollbackDetector {
     /// Returns the header fields for responses from the mirror. They name the member that was seen first, so that
     /// clients always see the same one, and the highest term.
     pub(super) fn header(&self) -> HeaderBase {
-        let UpstreamPosition { cluster_id, member_id, term, .. } = self.now();
+        let UpstreamPosition { cluster_id, member_id, term, .. } = self.position();
         HeaderBase { cluster_id, member_id, raft_term: term }
     }
 }
@@ -119,56 +127,66 @@ mod tests {
     #[test]
     fn b40_a_quorum_read_below_a_known_revision_is_a_rollback() {
         let rollback_detector = RollbackDetector::default();
-        let nothing = rollback_detector.now();
-        assert_eq!(rollback_detector.quorum(&header(7, 10, 3), &nothing), Ok(()));
-        let before = rollback_detector.now();
-        assert_eq!(rollback_detector.quorum(&header(7, 9, 3), &before), Err(Rollback::Revision));
-        assert_eq!(rollback_detector.quorum(&header(8, 11, 3), &before), Err(Rollback::Cluster));
-        assert_eq!(rollback_detector.quorum(&header(7, 10, 3), &before), Ok(()));
+        let nothing = rollback_detector.position();
+        assert_eq!(rollback_detector.check_quorum_header(&header(7, 10, 3), &nothing), Ok(()));
+        let before = rollback_detector.position();
+        assert_eq!(rollback_detector.check_quorum_header(&header(7, 9, 3), &before), Err(Rollback::Revision));
+        assert_eq!(rollback_detector.check_quorum_header(&header(8, 11, 3), &before), Err(Rollback::Cluster));
+        assert_eq!(rollback_detector.check_quorum_header(&header(7, 10, 3), &before), Ok(()));
     }
 
     #[test]
     fn b40_a_quorum_read_below_a_watched_revision_is_a_rollback() {
         let rollback_detector = RollbackDetector::default();
-        rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
-        let before = rollback_detector.now();
+        rollback_detector.check_quorum_header(&header(7, 10, 3), &rollback_detector.position()).unwrap();
+        let before = rollback_detector.position();
         rollback_detector.watched(15);
         assert_eq!(
-            rollback_detector.quorum(&header(7, 12, 3), &before),
+            rollback_detector.check_quorum_header(&header(7, 12, 3), &before),
             Ok(()),
             "it may have been decided before the event"
         );
-        assert_eq!(rollback_detector.quorum(&header(7, 12, 3), &rollback_detector.now()), Err(Rollback::Revision));
+        assert_eq!(
+            rollback_detector.check_quorum_header(&header(7, 12, 3), &rollback_detector.position()),
+            Err(Rollback::Revision)
+        );
     }
 
     #[test]
     fn an_overtaken_response_is_no_rollback() {
         let rollback_detector = RollbackDetector::default();
-        rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
-        let before = rollback_detector.now();
-        rollback_detector.quorum(&header(7, 12, 4), &before).unwrap();
-        assert_eq!(rollback_detector.quorum(&header(7, 11, 3), &before), Ok(()), "it began when 10 was known");
-        assert_eq!(rollback_detector.now().revision, 12);
+        rollback_detector.check_quorum_header(&header(7, 10, 3), &rollback_detector.position()).unwrap();
+        let before = rollback_detector.position();
+        rollback_detector.check_quorum_header(&header(7, 12, 4), &before).unwrap();
+        assert_eq!(
+            rollback_detector.check_quorum_header(&header(7, 11, 3), &before),
+            Ok(()),
+            "it began when 10 was known"
+        );
+        assert_eq!(rollback_detector.position().revision, 12);
     }
 
     #[test]
     fn a_response_from_before_a_reset_is_ignored() {
         let rollback_detector = RollbackDetector::default();
-        rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
-        let before = rollback_detector.now();
+        rollback_detector.check_quorum_header(&header(7, 10, 3), &rollback_detector.position()).unwrap();
+        let before = rollback_detector.position();
         rollback_detector.forget();
-        assert_eq!(rollback_detector.quorum(&header(8, 1, 3), &before), Ok(()));
-        assert_eq!(rollback_detector.member(&header(7, 10, 3), &before), Ok(()));
-        assert_eq!(rollback_detector.now().revision, 0, "and it is not noted");
+        assert_eq!(rollback_detector.check_quorum_header(&header(8, 1, 3), &before), Ok(()));
+        assert_eq!(rollback_detector.check_member_header(&header(7, 10, 3), &before), Ok(()));
+        assert_eq!(rollback_detector.position().revision, 0, "and it is not noted");
     }
 
     #[test]
     fn b39_a_lagging_member_is_no_rollback() {
         let rollback_detector = RollbackDetector::default();
-        rollback_detector.quorum(&header(7, 10, 3), &rollback_detector.now()).unwrap();
-        assert_eq!(rollback_detector.member(&header(7, 4, 2), &rollback_detector.now()), Ok(()));
-        assert_eq!(rollback_detector.member(&header(8, 40, 2), &rollback_detector.now()), Err(Rollback::Cluster));
-        assert_eq!((rollback_detector.now().revision, rollback_detector.header().raft_term), (10, 3));
+        rollback_detector.check_quorum_header(&header(7, 10, 3), &rollback_detector.position()).unwrap();
+        assert_eq!(rollback_detector.check_member_header(&header(7, 4, 2), &rollback_detector.position()), Ok(()));
+        assert_eq!(
+            rollback_detector.check_member_header(&header(8, 40, 2), &rollback_detector.position()),
+            Err(Rollback::Cluster)
+        );
+        assert_eq!((rollback_detector.position().revision, rollback_detector.header().raft_term), (10, 3));
     }
 
     #[test]
@@ -176,7 +194,7 @@ mod tests {
         let rollback_detector = RollbackDetector::default();
         for (member_id, raft_term) in [(1, 4), (2, 3)] {
             let header = ResponseHeader { cluster_id: 7, member_id, revision: 5, raft_term };
-            rollback_detector.member(&header, &rollback_detector.now()).unwrap();
+            rollback_detector.check_member_header(&header, &rollback_detector.position()).unwrap();
         }
         assert_eq!(rollback_detector.header(), HeaderBase { cluster_id: 7, member_id: 1, raft_term: 4 });
     }

@@ -243,7 +243,7 @@ impl MirrorState {
     /// Returns `None` if the mirror may be too old. It is recent enough if the upstream watch is open and the last
     /// quorum-read round is young. If the upstream has lost its leader, an old round is enough, because nothing new can
     /// be committed.
-    pub(super) fn recent(&self) -> Option<i64> {
+    pub(super) fn serializable_revision(&self) -> Option<i64> {
         let began = (*self.last_round.lock())?;
         let is_young = began.elapsed() <= STALENESS_MAX || self.leader.is_lost();
         (is_young && self.is_following()).then(|| self.rollback_detector.revision())

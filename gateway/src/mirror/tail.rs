@@ -23,8 +23,8 @@ use tokio::{
 use tonic::Status;
 
 use super::{
-    audit::{self, AuditResult, Cursor, audit},
-    config::{MirrorConfig, pair},
+    audit::{self, AuditCursor, AuditResult, audit},
+    config::{MirrorConfig, key_and_range_end},
     feed_error::{FeedError, denial},
     file::MirrorFile,
     quorum_read_request::ReadCheck,
@@ -148,7 +148,7 @@ struct WatchTail<'a> {
     /// True if the last heartbeat or watch was refused because of the gateway's permissions.
     denied: bool,
     /// Where the next page of the audit begins.
-    cursor: Cursor,
+    cursor: AuditCursor,
 }
 
 impl WatchTail<'_> {
@@ -163,7 +163,7 @@ impl WatchTail<'_> {
             Ok(Err(_)) | Err(_) => return StreamEnd::Reopen("unreachable"),
         };
         let _open = self.state.metrics.upstream_watches(watched.len());
-        let cluster_id = self.state.rollback_detector.now().cluster_id;
+        let cluster_id = self.state.rollback_detector.position().cluster_id;
         let mut protocol = WatchProtocol::new(cluster_id, watched.len(), self.ranges.is_all(), next);
         let mut rollbacks = self.state.rollbacks();
         let mut heartbeat = time::interval(HEARTBEAT);
@@ -171,7 +171,7 @@ impl WatchTail<'_> {
         let mut beat: Option<BoxFuture<'static, Result<i64, Status>>> = None;
         let mut auditing = time::interval_at(Instant::now() + audit::INTERVAL, audit::INTERVAL);
         auditing.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut comparison: Option<BoxFuture<'static, (AuditResult, Cursor)>> = None;
+        let mut comparison: Option<BoxFuture<'static, (AuditResult, AuditCursor)>> = None;
         // Measure from now on how long this stream delivers nothing.
         let opened = Instant::now();
         self.last_event_at = opened;
@@ -197,7 +197,7 @@ impl WatchTail<'_> {
                 },
                 result = async { beat.as_mut().expect("checked by the guard").await }, if beat.is_some() => {
                     beat = None;
-                    self.heartbeat(result).await
+                    self.on_heartbeat(result).await
                 }
                 (audited, cursor) = async { comparison.as_mut().expect("checked by the guard").await },
                     if comparison.is_some() =>
@@ -214,7 +214,7 @@ impl WatchTail<'_> {
                     // A member does not answer a progress request while a watcher is not synced, so request progress
                     // again.
                     progress_requested = false;
-                    beat = Some(self.beat());
+                    beat = Some(self.send_heartbeat());
                     Ok(())
                 }
                 () = self.state.progress_wanted.notified(), if !self.ranges.is_all() => {
@@ -231,7 +231,7 @@ impl WatchTail<'_> {
                 return end;
             }
             if let Some(file) = self.file
-                && let Err(error) = file.follow(self.mirror, self.state.rollback_detector.now()).await
+                && let Err(error) = file.follow(self.mirror, self.state.rollback_detector.position()).await
             {
                 return FeedError::File(error).into();
             }
@@ -314,19 +314,19 @@ impl WatchTail<'_> {
 
     /// Asks for the upstream's revision. Also checks that the oldest revision is not compacted, and that the gateway
     /// may read.
-    fn beat(&self) -> BoxFuture<'static, Result<i64, Status>> {
+    fn send_heartbeat(&self) -> BoxFuture<'static, Result<i64, Status>> {
         let (state, identity) = (Arc::clone(self.state), self.gateway_user.identity().clone());
         let read_check = ReadCheck { range: own_range(&state, &identity, &self.ranges), revision: self.oldest() };
         Box::pin(async move { state.authorize(&identity, false, &read_check).await })
     }
 
-    fn compare(&self) -> BoxFuture<'static, (AuditResult, Cursor)> {
+    fn compare(&self) -> BoxFuture<'static, (AuditResult, AuditCursor)> {
         let (state, identity) = (Arc::clone(self.state), self.gateway_user.identity().clone());
         let (reader, cursor) = (self.mirror.reader(), self.cursor.clone());
         Box::pin(async move { audit(&state.caller, &identity, &reader, cursor).await })
     }
 
-    async fn heartbeat(&mut self, result: Result<i64, Status>) -> Result<(), StreamEnd> {
+    async fn on_heartbeat(&mut self, result: Result<i64, Status>) -> Result<(), StreamEnd> {
         self.state.metrics.set_watch_counts(&self.serving.hub.stats());
         let status = match result {
             Ok(revision) => {
@@ -345,7 +345,7 @@ impl WatchTail<'_> {
         match FeedError::from(status) {
             FeedError::Compacted => {
                 let identity = self.gateway_user.identity().clone();
-                let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| pair(&range).0);
+                let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| key_and_range_end(&range).0);
                 if let Some(revision) = compacted_revision(&self.state.caller, &identity, key, self.oldest()).await {
                     self.mirror.set_compacted(revision);
                 }
@@ -404,6 +404,6 @@ pub(super) async fn compacted_revision(
 }
 
 fn watcher(range: &KeyRange, start_revision: i64) -> WatchCreateRequest {
-    let (key, range_end) = pair(range);
+    let (key, range_end) = key_and_range_end(range);
     WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }

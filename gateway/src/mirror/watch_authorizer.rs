@@ -70,8 +70,8 @@ impl WatchAuthorizer {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
-            let asked: Vec<(CallerIdentity, ReadCheck)> = self.checks();
-            let asking: FuturesUnordered<_> = asked
+            let checks: Vec<(CallerIdentity, ReadCheck)> = self.checks();
+            let results: FuturesUnordered<_> = checks
                 .iter()
                 .map(async |(identity, read_check)| match state.authorize(identity, true, read_check).await {
                     Err(status) if matches!(FeedError::from(status.clone()), FeedError::Unauthorised(_)) => {
@@ -81,7 +81,7 @@ impl WatchAuthorizer {
                     _ => None,
                 })
                 .collect();
-            let denied: Vec<_> = asking.filter_map(async |denied| denied).collect().await;
+            let denied: Vec<_> = results.filter_map(async |denied| denied).collect().await;
             for identity in denied {
                 if let Some(rights) = self.0.lock().get(identity) {
                     state.metrics.revoked(rights.streams);

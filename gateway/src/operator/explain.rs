@@ -28,7 +28,7 @@ impl AdmissionState {
         };
         let rpc = summary.rpc.unwrap_or(Rpc::Range);
         let writes = u32::from(rpc.work() == forebay_policies::Work::Write);
-        let watchers = if writes > 0 { self.watched.lock().receivers(keys.iter()) } else { 0 };
+        let watchers = if writes > 0 { self.watch_counts.lock().receivers(keys.iter()) } else { 0 };
         let request =
             Request { keys: &keys, bytes: REQUEST_BYTES, writes, watchers, ..Request::new(&summary.client, rpc) };
         let known = KnownSizes { measured: self.sizes.lock().expected(&request), ..summary.sizes };

@@ -13,7 +13,7 @@ use std::{
 use foldhash::quality::RandomState;
 use forebay_policies::{
     ClientName, Rpc,
-    heavy::{NAME_BYTES_MAX, Row, Sums},
+    accounting::{AccountingRow, NAME_BYTES_MAX, RequestSums},
 };
 use serde_json::{Value, json};
 
@@ -38,10 +38,10 @@ const SECONDS_KEPT: usize = WINDOW.as_secs() as usize + 1;
 
 /// The load and the refusals of the last hour.
 #[derive(Debug, Default)]
-pub(crate) struct Recent {
-    load: VecDeque<Point>,
+pub(crate) struct RecentActivity {
+    load: VecDeque<LoadSample>,
     /// By the hash of client and rule, so that a known pair is found without an allocation.
-    refusals: HashMap<u64, Refusals>,
+    refusals: HashMap<u64, ClientRefusals>,
     /// Has a random key, so that no client can choose a name that is taken for another.
     hasher: RandomState,
 }
@@ -52,7 +52,7 @@ pub(crate) struct ClientLoads(HashMap<String, u64>);
 
 /// The load in one window.
 #[derive(Debug)]
-struct Point {
+struct LoadSample {
     /// Bytes of the heaviest clients.
     clients: Vec<(String, u64)>,
     /// Bytes of all clients.
@@ -62,7 +62,7 @@ struct Point {
 
 /// The refusals of one client by one rule. The fields from `prefix` on are those of the last refusal.
 #[derive(Debug)]
-struct Refusals {
+struct ClientRefusals {
     client: String,
     rule: Box<str>,
     count: u64,
@@ -94,7 +94,7 @@ fn now() -> u64 {
 
 impl ClientLoads {
     /// Adds the last window of these rows.
-    pub(crate) fn add(&mut self, rows: &[Row]) {
+    pub(crate) fn add(&mut self, rows: &[AccountingRow]) {
         for row in rows.iter().filter(|row| row.last.requests > 0) {
             if let Some(bytes) = self.0.get_mut(&row.client) {
                 *bytes += row.last.bytes;
@@ -114,11 +114,11 @@ impl ClientLoads {
     }
 }
 
-impl Recent {
+impl RecentActivity {
     /// Adds the heaviest clients of a window, and the sums of all. Call it at the end of each window.
-    pub(crate) fn observe(&mut self, clients: Vec<(String, u64)>, all: Sums) {
+    pub(crate) fn observe(&mut self, clients: Vec<(String, u64)>, all: RequestSums) {
         self.load.truncate(POINTS - 1);
-        self.load.push_front(Point { clients, bytes: all.bytes, refused: all.refused });
+        self.load.push_front(LoadSample { clients, bytes: all.bytes, refused: all.refused });
         let oldest = now().saturating_sub(POINTS as u64 * WINDOW.as_secs());
         self.refusals.retain(|_, refusals| refusals.last >= oldest);
     }
@@ -133,7 +133,7 @@ impl Recent {
             pair = self.hasher.hash_one((OTHERS, &report.rule));
         }
         let now = now();
-        let refusals = self.refusals.entry(pair).or_insert_with(|| Refusals {
+        let refusals = self.refusals.entry(pair).or_insert_with(|| ClientRefusals {
             client: if is_other { OTHERS.to_owned() } else { client.to_string() },
             rule: report.rule.clone(),
             count: 0,
@@ -168,7 +168,7 @@ impl Recent {
         heaviest.sort_by_key(|(client, bytes)| (Reverse(*bytes), *client));
         heaviest.truncate(CLIENTS_SHOWN);
         let seconds = WINDOW.as_secs();
-        let of = |point: &Point, client: &str| {
+        let of = |point: &LoadSample, client: &str| {
             point.clients.iter().find(|(own, _)| own == client).map_or(0, |(_, bytes)| *bytes)
         };
         let clients = heaviest.iter().map(|(client, _)| {
@@ -199,7 +199,7 @@ impl Recent {
             let seconds = refusals.by_second.iter().filter(|(second, _)| window.contains(second));
             (seconds.map(|(_, count)| count).sum::<u64>(), refusals)
         });
-        let mut pairs: Vec<(u64, &Refusals)> = counted.filter(|(refused, _)| *refused > 0).collect();
+        let mut pairs: Vec<(u64, &ClientRefusals)> = counted.filter(|(refused, _)| *refused > 0).collect();
         pairs.sort_by_key(|&(refused, refusals)| (Reverse(refused), &refusals.client, &refusals.rule));
         let others = WindowRefusals {
             client: OTHERS.to_owned(),
@@ -218,7 +218,7 @@ impl Recent {
 
     /// The refusals of the last hour, the latest first.
     pub(crate) fn refusals_json(&self) -> Value {
-        let mut pairs: Vec<&Refusals> = self.refusals.values().collect();
+        let mut pairs: Vec<&ClientRefusals> = self.refusals.values().collect();
         pairs.sort_by_key(|refusals| (Reverse(refusals.last), &refusals.client, &refusals.rule));
         let refusals = pairs.into_iter().map(|refusals| {
             json!({
@@ -240,16 +240,16 @@ impl Recent {
 
 #[cfg(test)]
 mod tests {
-    use forebay_policies::heavy::{Accounting, PARTS};
+    use forebay_policies::accounting::{Accounting, PARTS};
 
     use super::*;
 
     #[test]
     fn an_hour_of_load_has_the_heaviest_clients_and_everybody_else() {
-        let (mut recent, mut accounting) = (Recent::default(), Accounting::new(1_000));
+        let (mut recent, mut accounting) = (RecentActivity::default(), Accounting::new(1_000));
         for _ in 0..POINTS + 5 {
             for client in 0..20u64 {
-                let sums = Sums { requests: 1, bytes: 1_000 * client, ..Sums::default() };
+                let sums = RequestSums { requests: 1, bytes: 1_000 * client, ..RequestSums::default() };
                 accounting.record(ClientName::User(&client.to_string()), b"/a/", Rpc::Put, sums, None);
             }
             (0..PARTS).for_each(|_| accounting.rotate());
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn refusals_are_counted_by_client_and_rule_and_their_number_has_a_limit() {
-        let mut recent = Recent::default();
+        let mut recent = RecentActivity::default();
         let report = |rule: &str| RefusalReport {
             rule: rule.into(),
             reason: "requests".into(),
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_last_window_lists_the_most_refused_clients_and_sums_the_others() {
-        let mut recent = Recent::default();
+        let mut recent = RecentActivity::default();
         let retry_after = Some(Duration::from_millis(250));
         let report = RefusalReport { rule: "lists".into(), reason: "load".into(), retry_after, text: "".into() };
         for name in (0..50).chain([7, 7]) {

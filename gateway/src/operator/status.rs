@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
-use crate::admission::{AdmissionState, config::WINDOW, now, quotas::Usage};
+use crate::admission::{AdmissionState, config::WINDOW, now, quotas::BudgetUsage};
 
 impl AdmissionState {
     /// The load by client, prefix and method in the last complete window.
@@ -22,7 +22,7 @@ impl AdmissionState {
             })
         });
         let accounting = self.accounting.lock();
-        let sums = |sums: forebay_policies::heavy::Sums| {
+        let sums = |sums: forebay_policies::accounting::RequestSums| {
             json!({
                 "requests": sums.requests,
                 "objects": sums.objects,
@@ -99,7 +99,7 @@ impl AdmissionState {
         })
     }
 
-    pub(super) fn quota_status(&self, usage: Vec<Usage>) -> Value {
+    pub(super) fn quota_status(&self, usage: Vec<BudgetUsage>) -> Value {
         let active_policy = self.active_policy.load();
         let quotas = active_policy.policy.quotas.iter().map(|quota| {
             json!({
@@ -112,7 +112,7 @@ impl AdmissionState {
             })
         });
         let quotas: Vec<Value> = quotas.collect();
-        let budgets = usage.into_iter().map(|Usage { quota, prefix, resource, used, hard }| {
+        let budgets = usage.into_iter().map(|BudgetUsage { quota, prefix, resource, used, hard }| {
             json!({"quota": &*quota, "prefix": prefix, "resource": resource, "used": used, "hard": hard})
         });
         let budgets: Vec<Value> = budgets.collect();
@@ -129,7 +129,7 @@ pub(super) fn mode(mode: Mode) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use forebay_policies::{ClientName, Rpc, heavy::Sums};
+    use forebay_policies::{ClientName, Rpc, accounting::RequestSums};
     use prometheus::Registry;
 
     use super::*;
@@ -141,8 +141,14 @@ mod tests {
         let admission = Admission::new(AdmissionConfig::default(), metrics.admission.clone());
         {
             let (mut accounting, client) = (admission.0.accounting.lock(), ClientName::User("a"));
-            accounting.record(client, b"/a/", Rpc::Range, Sums { requests: 1, refused: 1, ..Sums::default() }, None);
-            accounting.record(client, b"/a/", Rpc::Put, Sums { requests: 1, ..Sums::default() }, None);
+            accounting.record(
+                client,
+                b"/a/",
+                Rpc::Range,
+                RequestSums { requests: 1, refused: 1, ..RequestSums::default() },
+                None,
+            );
+            accounting.record(client, b"/a/", Rpc::Put, RequestSums { requests: 1, ..RequestSums::default() }, None);
             accounting.record_refusal(client, b"/a/", Rpc::Range, "lists", Some(Duration::from_millis(250)));
             accounting.rotate();
         }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_policies::{Rpc, heavy::Sums};
+use forebay_policies::{Rpc, accounting::RequestSums};
 use forebay_proto::{
     decode_txn, each_part,
     etcdserverpb::{
@@ -67,7 +67,7 @@ impl TapSubscribers {
 /// The event for one request.
 pub(crate) fn event(
     admitted: &AdmittedRequest,
-    sums: Sums,
+    sums: RequestSums,
     duration: Duration,
     code: Code,
     refused: Option<&RefusalReport>,

@@ -6,14 +6,14 @@
 
 use std::{cmp::Reverse, collections::HashMap, sync::Arc};
 
-use forebay_policies::{Mode, heavy::Sums};
+use forebay_policies::{Mode, accounting::RequestSums};
 use prometheus::{
     GaugeVec, Opts, Registry,
     core::{Collector, Desc},
     proto::MetricFamily,
 };
 
-use crate::admission::{Admission, AdmissionState, config::WINDOW, quotas::Usage};
+use crate::admission::{Admission, AdmissionState, config::WINDOW, quotas::BudgetUsage};
 
 /// Clients, and also prefixes, that get a label of their own.
 const SHOWN: usize = 20;
@@ -111,7 +111,7 @@ impl TopClientsCollector {
 
     fn refresh(&self) {
         let (mut clients, mut prefixes) = (HashMap::new(), HashMap::new());
-        let mut other = Sums::default();
+        let mut other = RequestSums::default();
         {
             let accounting = self.shared.accounting.lock();
             for row in accounting.rows().iter().filter(|row| row.last.requests > 0) {
@@ -141,7 +141,7 @@ impl TopClientsCollector {
             let enforced = f64::from(quota.mode == Mode::Enforce);
             self.quota_enforced.with_label_values(&[&*quota.name]).set(enforced);
         }
-        let mut budgets: Vec<Usage> = self.shared.known_usage(&self.shared.active_policy.load().policy);
+        let mut budgets: Vec<BudgetUsage> = self.shared.known_usage(&self.shared.active_policy.load().policy);
         budgets.sort_by_key(|budget| Reverse(budget.used.saturating_mul(1000) / budget.hard.max(1)));
         for budget in budgets.iter().take(BUDGETS_SHOWN) {
             let labels = [&*budget.quota, &budget.prefix, budget.resource];
@@ -163,20 +163,24 @@ impl Collector for TopClientsCollector {
     }
 }
 
-fn add(to: &mut Sums, sums: Sums) {
+fn add(to: &mut RequestSums, sums: RequestSums) {
     to.requests += sums.requests;
     to.objects += sums.objects;
     to.bytes += sums.bytes;
 }
 
 /// The heaviest rows by bytes, with names that can be shown, and one row for all others.
-fn heaviest<K>(rows: HashMap<K, Sums>, mut other: Sums, name: impl Fn(K) -> String) -> Vec<(String, Sums)> {
-    let mut rows: Vec<(K, Sums)> = rows.into_iter().collect();
+fn heaviest<K>(
+    rows: HashMap<K, RequestSums>,
+    mut other: RequestSums,
+    name: impl Fn(K) -> String,
+) -> Vec<(String, RequestSums)> {
+    let mut rows: Vec<(K, RequestSums)> = rows.into_iter().collect();
     rows.sort_by_key(|(_, sums)| Reverse((sums.bytes, sums.requests)));
     for (_, sums) in rows.drain(SHOWN.min(rows.len())..) {
         add(&mut other, sums);
     }
-    let mut shown: Vec<(String, Sums)> = rows.into_iter().map(|(key, sums)| (name(key), sums)).collect();
+    let mut shown: Vec<(String, RequestSums)> = rows.into_iter().map(|(key, sums)| (name(key), sums)).collect();
     shown.push((OTHERS.to_owned(), other));
     shown
 }
@@ -200,7 +204,7 @@ mod tests {
         {
             let mut accounting = admission.0.accounting.lock();
             for client in 0..10_000u32 {
-                let sums = Sums { requests: 1, objects: 1, bytes: u64::from(client), ..Sums::default() };
+                let sums = RequestSums { requests: 1, objects: 1, bytes: u64::from(client), ..RequestSums::default() };
                 let prefix = format!("/registry/pods/namespace-{client}/");
                 accounting.record(ClientName::User(&client.to_string()), prefix.as_bytes(), Rpc::Put, sums, None);
             }

@@ -76,7 +76,7 @@ impl UpstreamCaller {
     ) -> Result<M, Status> {
         // Forebay's own methods have no row in the method table. `Method::find` then returns a row with another path,
         // so the real path is passed along.
-        self.ask(Method::find(path), path, request, identity, timeout).await
+        self.call_unary(Method::find(path), path, request, identity, timeout).await
     }
 
     /// Sends a txn that changes nothing. It may therefore be sent to several members.
@@ -86,10 +86,10 @@ impl UpstreamCaller {
         identity: &CallerIdentity,
         timeout: Duration,
     ) -> Result<M, Status> {
-        self.ask(&READ_ONLY_TXN, READ_ONLY_TXN.path, request, identity, timeout).await
+        self.call_unary(&READ_ONLY_TXN, READ_ONLY_TXN.path, request, identity, timeout).await
     }
 
-    async fn ask<M: Message + Default>(
+    async fn call_unary<M: Message + Default>(
         &self,
         method: &'static Method,
         path: &'static str,

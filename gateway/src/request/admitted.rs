@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_policies::{Answer, Class, Client, Cost, ExpectedObjects, Request, Rpc};
+use forebay_policies::{Answer, Client, Cost, ExpectedObjects, Request, RequestClass, Rpc};
 use forebay_proto::KeyRange;
 
 use super::summary::{RangeSummary, RequestSummary};
@@ -31,7 +31,7 @@ pub(crate) struct AdmittedRequest {
     pub(crate) message: Bytes,
     /// Number of watches that receive events from this request.
     pub(crate) watchers: u32,
-    pub(crate) class: Class,
+    pub(crate) class: RequestClass,
     /// How long the request waited for limits.
     pub(crate) waits: WaitTimes,
     /// How long the request may wait for its admission.

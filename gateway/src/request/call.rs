@@ -136,7 +136,7 @@ impl CallFailure {
     }
 
     /// Copies the failure for another caller that waited for the same response.
-    pub(crate) fn again(&self) -> CallFailure {
+    pub(crate) fn duplicate(&self) -> CallFailure {
         match self {
             CallFailure::Refused(status) => CallFailure::Refused(status.clone()),
             CallFailure::Unreachable => CallFailure::Unreachable,

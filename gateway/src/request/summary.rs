@@ -83,12 +83,12 @@ impl RequestSummary {
     }
 
     /// Returns how many watches receive events from the request's writes.
-    pub(crate) fn watcher_count(&self, watched: &Mutex<WatchCounts>) -> u32 {
+    pub(crate) fn watcher_count(&self, watch_counts: &Mutex<WatchCounts>) -> u32 {
         match &self.puts[..] {
             _ if self.writes_max() == 0 => 0,
             // The request deletes keys or takes a lock. Its first key stands for all that it writes.
-            [] => watched.lock().receivers(self.keys.iter().take(1)),
-            puts => watched.lock().receivers(puts.iter().map(|put| &self.keys[put.key])),
+            [] => watch_counts.lock().receivers(self.keys.iter().take(1)),
+            puts => watch_counts.lock().receivers(puts.iter().map(|put| &self.keys[put.key])),
         }
     }
 

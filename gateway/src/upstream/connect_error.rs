@@ -9,7 +9,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Address, Connector, lifecycle::Phase};
+use super::{Address, Connector, lifecycle::ConnectionPhase};
 
 /// Time limit for finding out which protocol an endpoint speaks.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ pub enum ConnectError {
     Unreachable(String),
     /// Connecting took too long.
     #[error("connecting takes longer than --dial-timeout")]
-    Unconnected,
+    TimedOut,
     /// The address has `http`, but the port speaks TLS.
     #[error("the endpoint speaks TLS: use https://")]
     SpeaksTls,
@@ -46,7 +46,7 @@ pub enum ConnectError {
     WantsCertificate,
     /// The endpoint's certificate is not valid.
     #[error("the endpoint's certificate cannot be verified ({0}): see --cacert and --tls-server-name")]
-    NotBelieved(String),
+    UntrustedCertificate(String),
     /// Both sides have no TLS version or no cipher suite in common.
     #[error("the endpoint and the gateway have no TLS version or cipher suite in common")]
     NothingInCommon,
@@ -72,37 +72,37 @@ impl ConnectError {
             ConnectError::SpeaksTls
                 | ConnectError::SpeaksPlaintext
                 | ConnectError::WantsCertificate
-                | ConnectError::NotBelieved(_)
+                | ConnectError::UntrustedCertificate(_)
                 | ConnectError::NothingInCommon
                 | ConnectError::SpeaksHttp1
         )
     }
 
     /// Returns the error for an attempt that took too long.
-    pub(super) fn timed_out(phase: Phase, streams_max: Option<usize>) -> ConnectError {
+    pub(super) fn timed_out(phase: ConnectionPhase, streams_max: Option<usize>) -> ConnectError {
         match (phase, streams_max) {
-            (Phase::Handshaking, Some(0)) => ConnectError::NoStreams,
-            (Phase::Handshaking, _) => ConnectError::Silent,
-            _ => ConnectError::Unconnected,
+            (ConnectionPhase::Handshaking, Some(0)) => ConnectError::NoStreams,
+            (ConnectionPhase::Handshaking, _) => ConnectError::Silent,
+            _ => ConnectError::TimedOut,
         }
     }
 
     /// Returns the error for an attempt that failed in a phase.
-    pub(super) fn of(phase: Phase, error: &io::Error) -> ConnectError {
+    pub(super) fn of(phase: ConnectionPhase, error: &io::Error) -> ConnectError {
         match HandshakeFailure::of(error) {
             Some(HandshakeFailure::NoTls) => return ConnectError::SpeaksPlaintext,
             Some(HandshakeFailure::WantsCertificate) => return ConnectError::WantsCertificate,
-            Some(HandshakeFailure::NotBelieved(reason)) => return ConnectError::NotBelieved(reason),
+            Some(HandshakeFailure::NotBelieved(reason)) => return ConnectError::UntrustedCertificate(reason),
             Some(HandshakeFailure::NothingInCommon) => return ConnectError::NothingInCommon,
             None => {}
         }
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, TimedOut, UnexpectedEof};
         match (phase, error.kind()) {
-            (Phase::Resolving, _) => ConnectError::Unresolved(error.to_string()),
-            (Phase::Connecting, ConnectionRefused) => ConnectError::Refused,
-            (Phase::Connecting, TimedOut) => ConnectError::Unconnected,
-            (Phase::Connecting, BrokenPipe | ConnectionReset | UnexpectedEof) => ConnectError::Closes,
-            (Phase::Connecting, _) => ConnectError::Unreachable(error.to_string()),
+            (ConnectionPhase::Resolving, _) => ConnectError::Unresolved(error.to_string()),
+            (ConnectionPhase::Connecting, ConnectionRefused) => ConnectError::Refused,
+            (ConnectionPhase::Connecting, TimedOut) => ConnectError::TimedOut,
+            (ConnectionPhase::Connecting, BrokenPipe | ConnectionReset | UnexpectedEof) => ConnectError::Closes,
+            (ConnectionPhase::Connecting, _) => ConnectError::Unreachable(error.to_string()),
             _ => ConnectError::Closes,
         }
     }

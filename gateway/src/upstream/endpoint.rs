@@ -23,7 +23,7 @@ use super::{
     connection::{Connection, ConnectionSlot, StreamPermit},
     health::{EndpointHealth, EndpointRank},
     host::UpstreamHosts,
-    lifecycle::Purpose,
+    lifecycle::ConnectionPurpose,
     liveness::MemberLiveness,
     unread_responses::UnreadResponses,
 };
@@ -205,14 +205,14 @@ impl Endpoint {
     }
 
     /// Makes a connection available to new calls, unless it was retired meanwhile.
-    pub(super) fn publish(&self, connection: &Arc<Connection>, purpose: Purpose) {
+    pub(super) fn publish(&self, connection: &Arc<Connection>, purpose: ConnectionPurpose) {
         let changing = self.changing.lock();
         if connection.sender.is_closed() {
             return;
         }
         self.list(purpose).rcu(|list| [&list[..], std::slice::from_ref(connection)].concat());
         drop(changing);
-        if purpose == Purpose::Regular {
+        if purpose == ConnectionPurpose::Regular {
             self.metrics.connections.inc();
             self.connect_error.store(None);
         }
@@ -223,12 +223,12 @@ impl Endpoint {
     pub(super) fn withdraw(&self, connection: &Connection) {
         let is_same = |listed: &Arc<Connection>| std::ptr::eq(Arc::as_ptr(listed), connection);
         let _changing = self.changing.lock();
-        for purpose in [Purpose::Regular, Purpose::Additional] {
+        for purpose in [ConnectionPurpose::Regular, ConnectionPurpose::Additional] {
             let list = self.list(purpose).load();
             if list.iter().any(is_same) {
                 let others = list.iter().filter(|listed| !is_same(listed)).cloned().collect();
                 self.list(purpose).store(Arc::new(others));
-                if purpose == Purpose::Regular {
+                if purpose == ConnectionPurpose::Regular {
                     self.metrics.connections.dec();
                 }
             }
@@ -252,10 +252,10 @@ impl Endpoint {
         self.additional.store(Arc::default());
     }
 
-    fn list(&self, purpose: Purpose) -> &ArcSwap<Vec<Arc<Connection>>> {
+    fn list(&self, purpose: ConnectionPurpose) -> &ArcSwap<Vec<Arc<Connection>>> {
         match purpose {
-            Purpose::Regular => &self.regular,
-            Purpose::Additional => &self.additional,
+            ConnectionPurpose::Regular => &self.regular,
+            ConnectionPurpose::Additional => &self.additional,
         }
     }
 

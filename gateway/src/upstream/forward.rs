@@ -15,7 +15,7 @@ use super::{
     endpoint::StreamUnavailable,
     exchange::{ExchangeError, exchange},
     hedging::HedgedRead,
-    pool::{NotSent, TriedEndpoints},
+    pool::{NoConnection, TriedEndpoints},
     request_head::outbound,
     upload::Upload,
 };
@@ -85,14 +85,14 @@ impl Pool {
                 Err(reason) => {
                     let wait_max = match reason {
                         // Such a call may also have to wait after it was sent, so a longer wait is acceptable.
-                        NotSent::Stream(StreamUnavailable::Connecting) => STREAM_WAIT_MAX,
+                        NoConnection::Stream(StreamUnavailable::Connecting) => STREAM_WAIT_MAX,
                         _ => pool.hold,
                     };
                     let until = wait_deadline(*waiting_since.get_or_insert_with(Instant::now), wait_max, call.deadline);
                     if Instant::now() >= until {
                         return Err(failure.unwrap_or_else(|| pool.never_sent(method, reason)));
                     }
-                    let waits = reason == NotSent::Endpoint && tried == TriedEndpoints::default();
+                    let waits = reason == NoConnection::Endpoint && tried == TriedEndpoints::default();
                     pool.changed(until, if waits { pool.hold } else { ROUND_PAUSE }).await;
                     tried = TriedEndpoints::default();
                     continue;

@@ -69,7 +69,7 @@ impl HedgedRead<'_> {
 type BestMember<'a> = (LeaderReport, &'a Arc<Endpoint>, TriedEndpoints);
 
 /// The response to a read, or the error and the endpoint that failed.
-type ReadOutcome = Result<Box<Response>, (ExchangeError, Arc<Endpoint>)>;
+type HedgedReadResult = Result<Box<Response>, (ExchangeError, Arc<Endpoint>)>;
 
 impl PoolState {
     /// Returns whether there are several members and the call may be sent to more than one.
@@ -133,7 +133,7 @@ impl PoolState {
         read: HedgedRead<'a>,
         slot: ConnectionSlot,
         mut tried: TriedEndpoints,
-    ) -> BoxFuture<'a, ReadOutcome> {
+    ) -> BoxFuture<'a, HedgedReadResult> {
         async move {
             let endpoint = Arc::clone(&slot.connection.endpoint);
             tried.add(&endpoint);
@@ -153,7 +153,11 @@ impl PoolState {
         .boxed()
     }
 
-    async fn send(&self, read: HedgedRead<'_>, ConnectionSlot { connection, permit }: ConnectionSlot) -> ReadOutcome {
+    async fn send(
+        &self,
+        read: HedgedRead<'_>,
+        ConnectionSlot { connection, permit }: ConnectionSlot,
+    ) -> HedgedReadResult {
         let endpoint = &connection.endpoint;
         let broken = |end| (end, Arc::clone(endpoint));
         let mut upload = Upload::new(read.method, Body::full(read.message.clone()), self.message_bytes_max);

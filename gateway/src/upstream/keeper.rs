@@ -16,7 +16,9 @@ use super::{
     connection::{Connection, ConnectionDriver},
     endpoint::Endpoint,
     health::{EndpointHealth, EndpointRank},
-    lifecycle::{Action, ConnectionId, ConnectionLifecycle, ConnectionLimits, Phase, Purpose},
+    lifecycle::{
+        ConnectionId, ConnectionLifecycle, ConnectionLimits, ConnectionPhase, ConnectionPurpose, LifecycleAction,
+    },
     probe::probe,
 };
 
@@ -26,7 +28,7 @@ const IDLE_INTERVALS: usize = 12;
 /// Reports from the task of a connection to the keeper.
 enum ConnectionReport {
     /// The attempt has reached this phase.
-    Reached(Phase),
+    Reached(ConnectionPhase),
     /// HTTP/2 has begun.
     Handshaking(Arc<Connection>),
     /// The endpoint has answered the first probe.
@@ -82,30 +84,30 @@ pub(super) async fn keep_connected(
         let now = || Instant::now().into_std();
         let next = lifecycle.next(now(), &mut rand::rng());
         let until = match next {
-            Action::Open(id) => {
+            LifecycleAction::Open(id) => {
                 let (endpoint, connector) = (Arc::clone(&endpoint), Arc::clone(&connector));
                 let (config, via, reports) = (Arc::clone(&config), via.clone(), reports.clone());
                 let task = ConnectionTask { id, endpoint, connector, config, via, reports };
                 handles.insert(id, ConnectionHandle { task: tasks.spawn(task.run()), connection: None });
                 continue;
             }
-            Action::Abandon(id, phase) => {
+            LifecycleAction::Abandon(id, phase) => {
                 if let Some(ConnectionHandle { task, connection }) = handles.remove(&id) {
                     task.abort();
-                    if !matches!(phase, Phase::Draining(_)) {
+                    if !matches!(phase, ConnectionPhase::Draining(_)) {
                         let streams_max = connection.map(|connection| connection.sender.streams_max());
                         endpoint.record_connect_error(ConnectError::timed_out(phase, streams_max));
                     }
                 }
                 continue;
             }
-            Action::Retire(id) => {
+            LifecycleAction::Retire(id) => {
                 if let Some(connection) = handles.get(&id).and_then(|handle| handle.connection.as_ref()) {
                     connection.retire();
                 }
                 continue;
             }
-            Action::Wait(until) => until,
+            LifecycleAction::Wait(until) => until,
         };
         let until = until.map(Instant::from_std);
         tokio::select! {
@@ -116,11 +118,11 @@ pub(super) async fn keep_connected(
                     (ConnectionReport::Reached(phase), _) => lifecycle.reached(id, phase, now()),
                     (ConnectionReport::Handshaking(connection), _) => {
                         handle.connection = Some(connection);
-                        lifecycle.reached(id, Phase::Handshaking, now());
+                        lifecycle.reached(id, ConnectionPhase::Handshaking, now());
                     }
                     (ConnectionReport::Ready(health), Some(connection)) => match lifecycle.ready(id, now()) {
                         Some(purpose) => {
-                            if purpose == Purpose::Regular {
+                            if purpose == ConnectionPurpose::Regular {
                                 endpoint.record_health(health);
                             }
                             endpoint.publish(connection, purpose);
@@ -209,11 +211,11 @@ impl ConnectionTask {
     }
 
     /// Opens the connection and waits until the endpoint has answered a first probe.
-    async fn open(&self) -> Result<(Arc<Connection>, DriverTask), (Phase, io::Error)> {
+    async fn open(&self) -> Result<(Arc<Connection>, DriverTask), (ConnectionPhase, io::Error)> {
         let address = &self.endpoint.address;
-        let found = self.connector.resolve(address).await.map_err(|error| (Phase::Resolving, error))?;
-        self.report(ConnectionReport::Reached(Phase::Connecting));
-        let opened = self.connector.open(address, found).await.map_err(|error| (Phase::Connecting, error))?;
+        let found = self.connector.resolve(address).await.map_err(|error| (ConnectionPhase::Resolving, error))?;
+        self.report(ConnectionReport::Reached(ConnectionPhase::Connecting));
+        let opened = self.connector.open(address, found).await.map_err(|error| (ConnectionPhase::Connecting, error))?;
         let (connection, driver) = Connection::open(Arc::clone(&self.endpoint), opened, &self.config);
         self.report(ConnectionReport::Handshaking(Arc::clone(&connection)));
         let mut driving = DriverTask::start(driver);
@@ -224,7 +226,7 @@ impl ConnectionTask {
         if connection.sender.is_closed() {
             // The probe failed because the connection ended. The driver knows the reason.
             let error = driving.ended().await.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());
-            return Err((Phase::Handshaking, error));
+            return Err((ConnectionPhase::Handshaking, error));
         }
         self.report(ConnectionReport::Ready(health));
         Ok((connection, driving))

@@ -36,7 +36,7 @@ pub(super) type ConnectionId = u64;
 
 /// The kind of calls that a connection serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ConnectionPurpose {
     /// Short calls.
     Regular,
     /// Calls that may last. Each reserves a stream.
@@ -45,7 +45,7 @@ pub(super) enum Purpose {
 
 /// Phase in the life of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum ConnectionPhase {
     /// The host name is being resolved. This phase has no deadline, because a lookup cannot be cancelled.
     Resolving,
     /// The TCP connection is being opened, with TLS if the endpoint uses it.
@@ -53,18 +53,18 @@ pub(super) enum Phase {
     /// HTTP/2 has begun, and the endpoint has not yet answered a first call.
     Handshaking,
     /// New calls are sent on the connection.
-    Ready(Purpose),
+    Ready(ConnectionPurpose),
     /// The connection takes no new calls, and ends when its open calls have ended.
-    Draining(Purpose),
+    Draining(ConnectionPurpose),
 }
 
 /// The next step for the owner of the connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum LifecycleAction {
     /// Begin an attempt to connect.
     Open(ConnectionId),
     /// Close a connection and all its calls. The state machine has already removed it. The phase is its last one.
-    Abandon(ConnectionId, Phase),
+    Abandon(ConnectionId, ConnectionPhase),
     /// Send no new calls on a connection.
     Retire(ConnectionId),
     /// Wait for a report, at most until this time.
@@ -84,7 +84,7 @@ pub(super) struct ConnectionLimits {
 #[derive(Debug)]
 struct TrackedConnection {
     id: ConnectionId,
-    phase: Phase,
+    phase: ConnectionPhase,
     /// When the phase began.
     since: Instant,
     began: Instant,
@@ -98,7 +98,7 @@ struct TrackedConnection {
 
 impl TrackedConnection {
     fn is_opening(&self) -> bool {
-        matches!(self.phase, Phase::Resolving | Phase::Connecting | Phase::Handshaking)
+        matches!(self.phase, ConnectionPhase::Resolving | ConnectionPhase::Connecting | ConnectionPhase::Handshaking)
     }
 }
 
@@ -137,7 +137,7 @@ impl ConnectionLifecycle {
     }
 
     /// Records that an attempt has reached another phase.
-    pub(super) fn reached(&mut self, id: ConnectionId, phase: Phase, now: Instant) {
+    pub(super) fn reached(&mut self, id: ConnectionId, phase: ConnectionPhase, now: Instant) {
         if let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) {
             (connection.phase, connection.since) = (phase, now);
         }
@@ -145,17 +145,21 @@ impl ConnectionLifecycle {
 
     /// Records that the endpoint has answered a first call on a connection. Returns the connection's purpose, or `None`
     /// if the connection is no longer needed.
-    pub(super) fn ready(&mut self, id: ConnectionId, now: Instant) -> Option<Purpose> {
+    pub(super) fn ready(&mut self, id: ConnectionId, now: Instant) -> Option<ConnectionPurpose> {
         self.last_attempt_failed = false;
         let purpose = if self.lacks_regular() > 0 {
-            Some(Purpose::Regular)
+            Some(ConnectionPurpose::Regular)
         } else if self.wanted > 0 {
             self.wanted -= 1;
-            Some(Purpose::Additional)
+            Some(ConnectionPurpose::Additional)
         } else {
             None
         };
-        self.reached(id, purpose.map_or(Phase::Draining(Purpose::Regular), Phase::Ready), now);
+        self.reached(
+            id,
+            purpose.map_or(ConnectionPhase::Draining(ConnectionPurpose::Regular), ConnectionPhase::Ready),
+            now,
+        );
         purpose
     }
 
@@ -169,9 +173,9 @@ impl ConnectionLifecycle {
     /// Records that a connection takes no new calls. `has_served` tells whether any call was answered on it.
     pub(super) fn draining(&mut self, id: ConnectionId, has_served: bool, now: Instant, rng: &mut impl Rng) {
         let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) else { return };
-        if let Phase::Ready(purpose) = connection.phase {
+        if let ConnectionPhase::Ready(purpose) = connection.phase {
             let lasted = now - connection.since;
-            (connection.phase, connection.since) = (Phase::Draining(purpose), now);
+            (connection.phase, connection.since) = (ConnectionPhase::Draining(purpose), now);
             self.lost(lasted, has_served, now, rng);
         }
     }
@@ -181,8 +185,8 @@ impl ConnectionLifecycle {
         let Some(index) = self.connections.iter().position(|connection| connection.id == id) else { return };
         let ended = self.connections.remove(index);
         match ended.phase {
-            Phase::Ready(_) => self.lost(now - ended.since, has_served, now, rng),
-            Phase::Draining(_) => {}
+            ConnectionPhase::Ready(_) => self.lost(now - ended.since, has_served, now, rng),
+            ConnectionPhase::Draining(_) => {}
             _ => {
                 self.last_attempt_failed = true;
                 // The pause counts from the start of the attempt. After a slow attempt it has already passed, and other
@@ -193,19 +197,22 @@ impl ConnectionLifecycle {
     }
 
     /// Returns what to do now. Call this again after doing it, and after each report.
-    pub(super) fn next(&mut self, now: Instant, rng: &mut impl Rng) -> Action {
+    pub(super) fn next(&mut self, now: Instant, rng: &mut impl Rng) -> LifecycleAction {
         let late = |connection: &&TrackedConnection| self.deadline(connection).is_some_and(|deadline| deadline <= now);
-        if let Some(&TrackedConnection { id, phase, .. }) = self.connections.iter().find(late).or_else(|| self.doomed())
+        if let Some(&TrackedConnection { id, phase, .. }) =
+            self.connections.iter().find(late).or_else(|| self.draining_at_stopping_endpoint())
         {
             self.ended(id, false, now, rng);
-            return Action::Abandon(id, phase);
+            return LifecycleAction::Abandon(id, phase);
         }
         if let Some(id) = self.replaced() {
-            self.reached(id, Phase::Draining(Purpose::Regular), now);
-            return Action::Retire(id);
+            self.reached(id, ConnectionPhase::Draining(ConnectionPurpose::Regular), now);
+            return LifecycleAction::Retire(id);
         }
         let is_proven = |connection: &TrackedConnection| {
-            matches!(connection.phase, Phase::Ready(_)) && !connection.is_silent && now - connection.since >= PROVEN
+            matches!(connection.phase, ConnectionPhase::Ready(_))
+                && !connection.is_silent
+                && now - connection.since >= PROVEN
         };
         if self.failures > 0 && self.connections.iter().any(is_proven) {
             self.failures = 0;
@@ -216,22 +223,26 @@ impl ConnectionLifecycle {
             let (id, overdue) = (self.next_id, now + jittered(PAUSE_MAX, rng));
             self.connections.push(TrackedConnection {
                 id,
-                phase: Phase::Resolving,
+                phase: ConnectionPhase::Resolving,
                 since: now,
                 began: now,
                 overdue,
                 is_silent: false,
             });
-            return Action::Open(id);
+            return LifecycleAction::Open(id);
         }
         let deadlines = self.connections.iter().filter_map(|connection| self.deadline(connection));
-        Action::Wait(deadlines.chain(due).min())
+        LifecycleAction::Wait(deadlines.chain(due).min())
     }
 
     /// Returns when the next attempt begins; `None` if none is needed or too many are under way.
     fn due(&self, now: Instant) -> Option<Instant> {
         let is_additional = |connection: &&TrackedConnection| {
-            matches!(connection.phase, Phase::Ready(Purpose::Additional) | Phase::Draining(Purpose::Additional))
+            matches!(
+                connection.phase,
+                ConnectionPhase::Ready(ConnectionPurpose::Additional)
+                    | ConnectionPhase::Draining(ConnectionPurpose::Additional)
+            )
         };
         let room = self.bounds.additional_max.saturating_sub(self.connections.iter().filter(is_additional).count());
         let missing = self.lacks_regular() + self.wanted.min(room);
@@ -251,23 +262,26 @@ impl ConnectionLifecycle {
     /// Returns the time by which a connection must have left its phase.
     fn deadline(&self, connection: &TrackedConnection) -> Option<Instant> {
         match connection.phase {
-            Phase::Connecting => Some(connection.since + self.bounds.connect_timeout),
-            Phase::Handshaking => Some(connection.since + self.bounds.handshake_timeout),
+            ConnectionPhase::Connecting => Some(connection.since + self.bounds.connect_timeout),
+            ConnectionPhase::Handshaking => Some(connection.since + self.bounds.handshake_timeout),
             _ => None,
         }
     }
 
     fn lacks_regular(&self) -> usize {
         let is_there = |connection: &&TrackedConnection| {
-            connection.phase == Phase::Ready(Purpose::Regular) && !connection.is_silent
+            connection.phase == ConnectionPhase::Ready(ConnectionPurpose::Regular) && !connection.is_silent
         };
         self.bounds.regular.saturating_sub(self.connections.iter().filter(is_there).count())
     }
 
     /// Finds a silent connection for which a replacement is ready.
     fn replaced(&self) -> Option<ConnectionId> {
-        let regular =
-            || self.connections.iter().filter(|connection| connection.phase == Phase::Ready(Purpose::Regular));
+        let regular = || {
+            self.connections
+                .iter()
+                .filter(|connection| connection.phase == ConnectionPhase::Ready(ConnectionPurpose::Regular))
+        };
         let is_too_many = regular().count() > self.bounds.regular;
         regular().find(|connection| is_too_many && connection.is_silent).map(|connection| connection.id)
     }
@@ -276,13 +290,16 @@ impl ConnectionLifecycle {
     ///
     /// Such an endpoint takes no more calls on its connections, and refuses new connections. A member that is told to
     /// stop waits for its open streams. Closing the connection lets these streams continue at another member.
-    fn doomed(&self) -> Option<&TrackedConnection> {
-        let is_there = |connection: &TrackedConnection| connection.phase == Phase::Ready(Purpose::Regular);
-        let is_doomed = |connection: &&TrackedConnection| connection.phase == Phase::Draining(Purpose::Additional);
+    fn draining_at_stopping_endpoint(&self) -> Option<&TrackedConnection> {
+        let is_there =
+            |connection: &TrackedConnection| connection.phase == ConnectionPhase::Ready(ConnectionPurpose::Regular);
+        let is_draining = |connection: &&TrackedConnection| {
+            connection.phase == ConnectionPhase::Draining(ConnectionPurpose::Additional)
+        };
         if !self.last_attempt_failed || self.connections.iter().any(is_there) {
             return None;
         }
-        self.connections.iter().find(is_doomed)
+        self.connections.iter().find(is_draining)
     }
 
     /// Handles a ready connection that has ended or takes no new calls.

@@ -159,7 +159,7 @@ impl TriedEndpoints {
 
 /// Reason why a call was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NotSent {
+pub(super) enum NoConnection {
     /// No endpoint takes calls, apart from those already tried.
     Endpoint,
     /// The call may last, and no stream is free for it.
@@ -174,11 +174,11 @@ impl PoolState {
         is_own: bool,
         start_index: usize,
         mut tried: TriedEndpoints,
-    ) -> Result<ConnectionSlot, NotSent> {
+    ) -> Result<ConnectionSlot, NoConnection> {
         let endpoints = self.endpoints.load();
-        let endpoint = self.choose(&endpoints, method.scope, start_index, tried).ok_or(NotSent::Endpoint)?;
+        let endpoint = self.choose(&endpoints, method.scope, start_index, tried).ok_or(NoConnection::Endpoint)?;
         if !method.may_last() {
-            return endpoint.pick_connection().ok_or(NotSent::Endpoint);
+            return endpoint.pick_connection().ok_or(NoConnection::Endpoint);
         }
         let (keeps_alive, rank) = (is_own || method.priority == Priority::Reserved, endpoint.present_rank());
         let mut next = Some(endpoint);
@@ -186,11 +186,11 @@ impl PoolState {
             match endpoint.reserve_stream(keeps_alive) {
                 Ok(slot) => return Ok(slot),
                 Err(StreamUnavailable::Exhausted) if method.scope == Scope::Cluster => tried.add(endpoint),
-                Err(reason) => return Err(NotSent::Stream(reason)),
+                Err(reason) => return Err(NoConnection::Stream(reason)),
             }
             next = self.choose(&endpoints, method.scope, start_index, tried);
         }
-        Err(NotSent::Stream(StreamUnavailable::Exhausted))
+        Err(NoConnection::Stream(StreamUnavailable::Exhausted))
     }
 
     /// Returns the position at which the next call begins its search.
@@ -242,8 +242,8 @@ impl PoolState {
     }
 
     /// Returns the error for a call that was never sent.
-    pub(super) fn never_sent(&self, method: &Method, reason: NotSent) -> CallFailure {
-        if let NotSent::Stream(_) = reason {
+    pub(super) fn never_sent(&self, method: &Method, reason: NoConnection) -> CallFailure {
+        if let NoConnection::Stream(_) = reason {
             // Clients reopen a stream after UNAVAILABLE, but give up their watches after RESOURCE_EXHAUSTED.
             let code = if method.shape == Shape::Unary { Code::ResourceExhausted } else { Code::Unavailable };
             return CallFailure::Refused(Status::new(code, NO_STREAM));

@@ -22,13 +22,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     client::{PUT, call, echoed_watch, request},
-    fake::{Act, Fake},
+    fake::{FakeAction, FakeMember},
     gateways::remote_gateway,
 };
 
 /// A name that resolves to some of three members. Each member has its own address.
-struct Moving {
-    members: [Fake; 3],
+struct MovingConnector {
+    members: [FakeMember; 3],
     /// The members that the name stands for.
     listed: Mutex<Vec<u8>>,
     opened: AtomicUsize,
@@ -36,13 +36,13 @@ struct Moving {
     unreachable: Mutex<Option<u8>>,
 }
 
-impl Moving {
+impl MovingConnector {
     fn list(&self, members: &[u8]) {
         *self.listed.lock() = members.to_vec();
     }
 }
 
-impl Connector for Moving {
+impl Connector for MovingConnector {
     fn resolve(&self, _: &Address) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         Box::pin(ready(Ok(self.listed.lock().iter().map(|&at| SocketAddr::from(([127, 0, 0, at], 2379))).collect())))
     }
@@ -60,9 +60,10 @@ impl Connector for Moving {
 }
 
 /// Starts a gateway whose only endpoint is a name for these members, and writes through it.
-async fn behind_a_name(listed: &[u8], connections: usize) -> (Arc<Moving>, Api) {
-    let (members, listed) = ([1, 2, 3].map(Fake::new), Mutex::new(listed.to_vec()));
-    let host = Arc::new(Moving { members, listed, opened: AtomicUsize::new(0), unreachable: Mutex::default() });
+async fn behind_a_name(listed: &[u8], connections: usize) -> (Arc<MovingConnector>, Api) {
+    let (members, listed) = ([1, 2, 3].map(FakeMember::new), Mutex::new(listed.to_vec()));
+    let host =
+        Arc::new(MovingConnector { members, listed, opened: AtomicUsize::new(0), unreachable: Mutex::default() });
     let (gateway, pool, _) = remote_gateway(&Config::default(), "etcd", connections, host.clone());
     pool.ready().await;
     let api = gateway.api();
@@ -75,7 +76,7 @@ async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
     for absence_ms in [0, 300, 1_000, 4_900, 7_100, 10_000] {
         let (host, api) = behind_a_name(&[0], 2).await;
         let [old, new, _] = &host.members;
-        old.then(Act::Echo);
+        old.then(FakeAction::Echo);
         let (_writer, mut watch) = echoed_watch(&api).await;
         // The old address does not respond at all, not even by refusing connections.
         old.freeze();
@@ -96,7 +97,7 @@ async fn an_endpoint_that_returns_at_another_address_is_used_within_a_second() {
         assert!(recovery < Duration::from_secs(1), "{recovery:?} after {absence_ms} ms");
         assert_eq!((ended.0, watch.status().0), (None, 14), "the client can resume its watch");
         assert!(ended.1 - returned < Duration::from_millis(2_500), "{:?} after {absence_ms} ms", ended.1 - returned);
-        assert_eq!(new.seen().len(), written.len());
+        assert_eq!(new.received().len(), written.len());
     }
 }
 
@@ -106,7 +107,7 @@ async fn a_member_that_is_only_slow_keeps_its_calls_when_its_name_gets_another_a
         let (host, api) = behind_a_name(&[0], 2).await;
         host.list(&[1]);
         host.members[0].set_check_delay(Duration::from_millis(delay_ms));
-        host.members[0].then(Act::Slow(Duration::from_secs(20), "late"));
+        host.members[0].then(FakeAction::Slow(Duration::from_secs(20), "late"));
         assert_eq!(call(&api, request(PUT, "p")).await.messages, ["late"], "with a delay of {delay_ms} ms");
     }
 }
@@ -145,7 +146,7 @@ async fn a_stream_ends_when_its_member_moves_although_no_call_goes_there() {
     let (host, api) = behind_a_name(&[0], 2).await;
     sleep(Duration::from_secs(1)).await;
     host.list(&[1]);
-    host.members[1].then(Act::Echo);
+    host.members[1].then(FakeAction::Echo);
     let (writer, mut watch) = echoed_watch(&api).await;
     // A host that answers keeps its streams, whatever the name server says.
     host.list(&[0, 2]);
@@ -163,7 +164,7 @@ async fn a_call_at_a_former_address_without_a_free_stream_ends_only_if_the_addre
     for (unreachable, code) in [(None, 0), (Some(1), 14)] {
         let (host, api) = behind_a_name(&[0], 1).await;
         host.members[1].set_streams_max(1);
-        host.members[1].then(Act::Slow(Duration::from_secs(4), "late"));
+        host.members[1].then(FakeAction::Slow(Duration::from_secs(4), "late"));
         host.list(&[1]);
         let moving = async {
             sleep(Duration::from_millis(100)).await;
@@ -171,6 +172,6 @@ async fn a_call_at_a_former_address_without_a_free_stream_ends_only_if_the_addre
             *host.unreachable.lock() = unreachable;
         };
         let (answer, ()) = tokio::join!(call(&api, request("/v3lockpb.Lock/Lock", "l")), moving);
-        assert_eq!((answer.status().0, host.members[1].seen().len()), (code, 1));
+        assert_eq!((answer.status().0, host.members[1].received().len()), (code, 1));
     }
 }

@@ -35,7 +35,7 @@ use prost::Message as _;
 use tokio::time::{self, Instant};
 
 use crate::{
-    client::{Answer, PUT, Reader, call, request, within},
+    client::{CallResult, PUT, Reader, call, request, within},
     gateways::{local_gateway, metric_sum},
 };
 
@@ -61,14 +61,14 @@ struct Store(Arc<Inner>);
 struct Inner {
     keys: BTreeMap<Bytes, Bytes>,
     takes: Duration,
-    seen: Mutex<Vec<Seen>>,
+    seen: Mutex<Vec<ReceivedCall>>,
     running: AtomicUsize,
     /// Maximum number of calls at the same time, without streams.
     running_max: AtomicUsize,
 }
 
 #[derive(Clone, Debug)]
-struct Seen {
+struct ReceivedCall {
     path: String,
     headers: http::HeaderMap,
     message: Bytes,
@@ -81,7 +81,7 @@ impl Store {
         Store(Arc::new(Inner { keys, takes, ..Inner::default() }))
     }
 
-    fn seen(&self, path: &str) -> Vec<Seen> {
+    fn received(&self, path: &str) -> Vec<ReceivedCall> {
         self.0.seen.lock().iter().filter(|seen| seen.path == path).cloned().collect()
     }
 
@@ -112,7 +112,7 @@ impl Store {
         }
         let (_, body) = request.into_parts();
         let message = Reader::new(body).next().await.unwrap_or_default();
-        self.0.seen.lock().push(Seen { path: path.clone(), headers, message: message.clone() });
+        self.0.seen.lock().push(ReceivedCall { path: path.clone(), headers, message: message.clone() });
         let running = self.0.running.fetch_add(1, Ordering::SeqCst) + 1;
         self.0.running_max.fetch_max(running, Ordering::SeqCst);
         time::sleep(self.0.takes).await;
@@ -180,7 +180,7 @@ impl Setup {
         Setup { store, gateway, registry }
     }
 
-    async fn call(&self, request: Request) -> Answer {
+    async fn call(&self, request: Request) -> CallResult {
         call(&self.gateway.api(), request).await
     }
 
@@ -248,7 +248,7 @@ async fn only_the_client_over_its_rate_is_refused() {
     assert!(refused.headers.contains_key("grpc-retry-pushback-ms"));
     assert_eq!(setup.call(from("10.0.0.2", get("a"))).await.status().0, 0, "another client has a rate of its own");
     assert_eq!(setup.call(from("10.0.0.1", put("a", 1))).await.status().0, 0, "another method has no rate");
-    assert_eq!(setup.store.seen(RANGE).len(), 6, "what is refused is not forwarded");
+    assert_eq!(setup.store.received(RANGE).len(), 6, "what is refused is not forwarded");
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(setup.call(from("10.0.0.1", get("a"))).await.status().0, 0);
     assert_eq!(setup.metric("forebay_admission_refused_total"), 1.0);
@@ -341,11 +341,11 @@ async fn reserved_methods_do_not_queue_during_a_flood() {
 }
 
 /// An upstream that answers a read of the key `now` at once, and all other reads later.
-struct Prompt;
+struct FastKeyUpstream;
 
 const LATER: Duration = Duration::from_secs(10);
 
-impl Service for Prompt {
+impl Service for FastKeyUpstream {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         Box::pin(async move {
             let message = Reader::new(request.into_body()).next().await.unwrap_or_default();
@@ -359,7 +359,7 @@ impl Service for Prompt {
 
 #[tokio::test(start_paused = true)]
 async fn reads_need_no_seat_while_the_upstream_responds_immediately() {
-    let api = local_gateway(&Config::default(), Prompt).0.api();
+    let api = local_gateway(&Config::default(), FastKeyUpstream).0.api();
     let took = async |key| {
         let began = Instant::now();
         assert_eq!(call(&api, within(get(key), Duration::from_secs(60))).await.status().0, 0, "{key}");
@@ -396,7 +396,7 @@ async fn only_a_trusted_peer_says_who_the_client_is() {
     }
     let refused = join_all((0..10).map(|number| setup.call(named("192.0.2.1", &format!("made-up-{number}"))))).await;
     assert_eq!(refused.iter().filter(|answer| answer.status().0 == EXHAUSTED).count(), 5, "a stranger is one client");
-    let told: Vec<_> = setup.store.seen(RANGE).iter().map(|seen| seen.headers.contains_key("x-client")).collect();
+    let told: Vec<_> = setup.store.received(RANGE).iter().map(|seen| seen.headers.contains_key("x-client")).collect();
     assert_eq!(told, [[true; 10].as_slice(), &[false; 5]].concat());
 }
 

@@ -17,13 +17,13 @@ pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A complete response.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Answer {
+pub(crate) struct CallResult {
     pub(crate) headers: HeaderMap,
     pub(crate) messages: Vec<Bytes>,
     pub(crate) trailers: HeaderMap,
 }
 
-impl Answer {
+impl CallResult {
     /// Returns code and text, from the trailers or the headers.
     pub(crate) fn status(&self) -> (i32, String) {
         let headers = if self.trailers.contains_key("grpc-status") { &self.trailers } else { &self.headers };
@@ -56,7 +56,7 @@ pub(crate) fn within(mut request: Request, timeout: Duration) -> Request {
 }
 
 /// Sends a request and collects the complete response.
-pub(crate) async fn call(api: &Api, request: Request) -> Answer {
+pub(crate) async fn call(api: &Api, request: Request) -> CallResult {
     collect(api.call(request).await).await
 }
 
@@ -70,9 +70,9 @@ pub(crate) async fn echoed_watch(api: &Api) -> (Writer, Reader) {
 }
 
 /// Collects a complete response.
-pub(crate) async fn collect(response: Response) -> Answer {
+pub(crate) async fn collect(response: Response) -> CallResult {
     let (head, body) = response.into_parts();
-    let mut answer = Answer { headers: head.headers, ..Answer::default() };
+    let mut answer = CallResult { headers: head.headers, ..CallResult::default() };
     let mut reader = Reader::new(body);
     while let Some(message) = reader.next().await {
         answer.messages.push(message);
@@ -113,7 +113,7 @@ impl Reader {
 
     /// Returns code and text. The body must have ended.
     pub(crate) fn status(&self) -> (i32, String) {
-        Answer { trailers: self.trailers.clone().expect("the body has ended"), ..Answer::default() }.status()
+        CallResult { trailers: self.trailers.clone().expect("the body has ended"), ..CallResult::default() }.status()
     }
 }
 

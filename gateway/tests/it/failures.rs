@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     client::{PUT, call, echoed_watch, request, within},
-    fake::{Act, Fake, GoesAway, Setup},
+    fake::{FakeAction, FakeMember, GoAwayConnector, Setup},
     gateways::remote_gateway,
 };
 
@@ -27,11 +27,11 @@ const NEVER_LEFT: &str = "there is no connection available";
 #[tokio::test(start_paused = true)]
 async fn b41_a_mutation_whose_stream_breaks_is_never_sent_again() {
     let breaks = [
-        Act::Reset(Reason::INTERNAL_ERROR),
-        Act::Reset(Reason::CANCEL),
-        Act::ResetAfter("half", Reason::INTERNAL_ERROR),
-        Act::Drop,
-        Act::NoTrailers("no end"),
+        FakeAction::Reset(Reason::INTERNAL_ERROR),
+        FakeAction::Reset(Reason::CANCEL),
+        FakeAction::ResetAfter("half", Reason::INTERNAL_ERROR),
+        FakeAction::Drop,
+        FakeAction::NoTrailers("no end"),
     ];
     for act in breaks {
         let setup = Setup::new(3).await;
@@ -45,19 +45,19 @@ async fn b41_a_mutation_whose_stream_breaks_is_never_sent_again() {
 #[tokio::test(start_paused = true)]
 async fn a_mutation_that_was_refused_unprocessed_goes_elsewhere() {
     let setup = Setup::new(2).await;
-    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Reset(Reason::REFUSED_STREAM)));
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Reset(Reason::REFUSED_STREAM)));
     let answer = call(&setup.gateway.api(), request(PUT, "p")).await;
     assert_eq!(answer.status().0, 0);
     assert_eq!(setup.metric("forebay_gateway_upstream_retries_total", &[("reason", "refused")]), 2.0);
     for fake in &setup.fakes {
-        assert!(fake.seen().iter().all(|seen| seen.body == "\0\0\0\0\x01p"), "the message goes along");
+        assert!(fake.received().iter().all(|seen| seen.body == "\0\0\0\0\x01p"), "the message goes along");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_mutation_above_the_last_stream_of_a_goaway_counts_as_unsent() {
     let calls = Arc::new(AtomicUsize::new(0));
-    let (gateway, pool, _) = remote_gateway(&Config::default(), "a", 1, Arc::new(GoesAway(Arc::clone(&calls))));
+    let (gateway, pool, _) = remote_gateway(&Config::default(), "a", 1, Arc::new(GoAwayConnector(Arc::clone(&calls))));
     pool.ready().await;
     let answer = call(&gateway.api(), request(PUT, "p")).await;
     assert_eq!(answer.status(), (UNAVAILABLE, NEVER_LEFT.into()));
@@ -68,16 +68,16 @@ async fn a_mutation_above_the_last_stream_of_a_goaway_counts_as_unsent() {
 async fn b41_a_mutation_never_ends_in_a_code_on_which_clients_repeat_it() {
     let setup = Setup::new(1).await;
     for act in [
-        Act::Status(4, "context deadline exceeded"),
-        Act::Status(1, "context canceled"),
-        Act::Trailers("m", 4, "context deadline exceeded"),
-        Act::Trailers("m", 1, "Timeout expired"),
+        FakeAction::Status(4, "context deadline exceeded"),
+        FakeAction::Status(1, "context canceled"),
+        FakeAction::Trailers("m", 4, "context deadline exceeded"),
+        FakeAction::Trailers("m", 1, "Timeout expired"),
     ] {
         setup.fakes[0].then(act.clone());
         let answer = call(&setup.gateway.api(), request(PUT, "p")).await;
         assert_eq!(answer.status(), (UNAVAILABLE, TIMED_OUT.into()), "{act:?}");
     }
-    for act in [Act::Stall, Act::StallAfterHead] {
+    for act in [FakeAction::Stall, FakeAction::StallAfterHead] {
         setup.fakes[0].then(act.clone());
         let began = Instant::now();
         let answer = call(&setup.gateway.api(), within(request(PUT, "p"), Duration::from_secs(5))).await;
@@ -85,13 +85,13 @@ async fn b41_a_mutation_never_ends_in_a_code_on_which_clients_repeat_it() {
         assert_eq!(began.elapsed().as_secs(), 5, "{act:?}");
         assert_eq!(setup.fakes[0].next_reset().await, Reason::CANCEL, "the upstream need not go on: {act:?}");
     }
-    assert_eq!(setup.fakes[0].seen().len(), 6);
+    assert_eq!(setup.fakes[0].received().len(), 6);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_read_fails_with_deadline_exceeded() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Stall);
+    setup.fakes[0].then(FakeAction::Stall);
     let answer = call(&setup.gateway.api(), within(request(RANGE, "r"), Duration::from_millis(300))).await;
     assert_eq!(answer.status(), (4, "etcdserver: context deadline exceeded".into()));
 }
@@ -103,7 +103,7 @@ async fn a_stream_that_the_upstream_resets_at_the_deadline_has_timed_out() {
         for has_head in [false, true] {
             let setup = Setup::new(1).await;
             // The upstream's timer fires first.
-            setup.fakes[0].then(Act::Expire(limit - Duration::from_millis(1), has_head)).then(Act::Stall);
+            setup.fakes[0].then(FakeAction::Expire(limit - Duration::from_millis(1), has_head)).then(FakeAction::Stall);
             let answer = call(&setup.gateway.api(), within(request(path, "m"), limit)).await;
             assert_eq!(answer.status(), (expected.0, expected.1.into()), "{path}, head: {has_head}");
         }
@@ -114,7 +114,8 @@ async fn a_stream_that_the_upstream_resets_at_the_deadline_has_timed_out() {
 async fn a_read_whose_response_has_not_begun_is_retried_within_the_budget() {
     let setup = Setup::new(2).await;
     for fake in &setup.fakes {
-        (0..100).for_each(|_| _ = fake.then(Act::Reset(Reason::INTERNAL_ERROR)).then(Act::Answer("read")));
+        (0..100)
+            .for_each(|_| _ = fake.then(FakeAction::Reset(Reason::INTERNAL_ERROR)).then(FakeAction::Answer("read")));
     }
     let mut retried = 0;
     for _ in 0..100 {
@@ -130,7 +131,7 @@ async fn a_read_whose_response_has_not_begun_is_retried_within_the_budget() {
 #[tokio::test(start_paused = true)]
 async fn a_read_whose_response_has_begun_is_not_retried() {
     let setup = Setup::new(2).await;
-    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::ResetAfter("half", Reason::INTERNAL_ERROR)));
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::ResetAfter("half", Reason::INTERNAL_ERROR)));
     let answer = call(&setup.gateway.api(), request(RANGE, "r")).await;
     assert_eq!(answer.status(), (UNAVAILABLE, CONNECTION_LOST.into()));
     assert_eq!(answer.messages, ["half"]);
@@ -145,13 +146,13 @@ async fn calls_are_answered_soon_though_two_of_three_members_are_frozen() {
     for path in [RANGE, PUT, "/etcdserverpb.Lease/LeaseGrant"] {
         let setup = Setup::new(3).await;
         sleep(Duration::from_secs(1)).await;
-        setup.fakes[..2].iter().for_each(Fake::freeze);
+        setup.fakes[..2].iter().for_each(FakeMember::freeze);
         for _ in 0..9 {
             let began = Instant::now();
             assert_eq!(call(&setup.gateway.api(), request(path, "x")).await.status().0, 0);
             assert!(began.elapsed() < SILENCE_MAX, "{path}: {:?}", began.elapsed());
         }
-        assert_eq!(setup.fakes[2].seen().len(), 9, "{path}: all went to the member that answers");
+        assert_eq!(setup.fakes[2].received().len(), 9, "{path}: all went to the member that answers");
     }
 }
 
@@ -159,13 +160,13 @@ async fn calls_are_answered_soon_though_two_of_three_members_are_frozen() {
 async fn a_read_at_a_frozen_member_is_hedged() {
     let setup = Setup::new(2).await;
     for _ in 0..2 {
-        setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Slow(Duration::from_millis(50), "late")));
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Slow(Duration::from_millis(50), "late")));
     }
     let api = setup.gateway.api();
     let began = Instant::now();
     let reading = tokio::spawn(async move { call(&api, request(RANGE, "r")).await });
     sleep(Duration::from_millis(10)).await;
-    let asked = setup.fakes.iter().find(|fake| !fake.seen().is_empty()).expect("one has the read");
+    let asked = setup.fakes.iter().find(|fake| !fake.received().is_empty()).expect("one has the read");
     asked.freeze();
     assert_eq!(reading.await.unwrap().messages, ["late"]);
     assert!(began.elapsed() < SILENCE_MAX, "{:?}", began.elapsed());
@@ -175,7 +176,7 @@ async fn a_read_at_a_frozen_member_is_hedged() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_read_at_a_healthy_member_is_not_hedged() {
     let setup = Setup::new(2).await;
-    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Slow(Duration::from_secs(20), "long")));
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Slow(Duration::from_secs(20), "long")));
     assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.messages, ["long"]);
     assert_eq!(setup.calls_received(), 1);
 }
@@ -207,12 +208,12 @@ async fn without_an_endpoint_calls_are_held_before_they_fail() {
 #[tokio::test(start_paused = true)]
 async fn a_broken_watch_ends_so_that_clients_resume_it_and_not_at_once() {
     for act in [
-        Act::EchoThenDrop(1),
-        Act::EchoThen(1, 13, "internal"),
-        Act::EchoThen(1, 1, "canceled"),
-        Act::EchoThen(1, 8, "exhausted"),
-        Act::EchoThen(1, 2, "etcdserver: too many requests"),
-        Act::ResetAfter("w", Reason::CANCEL),
+        FakeAction::EchoThenDrop(1),
+        FakeAction::EchoThen(1, 13, "internal"),
+        FakeAction::EchoThen(1, 1, "canceled"),
+        FakeAction::EchoThen(1, 8, "exhausted"),
+        FakeAction::EchoThen(1, 2, "etcdserver: too many requests"),
+        FakeAction::ResetAfter("w", Reason::CANCEL),
     ] {
         let setup = Setup::new(1).await;
         setup.fakes[0].then(act.clone());
@@ -229,19 +230,19 @@ async fn a_broken_watch_ends_so_that_clients_resume_it_and_not_at_once() {
 async fn a_client_that_goes_away_resets_the_upstreams_stream_at_once() {
     let setup = Setup::new(1).await;
     // The client goes away before the response head.
-    setup.fakes[0].then(Act::Stall);
+    setup.fakes[0].then(FakeAction::Stall);
     let api = setup.gateway.api();
     let waiting = api.call(request(PUT, "p"));
     assert!(timeout(Duration::from_millis(50), waiting).await.is_err());
     assert_eq!(setup.fakes[0].next_reset().await, Reason::CANCEL);
     // The client drops the response after the head.
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, reader) = echoed_watch(&setup.gateway.api()).await;
     drop(reader);
     assert_eq!(setup.fakes[0].next_reset().await, Reason::CANCEL);
     writer.closed().await;
     // The client resets the request after the head.
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, mut reader) = echoed_watch(&setup.gateway.api()).await;
     writer.reset().await;
     assert_eq!(reader.next().await, None);
@@ -258,8 +259,8 @@ async fn b44_an_oversized_message_is_refused_before_it_is_forwarded() {
     assert_eq!(fits.status().0, 0);
     let answer = call(&setup.gateway.api(), request(PUT, vec![7; 101])).await;
     assert_eq!(answer.status(), (8, "grpc: received message larger than max (101 vs. 100)".into()));
-    assert_eq!(setup.fakes[0].seen().len(), 1);
-    setup.fakes[0].then(Act::Echo);
+    assert_eq!(setup.fakes[0].received().len(), 1);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, mut reader) = echoed_watch(&setup.gateway.api()).await;
     writer.send(vec![7; 101]).await;
     assert_eq!(reader.next().await, None);
@@ -270,7 +271,7 @@ async fn b44_an_oversized_message_is_refused_before_it_is_forwarded() {
 async fn an_http_error_of_a_proxy_is_mapped_as_in_grpc_go() {
     let setup = Setup::new(1).await;
     for (http, code) in [(404, 12), (403, 7), (503, 14), (418, 2)] {
-        setup.fakes[0].then(Act::Http(http));
+        setup.fakes[0].then(FakeAction::Http(http));
         assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.status().0, code, "{http}");
     }
 }
@@ -278,7 +279,7 @@ async fn an_http_error_of_a_proxy_is_mapped_as_in_grpc_go() {
 #[tokio::test(start_paused = true)]
 async fn too_many_requests_becomes_resource_exhausted() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Status(2, "etcdserver: too many requests"));
+    setup.fakes[0].then(FakeAction::Status(2, "etcdserver: too many requests"));
     let answer = call(&setup.gateway.api(), request(PUT, "p")).await;
     assert_eq!(answer.status(), (8, "etcdserver: too many requests".into()));
     assert_eq!(setup.metric("forebay_gateway_remaps_total", &[("reason", "overloaded")]), 1.0);
@@ -288,19 +289,19 @@ async fn too_many_requests_becomes_resource_exhausted() {
 #[tokio::test(start_paused = true)]
 async fn writes_avoid_a_member_that_has_too_much_to_apply() {
     let setup = Setup::new(3).await;
-    (0..100).for_each(|_| _ = setup.fakes[0].then(Act::Status(2, "etcdserver: too many requests")));
+    (0..100).for_each(|_| _ = setup.fakes[0].then(FakeAction::Status(2, "etcdserver: too many requests")));
     for _ in 0..100 {
         assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
     }
-    assert_eq!(setup.fakes[0].seen().len(), 1);
-    assert_eq!(setup.fakes[1].seen().len() + setup.fakes[2].seen().len(), 100);
+    assert_eq!(setup.fakes[0].received().len(), 1);
+    assert_eq!(setup.fakes[1].received().len() + setup.fakes[2].received().len(), 100);
 }
 
 #[tokio::test(start_paused = true)]
 async fn overload_reaches_the_client_if_all_members_have_it_or_the_call_may_have_begun() {
     for (path, sent) in [(PUT, 3), ("/v3lockpb.Lock/Lock", 1)] {
         let setup = Setup::new(3).await;
-        setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Status(2, "etcdserver: too many requests")));
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Status(2, "etcdserver: too many requests")));
         let answer = call(&setup.gateway.api(), request(path, "p")).await;
         assert_eq!(answer.status(), (8, "etcdserver: too many requests".into()));
         assert_eq!(setup.calls_received(), sent, "{path}");

@@ -39,7 +39,7 @@ pub(crate) const STREAMS_MAX: u32 = 100;
 
 /// How the upstream handles one call.
 #[derive(Clone, Debug)]
-pub(crate) enum Act {
+pub(crate) enum FakeAction {
     /// Answers with one message and OK.
     Answer(&'static str),
     /// Does the same after a delay.
@@ -74,7 +74,7 @@ pub(crate) enum Act {
 
 /// A call as the upstream received it.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ReceivedCall {
     pub(crate) path: String,
     pub(crate) headers: http::HeaderMap,
     pub(crate) authority: String,
@@ -84,7 +84,7 @@ pub(crate) struct Seen {
 
 /// One fake member.
 #[derive(Clone)]
-pub(crate) struct Fake(Arc<Inner>);
+pub(crate) struct FakeMember(Arc<Inner>);
 
 struct Inner {
     up: AtomicBool,
@@ -98,8 +98,8 @@ struct Inner {
     frozen: watch::Sender<()>,
     /// How long the member takes to answer a leader check.
     check_delay: Mutex<Duration>,
-    acts: Mutex<VecDeque<Act>>,
-    seen: Mutex<Vec<Seen>>,
+    acts: Mutex<VecDeque<FakeAction>>,
+    seen: Mutex<Vec<ReceivedCall>>,
     status: Mutex<StatusResponse>,
     /// Set if the member returns its status only to authenticated users.
     has_auth: AtomicBool,
@@ -112,11 +112,11 @@ struct Inner {
     resets: (mpsc::UnboundedSender<Reason>, tokio::sync::Mutex<mpsc::UnboundedReceiver<Reason>>),
 }
 
-impl Fake {
-    pub(crate) fn new(id: u64) -> Fake {
+impl FakeMember {
+    pub(crate) fn new(id: u64) -> FakeMember {
         let (sender, receiver) = mpsc::unbounded_channel();
         let status = StatusResponse { leader: id, version: "3.7.1".into(), ..StatusResponse::default() };
-        Fake(Arc::new(Inner {
+        FakeMember(Arc::new(Inner {
             up: AtomicBool::new(true),
             mute: AtomicBool::new(false),
             shut: AtomicBool::new(false),
@@ -135,7 +135,7 @@ impl Fake {
     }
 
     /// Queues an act for the next call that has none yet. Calls without an act are answered with "ok".
-    pub(crate) fn then(&self, act: Act) -> &Fake {
+    pub(crate) fn then(&self, act: FakeAction) -> &FakeMember {
         self.0.acts.lock().push_back(act);
         self
     }
@@ -185,7 +185,7 @@ impl Fake {
     }
 
     /// Returns all calls so far, without probes.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn received(&self) -> Vec<ReceivedCall> {
         self.0.seen.lock().clone()
     }
 
@@ -293,54 +293,54 @@ impl Fake {
             }
             return Some(());
         }
-        let act = self.0.acts.lock().pop_front().unwrap_or(Act::Answer("ok"));
+        let act = self.0.acts.lock().pop_front().unwrap_or(FakeAction::Answer("ok"));
         let (head, mut body) = request.into_parts();
-        let mut seen = Seen {
+        let mut seen = ReceivedCall {
             path,
             headers: head.headers,
             authority: head.uri.authority().map(ToString::to_string).unwrap_or_default(),
             body: Bytes::new(),
         };
-        if !matches!(act, Act::Echo | Act::EchoThenDrop(_) | Act::EchoThen(..)) {
+        if !matches!(act, FakeAction::Echo | FakeAction::EchoThenDrop(_) | FakeAction::EchoThen(..)) {
             seen.body = body.data().await.and_then(Result::ok).unwrap_or_default();
         }
         self.0.seen.lock().push(seen);
         match act {
-            Act::Answer(message) => reply(&mut respond, Some(message.into()), 0, ""),
-            Act::Slow(pause, message) => {
+            FakeAction::Answer(message) => reply(&mut respond, Some(message.into()), 0, ""),
+            FakeAction::Slow(pause, message) => {
                 time::sleep(pause).await;
                 reply(&mut respond, Some(message.into()), 0, "");
             }
-            Act::Status(code, text) => reply(&mut respond, None, code, text),
-            Act::Trailers(message, code, text) => reply(&mut respond, Some(message.into()), code, text),
-            Act::Reset(reason) => respond.send_reset(reason),
-            Act::ResetAfter(message, reason) => {
+            FakeAction::Status(code, text) => reply(&mut respond, None, code, text),
+            FakeAction::Trailers(message, code, text) => reply(&mut respond, Some(message.into()), code, text),
+            FakeAction::Reset(reason) => respond.send_reset(reason),
+            FakeAction::ResetAfter(message, reason) => {
                 let mut stream = respond.send_response(head_of(200), false).unwrap();
                 stream.send_data(grpc::framed(&Bytes::from(message)), false).unwrap();
                 time::sleep(Duration::from_millis(1)).await;
                 stream.send_reset(reason);
             }
-            Act::Expire(pause, has_head) => {
+            FakeAction::Expire(pause, has_head) => {
                 let _stream = has_head.then(|| respond.send_response(head_of(200), false).unwrap());
                 time::sleep(pause).await;
                 respond.send_reset(Reason::CANCEL);
             }
-            Act::Stall => self.until_reset(|cx| respond.poll_reset(cx)).await,
-            Act::StallAfterHead => {
+            FakeAction::Stall => self.until_reset(|cx| respond.poll_reset(cx)).await,
+            FakeAction::StallAfterHead => {
                 let mut stream = respond.send_response(head_of(200), false).unwrap();
                 self.until_reset(|cx| stream.poll_reset(cx)).await;
             }
-            Act::NoTrailers(message) => {
+            FakeAction::NoTrailers(message) => {
                 let mut stream = respond.send_response(head_of(200), false).unwrap();
                 stream.send_data(grpc::framed(&Bytes::from(message)), true).unwrap();
             }
-            Act::Http(status) => {
+            FakeAction::Http(status) => {
                 respond.send_response(http::Response::builder().status(status).body(()).unwrap(), true).unwrap();
             }
-            Act::Drop => return None,
-            Act::Echo => return self.echo(&mut respond, &mut body, usize::MAX, None).await,
-            Act::EchoThenDrop(count) => return self.echo(&mut respond, &mut body, count, None).await,
-            Act::EchoThen(count, code, text) => {
+            FakeAction::Drop => return None,
+            FakeAction::Echo => return self.echo(&mut respond, &mut body, usize::MAX, None).await,
+            FakeAction::EchoThenDrop(count) => return self.echo(&mut respond, &mut body, count, None).await,
+            FakeAction::EchoThen(count, code, text) => {
                 return self.echo(&mut respond, &mut body, count, Some((code, text))).await;
             }
         }
@@ -424,9 +424,9 @@ fn reply(respond: &mut SendResponse<Bytes>, message: Option<Bytes>, code: i32, t
 }
 
 /// Connects to the fake members by their host names `a`, `b`, `c`.
-struct Fakes(Vec<Fake>);
+struct FakeConnector(Vec<FakeMember>);
 
-impl Connector for Fakes {
+impl Connector for FakeConnector {
     fn resolve(&self, _: &Address) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
@@ -440,9 +440,9 @@ impl Connector for Fakes {
 
 /// An endpoint that writes HTTP/2 frames itself. It answers the two calls of a probe. To every later call it responds
 /// with GOAWAY, which names the probe's stream as the last one.
-pub(crate) struct GoesAway(pub(crate) Arc<AtomicUsize>);
+pub(crate) struct GoAwayConnector(pub(crate) Arc<AtomicUsize>);
 
-impl Connector for GoesAway {
+impl Connector for GoAwayConnector {
     fn resolve(&self, _: &Address) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
@@ -498,7 +498,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 pub(crate) struct Setup {
     pub(crate) gateway: Gateway,
     pub(crate) pool: Pool,
-    pub(crate) fakes: Vec<Fake>,
+    pub(crate) fakes: Vec<FakeMember>,
     pub(crate) registry: Registry,
 }
 
@@ -509,16 +509,17 @@ impl Setup {
     }
 
     pub(crate) async fn with(members: u64, config: Config) -> Setup {
-        let fakes: Vec<_> = (1..=members).map(Fake::new).collect();
+        let fakes: Vec<_> = (1..=members).map(FakeMember::new).collect();
         let setup = Setup::start(fakes, config);
         setup.all_connected().await;
         setup
     }
 
     /// Starts a gateway and does not wait for connections.
-    pub(crate) fn start(fakes: Vec<Fake>, config: Config) -> Setup {
+    pub(crate) fn start(fakes: Vec<FakeMember>, config: Config) -> Setup {
         let names: Vec<_> = (0..fakes.len()).map(|i| char::from(b'a' + i as u8).to_string()).collect();
-        let (gateway, pool, registry) = remote_gateway(&config, &names.join(","), 1, Arc::new(Fakes(fakes.clone())));
+        let (gateway, pool, registry) =
+            remote_gateway(&config, &names.join(","), 1, Arc::new(FakeConnector(fakes.clone())));
         Setup { gateway, pool, fakes, registry }
     }
 
@@ -534,7 +535,7 @@ impl Setup {
 
     /// Returns how many calls all members have received, without probes.
     pub(crate) fn calls_received(&self) -> usize {
-        self.fakes.iter().map(|fake| fake.seen().len()).sum()
+        self.fakes.iter().map(|fake| fake.received().len()).sum()
     }
 
     /// Returns the value of a counter or gauge that has these labels.

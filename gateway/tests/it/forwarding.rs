@@ -14,14 +14,14 @@ use tokio::time::sleep;
 
 use crate::{
     client::{PUT, Reader, Writer, call, request, with_body, within},
-    fake::{Act, Fake, Setup},
+    fake::{FakeAction, FakeMember, Setup},
     gateways::local_gateway,
 };
 
 #[tokio::test(start_paused = true)]
 async fn metadata_and_bytes_pass_both_ways() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Answer("answer"));
+    setup.fakes[0].then(FakeAction::Answer("answer"));
     let mut sent = within(request(RANGE, "question"), Duration::from_secs(5));
     for (name, value) in [("token", "t"), ("trace-bin", "AAEC"), ("client-api-version", "3.5.1"), ("hasleader", "true")]
     {
@@ -36,7 +36,7 @@ async fn metadata_and_bytes_pass_both_ways() {
     assert_eq!(answer.headers["content-type"], "application/grpc");
     assert_eq!(answer.trailers["x-trailer"], "kept");
 
-    let seen = setup.fakes[0].seen().remove(0);
+    let seen = setup.fakes[0].received().remove(0);
     assert_eq!(seen.path, RANGE);
     assert_eq!(seen.authority, "a:2379");
     assert_eq!(seen.body, "\0\0\0\0\x08question");
@@ -62,7 +62,7 @@ async fn the_upstream_gets_the_time_that_is_left() {
     sleep(Duration::from_millis(500)).await;
     setup.fakes[0].set_up(true);
     assert_eq!(held.await.unwrap().status().0, 0);
-    let timeout = setup.fakes[0].seen()[0].headers["grpc-timeout"].to_str().unwrap().to_owned();
+    let timeout = setup.fakes[0].received()[0].headers["grpc-timeout"].to_str().unwrap().to_owned();
     let left: u64 = timeout.strip_suffix('u').expect("microseconds").parse().unwrap();
     assert!((3_000_000..=3_500_000).contains(&left), "{timeout}");
 }
@@ -71,12 +71,12 @@ async fn the_upstream_gets_the_time_that_is_left() {
 async fn unknown_services_and_methods_are_forwarded() {
     let setup = Setup::new(1).await;
     for path in ["/etcdserverpb.KV/FromTheFuture", "/some.other.Service/Do"] {
-        setup.fakes[0].then(Act::Status(12, "unknown method"));
+        setup.fakes[0].then(FakeAction::Status(12, "unknown method"));
         assert_eq!(call(&setup.gateway.api(), request(path, "x")).await.status(), (12, "unknown method".into()));
     }
-    let paths: Vec<_> = setup.fakes[0].seen().into_iter().map(|seen| seen.path).collect();
+    let paths: Vec<_> = setup.fakes[0].received().into_iter().map(|seen| seen.path).collect();
     assert_eq!(paths, ["/etcdserverpb.KV/FromTheFuture", "/some.other.Service/Do"]);
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, body) = Writer::new();
     let mut reader = Reader::new(setup.gateway.api().call(with_body("/x.Y/Stream", body)).await.into_body());
     for message in ["a", "b"] {
@@ -95,7 +95,7 @@ async fn a_path_that_can_be_read_in_two_ways_is_not_forwarded() {
     for path in ["//etcdserverpb.KV/Range", "/etcdserverpb.KV/Range/", "/etcdserverpb.KV/Range?a=b", "/x"] {
         assert_eq!(call(&setup.gateway.api(), request(path, "x")).await.status().0, 12, "{path}");
     }
-    assert!(setup.fakes[0].seen().is_empty());
+    assert!(setup.fakes[0].received().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,7 +106,7 @@ async fn calls_are_balanced_over_healthy_endpoints() {
     sleep(Duration::from_secs(11)).await;
     let ranks = || setup.pool.health().into_iter().map(|(_, health)| health.unwrap().rank).collect::<Vec<_>>();
     assert_eq!(ranks(), [EndpointRank::Good, EndpointRank::Doubtful, EndpointRank::Leaderless]);
-    setup.fakes.iter().for_each(Fake::enable_auth);
+    setup.fakes.iter().for_each(FakeMember::enable_auth);
     sleep(Duration::from_secs(6)).await;
     assert_eq!(
         ranks(),
@@ -116,14 +116,14 @@ async fn calls_are_balanced_over_healthy_endpoints() {
     for _ in 0..6 {
         assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.status().0, 0);
     }
-    assert_eq!(setup.fakes[0].seen().len(), 6);
+    assert_eq!(setup.fakes[0].received().len(), 6);
     setup.fakes[1].set_status(|status| status.is_learner = false);
     setup.fakes[2].set_status(|status| status.leader = 1);
     sleep(Duration::from_secs(6)).await;
     for _ in 0..6 {
         assert_eq!(call(&setup.gateway.api(), request(RANGE, "r")).await.status().0, 0);
     }
-    assert_eq!(setup.fakes.iter().map(|fake| fake.seen().len()).collect::<Vec<_>>(), [8, 2, 2]);
+    assert_eq!(setup.fakes.iter().map(|fake| fake.received().len()).collect::<Vec<_>>(), [8, 2, 2]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,15 +136,15 @@ async fn b43_member_specific_calls_stay_with_one_member_until_it_fails() {
     };
     ask().await;
     ask().await;
-    assert_eq!(setup.fakes[0].seen().len(), 4);
+    assert_eq!(setup.fakes[0].received().len(), 4);
     setup.fakes[0].set_up(false);
     sleep(Duration::from_millis(10)).await;
     ask().await;
-    assert_eq!(setup.fakes[1].seen().len(), 2);
+    assert_eq!(setup.fakes[1].received().len(), 2);
     setup.fakes[0].set_up(true);
     setup.all_connected().await;
     ask().await;
-    assert_eq!(setup.fakes[1].seen().len(), 4, "what clients compare keeps coming from one member");
+    assert_eq!(setup.fakes[1].received().len(), 4, "what clients compare keeps coming from one member");
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,7 +152,7 @@ async fn b43_the_member_list_names_the_gateway() {
     let config = Config { advertise_client_urls: vec!["http://gateway:2379".into()], ..Config::default() };
     let member = Member { id: 7, name: "m".into(), client_ur_ls: vec!["http://m:2379".into()], ..Member::default() };
     let list = MemberListResponse { members: vec![member], ..MemberListResponse::default() };
-    let (gateway, _) = local_gateway(&config, Fixed(list));
+    let (gateway, _) = local_gateway(&config, FixedMemberList(list));
     let answer = call(&gateway.api(), request("/etcdserverpb.Cluster/MemberList", "")).await;
     assert_eq!(answer.status().0, 0);
     let list = MemberListResponse::decode(answer.messages[0].clone()).unwrap();
@@ -161,9 +161,9 @@ async fn b43_the_member_list_names_the_gateway() {
 }
 
 /// A member in this process that returns a fixed member list.
-struct Fixed(MemberListResponse);
+struct FixedMemberList(MemberListResponse);
 
-impl Service for Fixed {
+impl Service for FixedMemberList {
     fn call(&self, _: Request) -> BoxFuture<'static, Response> {
         Box::pin(std::future::ready(grpc::reply_message(&self.0)))
     }
@@ -173,7 +173,7 @@ impl Service for Fixed {
 async fn a_member_list_that_fails_keeps_its_error() {
     let config = Config { advertise_client_urls: vec!["http://gateway:2379".into()], ..Config::default() };
     let setup = Setup::with(1, config).await;
-    setup.fakes[0].then(Act::Status(7, "etcdserver: permission denied"));
+    setup.fakes[0].then(FakeAction::Status(7, "etcdserver: permission denied"));
     let answer = call(&setup.gateway.api(), request("/etcdserverpb.Cluster/MemberList", "")).await;
     assert_eq!(answer.status(), (7, "etcdserver: permission denied".into()));
 }
@@ -181,7 +181,7 @@ async fn a_member_list_that_fails_keeps_its_error() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_reader_slows_its_own_upload_only() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, body) = Writer::new();
     let response = setup.gateway.api().call(with_body("/x.Y/Stream", body)).await;
     // The client does not read the response, so at some point the gateway stops reading the request.

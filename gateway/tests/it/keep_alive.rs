@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     client::{Reader, Writer, with_body},
-    fake::{Act, Setup},
+    fake::{FakeAction, Setup},
 };
 
 /// Creates a renewal. The upstream echoes messages, so the test sends the response as its request.
@@ -27,7 +27,7 @@ async fn open(setup: &Setup) -> (Writer, Reader) {
 async fn a_clients_stream_outlives_the_upstreams() {
     let setup = Setup::new(2).await;
     for fake in &setup.fakes {
-        fake.then(Act::EchoThenDrop(1)).then(Act::EchoThen(1, 13, "internal")).then(Act::Echo);
+        fake.then(FakeAction::EchoThenDrop(1)).then(FakeAction::EchoThen(1, 13, "internal")).then(FakeAction::Echo);
     }
     let (writer, mut reader) = open(&setup).await;
     for i in 0..8 {
@@ -44,21 +44,21 @@ async fn a_clients_stream_outlives_the_upstreams() {
 #[tokio::test(start_paused = true)]
 async fn an_unanswered_renewal_is_sent_again_on_the_new_stream() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::EchoThenDrop(0)).then(Act::Echo);
+    setup.fakes[0].then(FakeAction::EchoThenDrop(0)).then(FakeAction::Echo);
     let (writer, mut reader) = open(&setup).await;
     writer.send(renewal(1, 30)).await;
     writer.send(renewal(2, 30)).await;
     for id in [1, 2] {
         assert_eq!(LeaseKeepAliveResponse::decode(reader.next().await.unwrap()).unwrap().id, id);
     }
-    assert_eq!(setup.fakes[0].seen().len(), 2);
+    assert_eq!(setup.fakes[0].received().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_outage_is_reported_after_a_third_of_the_ttl() {
     for (ttl, least) in [(30, 10.0), (1, 0.5)] {
         let setup = Setup::new(1).await;
-        setup.fakes[0].then(Act::Echo);
+        setup.fakes[0].then(FakeAction::Echo);
         let (writer, mut reader) = open(&setup).await;
         writer.send(renewal(1, ttl)).await;
         reader.next().await.unwrap();
@@ -75,7 +75,7 @@ async fn an_outage_is_reported_after_a_third_of_the_ttl() {
 #[tokio::test(start_paused = true)]
 async fn renewals_stop_with_the_client() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, mut reader) = open(&setup).await;
     writer.send(renewal(1, 30)).await;
     reader.next().await.unwrap();
@@ -87,7 +87,7 @@ async fn renewals_stop_with_the_client() {
 #[tokio::test(start_paused = true)]
 async fn an_error_about_the_renewal_reaches_the_client() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Status(16, "etcdserver: invalid auth token"));
+    setup.fakes[0].then(FakeAction::Status(16, "etcdserver: invalid auth token"));
     let (writer, mut reader) = open(&setup).await;
     writer.send(renewal(1, 30)).await;
     assert_eq!(reader.next().await, None);
@@ -97,7 +97,7 @@ async fn an_error_about_the_renewal_reaches_the_client() {
 #[tokio::test(start_paused = true)]
 async fn a_lost_leader_is_reported_to_an_idle_client_that_requires_one() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::EchoThen(0, 14, "etcdserver: no leader"));
+    setup.fakes[0].then(FakeAction::EchoThen(0, 14, "etcdserver: no leader"));
     let (_silent, body) = Writer::new();
     let mut request = with_body(LEASE_KEEP_ALIVE, body);
     request.headers_mut().insert("hasleader", "true".parse().unwrap());

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     client::{PUT, Reader, Writer, call, echoed_watch, request},
-    fake::{Act, Fake, Setup},
+    fake::{FakeAction, FakeMember, Setup},
     gateways::tcp_gateway,
 };
 
@@ -30,14 +30,14 @@ async fn a_lost_endpoint_is_found_again() {
 
 #[tokio::test(start_paused = true)]
 async fn an_endpoint_that_accepts_and_says_nothing_gets_no_calls() {
-    let fakes = vec![Fake::new(1), Fake::new(2)];
+    let fakes = vec![FakeMember::new(1), FakeMember::new(2)];
     fakes[0].set_mute(true);
     let setup = Setup::start(fakes, Config::default());
     setup.pool.ready().await;
     for _ in 0..4 {
         assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
     }
-    assert_eq!(setup.fakes[1].seen().len(), 4);
+    assert_eq!(setup.fakes[1].received().len(), 4);
     setup.fakes[0].set_mute(false);
     sleep(Duration::from_secs(10)).await;
     assert!(setup.pool.health()[0].1.is_some());
@@ -46,7 +46,7 @@ async fn an_endpoint_that_accepts_and_says_nothing_gets_no_calls() {
 #[tokio::test(start_paused = true)]
 async fn an_endpoint_that_closes_every_connection_gets_no_calls_until_it_serves() {
     for members in [1, 2] {
-        let fakes: Vec<_> = (1..=members).map(Fake::new).collect();
+        let fakes: Vec<_> = (1..=members).map(FakeMember::new).collect();
         fakes[0].set_shut(true);
         let setup = Setup::start(fakes, Config::default());
         sleep(Duration::from_secs(5)).await;
@@ -62,11 +62,11 @@ async fn an_endpoint_that_closes_every_connection_gets_no_calls_until_it_serves(
 }
 
 /// Opens a stream through a gateway with two members. Also returns the member that has it, and the other one.
-async fn watch_at_one_of_two() -> (Setup, Writer, Reader, [Fake; 2]) {
+async fn watch_at_one_of_two() -> (Setup, Writer, Reader, [FakeMember; 2]) {
     let setup = Setup::new(2).await;
-    setup.fakes.iter().for_each(|fake| _ = fake.then(Act::Echo));
+    setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Echo));
     let (writer, watch) = echoed_watch(&setup.gateway.api()).await;
-    let at = usize::from(setup.fakes[0].seen().is_empty());
+    let at = usize::from(setup.fakes[0].received().is_empty());
     let fakes = [at, 1 - at].map(|at| setup.fakes[at].clone());
     (setup, writer, watch, fakes)
 }
@@ -110,7 +110,7 @@ async fn a_member_without_a_leader_attracts_no_streams_by_being_busy() {
         call(&api, request(RANGE, "r")).await;
         sleep(Duration::from_millis(10)).await;
     }
-    assert!(fakes[1].seen().len() > 100, "it is busy");
+    assert!(fakes[1].received().len() > 100, "it is busy");
     writer.send("still").await;
     assert_eq!(watch.next().await.unwrap(), "still");
 }
@@ -119,7 +119,7 @@ async fn a_member_without_a_leader_attracts_no_streams_by_being_busy() {
 async fn the_streams_of_clients_leave_a_frozen_member_and_only_that() {
     let (setup, first_writer, mut first, [frozen, _]) = watch_at_one_of_two().await;
     let (second_writer, mut second) = echoed_watch(&setup.gateway.api()).await;
-    assert_eq!(frozen.seen().len(), 1, "the members take turns");
+    assert_eq!(frozen.received().len(), 1, "the members take turns");
     sleep(Duration::from_secs(60)).await;
     first_writer.send("idle").await;
     assert_eq!(first.next().await.unwrap(), "idle");
@@ -142,7 +142,7 @@ async fn an_idle_connection_stays_open() {
 #[tokio::test(start_paused = true)]
 async fn a_dead_connection_ends_its_watch_and_is_replaced() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
     setup.fakes[0].freeze();
     let began = Instant::now();
@@ -164,7 +164,7 @@ async fn g12_an_upstream_that_leads_back_here_is_never_used() {
     round.headers_mut().insert("forebay-via", looped.to_string().parse().unwrap());
     let answer = call(&setup.gateway.api(), round).await;
     assert_eq!(answer.status(), (9, "forebay: the upstream leads back to this gateway".into()));
-    assert!(setup.fakes[0].seen().is_empty());
+    assert!(setup.fakes[0].received().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -177,11 +177,11 @@ async fn an_endpoint_of_a_minority_cluster_gets_no_calls() {
     let calls = async || {
         // Wait until each endpoint was probed.
         sleep(Duration::from_secs(6)).await;
-        let before: Vec<usize> = setup.fakes.iter().map(|fake| fake.seen().len()).collect();
+        let before: Vec<usize> = setup.fakes.iter().map(|fake| fake.received().len()).collect();
         for _ in 0..6 {
             assert_eq!(call(&setup.gateway.api(), request(PUT, "p")).await.status().0, 0);
         }
-        setup.fakes.iter().zip(before).map(|(fake, before)| fake.seen().len() - before).collect::<Vec<_>>()
+        setup.fakes.iter().zip(before).map(|(fake, before)| fake.received().len() - before).collect::<Vec<_>>()
     };
     (0..3).zip([7, 7, 8]).for_each(|(fake, cluster)| belongs(fake, cluster));
     assert!(matches!(calls().await[..], [1..=5, 1..=5, 0]));
@@ -223,9 +223,9 @@ async fn g12_a_gateway_that_is_its_own_endpoint_notices() {
 #[tokio::test(start_paused = true)]
 async fn draining_finishes_calls_ends_streams_and_takes_nothing_new() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
-    setup.fakes[0].then(Act::Slow(Duration::from_secs(3), "late"));
+    setup.fakes[0].then(FakeAction::Slow(Duration::from_secs(3), "late"));
     let api = setup.gateway.api();
     let put = tokio::spawn(async move { call(&api, request(PUT, "p")).await });
     let watching = tokio::spawn(async move {
@@ -249,7 +249,7 @@ async fn draining_finishes_calls_ends_streams_and_takes_nothing_new() {
 #[tokio::test(start_paused = true)]
 async fn draining_does_not_wait_for_ever() {
     let setup = Setup::new(1).await;
-    setup.fakes[0].then(Act::Stall);
+    setup.fakes[0].then(FakeAction::Stall);
     let api = setup.gateway.api();
     let stuck = tokio::spawn(async move { call(&api, request(PUT, "p")).await });
     sleep(Duration::from_millis(10)).await;

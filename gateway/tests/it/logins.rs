@@ -12,18 +12,18 @@ use prost::Message as _;
 use tokio::time::sleep;
 
 use crate::{
-    client::{Answer, call, request},
-    fake::{Act, Setup},
+    client::{CallResult, call, request},
+    fake::{FakeAction, Setup},
 };
 
-async fn log_in(setup: &Setup, address: &str, user: &str) -> Answer {
+async fn log_in(setup: &Setup, address: &str, user: &str) -> CallResult {
     let login = AuthenticateRequest { name: user.into(), password: "guess".into() };
     let mut request = request(AUTHENTICATE, login.encode_to_vec());
     request.extensions_mut().insert(Peer { address: SocketAddr::new(address.parse().unwrap(), 1) });
     call(&setup.gateway.api(), request).await
 }
 
-fn told(error: Error) -> (i32, String) {
+fn status_of(error: Error) -> (i32, String) {
     (error.code() as i32, error.message().to_owned())
 }
 
@@ -31,19 +31,19 @@ fn told(error: Error) -> (i32, String) {
 async fn h10_who_guesses_passwords_is_held_back_before_the_upstream_has_to_look() {
     let setup = Setup::new(1).await;
     let upstream = &setup.fakes[0];
-    let asked = || upstream.seen().iter().filter(|seen| seen.path == AUTHENTICATE).count();
-    let mut told_wrong = 0;
+    let forwarded = || upstream.received().iter().filter(|seen| seen.path == AUTHENTICATE).count();
+    let mut auth_failures = 0;
     for _ in 0..100 {
-        upstream.then(Act::Status(3, Error::AuthFailed.message()));
+        upstream.then(FakeAction::Status(3, Error::AuthFailed.message()));
         let answer = log_in(&setup, "192.0.2.1", "root").await;
-        if answer.status() == told(Error::AuthFailed) {
-            told_wrong += 1;
+        if answer.status() == status_of(Error::AuthFailed) {
+            auth_failures += 1;
         } else {
-            assert_eq!(answer.status(), told(Error::TooManyRequests));
+            assert_eq!(answer.status(), status_of(Error::TooManyRequests));
             assert_eq!(answer.headers["forebay-rule"], "login-guesses");
         }
     }
-    assert_eq!((told_wrong, asked()), (10, 10));
+    assert_eq!((auth_failures, forwarded()), (10, 10));
     // Remove the responses for guesses that were never forwarded.
     upstream.forget();
 
@@ -59,23 +59,31 @@ async fn h10_guesses_that_come_at_once_are_not_all_tried() {
     let setup = Setup::new(1).await;
     let upstream = &setup.fakes[0];
     for _ in 0..100 {
-        upstream.then(Act::Status(3, Error::AuthFailed.message()));
+        upstream.then(FakeAction::Status(3, Error::AuthFailed.message()));
     }
     let guesses = (0..100).map(|_| log_in(&setup, "192.0.2.1", "root"));
     let answers = futures::future::join_all(guesses).await;
-    let told_wrong = answers.iter().filter(|answer| answer.status() == told(Error::AuthFailed)).count();
-    assert!((10..=25).contains(&told_wrong), "{told_wrong} guesses were tried");
-    let refused = answers.iter().filter(|answer| answer.status() == told(Error::TooManyRequests)).count();
-    assert_eq!(told_wrong + refused, 100);
+    let auth_failures = answers.iter().filter(|answer| answer.status() == status_of(Error::AuthFailed)).count();
+    assert!((10..=25).contains(&auth_failures), "{auth_failures} guesses were tried");
+    let refused = answers.iter().filter(|answer| answer.status() == status_of(Error::TooManyRequests)).count();
+    assert_eq!(auth_failures + refused, 100);
 }
 
 #[tokio::test(start_paused = true)]
 async fn h10_logins_that_succeed_and_other_failures_are_not_counted() {
     let setup = Setup::new(1).await;
-    for act in [Act::Answer("\u{12}\u{1}t"), Act::Status(14, "etcdserver: request timed out"), Act::Status(9, "x")] {
+    for act in [
+        FakeAction::Answer("\u{12}\u{1}t"),
+        FakeAction::Status(14, "etcdserver: request timed out"),
+        FakeAction::Status(9, "x"),
+    ] {
         for _ in 0..30 {
             setup.fakes[0].then(act.clone());
-            assert_ne!(log_in(&setup, "192.0.2.1", "root").await.status(), told(Error::TooManyRequests), "{act:?}");
+            assert_ne!(
+                log_in(&setup, "192.0.2.1", "root").await.status(),
+                status_of(Error::TooManyRequests),
+                "{act:?}"
+            );
         }
     }
     let token = AuthenticateResponse { token: "t".into(), ..AuthenticateResponse::default() };

@@ -18,7 +18,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use crate::{
-    client::{Answer, Reader, Writer, call, request, with_body},
+    client::{CallResult, Reader, Writer, call, request, with_body},
     etcd::{Etcd, RELEASES, connect},
     gateways::tcp_gateway,
 };
@@ -53,14 +53,14 @@ where
 
 /// The parts of a response that must be equal.
 #[derive(Debug, PartialEq)]
-struct Told {
+struct ComparableResponse {
     status: (i32, String),
     headers: HeaderMap,
     messages: Vec<Bytes>,
     trailers: HeaderMap,
 }
 
-fn told(mut answer: Answer) -> Told {
+fn comparable(mut answer: CallResult) -> ComparableResponse {
     let status = answer.status();
     for headers in [&mut answer.headers, &mut answer.trailers] {
         // The text is compared in decoded form, in `status`: grpc-go does not encode spaces, but we may. An absent text
@@ -70,21 +70,21 @@ fn told(mut answer: Answer) -> Told {
         headers.remove("date");
     }
     let messages = answer.messages.into_iter().map(masked).collect();
-    Told { status, headers: answer.headers, messages, trailers: answer.trailers }
+    ComparableResponse { status, headers: answer.headers, messages, trailers: answer.trailers }
 }
 
 /// Masks everything in a response's header except the revision.
 fn masked(message: Bytes) -> Bytes {
     #[derive(Clone, PartialEq, Message)]
-    struct Headed {
+    struct HeaderOnly {
         #[prost(message, tag = "1")]
         header: Option<pb::ResponseHeader>,
     }
-    let Ok(headed) = Headed::decode(message.clone()) else { return message };
+    let Ok(headed) = HeaderOnly::decode(message.clone()) else { return message };
     let Some(header) = headed.header else { return message };
-    let len = Headed { header: Some(header) }.encoded_len();
+    let len = HeaderOnly { header: Some(header) }.encoded_len();
     let revision = pb::ResponseHeader { revision: header.revision, ..Default::default() };
-    let mut masked = Headed { header: Some(revision) }.encode_to_vec();
+    let mut masked = HeaderOnly { header: Some(revision) }.encode_to_vec();
     masked.extend_from_slice(&message[len..]);
     masked.into()
 }
@@ -146,7 +146,7 @@ async fn unary_calls_and_their_errors() {
         let mut answers = Vec::new();
         for (method, message) in steps {
             let answer = call(&api, request(&format!("/etcdserverpb.{method}"), message)).await;
-            answers.push((method.to_owned(), told(answer)));
+            answers.push((method.to_owned(), comparable(answer)));
         }
         answers
     })
@@ -156,7 +156,7 @@ async fn unary_calls_and_their_errors() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches() {
     compare(async |api: Api| {
-        let mut told = Vec::new();
+        let mut results = Vec::new();
         let (writer, body) = Writer::new();
         let opening = {
             let api = api.clone();
@@ -177,7 +177,7 @@ async fn watches() {
         let mut reader = Reader::new(opening.await.unwrap().into_body());
         let mut next = async |step: &str, reader: &mut Reader| {
             let message = timeout(Duration::from_secs(5), reader.next()).await.expect("a response in time");
-            told.push((step.to_owned(), message.map(masked)));
+            results.push((step.to_owned(), message.map(masked)));
         };
         next("created", &mut reader).await;
         for i in 0..3 {
@@ -195,7 +195,7 @@ async fn watches() {
         next("canceled", &mut reader).await;
         call(&api, request("/etcdserverpb.KV/Put", put("k", "last", 0))).await;
         next("event of the other watch", &mut reader).await;
-        told
+        results
     })
     .await;
 }
@@ -213,20 +213,20 @@ async fn keep_alives() {
         let renew = |id| pb::LeaseKeepAliveRequest { id }.encode_to_vec();
         writer.send(renew(5)).await;
         let response = opening.await.unwrap();
-        let mut told = vec![(
+        let mut results = vec![(
             "content type".to_owned(),
             response.headers().get("content-type").map(|v| Bytes::copy_from_slice(v.as_bytes())),
         )];
         let mut reader = Reader::new(response.into_body());
         for id in [5, 404, 5] {
-            told.push((format!("renewal of {id}"), reader.next().await.map(masked)));
-            writer.send(renew(if told.len() == 2 { 404 } else { 5 })).await;
+            results.push((format!("renewal of {id}"), reader.next().await.map(masked)));
+            writer.send(renew(if results.len() == 2 { 404 } else { 5 })).await;
         }
-        told.push(("the last".to_owned(), reader.next().await.map(masked)));
+        results.push(("the last".to_owned(), reader.next().await.map(masked)));
         drop(writer);
-        told.push(("end".to_owned(), reader.next().await));
-        told.push(("status".to_owned(), Some(format!("{:?}", reader.status()).into())));
-        told
+        results.push(("end".to_owned(), reader.next().await));
+        results.push(("status".to_owned(), Some(format!("{:?}", reader.status()).into())));
+        results
     })
     .await;
 }

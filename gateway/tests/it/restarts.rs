@@ -35,7 +35,7 @@ const LEADER_CHANGED: &str = "etcdserver: leader changed";
 
 /// Responses that one client got.
 #[derive(Debug, Default)]
-struct Told {
+struct ClientResults {
     /// Number of acknowledged writes.
     written: u64,
     reads: u64,
@@ -44,25 +44,25 @@ struct Told {
 }
 
 /// Writes a key of the client's own and reads one, until `stop` is set.
-async fn go_on(api: Api, client: usize, stop: Arc<AtomicBool>) -> Told {
-    let mut told = Told::default();
+async fn run_client(api: Api, client: usize, stop: Arc<AtomicBool>) -> ClientResults {
+    let mut received = ClientResults::default();
     for n in 0u64.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
         let put = pb::PutRequest { key: format!("c{client}/{n}").into(), value: "v".into(), ..Default::default() };
         match call(&api, request("/etcdserverpb.KV/Put", put.encode_to_vec())).await.status() {
-            (0, _) => told.written += 1,
-            failed => told.failed_writes.push(failed),
+            (0, _) => received.written += 1,
+            failed => received.failed_writes.push(failed),
         }
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         match call(&api, request("/etcdserverpb.KV/Range", range.encode_to_vec())).await.status() {
-            (0, _) => told.reads += 1,
-            failed => told.failed_reads.push(failed),
+            (0, _) => received.reads += 1,
+            failed => received.failed_reads.push(failed),
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    told
+    received
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,23 +76,23 @@ async fn a_rolling_restart_causes_only_election_errors_and_loses_no_write() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        clients.spawn(go_on(api.clone(), client, Arc::clone(&stop)));
+        clients.spawn(run_client(api.clone(), client, Arc::clone(&stop)));
     }
     for member in 0..3 {
         cluster.restart(member).await;
     }
     stop.store(true, Ordering::Relaxed);
-    let told = clients.join_all().await;
+    let received = clients.join_all().await;
 
-    let failed_reads: Vec<_> = told.iter().flat_map(|told| &told.failed_reads).collect();
+    let failed_reads: Vec<_> = received.iter().flat_map(|received| &received.failed_reads).collect();
     // Errors that members return during an election are passed on unchanged.
     assert!(failed_reads.iter().all(|(code, text)| *code == 14 && text == LEADER_CHANGED), "{failed_reads:?}");
     // A write that may have been sent is not sent again. So each restart may leave each client with one write whose
     // outcome is unknown. Its error never has a code on which clients send the write again.
-    let failed_writes: Vec<_> = told.iter().flat_map(|told| &told.failed_writes).collect();
+    let failed_writes: Vec<_> = received.iter().flat_map(|received| &received.failed_writes).collect();
     assert!(failed_writes.iter().all(|(code, _)| *code == 14), "{failed_writes:?}");
     assert!(failed_writes.len() <= 2 * 3 * CLIENTS, "{failed_writes:?}");
-    let written: u64 = told.iter().map(|told| told.written).sum();
+    let written: u64 = received.iter().map(|received| received.written).sum();
     let all = pb::RangeRequest { key: "c".into(), range_end: "d".into(), count_only: true, ..Default::default() };
     let answer = call(&api, request("/etcdserverpb.KV/Range", all.encode_to_vec())).await;
     assert_eq!(answer.status().0, 0);
@@ -134,9 +134,9 @@ async fn no_member_that_stops_waits_for_a_stream_of_the_gateway() {
             assert!(took < Duration::from_secs(5), "etcd {release}: member {member} took {took:?} to stop");
             let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
             assert_eq!(call(&api, request("/etcdserverpb.KV/Put", put.encode_to_vec())).await.status().0, 0);
-            let told = timeout(Duration::from_secs(10), watch.next()).await.expect("an event in time");
-            let told = pb::WatchResponse::decode(told.expect("the stream goes on")).unwrap();
-            assert_eq!(told.events.len(), 1, "etcd {release}: {told:?}");
+            let received = timeout(Duration::from_secs(10), watch.next()).await.expect("an event in time");
+            let received = pb::WatchResponse::decode(received.expect("the stream goes on")).unwrap();
+            assert_eq!(received.events.len(), 1, "etcd {release}: {received:?}");
         }
     }
 }

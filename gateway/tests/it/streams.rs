@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{
     client::{Reader, Writer, call, request, with_body, within},
-    fake::{Act, Fake, STREAMS_MAX, Setup},
+    fake::{FakeAction, FakeMember, STREAMS_MAX, Setup},
 };
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
@@ -23,7 +23,7 @@ const NO_STREAM: &str =
 
 /// Starts a gateway in front of a member that allows this many streams per connection.
 async fn with_streams_max(streams: u32) -> Setup {
-    let fake = Fake::new(1);
+    let fake = FakeMember::new(1);
     fake.set_streams_max(streams);
     let setup = Setup::start(vec![fake], Config::default());
     setup.all_connected().await;
@@ -32,7 +32,7 @@ async fn with_streams_max(streams: u32) -> Setup {
 
 /// Opens an echo stream and waits until its first message has come back.
 async fn open(setup: &Setup, path: &str) -> (Writer, Reader) {
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, body) = Writer::new();
     writer.send("first").await;
     let mut reader = Reader::new(setup.gateway.api().call(with_body(path, body)).await.into_body());
@@ -67,12 +67,12 @@ async fn locks_and_elections_that_wait_leave_room_for_all_else() {
         let setup = with_streams_max(streams_max).await;
         let mut waiting = JoinSet::new();
         for path in [LOCK, CAMPAIGN, OBSERVE].into_iter().cycle().take(count) {
-            setup.fakes[0].then(Act::Stall);
+            setup.fakes[0].then(FakeAction::Stall);
             let api = setup.gateway.api();
             waiting.spawn(async move { call(&api, request(path, "l")).await });
         }
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(setup.fakes[0].seen().len(), count, "all of them have left");
+        assert_eq!(setup.fakes[0].received().len(), count, "all of them have left");
         assert!(waiting.try_join_next().is_none());
         short_calls_are_answered(&setup).await;
         open(&setup, WATCH).await;
@@ -97,7 +97,7 @@ async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
     let watch = call(&setup.gateway.api(), with_body(WATCH, body)).await;
     assert_eq!(watch.status(), (14, NO_STREAM.into()), "a code after which clients come back");
     short_calls_are_answered(&setup).await;
-    setup.fakes[0].then(Act::Echo);
+    setup.fakes[0].then(FakeAction::Echo);
     let (writer, body) = Writer::new();
     let mut keep_alive = Reader::new(setup.gateway.api().call(with_body(LEASE_KEEP_ALIVE, body)).await.into_body());
     writer.send("\x08\x07").await;
@@ -105,7 +105,7 @@ async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
 
     // A waiting call continues as soon as another one has ended.
     let api = setup.gateway.api();
-    setup.fakes[0].then(Act::Answer("locked"));
+    setup.fakes[0].then(FakeAction::Answer("locked"));
     let lock = tokio::spawn(async move { call(&api, request(LOCK, "l")).await });
     sleep(Duration::from_millis(200)).await;
     watches.pop();

@@ -13,7 +13,7 @@ use super::{
 use crate::{Codel, policy, units::Percent};
 
 #[derive(Debug)]
-pub(super) struct Level {
+pub(super) struct LevelState {
     pub name: String,
     pub exempt: bool,
     pub shares: u32,
@@ -45,9 +45,9 @@ pub(super) struct Level {
     estimate: u64,
 }
 
-impl Level {
-    pub fn new(spec: &policy::Level) -> Level {
-        let mut level = Level {
+impl LevelState {
+    pub fn new(spec: &policy::Level) -> LevelState {
+        let mut level = LevelState {
             name: String::new(),
             exempt: false,
             shares: 0,
@@ -200,7 +200,7 @@ impl Level {
     }
 
     /// Compares levels by the part of their share that is in use.
-    pub fn compare_use(&self, other: &Level) -> Ordering {
+    pub fn compare_use(&self, other: &LevelState) -> Ordering {
         let ours = u64::from(self.taken()) * u64::from(other.nominal);
         ours.cmp(&(u64::from(other.taken()) * u64::from(self.nominal)))
     }

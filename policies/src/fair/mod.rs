@@ -20,7 +20,7 @@ use std::{
 use smallvec::SmallVec;
 
 use crate::{LevelId, policy};
-use level::Level;
+use level::LevelState;
 use queue::QueuedRequest;
 
 /// Identifies a request from [`Scheduler::enqueue`] until [`Scheduler::finish`].
@@ -33,7 +33,7 @@ pub struct Ticket {
 
 /// A request for seats.
 #[derive(Clone, Copy, Debug)]
-pub struct Entry {
+pub struct SeatRequest {
     pub level: LevelId,
     pub flow: u64,
     /// The number of seats, at least 1.
@@ -44,18 +44,18 @@ pub struct Entry {
 
 /// The immediate result for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Enqueued {
+pub enum EnqueueOutcome {
     /// The request has its seats.
     Admitted(Ticket),
     /// The request waits. [`Scheduler::poll`] reports the outcome.
     Queued(Ticket),
     /// The request was refused. There is no ticket to finish.
-    Rejected(Rejected),
+    Rejected(RejectReason),
 }
 
 /// The reason why a request got no seats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Rejected {
+pub enum RejectReason {
     /// The queue is full.
     QueueFull,
     /// The request has reached its maximum waiting time.
@@ -70,14 +70,14 @@ pub enum WakeOutcome {
     /// The request has its seats.
     Admitted(Ticket),
     /// The request was refused. The ticket is no longer valid.
-    Rejected(Ticket, Rejected),
+    Rejected(Ticket, RejectReason),
 }
 
 /// The seats of an upstream and the queues for them.
 #[derive(Debug)]
 pub struct Scheduler {
     /// The levels of the policy, and levels of an earlier policy that still have requests.
-    levels: Vec<Level>,
+    levels: Vec<LevelState>,
     /// For each level of the policy, its index in `levels`.
     level_indices: Vec<usize>,
     requests: Vec<RequestSlot>,
@@ -166,11 +166,11 @@ impl Scheduler {
                     level_indices.push(at);
                 }
                 Some(at) => {
-                    self.levels[at] = Level::new(spec);
+                    self.levels[at] = LevelState::new(spec);
                     level_indices.push(at);
                 }
                 None => {
-                    self.levels.push(Level::new(spec));
+                    self.levels.push(LevelState::new(spec));
                     level_indices.push(self.levels.len() - 1);
                 }
             }
@@ -190,10 +190,10 @@ impl Scheduler {
     }
 
     /// Requests seats. If the request has to wait, call [`Scheduler::poll`] afterwards.
-    pub fn enqueue(&mut self, now: Instant, entry: Entry) -> Enqueued {
+    pub fn enqueue(&mut self, now: Instant, entry: SeatRequest) -> EnqueueOutcome {
         let at = self.level_indices[entry.level.0];
         if self.levels[at].exempt {
-            return Enqueued::Admitted(self.issue(RequestState::Exempt));
+            return EnqueueOutcome::Admitted(self.issue(RequestState::Exempt));
         }
         let seats = entry.seats.max(1);
         let queue = self.levels[at].choose(entry.flow);
@@ -201,14 +201,16 @@ impl Scheduler {
         let is_its_turn = self.waiting == 0 || level.waiting == 0 && level.taken() < level.nominal;
         if is_its_turn && self.fits(at, queue, seats) {
             let running = self.start(at, queue, seats, now);
-            return Enqueued::Admitted(self.issue(running));
+            return EnqueueOutcome::Admitted(self.issue(running));
         }
         let deadline = now + entry.wait_max.min(self.levels[at].max_wait);
         if deadline == now {
-            return Enqueued::Rejected(Rejected::TimedOut);
+            return EnqueueOutcome::Rejected(RejectReason::TimedOut);
         }
         if !self.levels[at].has_room(queue) {
-            let Some(evicted) = self.levels[at].evict(queue) else { return Enqueued::Rejected(Rejected::QueueFull) };
+            let Some(evicted) = self.levels[at].evict(queue) else {
+                return EnqueueOutcome::Rejected(RejectReason::QueueFull);
+            };
             self.waiting -= 1;
             self.release(evicted.ticket);
             self.evicted.push(evicted.ticket);
@@ -218,7 +220,7 @@ impl Scheduler {
         self.deadlines.push(Reverse((deadline, ticket)));
         self.waiting += 1;
         self.forget_old_deadlines();
-        Enqueued::Queued(ticket)
+        EnqueueOutcome::Queued(ticket)
     }
 
     /// Ends a request, after its response or because its caller is gone. Call [`Scheduler::poll`] afterwards, because
@@ -242,7 +244,7 @@ impl Scheduler {
         if self.evicted.is_empty() && self.deadlines.is_empty() {
             return;
         }
-        woken.extend(self.evicted.drain(..).map(|ticket| WakeOutcome::Rejected(ticket, Rejected::Overloaded)));
+        woken.extend(self.evicted.drain(..).map(|ticket| WakeOutcome::Rejected(ticket, RejectReason::Overloaded)));
         while let Some(&Reverse((deadline, ticket))) = self.deadlines.peek() {
             let waiting = self.state(ticket);
             if deadline > now && matches!(waiting, Some(RequestState::Waiting { .. })) {
@@ -252,7 +254,7 @@ impl Scheduler {
             if let Some(RequestState::Waiting { level, queue }) = waiting {
                 self.leave(level, queue, ticket);
                 self.release(ticket);
-                woken.push(WakeOutcome::Rejected(ticket, Rejected::TimedOut));
+                woken.push(WakeOutcome::Rejected(ticket, RejectReason::TimedOut));
             }
         }
         if self.waiting == 0 {
@@ -269,7 +271,7 @@ impl Scheduler {
             while let Some(QueuedRequest { ticket, .. }) = self.levels[at].shed(now) {
                 self.waiting -= 1;
                 self.release(ticket);
-                woken.push(WakeOutcome::Rejected(ticket, Rejected::Overloaded));
+                woken.push(WakeOutcome::Rejected(ticket, RejectReason::Overloaded));
             }
         }
     }

@@ -40,7 +40,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_hand_has_no_card_twice(flow in any::<u64>(), queues in 1u32..128, size in 1u32..8) {
+        fn a_hand_has_no_queue_twice(flow in any::<u64>(), queues in 1u32..128, size in 1u32..8) {
             let size = size.min(queues);
             let mut cards: Vec<u32> = hand(flow, queues, size).collect();
             prop_assert_eq!(cards.len(), size as usize);

@@ -13,21 +13,21 @@ fn level(name: &str, shares: u32) -> policy::Level {
     policy::Level { exempt: false, shares, queues: 64, hand_size: 6, codel, ..default_level(name) }
 }
 
-fn entry(level: usize, flow: u64, seats: u32) -> Entry {
-    Entry { level: LevelId(level), flow, seats, wait_max: Duration::from_secs(2) }
+fn entry(level: usize, flow: u64, seats: u32) -> SeatRequest {
+    SeatRequest { level: LevelId(level), flow, seats, wait_max: Duration::from_secs(2) }
 }
 
 /// Enqueues a request that must be admitted at once.
-fn admit(scheduler: &mut Scheduler, now: Instant, entry: Entry) -> Ticket {
+fn admit(scheduler: &mut Scheduler, now: Instant, entry: SeatRequest) -> Ticket {
     match scheduler.enqueue(now, entry) {
-        Enqueued::Admitted(ticket) => ticket,
+        EnqueueOutcome::Admitted(ticket) => ticket,
         other => panic!("not admitted: {other:?}"),
     }
 }
 
-fn queue(scheduler: &mut Scheduler, now: Instant, entry: Entry) -> Ticket {
+fn queue(scheduler: &mut Scheduler, now: Instant, entry: SeatRequest) -> Ticket {
     match scheduler.enqueue(now, entry) {
-        Enqueued::Queued(ticket) => ticket,
+        EnqueueOutcome::Queued(ticket) => ticket,
         other => panic!("not queued: {other:?}"),
     }
 }
@@ -58,16 +58,16 @@ fn a_request_takes_a_free_seat_or_waits_for_one() {
 fn a_wait_ends_at_the_timeout_of_its_caller_or_its_level() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 1));
     let running = admit(&mut scheduler, now, entry(0, 1, 1));
-    let long = queue(&mut scheduler, now, Entry { wait_max: Duration::from_secs(60), ..entry(0, 1, 1) });
-    let short = queue(&mut scheduler, now, Entry { wait_max: 30 * MS, ..entry(0, 1, 1) });
+    let long = queue(&mut scheduler, now, SeatRequest { wait_max: Duration::from_secs(60), ..entry(0, 1, 1) });
+    let short = queue(&mut scheduler, now, SeatRequest { wait_max: 30 * MS, ..entry(0, 1, 1) });
     assert_eq!(scheduler.poll_at(), Some(now + 30 * MS));
     assert_eq!(poll(&mut scheduler, now + 29 * MS), []);
-    assert_eq!(poll(&mut scheduler, now + 30 * MS), [WakeOutcome::Rejected(short, Rejected::TimedOut)]);
+    assert_eq!(poll(&mut scheduler, now + 30 * MS), [WakeOutcome::Rejected(short, RejectReason::TimedOut)]);
     assert_eq!(scheduler.poll_at(), Some(now + 2_000 * MS));
-    assert_eq!(poll(&mut scheduler, now + 2_000 * MS), [WakeOutcome::Rejected(long, Rejected::TimedOut)]);
+    assert_eq!(poll(&mut scheduler, now + 2_000 * MS), [WakeOutcome::Rejected(long, RejectReason::TimedOut)]);
     assert_eq!(scheduler.poll_at(), None);
-    let impatient = scheduler.enqueue(now, Entry { wait_max: Duration::ZERO, ..entry(0, 1, 1) });
-    assert_eq!(impatient, Enqueued::Rejected(Rejected::TimedOut));
+    let impatient = scheduler.enqueue(now, SeatRequest { wait_max: Duration::ZERO, ..entry(0, 1, 1) });
+    assert_eq!(impatient, EnqueueOutcome::Rejected(RejectReason::TimedOut));
     scheduler.finish(now + 2_000 * MS, running);
     assert_eq!(scheduler.seats(), (1, 0));
 }
@@ -112,7 +112,7 @@ fn a_level_borrows_what_is_idle_and_gives_it_back_first() {
 fn seats_that_are_not_lendable_stay_free_for_their_level() {
     let kept = policy::Level { lendable: Percent(0), ..level("kept", 10) };
     let (now, mut scheduler) = (start(), Scheduler::new(&[kept, level("greedy", 30)], 40));
-    let is_admitted = |flow| matches!(scheduler.enqueue(now, entry(1, flow, 1)), Enqueued::Admitted(_));
+    let is_admitted = |flow| matches!(scheduler.enqueue(now, entry(1, flow, 1)), EnqueueOutcome::Admitted(_));
     assert_eq!((0..100).map(is_admitted).filter(|admitted| *admitted).count(), 30);
     for flow in 0..10 {
         admit(&mut scheduler, now, entry(0, flow, 1));
@@ -122,7 +122,8 @@ fn seats_that_are_not_lendable_stay_free_for_their_level() {
 #[test]
 fn the_last_seats_are_reserved_for_queues_without_any() {
     let (now, mut scheduler) = (start(), Scheduler::new(&[level("a", 1)], 64));
-    let taken = (0..100).filter(|_| matches!(scheduler.enqueue(now, entry(0, 1, 1)), Enqueued::Admitted(_))).count();
+    let taken =
+        (0..100).filter(|_| matches!(scheduler.enqueue(now, entry(0, 1, 1)), EnqueueOutcome::Admitted(_))).count();
     assert_eq!(taken, 60);
     // Flows are hashes.
     let flow = |name: u64| name.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -137,7 +138,8 @@ fn the_last_seats_are_reserved_for_queues_without_any() {
 fn a_level_borrows_no_more_than_it_may_and_is_never_stuck() {
     let modest = policy::Level { borrowing: Some(Percent(50)), ..level("modest", 10) };
     let (now, mut scheduler) = (start(), Scheduler::new(&[modest, level("b", 30)], 40));
-    let taken = (0..100).filter(|_| matches!(scheduler.enqueue(now, entry(0, 1, 1)), Enqueued::Admitted(_))).count();
+    let taken =
+        (0..100).filter(|_| matches!(scheduler.enqueue(now, entry(0, 1, 1)), EnqueueOutcome::Admitted(_))).count();
     assert_eq!(taken, 15);
     let modest = policy::Level { borrowing: Some(Percent(0)), ..level("modest", 10) };
     let mut scheduler = Scheduler::new(&[modest, level("b", 30)], 8);
@@ -211,7 +213,7 @@ fn an_overloaded_queue_serves_the_newest_and_sheds_the_oldest_until_it_was_empty
                     newest_first += u32::from(ticket == newest);
                 }
                 WakeOutcome::Rejected(_, reason) => {
-                    assert_eq!(reason, Rejected::Overloaded);
+                    assert_eq!(reason, RejectReason::Overloaded);
                     shed += 1;
                 }
             }
@@ -237,10 +239,10 @@ fn a_full_queue_rejects_and_a_full_overloaded_one_drops_its_oldest() {
     admit(&mut scheduler, now, entry(0, 1, 1));
     let oldest = queue(&mut scheduler, now, entry(0, 1, 1));
     queue(&mut scheduler, now + 500 * MS, entry(0, 1, 1));
-    assert_eq!(scheduler.enqueue(now, entry(0, 1, 1)), Enqueued::Rejected(Rejected::QueueFull));
+    assert_eq!(scheduler.enqueue(now, entry(0, 1, 1)), EnqueueOutcome::Rejected(RejectReason::QueueFull));
     poll(&mut scheduler, now + 500 * MS);
     let overloaded = poll(&mut scheduler, now + 600 * MS);
-    assert_eq!(overloaded[0], WakeOutcome::Rejected(oldest, Rejected::Overloaded));
+    assert_eq!(overloaded[0], WakeOutcome::Rejected(oldest, RejectReason::Overloaded));
 }
 
 #[test]
@@ -282,15 +284,15 @@ fn flows_share_the_time_of_the_seats_whatever_their_requests_take() {
         for (at, (flow, _)) in lasts.iter().enumerate() {
             while waiting[at] < 8 {
                 match scheduler.enqueue(now, entry(0, *flow, 1)) {
-                    Enqueued::Queued(ticket) => {
+                    EnqueueOutcome::Queued(ticket) => {
                         waiting[at] += 1;
                         flows.insert(ticket, at);
                     }
-                    Enqueued::Admitted(ticket) => {
+                    EnqueueOutcome::Admitted(ticket) => {
                         flows.insert(ticket, at);
                         ends.push(Reverse((now + lasts[at].1, ticket)));
                     }
-                    Enqueued::Rejected(reason) => panic!("{reason:?}"),
+                    EnqueueOutcome::Rejected(reason) => panic!("{reason:?}"),
                 }
             }
         }
@@ -339,15 +341,15 @@ fn every_request_gets_exactly_one_outcome() {
                     let seats = random.random_range(1..12);
                     let wait_max = Duration::from_millis(random.random_range(1..300));
                     let counted = if level == 2 { 0 } else { seats };
-                    match scheduler.enqueue(now, Entry { wait_max, ..entry(level, random.random(), seats) }) {
-                        Enqueued::Admitted(ticket) => {
+                    match scheduler.enqueue(now, SeatRequest { wait_max, ..entry(level, random.random(), seats) }) {
+                        EnqueueOutcome::Admitted(ticket) => {
                             running.insert(ticket, counted);
                         }
-                        Enqueued::Queued(ticket) => {
+                        EnqueueOutcome::Queued(ticket) => {
                             waiting.insert(ticket, now + wait_max);
                             seats_of.insert(ticket, counted);
                         }
-                        Enqueued::Rejected(_) => {}
+                        EnqueueOutcome::Rejected(_) => {}
                     }
                 }
                 5..8 => {

@@ -7,7 +7,7 @@ mod rules;
 
 use super::{
     Spec,
-    locate::{Step, locate, write_path},
+    locate::{PathStep, locate, write_path},
     problem::Problem,
 };
 use crate::{IdentitySource, policy::OURS};
@@ -15,7 +15,7 @@ use crate::{IdentitySource, policy::OURS};
 /// A problem, and the path of its node in the document.
 #[derive(Debug)]
 pub(super) struct Finding {
-    pub path: Vec<Step>,
+    pub path: Vec<PathStep>,
     text: String,
     hint: Option<String>,
 }
@@ -39,18 +39,18 @@ pub(super) struct Findings {
 
 /// The path of the node that is being checked.
 #[derive(Clone, Debug, Default)]
-struct CheckPosition(Vec<Step>);
+struct CheckPosition(Vec<PathStep>);
 
 impl CheckPosition {
     fn key(&self, key: &str) -> CheckPosition {
         let mut steps = self.0.clone();
-        steps.push(Step::Key(key.to_owned()));
+        steps.push(PathStep::Key(key.to_owned()));
         CheckPosition(steps)
     }
 
     fn index(&self, index: usize) -> CheckPosition {
         let mut steps = self.0.clone();
-        steps.push(Step::Index(index));
+        steps.push(PathStep::Index(index));
         CheckPosition(steps)
     }
 }

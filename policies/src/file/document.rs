@@ -278,7 +278,7 @@ fn depth(text: &str) -> Option<u8> {
     text.parse().ok().filter(|depth| (1..=16).contains(depth))
 }
 
-crate::text::as_text!(Distinguisher, Segment);
+crate::serde_text::as_text!(Distinguisher, Segment);
 
 /// The name of the level whose requests neither wait nor count.
 pub const EXEMPT: &str = "exempt";

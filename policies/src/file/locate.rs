@@ -6,19 +6,19 @@ use saphyr_parser::{Event, Marker, Parser};
 
 /// A step of a path in a document.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PathStep {
     Key(String),
     Index(usize),
 }
 
 /// Line and column of a node, counted from 1. If the node has a key, it is the position of the key. Returns `None` if
 /// there is no such node.
-pub(super) fn locate(text: &str, path: &[Step]) -> Option<(usize, usize)> {
+pub(super) fn locate(text: &str, path: &[PathStep]) -> Option<(usize, usize)> {
     find(text, path).map(|(key, _)| position(key))
 }
 
 /// Line and column of a value, counted from 1.
-pub(super) fn locate_value(text: &str, path: &[Step]) -> Option<(usize, usize)> {
+pub(super) fn locate_value(text: &str, path: &[PathStep]) -> Option<(usize, usize)> {
     find(text, path).map(|(_, value)| position(value))
 }
 
@@ -27,7 +27,7 @@ fn position(marker: Marker) -> (usize, usize) {
 }
 
 /// Returns where the node's key and its value begin. A path that leads through an alias ends at the alias.
-fn find(text: &str, path: &[Step]) -> Option<(Marker, Marker)> {
+fn find(text: &str, path: &[PathStep]) -> Option<(Marker, Marker)> {
     let events = Parser::new_from_str(text).map_while(Result::ok).map(|(event, span)| (event, span.start));
     // The first two events begin the stream and the document.
     let mut events = events.skip(2);
@@ -36,7 +36,7 @@ fn find(text: &str, path: &[Step]) -> Option<(Marker, Marker)> {
     for step in path {
         match (&node, step) {
             (Event::Alias(_), _) => break,
-            (Event::MappingStart(..), Step::Key(wanted)) => loop {
+            (Event::MappingStart(..), PathStep::Key(wanted)) => loop {
                 let key;
                 (key, key_start) = events.next()?;
                 skip_node(&key, &mut events)?;
@@ -46,7 +46,7 @@ fn find(text: &str, path: &[Step]) -> Option<(Marker, Marker)> {
                 }
                 skip_node(&node, &mut events)?;
             },
-            (Event::SequenceStart(..), Step::Index(index)) => {
+            (Event::SequenceStart(..), PathStep::Index(index)) => {
                 for _ in 0..*index {
                     skip_node(&events.next()?.0, &mut events)?;
                 }
@@ -74,17 +74,17 @@ fn skip_node<'t>(first: &Event<'t>, events: &mut impl Iterator<Item = (Event<'t>
 }
 
 /// Formats a path, such as `spec.flowRules[2].limits`.
-pub(super) fn write_path(path: &[Step]) -> String {
+pub(super) fn write_path(path: &[PathStep]) -> String {
     let mut written = String::new();
     for step in path {
         match step {
-            Step::Key(key) => {
+            PathStep::Key(key) => {
                 if !written.is_empty() {
                     written.push('.');
                 }
                 written.push_str(key);
             }
-            Step::Index(index) => written.push_str(&format!("[{index}]")),
+            PathStep::Index(index) => written.push_str(&format!("[{index}]")),
         }
     }
     written
@@ -94,8 +94,10 @@ pub(super) fn write_path(path: &[Step]) -> String {
 mod tests {
     use super::*;
 
-    fn path(text: &str) -> Vec<Step> {
-        text.split('.').map(|step| step.parse().map_or_else(|_| Step::Key(step.to_owned()), Step::Index)).collect()
+    fn path(text: &str) -> Vec<PathStep> {
+        text.split('.')
+            .map(|step| step.parse().map_or_else(|_| PathStep::Key(step.to_owned()), PathStep::Index))
+            .collect()
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 mod builtin_rules;
 mod check;
+mod cleanup;
 mod diff;
 mod document;
 mod locate;
@@ -12,11 +13,11 @@ mod problem;
 mod quotas;
 mod read;
 pub(crate) mod resolve;
-mod saved;
 mod schema;
 
 use self::problem::FINDINGS_MAX;
 pub use self::{
+    cleanup::{clean, decode, stray_fence},
     diff::{Difference, diff},
     document::{
         Allowed, CATCH_ALL, CodelSpec, Distinguisher, Document, Hard, LevelSpec, Mode, NamespaceSpec, OnLimit,
@@ -24,7 +25,6 @@ pub use self::{
     },
     problem::Problem,
     quotas::{QUOTAS_MAX, quotas_from_json, quotas_to_json},
-    saved::{clean, decode, stray_fence},
     schema::SCHEMA,
 };
 use crate::Policy;
@@ -47,7 +47,7 @@ pub fn load(text: &str) -> Result<LoadedPolicy, Vec<Problem>> {
     if text.len() > FILE_BYTES_MAX {
         return Err(vec![Problem::whole(format!("the file has more than {FILE_BYTES_MAX} bytes"))]);
     }
-    let text = &*saved::clean(text).map_err(|problem| vec![problem])?;
+    let text = &*cleanup::clean(text).map_err(|problem| vec![problem])?;
     let mut reading = read::read(text).map_err(|problem| vec![stray_fence(text).unwrap_or(problem)])?;
     let mut problems = std::mem::take(&mut reading.problems);
     let Some(document) = reading.document.take() else { return Err(problems) };

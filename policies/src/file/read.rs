@@ -8,7 +8,7 @@ use yaml_serde::{Mapping, Value};
 
 use super::{
     Document,
-    locate::{Step, locate, locate_value, write_path},
+    locate::{PathStep, locate, locate_value, write_path},
     problem::{FINDINGS_MAX, Problem},
     schema,
 };
@@ -19,9 +19,9 @@ pub(super) struct ReadDocument {
     pub document: Option<Document>,
     pub problems: Vec<Problem>,
     /// The paths of the removed entries, as in the file.
-    removed: Vec<Vec<Step>>,
+    removed: Vec<Vec<PathStep>>,
     /// The paths of the placeholders.
-    filled: Vec<Vec<Step>>,
+    filled: Vec<Vec<PathStep>>,
     /// True if `spec` has an unknown key, which may be a misspelled list that other parts refer to.
     has_unknown_section: bool,
 }
@@ -72,17 +72,17 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
 impl ReadDocument {
     /// Returns true if a finding at this path may only be the result of a part that could not be read. For example, a
     /// rule's level seems unknown if the name of that level has an error.
-    pub fn is_uncertain(&self, path: &[Step]) -> bool {
+    pub fn is_uncertain(&self, path: &[PathStep]) -> bool {
         let lost = || self.removed.iter().chain(&self.filled);
-        let is_damaged = |part: &[Step]| lost().any(|gone| gone.starts_with(part) || part.starts_with(gone));
+        let is_damaged = |part: &[PathStep]| lost().any(|gone| gone.starts_with(part) || part.starts_with(gone));
         let Some(entry) = path.get(..3).filter(|entry| is_entry(entry)) else {
-            let peers = ["spec", "trustedPeers"].map(|key| Step::Key(key.to_owned()));
+            let peers = ["spec", "trustedPeers"].map(|key| PathStep::Key(key.to_owned()));
             let section = &path[..path.len().min(2)];
             return is_damaged(section)
                 || is_key(section, &["identity"]) && (self.has_unknown_section || is_damaged(&peers));
         };
         let key = &path[..path.len().min(4)];
-        let is_level_name = |gone: &Vec<Step>| {
+        let is_level_name = |gone: &Vec<PathStep>| {
             gone.get(..2).is_some_and(|list| is_key(list, &["priorityLevels"]))
                 && (gone.len() <= 3 || is_key(gone, &["name"]))
         };
@@ -94,10 +94,10 @@ impl ReadDocument {
 
     /// Repairs the document or an entry of a named list with a placeholder. Returns `None` for other errors. Entries are
     /// never removed, so their indices stay those of the file.
-    fn fill_in(&mut self, root: &mut Value, path: &[Step], what: &str) -> Option<()> {
+    fn fill_in(&mut self, root: &mut Value, path: &[PathStep], what: &str) -> Option<()> {
         let (node, number) = match path {
             [] => (root, 0),
-            [_, Step::Key(list), Step::Index(index)] if is_entry(path) => {
+            [_, PathStep::Key(list), PathStep::Index(index)] if is_entry(path) => {
                 (root.get_mut("spec")?.get_mut(list.as_str())?.get_mut(*index)?, index + 1)
             }
             _ => return None,
@@ -118,45 +118,45 @@ impl ReadDocument {
             _ => return None,
         };
         node.as_mapping_mut().filter(|entries| !entries.contains_key(key))?.insert(key.into(), placeholder);
-        self.filled.push([path, &[Step::Key(key.to_owned())]].concat());
+        self.filled.push([path, &[PathStep::Key(key.to_owned())]].concat());
         Some(())
     }
 
     /// Returns true if a key is missing only because it was removed.
-    fn is_known_to_miss(&self, parent: &[Step], what: &str) -> bool {
+    fn is_known_to_miss(&self, parent: &[PathStep], what: &str) -> bool {
         let is_placeholder = self.filled.iter().any(|filled| filled == parent);
         is_placeholder
             || self.removed.iter().filter_map(|gone| gone.split_last()).any(|(last, above)| {
-                let Step::Key(key) = last else { return false };
+                let PathStep::Key(key) = last else { return false };
                 above == parent && what.contains(&format!("missing field `{key}`"))
             })
     }
 
-    fn take_out(&mut self, root: &mut Value, path: Vec<Step>) {
+    fn take_out(&mut self, root: &mut Value, path: Vec<PathStep>) {
         let (last, parents) = path.split_last().expect("invariant: the document itself is never taken out");
         let mut node = Some(root);
         for (at, step) in parents.iter().enumerate() {
             let here = self.now(&path[..at], step);
             node = node.and_then(|node| match &here {
-                Step::Key(key) => node.get_mut(key.as_str()),
-                Step::Index(index) => node.get_mut(*index),
+                PathStep::Key(key) => node.get_mut(key.as_str()),
+                PathStep::Index(index) => node.get_mut(*index),
             });
         }
         match (node, self.now(parents, last)) {
-            (Some(Value::Mapping(entries)), Step::Key(key)) => drop(entries.shift_remove(key.as_str())),
-            (Some(Value::Sequence(elements)), Step::Index(index)) => drop(elements.remove(index)),
+            (Some(Value::Mapping(entries)), PathStep::Key(key)) => drop(entries.shift_remove(key.as_str())),
+            (Some(Value::Sequence(elements)), PathStep::Index(index)) => drop(elements.remove(index)),
             _ => {}
         }
         self.removed.push(path);
     }
 
     /// The indices of the removed elements of a list, in order.
-    fn gone<'a>(&'a self, list: &'a [Step]) -> Vec<usize> {
+    fn gone<'a>(&'a self, list: &'a [PathStep]) -> Vec<usize> {
         let mut gone: Vec<usize> = self
             .removed
             .iter()
             .filter_map(|path| match path.split_last() {
-                Some((Step::Index(index), parent)) if parent == list => Some(*index),
+                Some((PathStep::Index(index), parent)) if parent == list => Some(*index),
                 _ => None,
             })
             .collect();
@@ -165,22 +165,24 @@ impl ReadDocument {
     }
 
     /// Converts a step from the file to the document without the removed entries.
-    fn now(&self, list: &[Step], step: &Step) -> Step {
+    fn now(&self, list: &[PathStep], step: &PathStep) -> PathStep {
         match step {
-            Step::Index(index) => Step::Index(index - self.gone(list).into_iter().filter(|gone| gone < index).count()),
-            Step::Key(_) => step.clone(),
+            PathStep::Index(index) => {
+                PathStep::Index(index - self.gone(list).into_iter().filter(|gone| gone < index).count())
+            }
+            PathStep::Key(_) => step.clone(),
         }
     }
 
     /// Converts a path from the document without the removed entries to the file.
-    fn in_file(&self, path: &Path) -> Vec<Step> {
+    fn in_file(&self, path: &Path) -> Vec<PathStep> {
         let mut steps = Vec::new();
         for segment in path {
             let step = match segment {
-                Segment::Map { key } => Step::Key(key.clone()),
+                Segment::Map { key } => PathStep::Key(key.clone()),
                 Segment::Seq { index } => {
                     let skip = |at, gone| if gone <= at { at + 1 } else { at };
-                    Step::Index(self.gone(&steps).into_iter().fold(*index, skip))
+                    PathStep::Index(self.gone(&steps).into_iter().fold(*index, skip))
                 }
                 Segment::Enum { .. } | Segment::Unknown => break,
             };
@@ -191,11 +193,11 @@ impl ReadDocument {
 }
 
 /// Returns true if the path ends with one of these keys.
-fn is_key(path: &[Step], keys: &[&str]) -> bool {
-    matches!(path.last(), Some(Step::Key(key)) if keys.contains(&key.as_str()))
+fn is_key(path: &[PathStep], keys: &[&str]) -> bool {
+    matches!(path.last(), Some(PathStep::Key(key)) if keys.contains(&key.as_str()))
 }
 
 /// Returns true for the path of an entry of a named list, such as `spec.flowRules[2]`.
-fn is_entry(path: &[Step]) -> bool {
-    matches!(path, [_, Step::Key(list), Step::Index(_)] if NAMED_LISTS.contains(&list.as_str()))
+fn is_entry(path: &[PathStep]) -> bool {
+    matches!(path, [_, PathStep::Key(list), PathStep::Index(_)] if NAMED_LISTS.contains(&list.as_str()))
 }

@@ -4,14 +4,14 @@ use forebay_proto::suggest;
 use serde_json::Value as Json;
 use yaml_serde::Value;
 
-use super::{locate::Step, problem::FINDINGS_MAX};
+use super::{locate::PathStep, problem::FINDINGS_MAX};
 
 /// The JSON schema, for editors.
 pub const SCHEMA: &str = include_str!("../../schema.json");
 
 /// A key that is not in the schema.
 pub(super) struct UnknownKey {
-    pub path: Vec<Step>,
+    pub path: Vec<PathStep>,
     pub text: String,
     pub hint: String,
 }
@@ -26,7 +26,7 @@ pub(super) fn unknown_keys(document: &Value) -> Vec<UnknownKey> {
 
 struct SchemaWalker<'a> {
     schema: &'a Json,
-    path: Vec<Step>,
+    path: Vec<PathStep>,
     found: Vec<UnknownKey>,
 }
 
@@ -39,7 +39,7 @@ impl<'a> SchemaWalker<'a> {
                 for (key, value) in entries {
                     // A key that is not a string is reported later, when the types are read.
                     let Value::String(key) = key else { continue };
-                    self.path.push(Step::Key(key.clone()));
+                    self.path.push(PathStep::Key(key.clone()));
                     match properties.get(key) {
                         Some(schema) => self.node(value, schema),
                         None => self.unknown(key, properties.keys().map(String::as_str)),
@@ -50,7 +50,7 @@ impl<'a> SchemaWalker<'a> {
             Value::Sequence(elements) => {
                 let Some(items) = schema.get("items") else { return };
                 for (index, element) in elements.iter().enumerate() {
-                    self.path.push(Step::Index(index));
+                    self.path.push(PathStep::Index(index));
                     self.node(element, items);
                     self.path.pop();
                 }

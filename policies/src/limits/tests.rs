@@ -23,14 +23,14 @@ fn key(key: &str) -> [KeyRange; 1] {
 }
 
 /// Charges requests. Their load is one byte by default.
-struct Front {
+struct Limiter {
     policy: Policy,
     accounts: Accounts,
 }
 
-impl Front {
-    fn new(rule: &str) -> Front {
-        Front { policy: policy(rule), accounts: Accounts::new() }
+impl Limiter {
+    fn new(rule: &str) -> Limiter {
+        Limiter { policy: policy(rule), accounts: Accounts::new() }
     }
 
     fn ask(&mut self, now: Instant, request: &Request<'_>, load: u64, wait_max: Duration) -> Charge {
@@ -40,14 +40,14 @@ impl Front {
     }
 
     /// The wait before a client's get passes, or its refusal.
-    fn get(&mut self, now: Instant, client: &str, wait_max: Duration) -> Result<Duration, Refusal> {
+    fn get(&mut self, now: Instant, client: &str, wait_max: Duration) -> Result<Duration, LimitRefusal> {
         let (client, keys) = (user(client), key("/a/b"));
         match self.ask(now, &Request { keys: &keys, ..Request::new(&client, Rpc::Range) }, 1, wait_max).verdict {
-            Verdict::Pass(wait, receipt) => {
+            ChargeDecision::Pass(wait, receipt) => {
                 self.accounts.settle(now, &self.policy, receipt, 1);
                 Ok(wait)
             }
-            Verdict::Refuse(refusal) => Err(refusal),
+            ChargeDecision::Refuse(refusal) => Err(refusal),
         }
     }
 }
@@ -59,12 +59,12 @@ const PATIENT: Duration = Duration::from_secs(2);
 fn a_rate_of_200_a_second_is_kept_within_two_percent() {
     for clients in [1, 50] {
         let mut random = StdRng::seed_from_u64(clients);
-        let (begin, mut front) = (start(), Front::new("total: {requests: 200/s, burst: 1}, onLimit: Reject"));
+        let (begin, mut limiter) = (start(), Limiter::new("total: {requests: 200/s, burst: 1}, onLimit: Reject"));
         let mut passed = 0;
         for step in 0..60_000u64 {
             let now = begin + Duration::from_micros(step * 500);
             let client = format!("c{}", random.random_range(0..clients));
-            passed += u64::from(front.get(now, &client, PATIENT).is_ok());
+            passed += u64::from(limiter.get(now, &client, PATIENT).is_ok());
         }
         assert!((5_880..=6_120).contains(&passed), "{passed} in 30 s, {clients} clients");
     }
@@ -72,14 +72,14 @@ fn a_rate_of_200_a_second_is_kept_within_two_percent() {
 
 #[test]
 fn requests_wait_for_the_rate_unless_the_wait_is_too_long() {
-    let (now, mut front) = (start(), Front::new("limits: {requests: 10/s, burst: 1}"));
-    let waits: Vec<_> = (0..22).map(|_| front.get(now, "a", PATIENT).map_err(|refusal| refusal.limit)).collect();
+    let (now, mut limiter) = (start(), Limiter::new("limits: {requests: 10/s, burst: 1}"));
+    let waits: Vec<_> = (0..22).map(|_| limiter.get(now, "a", PATIENT).map_err(|refusal| refusal.limit)).collect();
     for (nth, wait) in waits[..21].iter().enumerate() {
         assert_eq!(*wait, Ok(Duration::from_millis(100 * nth as u64)));
     }
     assert_eq!(waits[21], Err(Limit::Requests));
-    assert_eq!(front.get(now, "b", PATIENT), Ok(Duration::ZERO), "another flow");
-    let refusal = front.get(now, "a", PATIENT).expect_err("refused");
+    assert_eq!(limiter.get(now, "b", PATIENT), Ok(Duration::ZERO), "another flow");
+    let refusal = limiter.get(now, "a", PATIENT).expect_err("refused");
     assert_eq!(refusal.retry_after, Some(Duration::from_millis(2_100)));
 }
 
@@ -88,53 +88,57 @@ fn a_rule_without_limits_needs_no_account() {
     for (rule, is_free) in
         [("onLimit: Reject", true), ("limits: {concurrency: 9}", false), ("total: {load: 1M/s}", false)]
     {
-        let (mut front, client) = (Front::new(rule), user("a"));
+        let (mut limiter, client) = (Limiter::new(rule), user("a"));
         let request = Request::new(&client, Rpc::Range);
-        let class = front.policy.classify(&request, &Cost { objects: 1, load: 1, units: 125, seats: 1 });
-        assert_eq!(Charge::free(&front.policy, &class).is_some(), is_free, "{rule}");
-        let Verdict::Pass(Duration::ZERO, receipt) = front.ask(start(), &request, 1, PATIENT).verdict else {
+        let class = limiter.policy.classify(&request, &Cost { objects: 1, load: 1, units: 125, seats: 1 });
+        assert_eq!(Charge::free(&limiter.policy, &class).is_some(), is_free, "{rule}");
+        let ChargeDecision::Pass(Duration::ZERO, receipt) = limiter.ask(start(), &request, 1, PATIENT).verdict else {
             panic!("{rule}: refused");
         };
         assert_eq!(receipt.is_free(), is_free, "{rule}");
-        front.accounts.settle(start(), &front.policy, receipt, 1);
+        limiter.accounts.settle(start(), &limiter.policy, receipt, 1);
     }
 }
 
 #[test]
 fn settling_charges_the_actual_load() {
-    let (now, mut front) =
-        (start(), Front::new("limits: {load: 1MB/s, loadBurst: 1M}, onLimit: Reject".replace("MB", "M").as_str()));
+    let (now, mut limiter) =
+        (start(), Limiter::new("limits: {load: 1MB/s, loadBurst: 1M}, onLimit: Reject".replace("MB", "M").as_str()));
     let (client, keys) = (user("a"), key("/a/b"));
     let request = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
-    let Verdict::Pass(_, receipt) = front.ask(now, &request, 900_000, PATIENT).verdict else { panic!("refused") };
-    assert!(matches!(front.ask(now, &request, 200_000, PATIENT).verdict, Verdict::Refuse(_)));
-    front.accounts.settle(now, &front.policy, receipt, 100_000);
-    let Verdict::Pass(_, receipt) = front.ask(now, &request, 200_000, PATIENT).verdict else { panic!("refused") };
-    front.accounts.settle(now, &front.policy, receipt, u64::MAX);
-    let class = front.policy.classify(&request, &Cost::default());
-    let flow = front.policy.flow(class.rule, &request);
-    assert_eq!(front.accounts.left(now, &front.policy, class.rule, flow), (None, Some(-1_000_000)));
+    let ChargeDecision::Pass(_, receipt) = limiter.ask(now, &request, 900_000, PATIENT).verdict else {
+        panic!("refused")
+    };
+    assert!(matches!(limiter.ask(now, &request, 200_000, PATIENT).verdict, ChargeDecision::Refuse(_)));
+    limiter.accounts.settle(now, &limiter.policy, receipt, 100_000);
+    let ChargeDecision::Pass(_, receipt) = limiter.ask(now, &request, 200_000, PATIENT).verdict else {
+        panic!("refused")
+    };
+    limiter.accounts.settle(now, &limiter.policy, receipt, u64::MAX);
+    let class = limiter.policy.classify(&request, &Cost::default());
+    let flow = limiter.policy.flow(class.rule, &request);
+    assert_eq!(limiter.accounts.left(now, &limiter.policy, class.rule, flow), (None, Some(-1_000_000)));
 }
 
 #[test]
 fn concurrency_is_held_until_the_receipt_is_settled() {
-    let (now, mut front) = (start(), Front::new("limits: {concurrency: 2, watches: 1, streams: 1}"));
+    let (now, mut limiter) = (start(), Limiter::new("limits: {concurrency: 2, watches: 1, streams: 1}"));
     let (client, keys) = (user("a"), key("/a/b"));
     let get = Request { keys: &keys, ..Request::new(&client, Rpc::Range) };
     let watch = Request { keys: &keys, ..Request::new(&client, Rpc::Watch) };
     let stream = Request::new(&client, Rpc::Watch);
-    let mut pass = |request: &Request<'_>| match front.ask(now, request, 1, PATIENT).verdict {
-        Verdict::Pass(_, receipt) => Ok(receipt),
-        Verdict::Refuse(refusal) => Err(refusal.limit),
+    let mut pass = |request: &Request<'_>| match limiter.ask(now, request, 1, PATIENT).verdict {
+        ChargeDecision::Pass(_, receipt) => Ok(receipt),
+        ChargeDecision::Refuse(refusal) => Err(refusal.limit),
     };
     let held = [pass(&get), pass(&get), pass(&watch), pass(&stream)];
     assert_eq!(pass(&get).map(drop), Err(Limit::Concurrency));
     assert_eq!(pass(&watch).map(drop), Err(Limit::Watches));
     assert_eq!(pass(&stream).map(drop), Err(Limit::Streams));
     for receipt in held {
-        front.accounts.settle(now, &front.policy, receipt.expect("passed"), 1);
+        limiter.accounts.settle(now, &limiter.policy, receipt.expect("passed"), 1);
     }
-    assert!(matches!(front.ask(now, &watch, 1, PATIENT).verdict, Verdict::Pass(..)));
+    assert!(matches!(limiter.ask(now, &watch, 1, PATIENT).verdict, ChargeDecision::Pass(..)));
 }
 
 #[test]
@@ -153,8 +157,8 @@ fn oversized_requests_are_refused_permanently_and_lists_may_be_paged() {
         let policy = policy(rule);
         let class = policy.classify(&request, &cost);
         let refused = match Accounts::new().charge(now, &policy, &class, &request, &cost, PATIENT).verdict {
-            Verdict::Refuse(refusal) => Some((refusal.limit, refusal.retry_after)),
-            Verdict::Pass(..) => None,
+            ChargeDecision::Refuse(refusal) => Some((refusal.limit, refusal.retry_after)),
+            ChargeDecision::Pass(..) => None,
         };
         assert_eq!(refused, limit.map(|limit| (limit, None)), "{rule}");
     }
@@ -162,26 +166,28 @@ fn oversized_requests_are_refused_permanently_and_lists_may_be_paged() {
 
 #[test]
 fn a_refused_request_is_charged_nowhere() {
-    let (now, mut front) =
-        (start(), Front::new("limits: {requests: 10/s, burst: 5}, total: {requests: 10/s, burst: 1}, onLimit: Reject"));
-    assert!(front.get(now, "a", PATIENT).is_ok());
+    let (now, mut limiter) = (
+        start(),
+        Limiter::new("limits: {requests: 10/s, burst: 5}, total: {requests: 10/s, burst: 1}, onLimit: Reject"),
+    );
+    assert!(limiter.get(now, "a", PATIENT).is_ok());
     for _ in 0..100 {
-        assert!(front.get(now, "b", PATIENT).is_err(), "the total is used up");
+        assert!(limiter.get(now, "b", PATIENT).is_err(), "the total is used up");
     }
-    assert!(front.get(now + Duration::from_millis(100), "b", PATIENT).is_ok(), "b has lost nothing");
+    assert!(limiter.get(now + Duration::from_millis(100), "b", PATIENT).is_ok(), "b has lost nothing");
 }
 
 #[test]
 fn a_rule_in_shadow_mode_says_what_it_would_do_and_does_nothing() {
     let (now, mut policy) = (start(), policy("limits: {requests: 1/s}, onLimit: Reject"));
     policy.rules.iter_mut().filter(|rule| rule.name == "all").for_each(|rule| rule.mode = crate::Mode::Shadow);
-    let mut front = Front { policy, accounts: Accounts::new() };
+    let mut limiter = Limiter { policy, accounts: Accounts::new() };
     let client = user("a");
     let request = Request::new(&client, Rpc::Range);
     let shadows: Vec<bool> = (0..3)
         .map(|_| {
-            let charge = front.ask(now, &request, 1, PATIENT);
-            assert!(matches!(charge.verdict, Verdict::Pass(Duration::ZERO, _)));
+            let charge = limiter.ask(now, &request, 1, PATIENT);
+            assert!(matches!(charge.verdict, ChargeDecision::Pass(Duration::ZERO, _)));
             charge.shadow.is_some()
         })
         .collect();
@@ -190,33 +196,36 @@ fn a_rule_in_shadow_mode_says_what_it_would_do_and_does_nothing() {
 
 #[test]
 fn a_reload_keeps_debts_and_open_watches() {
-    let (now, mut front) = (start(), Front::new("limits: {requests: 1/m, watches: 1}, onLimit: Reject"));
+    let (now, mut limiter) = (start(), Limiter::new("limits: {requests: 1/m, watches: 1}, onLimit: Reject"));
     let (client, keys) = (user("a"), key("/a/b"));
     let watch = Request { keys: &keys, ..Request::new(&client, Rpc::Watch) };
-    let Verdict::Pass(_, receipt) = front.ask(now, &watch, 1, PATIENT).verdict else { panic!("refused") };
-    front.policy = policy("limits: {requests: 2/m, watches: 1}, onLimit: Reject");
-    assert!(front.get(now, "a", PATIENT).is_err());
+    let ChargeDecision::Pass(_, receipt) = limiter.ask(now, &watch, 1, PATIENT).verdict else { panic!("refused") };
+    limiter.policy = policy("limits: {requests: 2/m, watches: 1}, onLimit: Reject");
+    assert!(limiter.get(now, "a", PATIENT).is_err());
     let later = now + Duration::from_secs(60);
-    assert!(matches!(front.ask(later, &watch, 1, PATIENT).verdict, Verdict::Refuse(_)), "the watch is still open");
-    front.accounts.settle(later, &front.policy, receipt, 1);
-    assert!(matches!(front.ask(later, &watch, 1, PATIENT).verdict, Verdict::Pass(..)));
+    assert!(
+        matches!(limiter.ask(later, &watch, 1, PATIENT).verdict, ChargeDecision::Refuse(_)),
+        "the watch is still open"
+    );
+    limiter.accounts.settle(later, &limiter.policy, receipt, 1);
+    assert!(matches!(limiter.ask(later, &watch, 1, PATIENT).verdict, ChargeDecision::Pass(..)));
 }
 
 #[test]
 fn made_up_names_share_an_account_when_there_are_too_many() {
-    let (now, mut front) = (start(), Front::new("limits: {requests: 1/h}, onLimit: Reject"));
+    let (now, mut limiter) = (start(), Limiter::new("limits: {requests: 1/h}, onLimit: Reject"));
     let mut passed = 0;
     for name in 0..FLOWS_MAX + 1_000 {
-        passed += usize::from(front.get(now, &format!("n{name}"), PATIENT).is_ok());
+        passed += usize::from(limiter.get(now, &format!("n{name}"), PATIENT).is_ok());
     }
     assert!(passed <= FLOWS_MAX + 1, "{passed}");
-    assert!(front.accounts.accounts.len() <= FLOWS_MAX + 1);
+    assert!(limiter.accounts.accounts.len() <= FLOWS_MAX + 1);
     let later = now + Duration::from_secs(3_600);
-    assert!(front.get(later, "n0", PATIENT).is_ok());
+    assert!(limiter.get(later, "n0", PATIENT).is_ok());
     for name in 0..FLOWS_MAX + 2_000 {
-        let _ = front.get(later, &format!("m{}", name % 3_000), PATIENT);
+        let _ = limiter.get(later, &format!("m{}", name % 3_000), PATIENT);
     }
-    assert!(front.accounts.accounts.len() < 10_000, "who is idle makes room: {}", front.accounts.accounts.len());
+    assert!(limiter.accounts.accounts.len() < 10_000, "who is idle makes room: {}", limiter.accounts.accounts.len());
 }
 
 #[test]
@@ -234,7 +243,7 @@ fn a_rule_of_the_cluster_is_held_to_this_gateways_share() {
         let cost = Cost::predict(&request, None);
         let class = policy.classify(&request, &cost);
         let charge = accounts.charge(now, &policy, &class, &request, &cost, Duration::ZERO);
-        matches!(charge.verdict, Verdict::Pass(..))
+        matches!(charge.verdict, ChargeDecision::Pass(..))
     };
     assert_eq!((0..100).filter(|_| passes(now)).count(), 25, "a quarter of the burst");
     let second: usize = (1..=1_000).filter(|milli| passes(now + Duration::from_millis(*milli))).count();
@@ -244,16 +253,16 @@ fn a_rule_of_the_cluster_is_held_to_this_gateways_share() {
 
 #[test]
 fn load_without_a_request_is_charged_and_delays_the_flow() {
-    let (now, mut front) = (start(), Front::new("limits: {load: 100/s, loadBurst: 200}"));
+    let (now, mut limiter) = (start(), Limiter::new("limits: {load: 100/s, loadBurst: 200}"));
     let client = user("a");
     let request = Request::new(&client, Rpc::Watch);
-    let rule = front.policy.classify(&request, &Cost::default()).rule;
-    let flow = front.policy.flow(rule, &request);
-    let mut spend = |now, load| front.accounts.spend(now, &front.policy, rule, flow, load).unwrap().as_millis();
+    let rule = limiter.policy.classify(&request, &Cost::default()).rule;
+    let flow = limiter.policy.flow(rule, &request);
+    let mut spend = |now, load| limiter.accounts.spend(now, &limiter.policy, rule, flow, load).unwrap().as_millis();
     assert_eq!((spend(now, 0), spend(now, 150)), (0, 0));
     assert_eq!(spend(now, 150), 1010, "until there is one again");
     assert_eq!(spend(now + Duration::from_secs(2), 0), 0);
-    assert_eq!(front.get(now, "b", Duration::ZERO), Ok(Duration::ZERO), "others have their own");
-    let mut front = Front::new("limits: {requests: 1/s}");
-    assert_eq!(front.accounts.spend(now, &front.policy, rule, flow, u64::MAX), None);
+    assert_eq!(limiter.get(now, "b", Duration::ZERO), Ok(Duration::ZERO), "others have their own");
+    let mut limiter = Limiter::new("limits: {requests: 1/s}");
+    assert_eq!(limiter.accounts.spend(now, &limiter.policy, rule, flow, u64::MAX), None);
 }

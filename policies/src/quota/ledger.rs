@@ -16,7 +16,7 @@
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
-use super::{BudgetId, Exceeded, Objects, Resource, Writes};
+use super::{BudgetId, Objects, QuotaExceeded, Resource, Writes};
 use crate::{Quota, prefix};
 
 /// The usage of a budget.
@@ -36,7 +36,7 @@ pub enum Verdict {
     /// them is done.
     Wait,
     /// The write does not fit.
-    Refused(Exceeded),
+    Refused(QuotaExceeded),
     /// A request with the same ID is pending.
     Repeated,
 }
@@ -47,7 +47,7 @@ pub struct Ledger {
     quotas: Vec<Quota>,
     budgets: BTreeMap<BudgetId, BudgetUsage>,
     /// The keys that pending requests write.
-    keys: BTreeMap<Vec<u8>, Key>,
+    keys: BTreeMap<Vec<u8>, PendingKey>,
     requests: BTreeMap<u64, PendingRequest>,
 }
 
@@ -68,7 +68,7 @@ struct UsageDelta {
 
 /// A key that pending requests write.
 #[derive(Clone, Debug, Default)]
-struct Key {
+struct PendingKey {
     /// The size of the stored object, if there is one.
     stored: Option<u64>,
     /// The sizes of the objects that pending requests put.
@@ -90,7 +90,7 @@ struct PendingRequest {
     rooms: Vec<Vec<u8>>,
 }
 
-impl Key {
+impl PendingKey {
     /// The maximum that the key adds to the stored usage of its budget in a quota.
     fn pending(&self, quota: usize) -> UsageDelta {
         let stored = self.stored.map_or(0, signed);
@@ -165,7 +165,7 @@ impl Ledger {
         for (key, size) in &puts {
             let stored = objects.object(key);
             self.check_object(key, *size, stored)?;
-            let before = self.keys.get(*key).cloned().unwrap_or(Key { stored, ..Key::default() });
+            let before = self.keys.get(*key).cloned().unwrap_or(PendingKey { stored, ..PendingKey::default() });
             if before.owned {
                 return Err(Verdict::Wait);
             }
@@ -350,7 +350,7 @@ impl Ledger {
 
     fn track(&mut self, key: &[u8], objects: &impl Objects) {
         if !self.keys.contains_key(key) {
-            self.keys.insert(key.to_vec(), Key { stored: objects.object(key), ..Key::default() });
+            self.keys.insert(key.to_vec(), PendingKey { stored: objects.object(key), ..PendingKey::default() });
         }
     }
 
@@ -366,7 +366,7 @@ impl Ledger {
     }
 
     /// Changes the state of a key with pending requests, and updates its budgets.
-    fn change_key(&mut self, key: &[u8], change: impl FnOnce(&mut Key)) {
+    fn change_key(&mut self, key: &[u8], change: impl FnOnce(&mut PendingKey)) {
         let state = self.keys.get_mut(key).expect("invariant: the keys of pending requests are known");
         let before = state.clone();
         change(state);
@@ -439,7 +439,7 @@ impl Shortfall {
         self.objects <= 0 && self.bytes <= 0 && !self.uncompacted
     }
 
-    fn exceeded(&self, quota: &Quota, id: &BudgetId, stored: Usage, requested: UsageDelta) -> Exceeded {
+    fn exceeded(&self, quota: &Quota, id: &BudgetId, stored: Usage, requested: UsageDelta) -> QuotaExceeded {
         let (resource, used, hard, requested) = if self.objects > 0 {
             (Resource::Objects, stored.objects, quota.hard.objects, requested.objects)
         } else if self.bytes > 0 {

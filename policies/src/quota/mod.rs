@@ -61,14 +61,14 @@ pub trait Objects {
 
 /// A budget that a request would exceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exceeded {
+pub struct QuotaExceeded {
     pub quota: String,
     pub resource: Resource,
     pub prefix: Vec<u8>,
     pub used: u64,
     pub hard: u64,
     /// The amount that the request would add. For [`Resource::ObjectBytes`] it is the size of the object.
-    pub asked: u64,
+    pub requested: u64,
 }
 
 impl Quota {
@@ -83,8 +83,8 @@ impl Quota {
     }
 
     /// Creates the error for an exceeded budget of this quota.
-    pub fn exceeded(&self, resource: Resource, budget: &[u8], used: u64, hard: u64, asked: u64) -> Exceeded {
-        Exceeded { quota: self.name.clone(), resource, prefix: budget.to_vec(), used, hard, asked }
+    pub fn exceeded(&self, resource: Resource, budget: &[u8], used: u64, hard: u64, requested: u64) -> QuotaExceeded {
+        QuotaExceeded { quota: self.name.clone(), resource, prefix: budget.to_vec(), used, hard, requested }
     }
 
     fn first_exceeded(&self, used: &Usage) -> Option<(Resource, u64, u64)> {
@@ -113,15 +113,15 @@ impl Resource {
 
 /// The error text for clients. It differs from etcd's text for a full database, because clients and operators react to
 /// that one differently.
-impl fmt::Display for Exceeded {
+impl fmt::Display for QuotaExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Exceeded { quota, resource, prefix, used, hard, asked } = self;
+        let QuotaExceeded { quota, resource, prefix, used, hard, requested } = self;
         let prefix = prefix.escape_ascii();
         match resource {
             Resource::ObjectBytes => {
                 write!(
                     f,
-                    "forebay: quota {quota} exceeded: an object of {asked} bytes under {prefix}, limited to {hard}"
+                    "forebay: quota {quota} exceeded: an object of {requested} bytes under {prefix}, limited to {hard}"
                 )
             }
             _ => {
@@ -129,7 +129,7 @@ impl fmt::Display for Exceeded {
                 write!(
                     f,
                     "forebay: quota {quota} exceeded: {used} of {hard} {resource} under {prefix} used, \
-                     {asked} more requested"
+                     {requested} more requested"
                 )
             }
         }

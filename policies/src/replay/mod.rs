@@ -26,8 +26,8 @@ pub use comparison::{PolicyComparison, RefusalComparison, TrafficComparison};
 pub use quotas::ReplayedQuotas;
 
 use crate::{
-    Accounts, Charge, Class, Cost, Limit, OnLimit, Policy, Receipt, Recording, Refusal, Request, RuleId, Sizes,
-    Verdict, Work,
+    Accounts, Charge, ChargeDecision, Cost, Limit, LimitRefusal, OnLimit, Policy, Receipt, Recording, Request,
+    RequestClass, RuleId, SizeEstimates, Work,
     quota::Resource,
     recording::{RecordedOutcome, RecordedRequest},
 };
@@ -64,7 +64,7 @@ pub enum PredictedRefusal {
 }
 
 impl PredictedRefusal {
-    fn by_rule(refusal: Refusal) -> PredictedRefusal {
+    fn by_rule(refusal: LimitRefusal) -> PredictedRefusal {
         PredictedRefusal::Rule { rule: refusal.rule, limit: refusal.limit }
     }
 }
@@ -73,7 +73,7 @@ impl PredictedRefusal {
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     index: usize,
-    class: Class,
+    class: RequestClass,
     cost: Cost,
     /// The time until which it may wait for other requests to end.
     until: Duration,
@@ -99,7 +99,7 @@ struct Replay<'r> {
     recording: &'r Recording,
     policy: &'r Policy,
     accounts: Accounts,
-    sizes: Sizes,
+    sizes: SizeEstimates,
     quotas: ReplayedQuotas,
     /// Answered requests that give their duration and size to refused ones, by the index of the refused request.
     stand_ins: HashMap<usize, &'r RecordedRequest>,
@@ -127,7 +127,7 @@ pub fn replay(
         recording,
         policy,
         accounts: Accounts::new(),
-        sizes: Sizes::new(SIZES),
+        sizes: SizeEstimates::new(SIZES),
         quotas,
         stand_ins: stand_ins::stand_ins(recording),
         steps: BTreeMap::new(),
@@ -207,8 +207,8 @@ impl<'r> Replay<'r> {
             .unwrap_or_else(|| self.accounts.charge(instant, self.policy, &class, &request, &cost, recorded.wait_max));
         self.treatments[index].shadow = charge.shadow.map(PredictedRefusal::by_rule);
         let refusal = match charge.verdict {
-            Verdict::Pass(wait, receipt) => return self.pass(now + wait, arrival, receipt),
-            Verdict::Refuse(refusal) => refusal,
+            ChargeDecision::Pass(wait, receipt) => return self.pass(now + wait, arrival, receipt),
+            ChargeDecision::Refuse(refusal) => refusal,
         };
         let may_wait = self.policy.rule(class.rule).on_limit != OnLimit::Reject;
         match (refusal.limit, refusal.retry_after) {

@@ -11,9 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use forebay_policies::{
-    Accounts, Client, Cost, Enqueued, Entry, ExpectedObjects, Policy, Receipt, Request, Rpc, Scheduler, Ticket,
-    Verdict, WakeOutcome,
-    adaptive::{AdaptiveLimit, Gradient, Outcome},
+    Accounts, ChargeDecision, Client, Cost, EnqueueOutcome, ExpectedObjects, Policy, Receipt, Request, Rpc, Scheduler,
+    SeatRequest, Ticket, WakeOutcome,
+    adaptive::{AdaptiveLimit, GradientConfig, UpstreamOutcome},
 };
 use forebay_proto::KeyRange;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -36,14 +36,14 @@ pub struct Load {
 
 /// The results of one load.
 #[derive(Clone, Debug, Default)]
-pub struct Result {
+pub struct LoadResult {
     pub sent: u64,
     /// The arrival time and latency of every request that got a response.
     pub answered: Vec<(Duration, Duration)>,
     pub refused: u64,
 }
 
-impl Result {
+impl LoadResult {
     /// The latency that this share of the requests in a time span did not exceed.
     pub fn latency(&self, share: f64, from: Duration, to: Duration) -> Duration {
         let inside = self.answered.iter().filter(|(at, _)| (from..to).contains(at));
@@ -65,12 +65,12 @@ pub const CAPACITY: f64 = 20.0;
 enum Event {
     Arrive(usize),
     /// A request has finished waiting for its rate.
-    Paced(Pending),
+    Paced(PendingRequest),
     Answer(Ticket),
     Poll,
 }
 
-struct Pending {
+struct PendingRequest {
     load: usize,
     arrived: Instant,
     receipt: Receipt,
@@ -87,22 +87,22 @@ struct Model<'p> {
     random: StdRng,
     events: BinaryHeap<Reverse<(Instant, u64)>>,
     next: u64,
-    what: HashMap<u64, Event>,
+    events_by_id: HashMap<u64, Event>,
     accounts: Accounts,
     scheduler: Scheduler,
     limit: AdaptiveLimit,
-    pending: HashMap<Ticket, Pending>,
+    pending: HashMap<Ticket, PendingRequest>,
     /// The time at which each request was forwarded.
     forwarded: HashMap<Ticket, Instant>,
     seats: u32,
-    results: Vec<Result>,
+    results: Vec<LoadResult>,
 }
 
 /// Runs the loads with a policy. The same seed gives the same results.
-pub fn run(policy: &Policy, loads: &[Load], seed: u64) -> Vec<Result> {
+pub fn run(policy: &Policy, loads: &[Load], seed: u64) -> Vec<LoadResult> {
     #[expect(clippy::disallowed_methods, reason = "a simulation has to begin somewhere")]
     let begin = Instant::now();
-    let gradient = Gradient { initial: 20, min: 10, max: 200, ..Gradient::default() };
+    let gradient = GradientConfig { initial: 20, min: 10, max: 200, ..GradientConfig::default() };
     let limit = AdaptiveLimit::new(gradient);
     let mut model = Model {
         policy,
@@ -112,14 +112,14 @@ pub fn run(policy: &Policy, loads: &[Load], seed: u64) -> Vec<Result> {
         random: StdRng::seed_from_u64(seed),
         events: BinaryHeap::new(),
         next: 0,
-        what: HashMap::new(),
+        events_by_id: HashMap::new(),
         accounts: Accounts::new(),
         scheduler: Scheduler::new(&policy.levels, limit.limit()),
         limit,
         pending: HashMap::new(),
         forwarded: HashMap::new(),
         seats: 0,
-        results: vec![Result::default(); loads.len()],
+        results: vec![LoadResult::default(); loads.len()],
     };
     for (load, spec) in loads.iter().enumerate() {
         let first = begin + spec.from + model.pause(load);
@@ -127,7 +127,7 @@ pub fn run(policy: &Policy, loads: &[Load], seed: u64) -> Vec<Result> {
     }
     while let Some(Reverse((now, id))) = model.events.pop() {
         model.now = now;
-        match model.what.remove(&id).expect("every event is known") {
+        match model.events_by_id.remove(&id).expect("every event is known") {
             Event::Arrive(load) => model.arrive(load),
             Event::Paced(pending) => model.enqueue(pending),
             Event::Answer(ticket) => model.answer(ticket),
@@ -143,7 +143,7 @@ impl Model<'_> {
         let id = self.next;
         self.next += 1;
         self.events.push(Reverse((when, id)));
-        self.what.insert(id, event);
+        self.events_by_id.insert(id, event);
     }
 
     fn pause(&mut self, load: usize) -> Duration {
@@ -163,10 +163,10 @@ impl Model<'_> {
         let class = self.policy.classify(&request, &cost);
         let wait_max = self.policy.level(class.level).max_wait;
         match self.accounts.charge(self.now, self.policy, &class, &request, &cost, wait_max).verdict {
-            Verdict::Refuse(_) => self.results[load].refused += 1,
-            Verdict::Pass(wait, receipt) => {
+            ChargeDecision::Refuse(_) => self.results[load].refused += 1,
+            ChargeDecision::Pass(wait, receipt) => {
                 let flow = self.policy.flow(class.rule, &request);
-                let pending = Pending { load, arrived: self.now, receipt, level: class.level, flow, cost };
+                let pending = PendingRequest { load, arrived: self.now, receipt, level: class.level, flow, cost };
                 if wait.is_zero() {
                     self.enqueue(pending);
                 } else {
@@ -176,20 +176,20 @@ impl Model<'_> {
         }
     }
 
-    fn enqueue(&mut self, pending: Pending) {
+    fn enqueue(&mut self, pending: PendingRequest) {
         let wait_max = self.policy.level(pending.level).max_wait;
-        let entry = Entry { level: pending.level, flow: pending.flow, seats: pending.cost.seats, wait_max };
+        let entry = SeatRequest { level: pending.level, flow: pending.flow, seats: pending.cost.seats, wait_max };
         match self.scheduler.enqueue(self.now, entry) {
-            Enqueued::Admitted(ticket) => {
+            EnqueueOutcome::Admitted(ticket) => {
                 self.pending.insert(ticket, pending);
                 self.forward(ticket);
             }
-            Enqueued::Queued(ticket) => drop(self.pending.insert(ticket, pending)),
-            Enqueued::Rejected(_) => self.refuse(pending),
+            EnqueueOutcome::Queued(ticket) => drop(self.pending.insert(ticket, pending)),
+            EnqueueOutcome::Rejected(_) => self.refuse(pending),
         }
     }
 
-    fn refuse(&mut self, pending: Pending) {
+    fn refuse(&mut self, pending: PendingRequest) {
         self.results[pending.load].refused += 1;
         self.accounts.settle(self.now, self.policy, pending.receipt, 0);
     }
@@ -211,7 +211,7 @@ impl Model<'_> {
         self.seats -= pending.cost.seats;
         self.scheduler.finish(self.now, ticket);
         let in_flight = self.scheduler.seats().1 + pending.cost.seats;
-        let changed = self.limit.record(self.now, duration, pending.cost.units, in_flight, Outcome::Served);
+        let changed = self.limit.record(self.now, duration, pending.cost.units, in_flight, UpstreamOutcome::Served);
         if let Some(limit) = changed {
             self.scheduler.set_limit(limit);
         }

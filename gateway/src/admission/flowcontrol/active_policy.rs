@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use forebay_policies::{Policy, RuleId, adaptive::Gradient};
+use forebay_policies::{Policy, RuleId, adaptive::GradientConfig};
 use prometheus::IntCounter;
 use rand::Rng as _;
 
@@ -32,12 +32,13 @@ impl ActivePolicy {
     pub(crate) fn new(mut policy: Policy, metrics: &AdmissionMetrics, previous: Option<&ActivePolicy>) -> ActivePolicy {
         policy.seed = rand::rng().random();
         let identity_rules = IdentityRules::new(&policy);
-        let seats = |initial| Seats::new(&policy.levels, Gradient { initial, ..Gradient::default() });
+        let seats = |initial| Seats::new(&policy.levels, GradientConfig { initial, ..GradientConfig::default() });
         let admitted = policy.rules.iter().map(|rule| metrics.admitted.with_label_values(&[&rule.name])).collect();
         // Measured limits describe the upstream, not the policy, so the new policy starts with them.
         let reads = seats(previous.map_or(READS, |previous| previous.reads.seats().0));
         let writes = seats(previous.map_or(WRITES, |previous| previous.writes.seats().0));
-        let fixed = Gradient { initial: LONG_WRITES, min: LONG_WRITES, max: LONG_WRITES, ..Gradient::default() };
+        let fixed =
+            GradientConfig { initial: LONG_WRITES, min: LONG_WRITES, max: LONG_WRITES, ..GradientConfig::default() };
         let long_writes = Seats::new(&policy.levels, fixed);
         ActivePolicy { reads, writes, long_writes, admitted, identity_rules, policy }
     }

@@ -9,7 +9,7 @@ use std::{
 
 use forebay_policies::{
     LevelId, Work,
-    adaptive::Outcome,
+    adaptive::UpstreamOutcome,
     shed::{self, LoadShedder},
     throttle::{self, Throttle},
 };
@@ -31,10 +31,10 @@ pub(crate) struct Pressure {
     began: Instant,
     /// True if the last check found no reason to refuse any request.
     is_healthy: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<PressureState>,
 }
 
-struct State {
+struct PressureState {
     /// One throttle for reads and one for everything else. An etcd with too many proposals still serves reads.
     throttles: [Throttle; 2],
     shedder: LoadShedder,
@@ -42,8 +42,8 @@ struct State {
 
 impl Pressure {
     pub(crate) fn new() -> Pressure {
-        let throttles = [(); 2].map(|()| Throttle::new(throttle::Admission::default()));
-        let state = State { throttles, shedder: LoadShedder::new(WAIT_MAX) };
+        let throttles = [(); 2].map(|()| Throttle::new(throttle::ThrottleConfig::default()));
+        let state = PressureState { throttles, shedder: LoadShedder::new(WAIT_MAX) };
         Pressure { began: now(), is_healthy: AtomicBool::new(true), state: Mutex::new(state) }
     }
 
@@ -59,7 +59,7 @@ impl Pressure {
     ///
     /// Levels that stand first in the policy are the most important. `skipped` is the number of requests that
     /// skipped the check since the last call.
-    pub(crate) fn refuses(
+    pub(crate) fn refusal_reason(
         &self,
         now: Instant,
         kind: Work,
@@ -85,13 +85,13 @@ impl Pressure {
     }
 
     /// Records how long a request waited for its seat.
-    pub(crate) fn waited(&self, now: Instant, wait: Duration) {
+    pub(crate) fn record_wait(&self, now: Instant, wait: Duration) {
         self.state.lock().shedder.record(now, 1, wait);
     }
 
     /// Records the outcome of a request that the upstream answered.
-    pub(crate) fn answered(&self, now: Instant, kind: Work, outcome: Outcome) {
-        self.state.lock().throttles[throttle_of(kind)].record(now, 1, outcome == Outcome::Served);
+    pub(crate) fn record_outcome(&self, now: Instant, kind: Work, outcome: UpstreamOutcome) {
+        self.state.lock().throttles[throttle_of(kind)].record(now, 1, outcome == UpstreamOutcome::Served);
     }
 }
 
@@ -107,13 +107,13 @@ mod tests {
     async fn only_an_overloaded_upstream_is_throttled() {
         let pressure = Pressure::new();
         let refused =
-            |kind| (0..200).filter(|flow| pressure.refuses(now(), kind, LevelId(0), *flow, 0).is_some()).count();
+            |kind| (0..200).filter(|flow| pressure.refusal_reason(now(), kind, LevelId(0), *flow, 0).is_some()).count();
         for _ in 0..500 {
-            pressure.answered(now(), Work::Write, Outcome::Served);
+            pressure.record_outcome(now(), Work::Write, UpstreamOutcome::Served);
         }
         assert_eq!(refused(Work::Write), 0);
         for _ in 0..2_000 {
-            pressure.answered(now(), Work::Write, Outcome::Overloaded);
+            pressure.record_outcome(now(), Work::Write, UpstreamOutcome::Overloaded);
         }
         assert!((100..200).contains(&refused(Work::Write)), "most, and never all: its recovery must be noticed");
         assert_eq!(refused(Work::Read), 0, "it still reads");

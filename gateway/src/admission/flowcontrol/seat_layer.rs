@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc, trace};
-use forebay_policies::{Entry, Rejected, Rpc, Work, adaptive::Outcome};
+use forebay_policies::{RejectReason, Rpc, SeatRequest, Work, adaptive::UpstreamOutcome};
 use forebay_proto::{Error, KeyRange, methods::Shape};
 use futures::FutureExt as _;
 use http_body::{Frame, SizeHint};
@@ -100,14 +100,16 @@ impl<S> SeatLayer<S> {
         let arrived_at = Instant::now();
         let wait_max = crate::admission::wait_limit(arrived_at, deadline);
         let arrived_at = arrived_at.into_std();
-        if may_be_refused && let Some(reason) = shared.pressure.refuses(arrived_at, kind, level, flow, seats.passed()) {
+        if may_be_refused
+            && let Some(reason) = shared.pressure.refusal_reason(arrived_at, kind, level, flow, seats.passed())
+        {
             return Err(self.refused(admitted, reason));
         }
-        let entry = Entry { level, flow, seats: admitted.cost.seats, wait_max };
+        let entry = SeatRequest { level, flow, seats: admitted.cost.seats, wait_max };
         let bytes = admitted.bytes();
         let long_write_seat = if kind == Work::Write && bytes >= LONG_WRITE {
             let seats = u32::try_from(bytes / LONG_WRITE).map_or(LONG_WRITES, |seats| seats.min(LONG_WRITES));
-            let taken = admitted.policy.long_writes.take(arrived_at, Entry { seats, ..entry }).boxed().await;
+            let taken = admitted.policy.long_writes.take(arrived_at, SeatRequest { seats, ..entry }).boxed().await;
             Some(taken.map_err(|rejected| self.refused(admitted, reason(rejected)))?)
         } else {
             None
@@ -115,19 +117,20 @@ impl<S> SeatLayer<S> {
         let span = trace::part(WAIT_SPAN);
         let long_write_wait = long_write_seat.as_ref().map_or(Duration::ZERO, |long_write_seat| long_write_seat.waited);
         let arrived_at = arrived_at + long_write_wait;
-        let taken = seats.take(arrived_at, Entry { wait_max: wait_max.saturating_sub(long_write_wait), ..entry }).await;
+        let taken =
+            seats.take(arrived_at, SeatRequest { wait_max: wait_max.saturating_sub(long_write_wait), ..entry }).await;
         drop(span);
         let seat = taken.map_err(|rejected| self.refused(admitted, reason(rejected)))?;
         let mut began = arrived_at + seat.waited;
         if may_be_refused {
-            shared.pressure.waited(began, seat.waited);
+            shared.pressure.record_wait(began, seat.waited);
         }
         admitted.waits.seat(long_write_wait + seat.waited);
         shared.metrics.waited_for_seat(long_write_wait + seat.waited);
         let mut reserved = None;
         let response_bytes = response_memory(admitted);
         if kind == Work::Read && response_bytes > SMALL {
-            let reserved = reserved.insert(shared.memory.none());
+            let reserved = reserved.insert(shared.memory.empty_reservation());
             if reserved.grow(response_bytes, wait_max).boxed().await.is_err() {
                 return Err(Refusal::no_memory().response());
             }
@@ -168,9 +171,9 @@ impl<S: Handler> Handler for SeatLayer<S> {
         {
             drop(trace::part(WAIT_SPAN));
             let response = response_future.await;
-            if let Some(Outcome::Overloaded) = outcome(admitted.rpc, &response) {
+            if let Some(UpstreamOutcome::Overloaded) = outcome(admitted.rpc, &response) {
                 free.refused();
-                pressure.answered(now(), admitted.rpc.work(), Outcome::Overloaded);
+                pressure.record_outcome(now(), admitted.rpc.work(), UpstreamOutcome::Overloaded);
             }
             return response;
         }
@@ -190,7 +193,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         }
         let now = now();
         let feedback = outcome(admitted.rpc, &response).map(|outcome| {
-            pressure.answered(now, admitted.rpc.work(), outcome);
+            pressure.record_outcome(now, admitted.rpc.work(), outcome);
             SeatFeedback { duration: now.saturating_duration_since(began), units: admitted.cost.units, outcome }
         });
         // When the response's head arrives, the upstream has done the work, so the seat is released here. The rest of
@@ -225,26 +228,26 @@ fn response_memory(admitted: &AdmittedRequest) -> usize {
 
 /// Tells from the response how the upstream copes with its load. Refusals of bad requests are faster than normal
 /// responses, so they say nothing about load.
-fn outcome(rpc: Rpc, response: &Result<Box<Response>, CallFailure>) -> Option<Outcome> {
+fn outcome(rpc: Rpc, response: &Result<Box<Response>, CallFailure>) -> Option<UpstreamOutcome> {
     if !matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
         return None;
     }
     let Ok(response) = response else { return None };
     if response.body().whole().is_some() {
-        return Some(Outcome::Served);
+        return Some(UpstreamOutcome::Served);
     }
-    let Some(code) = grpc::code(response.headers()) else { return Some(Outcome::Served) };
+    let Some(code) = grpc::code(response.headers()) else { return Some(UpstreamOutcome::Served) };
     let text = response_reader::status(response.headers());
     let overloaded = text.message() == Error::TooManyRequests.message()
         || code == Code::Unavailable && text.message().starts_with(Error::Timeout.message());
-    overloaded.then_some(Outcome::Overloaded)
+    overloaded.then_some(UpstreamOutcome::Overloaded)
 }
 
-fn reason(rejected: Rejected) -> &'static str {
+fn reason(rejected: RejectReason) -> &'static str {
     match rejected {
-        Rejected::QueueFull => "queue-full",
-        Rejected::TimedOut => "queue-timeout",
-        Rejected::Overloaded => "overload",
+        RejectReason::QueueFull => "queue-full",
+        RejectReason::TimedOut => "queue-timeout",
+        RejectReason::Overloaded => "overload",
     }
 }
 

@@ -12,8 +12,8 @@ use std::{
 
 use foldhash::HashMap;
 use forebay_policies::{
-    Enqueued, Entry, Level, LevelId, Occupancy, Rejected, Scheduler, Ticket, WakeOutcome,
-    adaptive::{AdaptiveLimit, Gradient, Outcome},
+    EnqueueOutcome, Level, LevelId, Occupancy, RejectReason, Scheduler, SeatRequest, Ticket, WakeOutcome,
+    adaptive::{AdaptiveLimit, GradientConfig, UpstreamOutcome},
 };
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ struct SeatState {
     /// Measures how many seats the upstream can serve at once.
     limit: AdaptiveLimit,
     /// The requests that wait, by ticket.
-    waiting: HashMap<Ticket, oneshot::Sender<Result<(), Rejected>>>,
+    waiting: HashMap<Ticket, oneshot::Sender<Result<(), RejectReason>>>,
     /// A buffer that is reused by each poll.
     woken: Vec<WakeOutcome>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Seat {
 }
 
 impl Seats {
-    pub(crate) fn new(levels: &[Level], gradient: Gradient) -> Arc<Seats> {
+    pub(crate) fn new(levels: &[Level], gradient: GradientConfig) -> Arc<Seats> {
         let limit = AdaptiveLimit::new(gradient);
         let scheduler = Scheduler::new(levels, limit.limit());
         let free_max = AtomicU32::new(scheduler.room());
@@ -118,17 +118,17 @@ impl Seats {
     }
 
     /// Takes seats, and waits in the fair queue if necessary.
-    pub(crate) async fn take(self: &Arc<Seats>, now: Instant, entry: Entry) -> Result<Seat, Rejected> {
+    pub(crate) async fn take(self: &Arc<Seats>, now: Instant, entry: SeatRequest) -> Result<Seat, RejectReason> {
         let seat = |ticket| Seat { seats: Arc::clone(self), ticket: Some(ticket), waited: Duration::ZERO };
         let (seat, verdict) = {
             let mut state = self.state.lock();
             match self.synced_scheduler(&mut state).enqueue(now, entry) {
-                Enqueued::Admitted(ticket) => {
+                EnqueueOutcome::Admitted(ticket) => {
                     self.free_max.store(state.scheduler.room(), Ordering::SeqCst);
                     return Ok(seat(ticket));
                 }
-                Enqueued::Rejected(rejected) => return Err(rejected),
-                Enqueued::Queued(ticket) => {
+                EnqueueOutcome::Rejected(rejected) => return Err(rejected),
+                EnqueueOutcome::Queued(ticket) => {
                     let (sender, receiver) = oneshot::channel();
                     state.waiting.insert(ticket, sender);
                     self.poll(&mut state, now);
@@ -180,7 +180,7 @@ pub(crate) struct SeatFeedback {
     pub(crate) duration: Duration,
     /// The cost units of the request.
     pub(crate) units: u64,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: UpstreamOutcome,
 }
 
 impl Seat {
@@ -188,8 +188,8 @@ impl Seat {
         mut self,
         began: Instant,
         wait_max: Duration,
-        mut verdict: oneshot::Receiver<Result<(), Rejected>>,
-    ) -> Result<Seat, Rejected> {
+        mut verdict: oneshot::Receiver<Result<(), RejectReason>>,
+    ) -> Result<Seat, RejectReason> {
         let verdict = match time::timeout(wait_max, &mut verdict).await {
             Ok(verdict) => verdict,
             Err(_elapsed) => {
@@ -260,14 +260,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn free_seats_count_while_others_wait_and_wake_them_when_they_are_given_back() {
-        let gradient = Gradient { initial: 20, min: 20, max: 20, ..Gradient::default() };
+        let gradient = GradientConfig { initial: 20, min: 20, max: 20, ..GradientConfig::default() };
         let policy = Policy::builtin();
         let level = policy.levels.iter().position(|level| level.name == "workload").map(LevelId).expect("it has one");
         let seats = Seats::new(&policy.levels, gradient);
         let mut free: Vec<FreeSeat<'_>> = std::iter::from_fn(|| seats.take_free(level)).collect();
         assert_eq!((free.len(), seats.seats()), (10, (20, 10)), "half of them");
         assert_eq!(seats.occupancy(level).seats, 10);
-        let entry = Entry { level, flow: 1, seats: 15, wait_max: Duration::from_secs(1) };
+        let entry = SeatRequest { level, flow: 1, seats: 15, wait_max: Duration::from_secs(1) };
         let mut wide = Box::pin(seats.take(now(), entry));
         assert!(poll!(&mut wide).is_pending(), "there are not so many left");
         assert!(seats.take_free(level).is_none(), "somebody waits");

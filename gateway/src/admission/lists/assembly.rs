@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The pages that were read so far.
-pub(super) struct Assembly {
+pub(super) struct ListAssembly {
     reserved: MemoryReservation,
     /// The revision that the client requested; 0 stands for the current one.
     revision: i64,
@@ -37,10 +37,10 @@ pub(super) struct Assembly {
     next: Option<PageStart>,
 }
 
-impl Assembly {
-    pub(super) fn new(reserved: MemoryReservation, revision: i64) -> Assembly {
+impl ListAssembly {
+    pub(super) fn new(reserved: MemoryReservation, revision: i64) -> ListAssembly {
         let records = Vec::new();
-        Assembly { reserved, revision, around: None, records, objects: 0, more: false, next: None }
+        ListAssembly { reserved, revision, around: None, records, objects: 0, more: false, next: None }
     }
 
     pub(super) fn reserved(&mut self) -> &mut MemoryReservation {
@@ -71,7 +71,7 @@ impl Assembly {
         let revision = match (&self.next, self.revision) {
             (Some(start), _) => start.revision,
             (None, 0) => page.revision,
-            (None, summary) => summary,
+            (None, requested) => requested,
         };
         let mut key = BytesMut::with_capacity(page.last_key.len() + 1);
         key.put_slice(&page.last_key);
@@ -181,9 +181,9 @@ mod tests {
     };
 
     /// etcd's response to a range over `keys`, which all exist at revision 7.
-    fn answer(keys: &[String], summary: &RangeRequest) -> RangeResponse {
-        let matching: Vec<_> = keys.iter().filter(|key| key.as_bytes() >= &summary.key[..]).collect();
-        let limit = usize::try_from(summary.limit).unwrap();
+    fn answer(keys: &[String], requested: &RangeRequest) -> RangeResponse {
+        let matching: Vec<_> = keys.iter().filter(|key| key.as_bytes() >= &requested.key[..]).collect();
+        let limit = usize::try_from(requested.limit).unwrap();
         let shown = if limit == 0 { matching.len() } else { limit.min(matching.len()) };
         let record = |key: &&String| KeyValue {
             key: (*key).clone().into(),
@@ -199,17 +199,17 @@ mod tests {
         }
     }
 
-    async fn in_pages(keys: &[String], summary: &RangeRequest, page: u64) -> (RangeResponse, Vec<i64>) {
-        let message = Bytes::from(summary.encode_to_vec());
-        let mut assembly = Assembly::new(MemoryLimiter::new(1 << 30).none(), summary.revision);
+    async fn in_pages(keys: &[String], requested: &RangeRequest, page: u64) -> (RangeResponse, Vec<i64>) {
+        let message = Bytes::from(requested.encode_to_vec());
+        let mut assembly = ListAssembly::new(MemoryLimiter::new(1 << 30).empty_reservation(), requested.revision);
         let mut revisions = Vec::new();
         loop {
-            let left = (summary.limit > 0).then(|| summary.limit as u64 - assembly.objects());
+            let left = (requested.limit > 0).then(|| requested.limit as u64 - assembly.objects());
             let frame = request(&message, assembly.next(), left.map_or(page, |left| left.min(page)));
             let seen = RangeRequest::decode(frame.slice(PREFIX..)).unwrap();
             revisions.push(seen.revision);
             assembly.add(split(&answer(keys, &seen).encode_to_vec().into()).unwrap());
-            if !assembly.has_more() || summary.limit > 0 && assembly.objects() >= summary.limit as u64 {
+            if !assembly.has_more() || requested.limit > 0 && assembly.objects() >= requested.limit as u64 {
                 break;
             }
         }
@@ -223,9 +223,9 @@ mod tests {
         let keys: Vec<String> = (0..100).map(|number| format!("k{number:03}")).collect();
         for limit in [0, 1, 30, 99, 100, 101] {
             for page in [1, 7, 50, 99, 100, 1000] {
-                let summary = RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..Default::default() };
-                let (got, revisions) = in_pages(&keys, &summary, page).await;
-                assert_eq!(got, answer(&keys, &summary), "limit {limit}, pages of {page}");
+                let requested = RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..Default::default() };
+                let (got, revisions) = in_pages(&keys, &requested, page).await;
+                assert_eq!(got, answer(&keys, &requested), "limit {limit}, pages of {page}");
                 assert!(revisions[1..].iter().all(|revision| *revision == 7), "one revision for all pages");
             }
         }
@@ -236,8 +236,8 @@ mod tests {
     #[tokio::test]
     async fn all_pages_use_the_requested_revision() {
         let keys: Vec<String> = (0..10).map(|number| format!("k{number}")).collect();
-        let summary = RangeRequest { key: "k".into(), range_end: "l".into(), revision: 6, ..Default::default() };
-        let (_, revisions) = in_pages(&keys, &summary, 3).await;
+        let requested = RangeRequest { key: "k".into(), range_end: "l".into(), revision: 6, ..Default::default() };
+        let (_, revisions) = in_pages(&keys, &requested, 3).await;
         assert_eq!(revisions, [6, 6, 6, 6]);
     }
 

@@ -15,13 +15,13 @@ use forebay_proto::KeyRange;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Usage;
+use super::BudgetUsage;
 
 /// The prefix of the guard keys. If auth is enabled, clients need permission to write them.
 const GUARDS: &[u8] = b"forebay/quota/";
 
 /// The state of one budget.
-pub(super) struct Budget {
+pub(super) struct ObjectBudget {
     prefix: Bytes,
     /// The key that guards the budget.
     pub(super) guard: Bytes,
@@ -69,7 +69,7 @@ impl GuardState {
 
 /// Objects of a write that is under way. Dropping it ends the count.
 pub(super) struct PendingObjects {
-    budget: Arc<Budget>,
+    budget: Arc<ObjectBudget>,
     keys: u64,
 }
 
@@ -79,13 +79,13 @@ impl Drop for PendingObjects {
     }
 }
 
-impl Budget {
-    pub(super) fn new(quota: &str, prefix: &[u8], limit: u64) -> Budget {
+impl ObjectBudget {
+    pub(super) fn new(quota: &str, prefix: &[u8], limit: u64) -> ObjectBudget {
         let mut guard = BytesMut::new();
         for part in [GUARDS, quota.as_bytes(), b":", prefix] {
             guard.put_slice(part);
         }
-        Budget {
+        ObjectBudget {
             prefix: Bytes::copy_from_slice(prefix),
             guard: guard.freeze(),
             limit,
@@ -123,7 +123,7 @@ impl Budget {
     }
 
     /// Records keys that are being sent. Until the next count, they are considered to be created.
-    pub(super) fn add_pending(self: &Arc<Budget>, keys: usize) -> PendingObjects {
+    pub(super) fn add_pending(self: &Arc<ObjectBudget>, keys: usize) -> PendingObjects {
         let keys = keys as u64;
         self.pending.fetch_add(keys, Ordering::Relaxed);
         if let Some((objects, _)) = &mut *self.count.lock() {
@@ -136,7 +136,7 @@ impl Budget {
 /// The budgets that are in use, by quota and prefix. A budget can be counted again at any time, so unused ones are
 /// dropped.
 #[derive(Default)]
-pub(in crate::admission) struct Budgets(Mutex<HashMap<BudgetName, Arc<Budget>>>);
+pub(in crate::admission) struct ObjectBudgets(Mutex<HashMap<BudgetName, Arc<ObjectBudget>>>);
 
 /// The name of a quota, and the prefix of one of its budgets.
 type BudgetName = (Arc<str>, Bytes);
@@ -144,18 +144,18 @@ type BudgetName = (Arc<str>, Bytes);
 /// From this number of budgets on, unused ones are dropped.
 const BUDGETS_MAX: usize = 10_000;
 
-impl Budgets {
-    pub(super) fn of(&self, quota: &Quota, key: &[u8], limit: u64) -> Arc<Budget> {
+impl ObjectBudgets {
+    pub(super) fn of(&self, quota: &Quota, key: &[u8], limit: u64) -> Arc<ObjectBudget> {
         let prefix = quota.budget(key).unwrap_or(&quota.prefix);
         let name = (Arc::from(quota.name.as_str()), Bytes::copy_from_slice(prefix));
         let mut budgets = self.0.lock();
         if budgets.len() >= BUDGETS_MAX {
             budgets.retain(|_, budget| Arc::strong_count(budget) > 1);
         }
-        let budget = budgets.entry(name).or_insert_with(|| Arc::new(Budget::new(&quota.name, prefix, limit)));
+        let budget = budgets.entry(name).or_insert_with(|| Arc::new(ObjectBudget::new(&quota.name, prefix, limit)));
         if budget.limit != limit {
             // The policy has changed the limit, so the budget is counted again.
-            *budget = Arc::new(Budget::new(&quota.name, prefix, limit));
+            *budget = Arc::new(ObjectBudget::new(&quota.name, prefix, limit));
         }
         Arc::clone(budget)
     }
@@ -170,7 +170,7 @@ impl Budgets {
     }
 
     /// The last counts of the budgets in a policy.
-    pub(super) fn usage(&self, policy: &Policy) -> Vec<Usage> {
+    pub(super) fn usage(&self, policy: &Policy) -> Vec<BudgetUsage> {
         let budgets = self.0.lock();
         let usage = budgets.iter().filter_map(|((quota, prefix), budget)| {
             let is_own = |own: &&Quota| own.name == **quota && own.budget(prefix) == Some(prefix);
@@ -179,7 +179,7 @@ impl Budgets {
             // left out.
             let used = budget.known().filter(|used| *used > 0 || own.per.is_none())?;
             let prefix = prefix.escape_ascii().to_string();
-            Some(Usage { quota: Arc::clone(quota), prefix, resource: "objects", used, hard: budget.limit })
+            Some(BudgetUsage { quota: Arc::clone(quota), prefix, resource: "objects", used, hard: budget.limit })
         });
         usage.collect()
     }

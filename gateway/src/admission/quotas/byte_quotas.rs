@@ -3,7 +3,7 @@
 //! An etcd can count objects, but not bytes. So the gateway counts bytes from the changes that its mirror sees, in the
 //! same [`Ledger`] that our own members use. A write counts from its admission until the mirror has seen its outcome,
 //! so writes through one gateway never exceed a budget. There is one exception: if a client gives up a write and the
-//! upstream carries it out more than [`UNHEARD`] later, the write is uncounted in between.
+//! upstream carries it out more than [`UNANSWERED_MAX`] later, the write is uncounted in between.
 //!
 //! Several gateways see each other's writes when these reach their mirrors, some milliseconds later. So a budget can be
 //! exceeded by the writes that other gateways have under way at that moment, but not by more. Without a mirror, byte
@@ -22,7 +22,7 @@ use forebay_edge::{Meter, Response, grpc};
 use forebay_keyspace::{Change, Snapshot, Version, View};
 use forebay_policies::{
     Mode, Quota, prefix,
-    quota::{self, BudgetId, Exceeded, Ledger, Objects, Verdict, Writes},
+    quota::{self, BudgetId, Ledger, Objects, QuotaExceeded, Verdict, Writes},
 };
 use forebay_proto::{Error, KeyRange};
 use governor::{DefaultDirectRateLimiter, RateLimiter};
@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 use tonic::Code;
 
-use super::{QuotaLayer, Usage, superseded::SupersededBytes, undecided};
+use super::{BudgetUsage, QuotaLayer, superseded::SupersededBytes, undecided};
 use crate::{
     admission::{Admission, AdmissionState, flowcontrol::active_policy::ActivePolicy, refusal::Refusal, wait_limit},
     mirror::{FilledMirror, FilledMirrorId, MirrorView},
@@ -40,11 +40,11 @@ use crate::{
 
 /// How long a write without a response counts. If the upstream carries it out later, it is uncounted for a while. With
 /// a larger value, a client without permission to write could block other writes by giving up its requests.
-const UNHEARD: Duration = Duration::from_secs(1);
+const UNANSWERED_MAX: Duration = Duration::from_secs(1);
 /// The time between two checks if the writes under way have left enough room.
-const LOOK: Duration = Duration::from_millis(10);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
-const FOLLOW: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits warnings about quotas that are not enforced.
 static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
     LazyLock::new(|| RateLimiter::direct(governor::Quota::per_minute(NonZeroU32::MIN)));
@@ -71,7 +71,7 @@ struct MirroredUsage {
     /// Writes with a response: the revision at which the mirror shows the write, and the write's ID.
     answered: BTreeSet<(i64, u64)>,
     /// Writes without a response: the time at which the write stops counting, and the write's ID.
-    unheard: VecDeque<(Instant, u64)>,
+    unanswered: VecDeque<(Instant, u64)>,
     last_id: u64,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct PendingWrite {
 }
 
 /// The policy's byte quotas in this mode that the gateway enforces, not the upstream.
-fn of_bytes<'p>(
+fn own_byte_quotas<'p>(
     shared: &'p AdmissionState,
     active_policy: &'p ActivePolicy,
     mode: Mode,
@@ -100,7 +100,7 @@ fn counts_bytes(quota: &Quota) -> bool {
 /// Updates the byte counts from the mirror for as long as the future is polled.
 pub(super) async fn follow(Admission(shared): Admission) {
     loop {
-        time::sleep(FOLLOW).await;
+        time::sleep(REFRESH_INTERVAL).await;
         shared.byte_quotas.refresh(&shared);
     }
 }
@@ -126,10 +126,10 @@ impl<S> QuotaLayer<S> {
             return Ok(None);
         }
         let writes = Writes::of_puts(puts.clone());
-        let shadowed = of_bytes(shared, &active_policy, Mode::Shadow);
-        if let Some(seen) = self.mirror_view.as_ref().and_then(MirrorView::now)
+        let shadowed = own_byte_quotas(shared, &active_policy, Mode::Shadow);
+        if let Some(mirror) = self.mirror_view.as_ref().and_then(MirrorView::filled)
             && shadowed.clone().any(|quota| concerns(&quota))
-            && let Some(exceeded) = shared.byte_quotas.shadowed.lock().would_exceed(&seen, shadowed, &writes)
+            && let Some(exceeded) = shared.byte_quotas.shadowed.lock().would_exceed(&mirror, shadowed, &writes)
         {
             self.byte_quota_exceeded(&active_policy, &exceeded)?;
         }
@@ -140,21 +140,21 @@ impl<S> QuotaLayer<S> {
             // Uses the policy that is active now. If writes used different policies, the ledger would have to be
             // counted anew for each.
             let active_policy = shared.active_policy.load_full();
-            let quotas = of_bytes(shared, &active_policy, Mode::Enforce);
+            let quotas = own_byte_quotas(shared, &active_policy, Mode::Enforce);
             let Some(quota) = quotas.clone().find(concerns) else { return Ok(None) };
-            let Some((mirror_view, seen)) = self.counting_mirror(quota, until).await? else { return Ok(None) };
-            let verdict = shared.byte_quotas.enforced.lock().admit(&seen, quotas, &writes);
+            let Some((mirror_view, mirror)) = self.counting_mirror(quota, until).await? else { return Ok(None) };
+            let verdict = shared.byte_quotas.enforced.lock().admit(&mirror, quotas, &writes);
             match verdict {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),
                 // Deletes that the mirror has not seen yet may have made room, so the mirror catches up first.
                 Err(Verdict::Refused(_)) if !is_fresh => {
-                    is_fresh = time::timeout_at(until, mirror_view.catch_up(&seen, headers)).await.unwrap_or(false);
+                    is_fresh = time::timeout_at(until, mirror_view.catch_up(&mirror, headers)).await.unwrap_or(false);
                     if !is_fresh {
                         return Err(undecided(quota, "the mirror, which counts its bytes, is behind"));
                     }
                 }
                 Err(Verdict::Refused(exceeded)) => self.byte_quota_exceeded(&active_policy, &exceeded)?,
-                Err(Verdict::Wait) if Instant::now() < until => time::sleep(LOOK).await,
+                Err(Verdict::Wait) if Instant::now() < until => time::sleep(RECHECK_INTERVAL).await,
                 Err(Verdict::Wait) => {
                     return Err(undecided(quota, "writes that are on their way may use it up"));
                 }
@@ -163,7 +163,7 @@ impl<S> QuotaLayer<S> {
         }
     }
 
-    fn byte_quota_exceeded(&self, active_policy: &ActivePolicy, exceeded: &Exceeded) -> Result<(), Refusal> {
+    fn byte_quota_exceeded(&self, active_policy: &ActivePolicy, exceeded: &QuotaExceeded) -> Result<(), Refusal> {
         let mut quotas = active_policy.policy.quotas.iter();
         let quota = quotas.find(|quota| quota.name == exceeded.quota).expect("invariant: it is of this policy");
         self.exceeded(quota, exceeded)
@@ -178,8 +178,8 @@ impl<S> QuotaLayer<S> {
     ) -> Result<Option<(&MirrorView, FilledMirror)>, Refusal> {
         if let Some(mirror_view) = &self.mirror_view {
             match mirror_view.filled_within(until.saturating_duration_since(Instant::now())).await {
-                Some(seen) if seen.reader().ranges().covers(&prefix::range(&quota.prefix)) => {
-                    return Ok(Some((mirror_view, seen)));
+                Some(mirror) if mirror.reader().ranges().covers(&prefix::range(&quota.prefix)) => {
+                    return Ok(Some((mirror_view, mirror)));
                 }
                 None if mirror_view.expects_a_mirror() => {
                     return Err(undecided(quota, "the mirror, which counts its bytes, is being filled"));
@@ -202,30 +202,30 @@ impl ByteQuotas {
 
     /// Returns the mirror if it is filled.
     pub(super) fn mirror(&self) -> Option<FilledMirror> {
-        self.mirror_view.get().and_then(MirrorView::now)
+        self.mirror_view.get().and_then(MirrorView::filled)
     }
 
     /// Counts the changes that the mirror has seen by now, under the active policy.
     pub(super) fn refresh(&self, shared: &AdmissionState) {
-        let Some(seen) = self.mirror_view.get().and_then(MirrorView::now) else { return };
+        let Some(mirror) = self.mirror_view.get().and_then(MirrorView::filled) else { return };
         let active_policy = shared.active_policy.load_full();
         for (mode, counted) in [(Mode::Enforce, &self.enforced), (Mode::Shadow, &self.shadowed)] {
-            let (quotas, mut counted) = (of_bytes(shared, &active_policy, mode), counted.lock());
+            let (quotas, mut counted) = (own_byte_quotas(shared, &active_policy, mode), counted.lock());
             if !counted.quotas.is_empty() || quotas.clone().next().is_some() {
                 // An error means that the mirror's window has moved on. The next call counts the rest.
-                let _ = counted.follow(&seen, &seen.reader().view(), quotas);
+                let _ = counted.follow(&mirror, &mirror.reader().view(), quotas);
             }
         }
     }
 
     /// The usage of each budget, for the operator.
-    pub(in crate::admission) fn usage(&self) -> Vec<Usage> {
+    pub(in crate::admission) fn usage(&self) -> Vec<BudgetUsage> {
         [&self.enforced, &self.shadowed].into_iter().flat_map(|counted| counted.lock().usage()).collect()
     }
 }
 
 impl MirroredUsage {
-    fn usage(&self) -> Vec<Usage> {
+    fn usage(&self) -> Vec<BudgetUsage> {
         // A quota with a single budget is listed even if the budget is empty.
         let whole = self.ledger.quotas().iter().enumerate().filter(|(_, quota)| quota.per.is_none());
         let whole = whole.map(|(at, quota)| BudgetId { quota: at, prefix: quota.prefix.to_vec() });
@@ -236,7 +236,7 @@ impl MirroredUsage {
             let Quota { name, hard, .. } = &self.ledger.quotas()[quota];
             let row = |resource, used, hard: Option<u64>| {
                 let prefix = prefix.escape_ascii().to_string();
-                Some(Usage { quota: name.as_str().into(), prefix, resource, used, hard: hard? })
+                Some(BudgetUsage { quota: name.as_str().into(), prefix, resource, used, hard: hard? })
             };
             let uncompacted = row("uncompactedBytes", usage.uncompacted_bytes, hard.uncompacted_bytes);
             [row("bytes", usage.bytes, hard.bytes), uncompacted].into_iter().flatten()
@@ -247,11 +247,11 @@ impl MirroredUsage {
     /// The reason why a write would be refused, if it would be.
     fn would_exceed<'q>(
         &mut self,
-        seen: &FilledMirror,
+        mirror: &FilledMirror,
         quotas: impl Iterator<Item = &'q Quota> + Clone,
         writes: &Writes<'_>,
-    ) -> Option<Exceeded> {
-        match self.admit(seen, quotas, writes) {
+    ) -> Option<QuotaExceeded> {
+        match self.admit(mirror, quotas, writes) {
             Ok(id) => {
                 self.ledger.done(id);
                 None
@@ -264,15 +264,15 @@ impl MirroredUsage {
     /// Decides about a write. An admitted write gets an ID, under which it counts until it is done.
     fn admit<'q>(
         &mut self,
-        seen: &FilledMirror,
+        mirror: &FilledMirror,
         quotas: impl Iterator<Item = &'q Quota> + Clone,
         writes: &Writes<'_>,
     ) -> Result<u64, Verdict> {
         self.last_id += 1;
         let id = self.last_id;
         loop {
-            let view = seen.reader().view();
-            let verdict = self.follow(seen, &view, quotas.clone()).and_then(|()| {
+            let view = mirror.reader().view();
+            let verdict = self.follow(mirror, &view, quotas.clone()).and_then(|()| {
                 view.evaluate(|snapshot| Ok(self.ledger.admit(id, writes, &MirroredObjects(snapshot)).map(|()| id)))
             });
             match verdict {
@@ -289,25 +289,25 @@ impl MirroredUsage {
     /// Counts the changes up to the revision of `view`, and ends the writes that are done by then.
     fn follow<'q>(
         &mut self,
-        seen: &FilledMirror,
+        mirror: &FilledMirror,
         view: &View,
         quotas: impl Iterator<Item = &'q Quota> + Clone,
     ) -> Result<(), Error> {
-        let is_same = seen.is(&self.mirror) && self.quotas.iter().eq(quotas.clone());
-        let changes = is_same.then(|| seen.reader().changes(self.revision + 1, view.revision())).flatten();
+        let is_same = mirror.is(&self.mirror) && self.quotas.iter().eq(quotas.clone());
+        let changes = is_same.then(|| mirror.reader().changes(self.revision + 1, view.revision())).flatten();
         match changes {
             Some(changes) => changes.iter().for_each(|change| self.observe(change)),
-            None => self.count(seen, view, quotas.cloned().collect())?,
+            None => self.count(mirror, view, quotas.cloned().collect())?,
         }
         self.revision = view.revision();
-        for (budget, bytes) in self.superseded.compact(seen.reader().compacted_revision()) {
+        for (budget, bytes) in self.superseded.compact(mirror.reader().compacted_revision()) {
             self.ledger.compact(&budget, bytes);
         }
         while self.answered.first().is_some_and(|(revision, _)| *revision <= self.revision) {
             let (_, id) = self.answered.pop_first().expect("one was just looked at");
             self.ledger.done(id);
         }
-        while let Some((_, id)) = self.unheard.pop_front_if(|(until, _)| *until <= Instant::now()) {
+        while let Some((_, id)) = self.unanswered.pop_front_if(|(until, _)| *until <= Instant::now()) {
             self.ledger.done(id);
         }
         Ok(())
@@ -334,7 +334,7 @@ impl MirroredUsage {
 
     /// Counts everything anew. Versions that were superseded before the mirror's window began are unknown and not
     /// counted.
-    fn count(&mut self, seen: &FilledMirror, view: &View, quotas: Vec<Quota>) -> Result<(), Error> {
+    fn count(&mut self, mirror: &FilledMirror, view: &View, quotas: Vec<Quota>) -> Result<(), Error> {
         let bytes = quotas.iter().cloned().map(|mut quota| {
             // The upstream counts objects.
             (quota.hard.objects, quota.hard.object_bytes) = (None, None);
@@ -358,11 +358,11 @@ impl MirroredUsage {
         });
         // The upstream may have been restored to an older state, and take long to reach these revisions again. So the
         // writes stop counting after a fixed time.
-        let until = Instant::now() + UNHEARD;
-        self.unheard.extend(std::mem::take(&mut self.answered).into_iter().map(|(_, id)| (until, id)));
-        let past = seen.reader().changes(seen.reader().floor() + 1, view.revision()).unwrap_or_default();
+        let until = Instant::now() + UNANSWERED_MAX;
+        self.unanswered.extend(std::mem::take(&mut self.answered).into_iter().map(|(_, id)| (until, id)));
+        let past = mirror.reader().changes(mirror.reader().floor() + 1, view.revision()).unwrap_or_default();
         (self.quotas, self.ledger) = (quotas, ledger);
-        (self.mirror, self.superseded) = (seen.remember(), SupersededBytes::default());
+        (self.mirror, self.superseded) = (mirror.id(), SupersededBytes::default());
         for Change { version, prev } in &past {
             let tombstone = Some(version).filter(|version| version.is_tombstone());
             prev.iter().chain(tombstone).for_each(|version| self.ledger.keep(version.key(), version.size()));
@@ -422,7 +422,7 @@ impl Drop for PendingWrite {
         let mut counted = self.admission.0.byte_quotas.enforced.lock();
         match self.revision {
             Some(revision) => _ = counted.answered.insert((revision, self.id)),
-            None => counted.unheard.push_back((Instant::now() + UNHEARD, self.id)),
+            None => counted.unanswered.push_back((Instant::now() + UNANSWERED_MAX, self.id)),
         }
     }
 }

@@ -18,7 +18,7 @@ use forebay_proto::{
 };
 use prost::{Message as _, encoding};
 
-use super::budget::{Budget, CountedBudget, GuardedCount};
+use super::budget::{CountedBudget, GuardedCount, ObjectBudget};
 use crate::request::summary::{FieldValue, next_field};
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -32,22 +32,22 @@ const PUT_OP: u32 = 2;
 const TXN_OP: u32 = 4;
 
 /// The framed request that counts the objects of a budget.
-pub(super) fn count(budget: &Budget) -> Bytes {
+pub(super) fn count(budget: &ObjectBudget) -> Bytes {
     grpc::encode(&count_of(&budget.range()))
 }
 
 fn count_of(range: &KeyRange) -> RangeRequest {
-    let (key, range_end) = pair(range);
+    let (key, range_end) = key_and_range_end(range);
     RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }
 }
 
 /// The operations that read a budget's state: the guard's mod revision and the count.
-fn read_guard_ops(budget: &Budget) -> [RequestOp; 2] {
+fn read_guard_ops(budget: &ObjectBudget) -> [RequestOp; 2] {
     let guard = RangeRequest { key: budget.guard.clone(), keys_only: true, ..RangeRequest::default() };
     [guard, count_of(&budget.range())].map(|range| RequestOp { request: Some(Request::RequestRange(range)) })
 }
 
-pub(super) fn pair(range: &KeyRange) -> (Bytes, Bytes) {
+pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
     match range {
         KeyRange::Key(key) => (key.clone(), Bytes::new()),
         KeyRange::Range(start, end) => (start.clone(), end.clone()),
@@ -63,9 +63,9 @@ pub(super) fn counted(message: &Bytes) -> Option<u64> {
 }
 
 /// The framed requests that read the state of each budget, and which of its keys exist.
-pub(super) fn read_states(summary: &[(&Budget, &[&Bytes])]) -> Vec<Bytes> {
+pub(super) fn read_states(budgets: &[(&ObjectBudget, &[&Bytes])]) -> Vec<Bytes> {
     let mut ops = Vec::new();
-    for (budget, keys) in summary {
+    for (budget, keys) in budgets {
         ops.extend(read_guard_ops(budget));
         let existing = keys.iter().map(|key| count_of(&KeyRange::Key((*key).clone())));
         ops.extend(existing.map(|range| RequestOp { request: Some(Request::RequestRange(range)) }));
@@ -106,7 +106,7 @@ fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Optio
 
 /// The framed txn around a Put or a Txn. `guard_revisions` has the budgets and the mod revisions that their guards must
 /// have. The client's message is copied unchanged, with any fields of later releases.
-pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&Budget, i64)]) -> Bytes {
+pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&ObjectBudget, i64)]) -> Bytes {
     let op = if method.path == TXN { TXN_OP } else { PUT_OP };
     let mut inner = BytesMut::with_capacity(message.len() + 16);
     encoding::bytes::encode(op, message, &mut inner);
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn a_guarded_txn_contains_the_unchanged_put() {
         let put = PutRequest { key: "/q/a".into(), value: "v".into(), ..Default::default() };
-        let budget = Budget::new("small", b"/q/", 10);
+        let budget = ObjectBudget::new("small", b"/q/", 10);
         let message = put.encode_to_vec().into();
         let frame = wrap(Method::find("/etcdserverpb.KV/Put"), &message, &[(&budget, 41)]);
         let txn = TxnRequest::decode(frame.slice(PREFIX..)).unwrap();

@@ -26,7 +26,7 @@ use tonic::Code;
 
 use super::{
     QuotaLayer,
-    budget::{Budget, CountedBudget, GuardState},
+    budget::{CountedBudget, GuardState, ObjectBudget},
     guard, undecided,
 };
 use crate::{
@@ -55,7 +55,7 @@ const CONTENDED: &str = "timed out behind other writes near its limit";
 /// The effect of a write on one budget.
 pub(super) struct BudgetDemand<'a> {
     quota: &'a Quota,
-    budget: Arc<Budget>,
+    budget: Arc<ObjectBudget>,
     /// The keys that the write puts, each once.
     keys: Vec<&'a Bytes>,
 }
@@ -282,7 +282,7 @@ impl<S: Handler> QuotaReader<'_, S> {
 
     /// The number of objects in a budget, from a fresh count. The error is the status that the upstream returned
     /// instead. The write cannot be allowed then.
-    async fn counted(&self, budget: &Budget) -> Result<Result<u64, HeaderMap>, CallFailure> {
+    async fn counted(&self, budget: &ObjectBudget) -> Result<Result<u64, HeaderMap>, CallFailure> {
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(Ok(objects));
         }
@@ -302,9 +302,9 @@ impl<S: Handler> QuotaReader<'_, S> {
         &self,
         demands: &[&BudgetDemand<'_>],
     ) -> Result<Result<Vec<CountedBudget>, HeaderMap>, CallFailure> {
-        let summary: Vec<_> = demands.iter().map(|demand| (&*demand.budget, &demand.keys[..])).collect();
+        let budgets: Vec<_> = demands.iter().map(|demand| (&*demand.budget, &demand.keys[..])).collect();
         let mut ranges = Vec::new();
-        for txn in guard::read_states(&summary) {
+        for txn in guard::read_states(&budgets) {
             let response = self.call(Method::find(guard::TXN), txn).await?;
             match response_reader::unary(response).await? {
                 Ok((message, _)) => ranges.extend(guard::ranges(&message).ok_or_else(invalid_txn_response)?),

@@ -62,7 +62,7 @@ impl Admission {
         let Some(gateway_client) = self.0.gateway_client.get() else {
             return Err(Status::unavailable("the gateway has no upstream yet"));
         };
-        let (mut key, range_end) = guard::pair(range);
+        let (mut key, range_end) = guard::key_and_range_end(range);
         let (mut revision, mut keys_read) = (0, 0);
         loop {
             let range_end = range_end.clone();

@@ -12,7 +12,7 @@ use forebay_proto::{
 use tokio::time;
 use tonic::Status;
 
-use super::{Usage, guard};
+use super::{BudgetUsage, guard};
 use crate::{
     admission::{Admission, AdmissionState},
     own_calls::gateway_client::GatewayClient,
@@ -26,7 +26,7 @@ const BUDGETS_MAX: usize = 1_000;
 impl Admission {
     /// The usage of every budget in the active policy. A budget that could not be counted in time shows its last known
     /// count.
-    pub(crate) async fn usage(&self) -> Vec<Usage> {
+    pub(crate) async fn usage(&self) -> Vec<BudgetUsage> {
         let shared = &*self.0;
         let active_policy = shared.active_policy.load_full();
         if let Some(gateway_client) = shared.gateway_client.get() {
@@ -45,7 +45,7 @@ impl Admission {
 
 impl AdmissionState {
     /// The usage of all budgets, as last counted.
-    pub(crate) fn known_usage(&self, policy: &Policy) -> Vec<Usage> {
+    pub(crate) fn known_usage(&self, policy: &Policy) -> Vec<BudgetUsage> {
         self.budgets
             .usage(policy)
             .into_iter()
@@ -60,7 +60,7 @@ impl AdmissionState {
     /// of two ranges is the number of keys between their starts. Each range returns only its first key.
     async fn count_objects(&self, gateway_client: &GatewayClient, quota: &Quota) -> Result<(), Status> {
         let Some(limit) = quota.hard.objects else { return Ok(()) };
-        let (mut key, range_end) = guard::pair(&prefix::range(&quota.prefix));
+        let (mut key, range_end) = guard::key_and_range_end(&prefix::range(&quota.prefix));
         let (mut revision, mut budget) = (0, None);
         let mut counted = HashSet::new();
         for _ in 0..BUDGETS_MAX {

@@ -30,7 +30,7 @@ use prost::Message as _;
 use tokio::time;
 
 use super::{
-    BypassLayer, QUORUM_MAX,
+    MirrorBypass, QUORUM_MAX,
     message_filter::{MessageFilter, StreamPart},
 };
 use crate::{
@@ -74,7 +74,7 @@ impl Meter for CreateRecorder {
 
 /// Forwards a watch stream.
 pub(super) async fn forward<S: Handler>(
-    bypass: &BypassLayer,
+    bypass: &MirrorBypass,
     inner: &Arc<S>,
     mut call: Box<Call>,
 ) -> Result<Box<Response>, CallFailure> {
@@ -82,7 +82,7 @@ pub(super) async fn forward<S: Handler>(
     let recorder = CreateRecorder(creates.clone(), bypass.rollback_detector.clone());
     *call.request.body_mut() = std::mem::take(call.request.body_mut()).metered(recorder);
     let metadata = call.request.headers().clone();
-    let opened = bypass.rollback_detector.now();
+    let opened = bypass.rollback_detector.position();
     let response = inner.handle(call).await?;
     if grpc::code(response.headers()).is_some() {
         return Ok(response);
@@ -97,7 +97,7 @@ pub(super) async fn forward<S: Handler>(
 }
 
 struct ForwardedWatch<S> {
-    bypass: BypassLayer,
+    bypass: MirrorBypass,
     inner: Arc<S>,
     /// The client's metadata, for quorum reads in its name.
     metadata: HeaderMap,
@@ -152,7 +152,7 @@ impl<S: Handler> ForwardedWatch<S> {
             }
             if self.confirmed < create.known {
                 // The upstream was restored, so that revision means nothing.
-                self.opened = self.bypass.rollback_detector.now();
+                self.opened = self.bypass.rollback_detector.position();
                 return Ok(());
             }
             self.moved.insert(created.watch_id, create.known);
@@ -165,7 +165,7 @@ impl<S: Handler> ForwardedWatch<S> {
         let range = grpc::encode(&RangeRequest { key, count_only: true, ..RangeRequest::default() });
         let mut request = http::Request::post(RANGE).body(Body::full(range)).ok()?;
         *request.headers_mut() = self.metadata.clone();
-        let before = self.bypass.rollback_detector.now();
+        let before = self.bypass.rollback_detector.position();
         let response = self.inner.handle(Call::new(Method::find(RANGE), None, None, request)).await.ok()?;
         let (message, _) = response_reader::unary(response).await.ok()?.ok()?;
         let header = header(&grpc::framed(&message))?;
@@ -221,14 +221,14 @@ mod tests {
 
     /// An upstream with one watch stream, whose responses a test writes.
     #[derive(Default)]
-    struct Scripted {
+    struct ScriptedUpstream {
         /// The revision of quorum reads; 0 without a quorum.
         quorum: AtomicI64,
         requests: Mutex<Body>,
         responses: Mutex<Body>,
     }
 
-    impl Handler for Scripted {
+    impl Handler for ScriptedUpstream {
         async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
             if call.method.path == WATCH {
                 *self.requests.lock() = call.request.into_body();
@@ -245,8 +245,8 @@ mod tests {
     }
 
     struct Stream {
-        bypass: BypassLayer,
-        upstream: Arc<Scripted>,
+        bypass: MirrorBypass,
+        upstream: Arc<ScriptedUpstream>,
         client: Frames,
         member: Frames,
         responses: ResponseReader,
@@ -257,8 +257,8 @@ mod tests {
         async fn open(quorum: i64) -> Stream {
             let ((client, requests), (member, responses)) = (channel(), channel());
             let upstream =
-                Arc::new(Scripted { quorum: quorum.into(), responses: responses.into(), ..Default::default() });
-            let bypass = BypassLayer::new(None);
+                Arc::new(ScriptedUpstream { quorum: quorum.into(), responses: responses.into(), ..Default::default() });
+            let bypass = MirrorBypass::new(None);
             bypass.rollback_detector.watched(100);
             let request = http::Request::post(WATCH).header("token", "mine").body(requests).unwrap();
             let response = bypass.pass(&upstream, Call::new(Method::find(WATCH), None, None, request)).await.unwrap();
@@ -333,7 +333,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn b45_a_renewal_by_a_lagging_member_has_the_known_revision() {
-        let (bypass, (member, responses)) = (BypassLayer::new(None), channel());
+        let (bypass, (member, responses)) = (MirrorBypass::new(None), channel());
         let mut responses = ResponseReader::new(bypass.raise_headers(grpc::respond(responses)).into());
         for (sent, received) in [(100, 100), (90, 100), (200, 200), (100, 200)] {
             let renewal = |revision| LeaseKeepAliveResponse { header: at(revision), id: 7, ttl: 5 };

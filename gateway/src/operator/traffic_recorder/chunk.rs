@@ -217,14 +217,14 @@ impl Chunk {
         let names: Vec<u32> = self.names.iter().map(|name| recording.name(name)).collect();
         let first_shape = recording.shapes.len() as u32;
         let mut rules = Vec::new();
-        let mut shapes = Reader(&self.shapes);
+        let mut shapes = ChunkReader(&self.shapes);
         while !shapes.0.is_empty() {
             let (shape, rule) = shapes.shape(&self.clients);
             recording.shapes.push(shape);
             rules.push(names[rule]);
         }
         recording.left_out += self.left_out;
-        let mut events = Reader(&self.events);
+        let mut events = ChunkReader(&self.events);
         let mut time = 0_u64;
         while let Some((&kind, rest)) = events.0.split_first() {
             events.0 = rest;
@@ -280,9 +280,9 @@ fn write_keys(to: &mut Vec<u8>, keys: &KeyRange, previous: Option<&KeyRange>) {
 }
 
 /// Reads what a chunk has written.
-struct Reader<'a>(&'a [u8]);
+struct ChunkReader<'a>(&'a [u8]);
 
-impl Reader<'_> {
+impl ChunkReader<'_> {
     fn byte(&mut self) -> u8 {
         let (&first, rest) = self.0.split_first().expect("invariant: a chunk has whole entries");
         self.0 = rest;

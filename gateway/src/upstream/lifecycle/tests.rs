@@ -48,14 +48,14 @@ const FAULTS: [Mode; 8] = [
 
 #[derive(Clone, Copy, Debug)]
 enum Report {
-    Reached(Phase),
+    Reached(ConnectionPhase),
     Ready,
     Answers(bool),
     Draining,
     Ended,
 }
 
-struct World {
+struct Simulation {
     machine: ConnectionLifecycle,
     rng: StdRng,
     now: Instant,
@@ -66,10 +66,10 @@ struct World {
     attempts: VecDeque<Instant>,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl Simulation {
+    fn new(seed: u64) -> Simulation {
         let now = Instant::now();
-        World {
+        Simulation {
             machine: ConnectionLifecycle::new(BOUNDS, now),
             rng: StdRng::seed_from_u64(seed),
             now,
@@ -89,7 +89,8 @@ impl World {
     fn open(&mut self, id: ConnectionId) {
         self.attempts.push_back(self.now);
         let slow = self.rng.random_range(1..20);
-        let (connecting, handshaking) = (Report::Reached(Phase::Connecting), Report::Reached(Phase::Handshaking));
+        let (connecting, handshaking) =
+            (Report::Reached(ConnectionPhase::Connecting), Report::Reached(ConnectionPhase::Handshaking));
         match self.mode {
             Mode::Unresolved => return self.report(id, ms(3_000), Report::Ended),
             Mode::Refuses => return self.report(id, ms(slow), Report::Ended),
@@ -115,10 +116,10 @@ impl World {
     }
 
     /// Changes the endpoint's mode.
-    fn turn(&mut self, mode: Mode) {
+    fn set_mode(&mut self, mode: Mode) {
         self.mode = mode;
-        let all = self.machine.connections.iter().map(|held| (held.id, held.phase));
-        let ready: Vec<_> = all.filter(|(_, phase)| matches!(phase, Phase::Ready(_))).collect();
+        let all = self.machine.connections.iter().map(|connection| (connection.id, connection.phase));
+        let ready: Vec<_> = all.filter(|(_, phase)| matches!(phase, ConnectionPhase::Ready(_))).collect();
         if mode == Mode::Serves {
             // A healthy endpoint does not end connections that are ready or will be. So their planned ends are
             // cancelled.
@@ -130,7 +131,7 @@ impl World {
         for (id, phase) in ready {
             match mode {
                 Mode::Serves => self.report(id, ms(5), Report::Answers(true)),
-                Mode::Silent | Mode::Unreachable if phase == Phase::Ready(Purpose::Regular) => {
+                Mode::Silent | Mode::Unreachable if phase == ConnectionPhase::Ready(ConnectionPurpose::Regular) => {
                     self.report(id, ms(100), Report::Answers(false));
                 }
                 Mode::Silent | Mode::Unreachable => {}
@@ -147,19 +148,19 @@ impl World {
             steps += 1;
             assert!(steps < 1_000_000, "it never rests: {:?}", self.machine);
             let wakes = match self.machine.next(self.now, &mut self.rng) {
-                Action::Open(id) => {
+                LifecycleAction::Open(id) => {
                     self.open(id);
                     continue;
                 }
-                Action::Abandon(id, _) => {
+                LifecycleAction::Abandon(id, _) => {
                     self.reports.retain(|_, (of, _)| *of != id);
                     continue;
                 }
-                Action::Retire(id) => {
+                LifecycleAction::Retire(id) => {
                     self.report(id, ms(50), Report::Ended);
                     continue;
                 }
-                Action::Wait(wakes) => wakes,
+                LifecycleAction::Wait(wakes) => wakes,
             };
             self.check();
             assert!(wakes.is_none_or(|wakes| wakes > self.now), "{:?}", self.machine);
@@ -172,12 +173,12 @@ impl World {
             self.now = next.max(self.now);
             while let Some(entry) = self.reports.first_entry().filter(|entry| entry.key().0 <= self.now) {
                 let (id, report) = entry.remove();
-                self.tell(id, report);
+                self.deliver(id, report);
             }
         }
     }
 
-    fn tell(&mut self, id: ConnectionId, report: Report) {
+    fn deliver(&mut self, id: ConnectionId, report: Report) {
         let has_served = self.mode != Mode::GoesAwayAtOnce && self.rng.random();
         match report {
             Report::Reached(phase) => self.machine.reached(id, phase, self.now),
@@ -192,18 +193,22 @@ impl World {
         }
     }
 
-    fn in_phase(&self, phase: Phase) -> usize {
-        self.machine.connections.iter().filter(|held| held.phase == phase).count()
+    fn in_phase(&self, phase: ConnectionPhase) -> usize {
+        self.machine.connections.iter().filter(|connection| connection.phase == phase).count()
     }
 
     fn check(&mut self) {
-        let opening = self.machine.connections.iter().filter(|held| held.is_opening()).count();
+        let opening = self.machine.connections.iter().filter(|connection| connection.is_opening()).count();
         assert!(opening <= ATTEMPTS_MAX, "{:?}", self.machine);
-        let additional =
-            self.in_phase(Phase::Ready(Purpose::Additional)) + self.in_phase(Phase::Draining(Purpose::Additional));
+        let additional = self.in_phase(ConnectionPhase::Ready(ConnectionPurpose::Additional))
+            + self.in_phase(ConnectionPhase::Draining(ConnectionPurpose::Additional));
         // Attempts that were under way when the limit was reached may still become ready.
         assert!(additional <= BOUNDS.additional_max + PARALLEL_ATTEMPTS_MAX, "{:?}", self.machine);
-        assert!(self.in_phase(Phase::Ready(Purpose::Regular)) <= BOUNDS.regular, "{:?}", self.machine);
+        assert!(
+            self.in_phase(ConnectionPhase::Ready(ConnectionPurpose::Regular)) <= BOUNDS.regular,
+            "{:?}",
+            self.machine
+        );
         while self.attempts.front().is_some_and(|&first| first + ms(10_000) < self.now) {
             self.attempts.pop_front();
         }
@@ -219,78 +224,86 @@ impl World {
 #[test]
 fn a_failing_endpoint_is_retried_with_backoff_and_used_within_a_second_of_recovery() {
     for seed in 0..150 {
-        let mut world = World::new(seed);
+        let mut simulation = Simulation::new(seed);
         for _ in 0..10 {
-            let fault = FAULTS[world.rng.random_range(0..FAULTS.len())];
-            world.turn(fault);
-            let (lasts, wanted) = (world.rng.random_range(0..20_000), world.rng.random_range(0..3));
-            world.machine.want(wanted);
-            world.run(ms(lasts));
-            world.turn(Mode::Serves);
+            let fault = FAULTS[simulation.rng.random_range(0..FAULTS.len())];
+            simulation.set_mode(fault);
+            let (lasts, wanted) = (simulation.rng.random_range(0..20_000), simulation.rng.random_range(0..3));
+            simulation.machine.want(wanted);
+            simulation.run(ms(lasts));
+            simulation.set_mode(Mode::Serves);
             // A running DNS lookup cannot be cancelled, so recovery takes longer.
             let healing = if fault == Mode::Unresolved { 4_000 } else { 1_000 };
-            world.run(ms(healing));
-            assert!(world.serves(), "seed {seed}, a second after {fault:?}: {:?}", world.machine);
+            simulation.run(ms(healing));
+            assert!(simulation.serves(), "seed {seed}, a second after {fault:?}: {:?}", simulation.machine);
         }
-        world.run(ms(20_000));
-        let before = world.count;
-        world.run(ms(60_000));
-        assert_eq!(world.count, before, "seed {seed}: a healthy endpoint keeps its connections");
+        simulation.run(ms(20_000));
+        let before = simulation.count;
+        simulation.run(ms(60_000));
+        assert_eq!(simulation.count, before, "seed {seed}: a healthy endpoint keeps its connections");
     }
 }
 
 #[test]
 fn an_endpoint_that_is_away_is_tried_about_twice_a_second() {
     for fault in [Mode::Refuses, Mode::ClosesAtOnce, Mode::GoesAwayAtOnce, Mode::Silent, Mode::Unreachable] {
-        let mut world = World::new(1);
-        world.turn(fault);
-        world.run(ms(60_000));
-        let in_ten_seconds = world.attempts.len();
+        let mut simulation = Simulation::new(1);
+        simulation.set_mode(fault);
+        simulation.run(ms(60_000));
+        let in_ten_seconds = simulation.attempts.len();
         assert!((10..60).contains(&in_ten_seconds), "{fault:?}: {in_ten_seconds}");
     }
 }
 
 #[test]
 fn additional_connections_are_opened_when_they_are_wanted_up_to_their_bound() {
-    let mut world = World::new(1);
-    world.run(ms(1_000));
-    assert_eq!((world.attempts.len(), world.in_phase(Phase::Ready(Purpose::Additional))), (2, 0));
+    let mut simulation = Simulation::new(1);
+    simulation.run(ms(1_000));
+    assert_eq!(
+        (simulation.attempts.len(), simulation.in_phase(ConnectionPhase::Ready(ConnectionPurpose::Additional))),
+        (2, 0)
+    );
     for (wanted, there) in [(1, 1), (3, 4), (3, 5), (1, 5)] {
-        world.machine.want(wanted);
-        world.run(ms(100));
-        assert_eq!(world.in_phase(Phase::Ready(Purpose::Additional)), there);
+        simulation.machine.want(wanted);
+        simulation.run(ms(100));
+        assert_eq!(simulation.in_phase(ConnectionPhase::Ready(ConnectionPurpose::Additional)), there);
     }
-    assert!(world.serves());
+    assert!(simulation.serves());
 }
 
 #[test]
 fn a_silent_connection_is_used_until_another_takes_its_place() {
-    let mut world = World::new(1);
-    world.run(ms(5_000));
-    world.turn(Mode::Silent);
-    world.run(ms(5_000));
-    assert_eq!(world.in_phase(Phase::Ready(Purpose::Regular)), 2);
-    let before: Vec<_> = world.machine.connections.iter().map(|held| held.id).collect();
+    let mut simulation = Simulation::new(1);
+    simulation.run(ms(5_000));
+    simulation.set_mode(Mode::Silent);
+    simulation.run(ms(5_000));
+    assert_eq!(simulation.in_phase(ConnectionPhase::Ready(ConnectionPurpose::Regular)), 2);
+    let before: Vec<_> = simulation.machine.connections.iter().map(|connection| connection.id).collect();
     // The endpoint answers only on new connections, like one that has moved to another address.
-    world.mode = Mode::Serves;
-    world.run(ms(1_000));
-    assert!(world.serves());
-    assert!(world.machine.connections.iter().all(|held| !before[..2].contains(&held.id)), "{:?}", world.machine);
+    simulation.mode = Mode::Serves;
+    simulation.run(ms(1_000));
+    assert!(simulation.serves());
+    assert!(
+        simulation.machine.connections.iter().all(|connection| !before[..2].contains(&connection.id)),
+        "{:?}",
+        simulation.machine
+    );
 }
 
 #[test]
 fn a_draining_connection_stays_unless_the_endpoint_refuses_new_ones() {
     for (mode, left) in [(Mode::Serves, 1), (Mode::Refuses, 0)] {
-        let mut world = World::new(1);
-        world.machine.want(1);
-        world.run(ms(5_000));
-        world.mode = mode;
-        let ready: Vec<_> = world.machine.connections.iter().map(|held| (held.id, held.phase)).collect();
+        let mut simulation = Simulation::new(1);
+        simulation.machine.want(1);
+        simulation.run(ms(5_000));
+        simulation.mode = mode;
+        let ready: Vec<_> =
+            simulation.machine.connections.iter().map(|connection| (connection.id, connection.phase)).collect();
         for (id, phase) in ready {
-            let without_calls = phase == Phase::Ready(Purpose::Regular);
-            world.report(id, ms(1), if without_calls { Report::Ended } else { Report::Draining });
+            let without_calls = phase == ConnectionPhase::Ready(ConnectionPurpose::Regular);
+            simulation.report(id, ms(1), if without_calls { Report::Ended } else { Report::Draining });
         }
-        world.run(ms(1_000));
-        assert_eq!(world.in_phase(Phase::Draining(Purpose::Additional)), left, "{mode:?}");
+        simulation.run(ms(1_000));
+        assert_eq!(simulation.in_phase(ConnectionPhase::Draining(ConnectionPurpose::Additional)), left, "{mode:?}");
     }
 }

@@ -19,17 +19,17 @@ use crate::{client::call, gateways::local_gateway};
 
 /// An upstream that accepts alice's token, and from the gateway only the last token that it issued.
 #[derive(Clone, Default)]
-struct Locked(Arc<Mutex<State>>);
+struct AuthUpstream(Arc<Mutex<AuthState>>);
 
 #[derive(Default)]
-struct State {
+struct AuthState {
     /// Number of issued tokens, which makes each token unique.
     given: usize,
     /// The calls that were carried out: method and token.
     done: Vec<(String, String)>,
 }
 
-impl State {
+impl AuthState {
     fn answer(&mut self, method: &str, token: Option<&str>) -> Response {
         let own = format!("gateway-{}", self.given);
         if method == "Authenticate" {
@@ -55,7 +55,7 @@ impl State {
     }
 }
 
-impl Service for Locked {
+impl Service for AuthUpstream {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         let token = request.headers().get("token").map(|token| token.to_str().unwrap().to_owned());
         let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
@@ -66,7 +66,7 @@ impl Service for Locked {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_gateways_own_calls_use_its_user() {
-    let upstream = Locked::default();
+    let upstream = AuthUpstream::default();
     let spec = "
   flowRules:
     - {name: shared, matchingPrecedence: 1, mode: Enforce, match: {rpcs: [Put]}, priorityLevel: catch-all, limits: {requests: 100/s}, scope: Cluster}
@@ -79,10 +79,10 @@ async fn only_the_gateways_own_calls_use_its_user() {
     let (gateway, _) = local_gateway(&config, upstream.clone());
     let running = gateway.clone();
     let running = tokio::spawn(async move { running.run(None).await });
-    let shares_are_told_by = async |token: &str| {
-        let is_told = || upstream.0.lock().done.contains(&("Txn".to_owned(), token.to_owned()));
+    let shares_are_written_as = async |token: &str| {
+        let is_written = || upstream.0.lock().done.contains(&("Txn".to_owned(), token.to_owned()));
         time::timeout(Duration::from_secs(20), async {
-            while !is_told() {
+            while !is_written() {
                 time::sleep(Duration::from_millis(100)).await;
             }
         })
@@ -90,7 +90,7 @@ async fn only_the_gateways_own_calls_use_its_user() {
         .unwrap_or_else(|_| panic!("nothing is told as {token}"));
     };
     // The gateway uses one token for its shares and for quotas.
-    shares_are_told_by("gateway-1").await;
+    shares_are_written_as("gateway-1").await;
     let (code, text) = call(&gateway.api(), put("a", 1)).await.status();
     assert_eq!((code, text.as_str()), (3, "etcdserver: user name is empty"), "whoever has no token gets none lent");
     let mut request = put("a", 1);
@@ -98,7 +98,7 @@ async fn only_the_gateways_own_calls_use_its_user() {
     assert_eq!(call(&gateway.api(), request).await.status().0, 0);
     // The token has expired.
     upstream.0.lock().given = 6;
-    shares_are_told_by("gateway-7").await;
+    shares_are_written_as("gateway-7").await;
     running.abort();
     let done = std::mem::take(&mut upstream.0.lock().done);
     let puts: Vec<_> = done.iter().filter(|(method, _)| method == "Put").collect();

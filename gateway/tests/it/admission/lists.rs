@@ -13,7 +13,7 @@ async fn a_crowd_that_lists_the_same_gets_one_answer_in_pages() {
         assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), want);
     }
     let pages: Vec<_> =
-        setup.store.seen(RANGE).iter().map(|seen| RangeRequest::decode(seen.message.clone()).unwrap()).collect();
+        setup.store.received(RANGE).iter().map(|seen| RangeRequest::decode(seen.message.clone()).unwrap()).collect();
     assert!(pages.iter().all(|page| page.limit > 0 && page.limit <= 10_000));
     let begun = pages.iter().filter(|page| page.revision == 0).count();
     assert!(begun <= 2, "{begun} lists for 200 callers");
@@ -41,7 +41,7 @@ async fn a_list_that_is_known_to_be_small_passes_as_it_came() {
         let answer = setup.call(request(RANGE, list().encode_to_vec())).await;
         assert_eq!(RangeResponse::decode(answer.messages[0].clone()).unwrap(), setup.store.range(&list()));
     }
-    let seen = setup.store.seen(RANGE);
+    let seen = setup.store.received(RANGE);
     assert_eq!(RangeRequest::decode(seen[0].message.clone()).unwrap().limit, 500, "nothing is known of it");
     assert_eq!(seen[1].message, list().encode_to_vec());
 }

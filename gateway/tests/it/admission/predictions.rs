@@ -6,7 +6,7 @@ use forebay_proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnReq
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 
-use super::{quotas::Txns, *};
+use super::{quotas::TxnStore, *};
 use crate::client::{DELETE, TXN};
 
 /// Refusals by client, and by rule or quota.
@@ -146,7 +146,7 @@ async fn a_dry_run_knows_how_full_a_quota_was() {
     const QUOTA: &str = "  quotas:\n    - {name: few, prefix: /q/, mode: Enforce, hard: {objects: 60}}\n";
     // Both runs begin with the same 40 objects.
     let filled = async |policy: Policy| {
-        let store = Txns::default();
+        let store = TxnStore::default();
         let before = super::quotas::gateway(&store, Policy::builtin());
         for number in 0..40 {
             assert_eq!(super::quotas::put(&before, &format!("/q/{number}")).await.status().0, 0);

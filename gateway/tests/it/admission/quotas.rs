@@ -24,13 +24,13 @@ use tokio::time;
 
 use super::{page, policy};
 use crate::{
-    client::{Answer, DELETE, PUT, Reader, TXN, call, request},
+    client::{CallResult, DELETE, PUT, Reader, TXN, call, request},
     gateways::local_gateway,
 };
 
 /// Keys with their create and mod revisions. Each call takes a while, so other calls run in between.
 #[derive(Clone, Default)]
-pub(super) struct Txns(Arc<Mutex<Keys>>);
+pub(super) struct TxnStore(Arc<Mutex<Keys>>);
 
 #[derive(Default)]
 struct Keys {
@@ -117,7 +117,7 @@ impl Keys {
     }
 }
 
-impl Txns {
+impl TxnStore {
     fn answer(&self, path: &str, message: Bytes) -> Response {
         let mut keys = self.0.lock();
         let next = keys.revision + 1;
@@ -130,7 +130,7 @@ impl Txns {
     }
 }
 
-impl Service for Txns {
+impl Service for TxnStore {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         let store = self.clone();
         Box::pin(async move {
@@ -144,7 +144,7 @@ impl Service for Txns {
     }
 }
 
-pub(super) fn gateway(store: &Txns, policy: Policy) -> Gateway {
+pub(super) fn gateway(store: &TxnStore, policy: Policy) -> Gateway {
     let config = Config { admission: AdmissionConfig { policy, ..AdmissionConfig::default() }, ..Config::default() };
     local_gateway(&config, store.clone()).0
 }
@@ -157,12 +157,12 @@ fn put_of(key: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() }
 }
 
-pub(super) async fn put(gateway: &Gateway, key: &str) -> Answer {
+pub(super) async fn put(gateway: &Gateway, key: &str) -> CallResult {
     call(&gateway.api(), request(PUT, put_of(key).encode_to_vec())).await
 }
 
 /// Writes as a Kubernetes API server does: revision 0 creates the key, any other revision updates it.
-async fn kubernetes(gateway: &Gateway, key: &str, mod_revision: i64) -> Answer {
+async fn kubernetes(gateway: &Gateway, key: &str, mod_revision: i64) -> CallResult {
     let txn = TxnRequest {
         compare: vec![Compare {
             target: CompareTarget::Mod.into(),
@@ -178,7 +178,7 @@ async fn kubernetes(gateway: &Gateway, key: &str, mod_revision: i64) -> Answer {
 
 #[tokio::test(start_paused = true)]
 async fn many_writers_through_many_gateways_meet_the_limit_exactly() {
-    let store = Txns::default();
+    let store = TxnStore::default();
     let gateways: Vec<_> = (0..4).map(|_| gateway(&store, objects(100, ""))).collect();
     let writers = (0..64).map(|writer| {
         let gateway = &gateways[writer % 4];
@@ -204,7 +204,7 @@ async fn many_writers_through_many_gateways_meet_the_limit_exactly() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_budget_refuses_growth_and_nothing_else() {
-    let store = Txns::default();
+    let store = TxnStore::default();
     let gateway = gateway(&store, objects(3, ""));
     for key in ["/q/a", "/q/b", "/q/c"] {
         assert_eq!(put(&gateway, key).await.status().0, 0);
@@ -234,7 +234,7 @@ async fn a_full_budget_refuses_growth_and_nothing_else() {
 
 #[tokio::test(start_paused = true)]
 async fn each_folder_has_its_own_budget_where_the_quota_says_so() {
-    let store = Txns::default();
+    let store = TxnStore::default();
     let gateway = gateway(&store, objects(1, ", per: segment(3)"));
     assert_eq!(put(&gateway, "/q/one/a").await.status().0, 0);
     assert_eq!(put(&gateway, "/q/two/a").await.status().0, 0);
@@ -256,7 +256,7 @@ async fn budgets(gateway: &Gateway) -> Vec<(String, u64, u64)> {
 
 #[tokio::test(start_paused = true)]
 async fn an_operator_sees_what_a_quota_counts_before_the_first_write_and_right_after_its_limit_changes() {
-    let store = Txns::default();
+    let store = TxnStore::default();
     let gateway = gateway(&store, objects(10, ""));
     assert_eq!(budgets(&gateway).await, [("/q/".into(), 0, 10)]);
     for (key, revision) in [("/q/c", 2), ("/q/one/a", 3), ("/q/one/b", 4), ("/q/two/a", 5), ("/r/a", 6)] {

@@ -26,17 +26,17 @@ use crate::{
 };
 
 /// The client's side of a Watch stream.
-struct Watching {
+struct WatchClient {
     requests: Writer,
     responses: Reader,
 }
 
-impl Watching {
-    async fn open(setup: &Setup) -> Watching {
+impl WatchClient {
+    async fn open(setup: &Setup) -> WatchClient {
         let (requests, body) = Writer::new();
         requests.send(create()).await;
         let response = setup.gateway.api().call(from("10.0.0.1", with_body(WATCH, body))).await;
-        Watching { requests, responses: Reader::new(response.into_body()) }
+        WatchClient { requests, responses: Reader::new(response.into_body()) }
     }
 
     async fn next(&mut self) -> WatchResponse {
@@ -78,7 +78,7 @@ fn watches(limits: &str) -> Policy {
 #[tokio::test(start_paused = true)]
 async fn a_watch_too_many_is_refused_as_etcd_refuses_one_and_the_others_live() {
     let setup = Setup::new(Store::default(), watches("watches: 2"));
-    let mut stream = Watching::open(&setup).await;
+    let mut stream = WatchClient::open(&setup).await;
     assert_eq!((stream.next().await.watch_id, stream.create().await.watch_id), (0, 1));
     let refused = stream.create().await;
     assert_eq!((refused.watch_id, refused.created, refused.canceled), (-1, true, true));
@@ -86,7 +86,7 @@ async fn a_watch_too_many_is_refused_as_etcd_refuses_one_and_the_others_live() {
     assert!(stream.cancel(0).await.canceled);
     assert_eq!(stream.create().await.watch_id, 2, "a watch that ended makes room");
     // A second stream has no room either. Its client is told so, although the upstream never got the request.
-    let mut second = Watching::open(&setup).await;
+    let mut second = WatchClient::open(&setup).await;
     assert_eq!(second.next().await.watch_id, -1);
     drop(stream);
     assert_eq!(second.create().await.watch_id, 0, "a stream that ended makes room for all its watches");
@@ -96,7 +96,7 @@ async fn a_watch_too_many_is_refused_as_etcd_refuses_one_and_the_others_live() {
 async fn creates_over_a_rate_wait_and_do_not_fail() {
     let setup = Setup::new(Store::default(), watches("requests: 2/s, burst: 1"));
     let began = Instant::now();
-    let mut stream = Watching::open(&setup).await;
+    let mut stream = WatchClient::open(&setup).await;
     assert_eq!(stream.next().await.watch_id, 0);
     for id in 1..=10 {
         assert_eq!(stream.create().await.watch_id, id);
@@ -108,9 +108,9 @@ async fn creates_over_a_rate_wait_and_do_not_fail() {
 /// An upstream that sends its response head with the first message, and reads create requests even if its responses are
 /// not read, as etcd does.
 #[derive(Clone, Default)]
-struct Listening(Arc<AtomicUsize>);
+struct EagerWatchUpstream(Arc<AtomicUsize>);
 
-impl Service for Listening {
+impl Service for EagerWatchUpstream {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         let heard = Arc::clone(&self.0);
         let (parts, body) = request.into_parts();
@@ -133,7 +133,7 @@ impl Service for Listening {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_does_not_listen_keeps_no_seat_and_the_upstream_hears_one_create_of_it() {
-    let upstream = Listening::default();
+    let upstream = EagerWatchUpstream::default();
     let (gateway, registry) = local_gateway(&Config::default(), upstream.clone());
     let (requests, body) = Writer::new();
     for _ in 0..5 {
@@ -164,7 +164,7 @@ async fn a_write_needs_more_seats_with_more_watchers() {
         cost.rsplit(' ').next().unwrap().parse::<u32>().unwrap()
     };
     assert_eq!(seats().await, 1);
-    let mut stream = Watching::open(&setup).await;
+    let mut stream = WatchClient::open(&setup).await;
     stream.next().await;
     for _ in 1..300 {
         stream.create().await;

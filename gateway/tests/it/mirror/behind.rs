@@ -8,8 +8,8 @@ const BEHIND: usize = 100_000;
 /// Sets up a mirror that has `k` up to revision 3. Also returns the upstream's revision.
 async fn behind() -> (Setup, i64) {
     let setup = Setup::new().await;
-    setup.world.set_mute(true);
-    let current = setup.world.put_often("k", BEHIND);
+    setup.etcd.set_mute(true);
+    let current = setup.etcd.put_often("k", BEHIND);
     (setup, current)
 }
 
@@ -24,8 +24,8 @@ async fn b45_a_watch_begins_at_the_upstreams_revision_however_far_the_mirror_is_
     let mut stream = setup.watch(None).await;
     assert_eq!(created_at(&stream.create(all_from(0)).await), current);
     assert_eq!(created_at(&stream.create(all_from(current)).await), current);
-    setup.world.set_mute(false);
-    let next = setup.world.put("k", "next");
+    setup.etcd.set_mute(false);
+    let next = setup.etcd.put("k", "next");
     let mut seen = [Vec::new(), Vec::new()];
     while seen[0].len() + seen[1].len() < 3 {
         let response = stream.next().await;
@@ -57,7 +57,7 @@ const CALLS: [&str; 9] =
 
 impl Setup {
     /// Returns the revision in the response to a call.
-    async fn told_by(&self, call: &str) -> i64 {
+    async fn revision_of(&self, call: &str) -> i64 {
         let serializable = call.starts_with("serializable");
         let range = pb::RangeRequest { serializable, ..get("k") };
         match call {
@@ -87,13 +87,13 @@ impl Setup {
 #[tokio::test(start_paused = true)]
 async fn b45_revisions_never_decrease_between_calls() {
     let (setup, current) = behind().await;
-    setup.world.lag_at(current - 10);
+    setup.etcd.lag_at(current - 10);
     let mut last = ("nothing", current);
     for first in CALLS {
         for second in CALLS {
             for call in [first, second] {
-                setup.world.put("other", "v");
-                let told = setup.told_by(call).await;
+                setup.etcd.put("other", "v");
+                let told = setup.revision_of(call).await;
                 assert!(told >= last.1, "{call} is answered at {told}, after {} was at {}", last.0, last.1);
                 last = (call, told);
             }
@@ -106,8 +106,8 @@ async fn b45_without_a_quorum_a_serializable_read_does_not_go_back() {
     let setup = Setup::new().await;
     let current = setup.put("k", "v3").await;
     assert_eq!(revision(&setup.get("k").await), current);
-    setup.world.lag_at(current - 1);
-    setup.world.set_leaderless(true);
+    setup.etcd.lag_at(current - 1);
+    setup.etcd.set_leaderless(true);
     let serializable = pb::RangeRequest { serializable: true, ..get("k") };
     for _ in 0..10 {
         match setup.range(&serializable, None).await {

@@ -11,11 +11,11 @@ async fn b23_a_stalled_upstream_watch_is_replaced() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
-    setup.world.set_mute(true);
-    setup.world.put("k", "v3");
+    setup.etcd.set_mute(true);
+    setup.etcd.put("k", "v3");
     setup.until("the stall is noticed", || setup.metric("forebay_mirror_reconnects_total", "stalled") >= 1.0).await;
-    setup.world.set_mute(false);
-    setup.world.put("k", "v4");
+    setup.etcd.set_mute(false);
+    setup.etcd.put("k", "v4");
     assert_eq!(stream.events(2).await, ["4 k v3", "5 k v4"]);
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
 }
@@ -25,9 +25,9 @@ async fn b23_the_stall_timeout_grows_for_a_slow_upstream() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
-    setup.world.delay_watches(Duration::from_secs(7));
-    setup.world.break_streams();
-    setup.world.put("k", "v3");
+    setup.etcd.delay_watches(Duration::from_secs(7));
+    setup.etcd.break_streams();
+    setup.etcd.put("k", "v3");
     assert_eq!(stream.events(1).await, ["4 k v3"]);
     assert_eq!(setup.metric("forebay_mirror_reconnects_total", "stalled"), 2.0, "after two and four seconds");
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
@@ -35,10 +35,10 @@ async fn b23_the_stall_timeout_grows_for_a_slow_upstream() {
 
 #[tokio::test(start_paused = true)]
 async fn a_mirror_begins_at_the_present_if_the_past_takes_too_long() {
-    let world = World::new();
-    world.put("k", "v1");
-    world.delay_watches(Duration::from_secs(20));
-    let setup = Setup::over(world, MirrorConfig::default()).await;
+    let etcd = FakeEtcd::new();
+    etcd.put("k", "v1");
+    etcd.delay_watches(Duration::from_secs(20));
+    let setup = Setup::over(etcd, MirrorConfig::default()).await;
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "late"), 1.0);
     assert_eq!(value(&setup.get("k").await), "v1");
     assert_eq!(setup.served("hit"), 1.0);
@@ -49,17 +49,17 @@ async fn a_mirror_that_stays_behind_is_listed_anew_and_its_watchers_miss_nothing
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
-    setup.world.delay_watches(Duration::from_secs(60));
-    setup.world.break_streams();
-    setup.world.put("k", "v3");
+    setup.etcd.delay_watches(Duration::from_secs(60));
+    setup.etcd.break_streams();
+    setup.etcd.put("k", "v3");
     setup.until("it is listed anew", || setup.metric("forebay_mirror_rebuilds_total", "behind") == 1.0).await;
     setup.serving().await;
     let hits = setup.served("hit");
     assert_eq!(value(&setup.get("k").await), "v3");
     assert_eq!(setup.served("hit"), hits + 1.0);
-    setup.world.delay_watches(Duration::ZERO);
-    setup.world.break_streams();
-    setup.world.put("k", "v4");
+    setup.etcd.delay_watches(Duration::ZERO);
+    setup.etcd.break_streams();
+    setup.etcd.put("k", "v4");
     assert_eq!(stream.events(2).await, ["4 k v3", "5 k v4"]);
 }
 
@@ -70,8 +70,8 @@ async fn b39_streams_that_break_lose_and_repeat_nothing() {
     stream.create(all_from(0)).await;
     let mut expected = Vec::new();
     for round in 0..30 {
-        setup.world.break_streams();
-        expected.push(format!("{} k {round}", setup.world.put("k", &round.to_string())));
+        setup.etcd.break_streams();
+        expected.push(format!("{} k {round}", setup.etcd.put("k", &round.to_string())));
     }
     assert_eq!(stream.events(30).await, expected);
     assert_eq!(value(&setup.get("k").await), "29");
@@ -83,13 +83,13 @@ async fn b32_a_lost_event_is_fatal_for_the_mirror_and_not_for_its_clients() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
-    setup.world.lose_next();
-    setup.world.put("k", "v3");
-    setup.world.put("k", "v4");
+    setup.etcd.lose_next();
+    setup.etcd.put("k", "v3");
+    setup.etcd.put("k", "v4");
     assert_eq!(value(&setup.get("k").await), "v4");
     setup.until("it is built anew", || setup.metric("forebay_mirror_rebuilds_total", "gap") == 1.0).await;
     setup.serving().await;
-    setup.world.put("k", "v5");
+    setup.etcd.put("k", "v5");
     assert_eq!(stream.events(3).await, ["4 k v3", "5 k v4", "6 k v5"]);
     assert_eq!(value(&setup.get("k").await), "v5");
 }
@@ -98,7 +98,7 @@ async fn b32_a_lost_event_is_fatal_for_the_mirror_and_not_for_its_clients() {
 async fn b32_the_audit_finds_a_difference_that_no_event_shows() {
     let setup = Setup::new().await;
     setup.until("a page is compared", || setup.metric("forebay_mirror_audits_total", "same") >= 1.0).await;
-    setup.world.falsify("k", "another past");
+    setup.etcd.falsify("k", "another past");
     setup.until("it is found out", || setup.metric("forebay_mirror_rebuilds_total", "audit") == 1.0).await;
     setup.serving().await;
     assert_eq!(value(&setup.get("k").await), "another past");
@@ -110,7 +110,7 @@ async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
         let setup = Setup::new().await;
         let mut stream = setup.watch(None).await;
         stream.create(all_from(0)).await;
-        setup.world.restore(cluster_id);
+        setup.etcd.restore(cluster_id);
         let read = setup.get("k").await;
         assert_eq!((read.count, revision(&read)), (0, 1), "cluster {cluster_id}: old revisions are never served");
         let canceled = stream.next().await;
@@ -120,7 +120,7 @@ async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
         let reason = if cluster_id == 7 { "revision" } else { "cluster" };
         assert_eq!(setup.metric("forebay_mirror_rebuilds_total", reason), 1.0);
         setup.serving().await;
-        setup.world.put("k", "anew");
+        setup.etcd.put("k", "anew");
         assert_eq!(value(&setup.get("k").await), "anew");
     }
 }
@@ -132,12 +132,12 @@ async fn b40_a_rollback_below_a_watched_revision_is_detected() {
     stream.create(all_from(0)).await;
     assert_eq!(revision(&setup.get("k").await), 3);
     for value in ["v3", "v4", "v5"] {
-        setup.world.put("k", value);
+        setup.etcd.put("k", value);
     }
     stream.events(3).await;
-    setup.world.restore(7);
+    setup.etcd.restore(7);
     for value in ["new", "newer", "newest"] {
-        setup.world.put("k", value);
+        setup.etcd.put("k", value);
     }
     let read = setup.get("k").await;
     assert_eq!((value(&read), revision(&read)), ("newest", 4), "a watch had told of revision 6");
@@ -148,14 +148,14 @@ async fn b40_a_rollback_below_a_watched_revision_is_detected() {
 async fn b40_a_watch_from_a_compacted_revision_gets_no_events_from_before_a_restore() {
     let setup = Setup::new().await;
     for value in ["v3", "v4", "v5"] {
-        setup.world.put("k", value);
+        setup.etcd.put("k", value);
     }
     assert_eq!(revision(&setup.get("k").await), 6);
-    setup.world.restore(7);
+    setup.etcd.restore(7);
     for value in ["new", "newer", "newest"] {
-        setup.world.put("k", value);
+        setup.etcd.put("k", value);
     }
-    setup.world.compact(3);
+    setup.etcd.compact(3);
     let mut early = setup.watch(None).await;
     early.send_create(all_from(2)).await;
     assert_eq!(early.try_next().await.unwrap_err().0, 14, "the client comes back");
@@ -182,7 +182,7 @@ async fn b38_streams_that_require_a_leader_can_be_resumed_after_the_upstream_was
     watch.create(all_from(0)).await;
     let (_silent, request) = requiring_a_leader("/etcdserverpb.Lease/LeaseKeepAlive");
     let mut keep_alive = Reader::new(setup.api.call(request).await.into_body());
-    setup.world.set_unreachable(true);
+    setup.etcd.set_unreachable(true);
     // Clients resume streams after this error, but not after "no leader".
     let lost = (14, "etcdserver: request timed out, possibly due to connection lost".to_owned());
     assert_eq!(watch.try_next().await.unwrap_err(), lost);
@@ -204,13 +204,13 @@ async fn b38_a_lost_leader_ends_the_streams_that_require_one() {
     let mut keep_alive = Reader::new(setup.api.call(request).await.into_body());
     sleep(Duration::from_secs(60)).await;
     // An election: it ends before the upstream ends streams that require a leader.
-    setup.world.set_leaderless(true);
+    setup.etcd.set_leaderless(true);
     sleep(LEADERLESS_MAX / 2).await;
-    setup.world.set_leaderless(false);
+    setup.etcd.set_leaderless(false);
     asking.is_silent().await;
 
     let lost = Instant::now();
-    setup.world.set_leaderless(true);
+    setup.etcd.set_leaderless(true);
     let no_leader = (14, "etcdserver: no leader".to_owned());
     assert_eq!(asking.try_next().await.unwrap_err(), no_leader);
     assert_eq!(keep_alive.next().await, None);
@@ -226,13 +226,13 @@ async fn b38_a_lost_leader_ends_the_streams_that_require_one() {
         assert!(began.elapsed() < Duration::from_millis(500), "{path}: {:?}", began.elapsed());
     }
 
-    setup.world.set_leaderless(false);
+    setup.etcd.set_leaderless(false);
     sleep(Duration::from_secs(1)).await;
     let (writer, request) = requiring_a_leader("/etcdserverpb.Watch/Watch");
     let response = setup.api.call(request).await;
     let mut back = Stream { writer, reader: Reader::new(response.into_body()) };
     back.create(all_from(0)).await;
-    setup.world.put("k", "led");
+    setup.etcd.put("k", "led");
     assert_eq!(back.events(1).await.len() + other.events(1).await.len(), 2);
 }
 
@@ -246,9 +246,9 @@ async fn a_lost_leader_is_reported_in_time_although_the_stream_of_the_renewals_b
     let outage = async {
         sleep(Duration::from_secs(1)).await;
         let lost = Instant::now();
-        setup.world.set_leaderless(true);
+        setup.etcd.set_leaderless(true);
         sleep(LEADERLESS_MAX - Duration::from_secs(1)).await;
-        setup.world.break_streams();
+        setup.etcd.break_streams();
         lost
     };
     let (response, lost) = tokio::join!(keep_alive.next(), outage);

@@ -17,28 +17,28 @@ fn large(number: usize, round: &str) -> String {
     format!("{:.<VALUE_BYTES$}", format!("{number} {round}"))
 }
 
-fn write_all(world: &World, round: &str) -> i64 {
-    (0..KEYS).map(|number| world.put(&key(number), &large(number, round))).max().unwrap()
+fn write_all(etcd: &FakeEtcd, round: &str) -> i64 {
+    (0..KEYS).map(|number| etcd.put(&key(number), &large(number, round))).max().unwrap()
 }
 
-async fn start(world: &World, dir: &Path) -> Setup {
+async fn start(etcd: &FakeEtcd, dir: &Path) -> Setup {
     let config = MirrorConfig { max_bytes: MEMORY, dir: Some(dir.into()), past_revisions: 0, ..Default::default() };
-    Setup::over(world.clone(), config).await
+    Setup::over(etcd.clone(), config).await
 }
 
 /// Starts a gateway in front of a store with large values.
 async fn filled() -> (Setup, tempfile::TempDir) {
-    let (world, dir) = (World::new(), tempfile::tempdir().unwrap());
+    let (etcd, dir) = (FakeEtcd::new(), tempfile::tempdir().unwrap());
     // Keys of one revision must not replace each other in the file.
-    world.put_all((0..100).map(|number| format!("shared{number}")), &large(0, "shared"));
-    write_all(&world, "first");
-    (start(&world, dir.path()).await, dir)
+    etcd.put_all((0..100).map(|number| format!("shared{number}")), &large(0, "shared"));
+    write_all(&etcd, "first");
+    (start(&etcd, dir.path()).await, dir)
 }
 
 /// Stops the gateway, and waits until its file is closed.
-async fn stop(setup: Setup, dir: &Path) -> World {
+async fn stop(setup: Setup, dir: &Path) -> FakeEtcd {
     setup.until("the file has a checkpoint", || setup.metric("forebay_mirror_bytes", "") > 0.0).await;
-    let world = setup.world.clone();
+    let etcd = setup.etcd.clone();
     drop(setup);
     let is_free = |path: &Path| fs::File::open(path).unwrap().try_lock().is_ok();
     let closed = async {
@@ -47,7 +47,7 @@ async fn stop(setup: Setup, dir: &Path) -> World {
         }
     };
     timeout(Duration::from_secs(60), closed).await.expect("the file is closed");
-    world
+    etcd
 }
 
 /// Lists all large values until the mirror answers, and compares them each time.
@@ -74,7 +74,7 @@ async fn a_mirror_serves_ten_times_more_than_its_memory() {
     let mut stream = setup.watch(None).await;
     stream.create(pb::WatchCreateRequest { prev_kv: true, ..all_from(0) }).await;
     for number in (0..KEYS).rev() {
-        setup.world.put(&key(number), &large(number, "second"));
+        setup.etcd.put(&key(number), &large(number, "second"));
         let event = stream.next().await.events.remove(0);
         assert!(event.prev_kv.unwrap().value == large(number, "first"), "the value before, of key {number}");
     }
@@ -90,19 +90,19 @@ async fn a_mirror_serves_ten_times_more_than_its_memory() {
 async fn a_restarted_gateway_resumes_from_its_file_with_its_window() {
     let (setup, dir) = filled().await;
     let from = setup.put("a", "before").await;
-    setup.world.delete("shared7");
+    setup.etcd.delete("shared7");
     assert_eq!(setup.get("shared7").await.count, 0);
-    let world = stop(setup, dir.path()).await;
-    world.put("a", "meanwhile");
+    let etcd = stop(setup, dir.path()).await;
+    etcd.put("a", "meanwhile");
 
-    let setup = start(&world, dir.path()).await;
+    let setup = start(&etcd, dir.path()).await;
     assert_eq!(setup.metric("forebay_mirror_resumes_total", ""), 1.0);
     check_list(&setup, "first").await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(from)).await;
     let expected = [format!("{from} a before"), format!("{} shared7", from + 1), format!("{} a meanwhile", from + 2)];
     assert_eq!(stream.events(3).await, expected);
-    write_all(&world, "second");
+    write_all(&etcd, "second");
     check_list(&setup, "second").await;
 }
 
@@ -111,19 +111,19 @@ async fn a_file_is_not_resumed_after_a_restore_a_compaction_or_damage() {
     for change in ["restore", "compaction", "damage"] {
         let (setup, dir) = filled().await;
         let cluster_id = setup.get("k").await.header.unwrap().cluster_id;
-        let world = stop(setup, dir.path()).await;
+        let etcd = stop(setup, dir.path()).await;
         if change == "restore" {
             // The cluster ID, the keys and all revisions will be the same as in the file.
-            world.restore(cluster_id);
-            world.put_all((0..100).map(|number| format!("shared{number}")), &large(0, "shared"));
+            etcd.restore(cluster_id);
+            etcd.put_all((0..100).map(|number| format!("shared{number}")), &large(0, "shared"));
         }
-        let revision = write_all(&world, "second");
+        let revision = write_all(&etcd, "second");
         match change {
-            "compaction" => world.compact(revision),
+            "compaction" => etcd.compact(revision),
             "damage" => fs::write(dir.path().join("db"), vec![7; 1 << 16]).unwrap(),
             _ => {}
         }
-        let setup = start(&world, dir.path()).await;
+        let setup = start(&etcd, dir.path()).await;
         assert_eq!(setup.metric("forebay_mirror_resumes_total", ""), 0.0, "{change}");
         check_list(&setup, "second").await;
     }
@@ -143,16 +143,16 @@ async fn a_file_that_cannot_be_read_is_replaced_and_the_upstream_answers_meanwhi
 #[tokio::test]
 async fn a_second_gateway_leaves_the_file_alone() {
     let (first, dir) = filled().await;
-    let second = start(&World::new(), dir.path()).await;
+    let second = start(&FakeEtcd::new(), dir.path()).await;
     assert_eq!(second.metric("forebay_mirror_file_bytes", ""), 0.0);
-    let world = stop(first, dir.path()).await;
-    assert_eq!(start(&world, dir.path()).await.metric("forebay_mirror_resumes_total", ""), 1.0);
+    let etcd = stop(first, dir.path()).await;
+    assert_eq!(start(&etcd, dir.path()).await.metric("forebay_mirror_resumes_total", ""), 1.0);
 }
 
 #[tokio::test]
 async fn one_change_may_replace_more_values_than_fit_in_memory() {
     let (setup, _dir) = filled().await;
-    setup.world.put_all((0..KEYS).map(key), "small");
+    setup.etcd.put_all((0..KEYS).map(key), "small");
     assert_eq!(value(&setup.get("k0600").await), "small");
     setup.put("a", "later").await;
     assert_eq!(value(&setup.get("a").await), "later");

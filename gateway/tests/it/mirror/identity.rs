@@ -12,13 +12,13 @@ fn key(key: &'static str) -> KeyRange {
 /// Enables auth after the mirror was filled: `alice` may read `a`, `bob` may read `b`, and the gateway may read
 /// everything.
 async fn with_auth() -> Setup {
-    let world = World::new();
-    world.put("a", "alice's");
-    world.put("b", "bob's");
+    let etcd = FakeEtcd::new();
+    etcd.put("a", "alice's");
+    etcd.put("b", "bob's");
     let user = Credentials { name: "gateway".into(), password: "secret".into() };
-    let setup = Setup::over(world, MirrorConfig { user: Some(user), ..MirrorConfig::default() }).await;
-    setup.world.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[key("a")]), ("bob", &[key("b")])]);
-    setup.until("the gateway has a token", || setup.world.calls("Authenticate") >= 2).await;
+    let setup = Setup::over(etcd, MirrorConfig { user: Some(user), ..MirrorConfig::default() }).await;
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[key("a")]), ("bob", &[key("b")])]);
+    setup.until("the gateway has a token", || setup.etcd.calls("Authenticate") >= 2).await;
     setup
 }
 
@@ -64,13 +64,13 @@ async fn b33_a_revocation_reaches_new_reads_at_once_and_open_streams_within_a_se
     let (mut alice, mut bob) = (setup.watch(Some("alice")).await, setup.watch(Some("bob")).await);
     assert!(alice.create(watch("a")).await.created && bob.create(watch("b")).await.created);
     assert!(setup.range(&get("a"), Some("alice")).await.is_ok());
-    setup.world.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[]), ("bob", &[key("b")])]);
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[]), ("bob", &[key("b")])]);
     let (code, _) = setup.range(&get("a"), Some("alice")).await.unwrap_err();
     assert_eq!(code, 7);
     let revoked = tokio::time::Instant::now();
     assert_eq!(alice.try_next().await.unwrap_err().0, 14);
     assert!(revoked.elapsed() <= Duration::from_secs(1), "{:?}", revoked.elapsed());
-    setup.world.put("b", "for bob");
+    setup.etcd.put("b", "for bob");
     assert_eq!(bob.events(1).await, ["4 b for bob"], "another's loss is not bob's");
     let mut alice = setup.watch(Some("alice")).await;
     let refused = alice.create(watch("a")).await;
@@ -85,7 +85,7 @@ async fn b34_an_invalid_token_does_not_affect_other_clients() {
     let mut bob = setup.watch(Some("bob")).await;
     assert!(bob.create(watch).await.created);
     let (served, rebuilt) = (setup.served("hit"), setup.metric("forebay_mirror_rebuilds_total", ""));
-    setup.world.enable_auth(&[("gateway", &[KeyRange::all()]), ("bob", &[key("b")])]);
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("bob", &[key("b")])]);
     for round in 0..20 {
         let (a, b) = (get("a"), get("b"));
         let (alice, bobs) = tokio::join!(setup.range(&a, Some("alice")), setup.range(&b, Some("bob")));
@@ -93,23 +93,23 @@ async fn b34_an_invalid_token_does_not_affect_other_clients() {
         assert_eq!(value(&bobs.unwrap()), "bob's", "round {round}");
     }
     assert_eq!(setup.served("hit") - served, 20.0, "all of bob's reads are from the mirror");
-    setup.world.put("b", "more");
+    setup.etcd.put("b", "more");
     assert_eq!(bob.events(1).await, ["4 b more"], "on the same stream");
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), rebuilt);
 }
 
 #[tokio::test(start_paused = true)]
 async fn b36_clients_without_a_token_get_only_the_permissions_of_the_common_name() {
-    let world = World::new();
-    world.put("a", "for all");
-    world.put("b", "for few");
+    let etcd = FakeEtcd::new();
+    etcd.put("a", "for all");
+    etcd.put("b", "for few");
     let user = Credentials { name: "gateway".into(), password: "secret".into() };
     let config = MirrorConfig { user: Some(user), has_common_name: true, ..MirrorConfig::default() };
-    let setup = Setup::over(world, config).await;
-    setup.world.set_common_name("cert");
+    let setup = Setup::over(etcd, config).await;
+    setup.etcd.set_common_name("cert");
     let first_keys = KeyRange::Range("\0".into(), "b".into());
-    setup.world.enable_auth(&[("gateway", &[KeyRange::all()]), ("cert", &[first_keys])]);
-    setup.until("the gateway has a token", || setup.world.calls("Authenticate") >= 2).await;
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("cert", &[first_keys])]);
+    setup.until("the gateway has a token", || setup.etcd.calls("Authenticate") >= 2).await;
     assert_eq!(value(&setup.get("a").await), "for all");
     assert_eq!(setup.served("hit"), 1.0);
     for serializable in [false, true] {
@@ -121,7 +121,7 @@ async fn b36_clients_without_a_token_get_only_the_permissions_of_the_common_name
     assert!(refused.canceled && refused.watch_id == -1, "{refused:?}");
     let mut stream = setup.watch(None).await;
     assert!(stream.create(watch("a")).await.created);
-    setup.world.enable_auth(&[("gateway", &[KeyRange::all()]), ("cert", &[])]);
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("cert", &[])]);
     assert_eq!(stream.try_next().await.unwrap_err().0, 14, "a revocation ends it");
 }
 
@@ -147,7 +147,7 @@ async fn without_a_user_of_its_own_the_gateway_mirrors_nothing_once_auth_is_enab
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
-    setup.world.enable_auth(&[("alice", &[key("k")])]);
+    setup.etcd.enable_auth(&[("alice", &[key("k")])]);
     let (code, text) = setup.range(&get("k"), None).await.unwrap_err();
     assert_eq!((code, text.as_str()), NOBODY, "at once");
     let enabled = tokio::time::Instant::now();

@@ -22,15 +22,15 @@ use prometheus::Registry;
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
-use self::upstream::World;
+use self::upstream::FakeEtcd;
 use crate::{
-    client::{Answer, Reader, Writer, call, request, with_body},
+    client::{CallResult, Reader, Writer, call, request, with_body},
     gateways::{local_gateway, metric_sum},
 };
 
 /// A gateway with a mirror, and its upstream.
 struct Setup {
-    world: World,
+    etcd: FakeEtcd,
     api: Api,
     _gateway: Gateway,
     registry: Registry,
@@ -44,26 +44,26 @@ impl Setup {
 
     /// Does the same with a window of at most this many past revisions.
     async fn with_past(past_revisions: u64) -> Setup {
-        let world = World::new();
-        world.put("k", "v1");
-        world.put("k", "v2");
-        Setup::over(world, MirrorConfig { past_revisions, ..MirrorConfig::default() }).await
+        let etcd = FakeEtcd::new();
+        etcd.put("k", "v1");
+        etcd.put("k", "v2");
+        Setup::over(etcd, MirrorConfig { past_revisions, ..MirrorConfig::default() }).await
     }
 
-    async fn over(world: World, mirror: MirrorConfig) -> Setup {
-        Setup::configured(world, Config { mirror: Some(mirror), ..Config::default() }).await
+    async fn over(etcd: FakeEtcd, mirror: MirrorConfig) -> Setup {
+        Setup::configured(etcd, Config { mirror: Some(mirror), ..Config::default() }).await
     }
 
-    async fn configured(world: World, config: Config) -> Setup {
-        let setup = Setup::begun(world, config);
+    async fn configured(etcd: FakeEtcd, config: Config) -> Setup {
+        let setup = Setup::start(etcd, config);
         setup.serving().await;
         setup
     }
 
     /// Starts a gateway and does not wait for its mirror.
-    fn begun(world: World, config: Config) -> Setup {
-        let (gateway, registry) = local_gateway(&config, world.clone());
-        Setup { world, api: gateway.api(), _gateway: gateway, registry }
+    fn start(etcd: FakeEtcd, config: Config) -> Setup {
+        let (gateway, registry) = local_gateway(&config, etcd.clone());
+        Setup { etcd, api: gateway.api(), _gateway: gateway, registry }
     }
 
     async fn serving(&self) {
@@ -107,7 +107,7 @@ impl Setup {
         response.header.expect("a header").revision
     }
 
-    async fn call(&self, method: &str, message: Vec<u8>, token: Option<&str>) -> Answer {
+    async fn call(&self, method: &str, message: Vec<u8>, token: Option<&str>) -> CallResult {
         let mut request = request(&format!("/etcdserverpb.{method}"), message);
         if let Some(token) = token {
             request.headers_mut().insert("token", token.parse().unwrap());

@@ -9,7 +9,7 @@ use super::{quotas::with_quota, *};
 
 /// State of the mirror when a write arrives.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Mirror {
+enum MirrorCondition {
     Off,
     /// The upstream does not answer the mirror's list.
     Filling,
@@ -21,42 +21,48 @@ enum Mirror {
     Current,
 }
 
-const MIRRORS: [Mirror; 6] =
-    [Mirror::Off, Mirror::Filling, Mirror::Starting, Mirror::TooSmall, Mirror::Behind, Mirror::Current];
+const MIRRORS: [MirrorCondition; 6] = [
+    MirrorCondition::Off,
+    MirrorCondition::Filling,
+    MirrorCondition::Starting,
+    MirrorCondition::TooSmall,
+    MirrorCondition::Behind,
+    MirrorCondition::Current,
+];
 
 /// Size of a value that exceeds a page of a list, and the limit for reading short responses.
 const LARGE: usize = 1_400_000;
 
-async fn in_front_of(world: World, hard: &str, mirror: Mirror) -> Setup {
+async fn in_front_of(etcd: FakeEtcd, hard: &str, mirror: MirrorCondition) -> Setup {
     let config = match mirror {
-        Mirror::Off => None,
-        Mirror::TooSmall => Some(MirrorConfig { max_bytes: 1000, ..MirrorConfig::default() }),
+        MirrorCondition::Off => None,
+        MirrorCondition::TooSmall => Some(MirrorConfig { max_bytes: 1000, ..MirrorConfig::default() }),
         _ => Some(MirrorConfig::default()),
     };
-    world.hold_lists(mirror == Mirror::Filling);
-    let setup = Setup::begun(world, with_quota(hard, "Enforce", config));
+    etcd.hold_lists(mirror == MirrorCondition::Filling);
+    let setup = Setup::start(etcd, with_quota(hard, "Enforce", config));
     match mirror {
-        Mirror::Off | Mirror::Filling | Mirror::Starting => {}
-        Mirror::TooSmall => {
+        MirrorCondition::Off | MirrorCondition::Filling | MirrorCondition::Starting => {}
+        MirrorCondition::TooSmall => {
             setup.until("it is too small", || setup.metric("forebay_mirror_rebuilds_total", "too_large") == 1.0).await;
         }
-        Mirror::Behind => {
+        MirrorCondition::Behind => {
             setup.serving().await;
-            setup.world.set_mute(true);
-            setup.world.put_often("k", 1000);
+            setup.etcd.set_mute(true);
+            setup.etcd.put_often("k", 1000);
         }
-        Mirror::Current => setup.serving().await,
+        MirrorCondition::Current => setup.serving().await,
     }
     setup
 }
 
 /// Creates a store with a large object under the quota's prefix, and one for each of these keys outside it.
-fn stored(others: &[&str]) -> World {
-    let world = World::new();
+fn stored(others: &[&str]) -> FakeEtcd {
+    let etcd = FakeEtcd::new();
     for key in others.iter().chain(&["/q/a"]) {
-        world.put(key, &"v".repeat(LARGE));
+        etcd.put(key, &"v".repeat(LARGE));
     }
-    world
+    etcd
 }
 
 #[tokio::test(start_paused = true)]
@@ -70,7 +76,7 @@ async fn an_object_quota_is_exact_in_every_mirror_state() {
             let refused = setup.put_object("/q/d", 10).await;
             let text = "forebay: quota small exceeded: 3 of 3 objects under /q/ used, 1 more requested";
             assert_eq!(refused, (8, text.into()), "{mirror:?}, {others:?}");
-            setup.world.delete("/q/b");
+            setup.etcd.delete("/q/b");
             assert_eq!(setup.put_object("/q/d", 10).await.0, 0, "there is room again, {mirror:?}, {others:?}");
         }
     }
@@ -81,19 +87,19 @@ async fn a_byte_quota_admits_writes_that_fit_or_reports_why_it_is_undecided() {
     for mirror in MIRRORS {
         let setup = in_front_of(stored(&["/r/1", "/r/2", "/r/3"]), "bytes: 3M", mirror).await;
         let began = Instant::now();
-        let told = setup.put_object("/q/b", LARGE).await;
+        let status = setup.put_object("/q/b", LARGE).await;
         match mirror {
-            Mirror::Filling => {
+            MirrorCondition::Filling => {
                 let why = "the mirror, which counts its bytes, is being filled";
-                assert_eq!(told, (8, format!("forebay: quota small could not be decided: {why}; try again")));
+                assert_eq!(status, (8, format!("forebay: quota small could not be decided: {why}; try again")));
                 assert!(began.elapsed() < Duration::from_secs(3), "long before clients give up");
-                setup.world.hold_lists(false);
+                setup.etcd.hold_lists(false);
                 setup.serving().await;
                 assert_eq!(setup.put_object("/q/b", LARGE).await.0, 0);
             }
-            _ => assert_eq!(told, (0, String::new()), "{mirror:?}"),
+            _ => assert_eq!(status, (0, String::new()), "{mirror:?}"),
         }
-        let is_held = !matches!(mirror, Mirror::Off | Mirror::TooSmall);
+        let is_held = !matches!(mirror, MirrorCondition::Off | MirrorCondition::TooSmall);
         let (code, text) = setup.put_object("/q/c", LARGE).await;
         assert_eq!(code, if is_held { 8 } else { 0 }, "{mirror:?}: {text}");
         assert!(!is_held || text.contains("quota small"), "{mirror:?}: {text}");
@@ -102,15 +108,15 @@ async fn a_byte_quota_admits_writes_that_fit_or_reports_why_it_is_undecided() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upstream_that_does_not_count_in_time_leaves_the_quota_undecided_and_nothing_is_written() {
-    let setup = in_front_of(World::new(), "objects: 3", Mirror::Off).await;
-    setup.world.hold(true);
+    let setup = in_front_of(FakeEtcd::new(), "objects: 3", MirrorCondition::Off).await;
+    setup.etcd.hold(true);
     let began = Instant::now();
     let (code, text) = setup.put_object("/q/a", 10).await;
     assert_eq!(code, 8);
     assert!(text.starts_with("forebay: quota small could not be decided: "), "{text}");
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
-    setup.world.hold(false);
-    assert_eq!((setup.get("/q/a").await.count, setup.world.calls("Put")), (0, 0));
+    setup.etcd.hold(false);
+    assert_eq!((setup.get("/q/a").await.count, setup.etcd.calls("Put")), (0, 0));
 }
 
 fn put_op(key: String, bytes: usize) -> pb::RequestOp {
@@ -120,7 +126,7 @@ fn put_op(key: String, bytes: usize) -> pb::RequestOp {
 
 #[tokio::test(start_paused = true)]
 async fn the_largest_txns_that_etcd_accepts_work_under_a_quota() {
-    let setup = in_front_of(stored(&["/r/1", "/r/2", "/r/3"]), "objects: 200", Mirror::Current).await;
+    let setup = in_front_of(stored(&["/r/1", "/r/2", "/r/3"]), "objects: 200", MirrorCondition::Current).await;
     let many = |prefix: &str| {
         let success = (0..128).map(|n| put_op(format!("/q/{prefix}{n}"), 1)).collect();
         pb::TxnRequest { success, ..Default::default() }.encode_to_vec()
@@ -141,10 +147,10 @@ async fn the_largest_txns_that_etcd_accepts_work_under_a_quota() {
 async fn a_client_with_narrow_permissions_gets_the_quota_error() {
     let user = Credentials { name: "gateway".into(), password: "secret".into() };
     let mirror = MirrorConfig { user: Some(user), ..MirrorConfig::default() };
-    let world = World::new();
+    let etcd = FakeEtcd::new();
     let own = KeyRange::Range("/q/".into(), "/q0".into());
-    world.enable_auth(&[("gateway", &[KeyRange::all()]), ("writer", &[own])]);
-    let setup = Setup::configured(world, with_quota("bytes: 100", "Enforce", Some(mirror))).await;
+    etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("writer", &[own])]);
+    let setup = Setup::configured(etcd, with_quota("bytes: 100", "Enforce", Some(mirror))).await;
     let put = |key: &'static str| {
         let put = pb::PutRequest { key: key.into(), value: vec![b'v'; 60].into(), ..Default::default() };
         setup.call("KV/Put", put.encode_to_vec(), Some("writer"))

@@ -8,12 +8,12 @@ use crate::admission::policy;
 const KEY: usize = "/q/a".len();
 
 /// Starts a gateway in front of a store, with a quota for `/q/`.
-async fn limited(world: World, hard: &str) -> Setup {
-    limited_by(world, hard, "Enforce").await
+async fn limited(etcd: FakeEtcd, hard: &str) -> Setup {
+    limited_by(etcd, hard, "Enforce").await
 }
 
-async fn limited_by(world: World, hard: &str, mode: &str) -> Setup {
-    Setup::configured(world, with_quota(hard, mode, Some(MirrorConfig::default()))).await
+async fn limited_by(etcd: FakeEtcd, hard: &str, mode: &str) -> Setup {
+    Setup::configured(etcd, with_quota(hard, mode, Some(MirrorConfig::default()))).await
 }
 
 /// Creates a configuration with a quota for `/q/`.
@@ -34,9 +34,9 @@ impl Setup {
 
 #[tokio::test]
 async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
-    let world = World::new();
-    world.put("/q/a", &"v".repeat(60 - KEY));
-    let setup = limited(world, "bytes: 100").await;
+    let etcd = FakeEtcd::new();
+    etcd.put("/q/a", &"v".repeat(60 - KEY));
+    let setup = limited(etcd, "bytes: 100").await;
     assert_eq!(setup.put_object("/q/b", 40).await.0, 0, "what was there before counts, and no more than that");
     let refused = setup.put_object("/q/c", 5).await;
     assert_eq!(refused, (8, "forebay: quota small exceeded: 100 of 100 bytes under /q/ used, 5 more requested".into()));
@@ -46,7 +46,7 @@ async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
     assert_eq!(setup.put_object("/q/b", 30).await.0, 0, "a smaller one");
     assert_eq!(setup.put_object("/q/c", 10).await.0, 0, "makes room");
     assert_eq!(setup.put_object("/q/d", 10).await.0, 8);
-    setup.world.delete("/q/c");
+    setup.etcd.delete("/q/c");
     assert_eq!(setup.put_object("/q/d", 10).await.0, 0, "as soon as somebody else has made room");
 }
 
@@ -54,11 +54,11 @@ async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
 #[tokio::test]
 async fn keys_after_the_prefix_are_not_counted() {
     for (hard, mode) in [("objects: 2", "Enforce"), ("objects: 2", "Shadow"), ("objects: 100000", "Enforce")] {
-        let world = World::new();
+        let etcd = FakeEtcd::new();
         for key in ["/r/1", "/r/2", "/r/3"] {
-            world.put(key, &"v".repeat(1_400_000));
+            etcd.put(key, &"v".repeat(1_400_000));
         }
-        let setup = limited_by(world, hard, mode).await;
+        let setup = limited_by(etcd, hard, mode).await;
         for key in ["/q/a", "/q/b", "/q/b"] {
             assert_eq!(setup.put_object(key, 10).await, (0, String::new()), "{key}, {hard}, {mode}");
         }
@@ -71,7 +71,7 @@ async fn keys_after_the_prefix_are_not_counted() {
 
 #[tokio::test]
 async fn writers_at_the_same_time_exceed_no_budget_of_bytes() {
-    let setup = limited(World::new(), "bytes: 1000").await;
+    let setup = limited(FakeEtcd::new(), "bytes: 1000").await;
     let keys: Vec<String> = (0..200).map(|n| format!("/q/{n:03}")).collect();
     let answers = join_all(keys.iter().map(|key| setup.put_object(key, 10))).await;
     let created = answers.iter().filter(|(code, _)| *code == 0).count();
@@ -81,7 +81,7 @@ async fn writers_at_the_same_time_exceed_no_budget_of_bytes() {
 
 #[tokio::test]
 async fn a_compaction_makes_room_for_revisions() {
-    let setup = limited(World::new(), "uncompactedBytes: 100").await;
+    let setup = limited(FakeEtcd::new(), "uncompactedBytes: 100").await;
     for _ in 0..5 {
         assert_eq!(setup.put_object("/q/a", 20).await.0, 0);
     }
@@ -89,7 +89,7 @@ async fn a_compaction_makes_room_for_revisions() {
     let text = "forebay: quota small exceeded: 100 of 100 uncompactedBytes under /q/ used, 20 more requested";
     assert_eq!(refused, (8, text.into()));
     assert_eq!(setup.put_object("/q/a", 19).await.0, 0, "how it would be emptied");
-    setup.world.compact(setup.get("/q/a").await.header.unwrap().revision);
+    setup.etcd.compact(setup.get("/q/a").await.header.unwrap().revision);
     timeout(Duration::from_secs(60), async {
         while setup.put_object("/q/a", 20).await.0 != 0 {
             sleep(Duration::from_millis(20)).await;
@@ -101,9 +101,9 @@ async fn a_compaction_makes_room_for_revisions() {
 
 #[tokio::test]
 async fn bytes_are_recounted_after_a_rollback() {
-    let setup = limited(World::new(), "bytes: 100").await;
+    let setup = limited(FakeEtcd::new(), "bytes: 100").await;
     assert_eq!(setup.put_object("/q/a", 100).await.0, 0);
-    setup.world.restore(8);
+    setup.etcd.restore(8);
     timeout(Duration::from_secs(60), async {
         while setup.put_object("/q/b", 10).await.0 != 0 {
             sleep(Duration::from_millis(20)).await;

@@ -9,11 +9,11 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn b02_a_range_is_answered_from_the_mirror_at_the_revision_of_its_data() {
     let setup = Setup::new().await;
-    let asked = setup.world.calls("Range");
+    let asked = setup.etcd.calls("Range");
     let response = setup.get("k").await;
     assert_eq!((value(&response), revision(&response), response.count), ("v2", 3, 1));
     assert_eq!(setup.served("hit"), 1.0);
-    assert_eq!(setup.world.calls("Range") - asked, 1, "one small read asked whether it may");
+    assert_eq!(setup.etcd.calls("Range") - asked, 1, "one small read asked whether it may");
     let header = response.header.unwrap();
     assert_eq!((header.cluster_id, header.member_id, header.raft_term), (7, 1, 2));
 }
@@ -25,17 +25,17 @@ async fn b25_a_read_that_comes_during_a_round_waits_for_the_next_one() {
         let setup = Arc::clone(setup);
         tokio::spawn(async move { setup.get("k").await })
     };
-    setup.world.hold(true);
-    let asked = setup.world.calls("Range");
+    setup.etcd.hold(true);
+    let asked = setup.etcd.calls("Range");
     let early = get(&setup);
-    let rounds = || setup.world.calls("Range") - asked;
+    let rounds = || setup.etcd.calls("Range") - asked;
     setup.until("the first round is under way", || rounds() >= 1).await;
     // The round's revision was determined before this write. The response arrives after it.
-    let written = setup.world.put("k", "v3");
+    let written = setup.etcd.put("k", "v3");
     let late: Vec<_> = (0..10).map(|_| get(&setup)).collect();
     sleep(Duration::from_millis(50)).await;
     assert_eq!(rounds(), 1, "one round at a time");
-    setup.world.hold(false);
+    setup.etcd.hold(false);
     assert!(revision(&early.await.unwrap()) >= 3);
     for late in late {
         let late = late.await.unwrap();
@@ -47,8 +47,8 @@ async fn b25_a_read_that_comes_during_a_round_waits_for_the_next_one() {
 #[tokio::test(start_paused = true)]
 async fn b27_a_mirror_that_is_behind_does_not_answer() {
     let setup = Setup::new().await;
-    setup.world.set_mute(true);
-    setup.world.put("k", "v3");
+    setup.etcd.set_mute(true);
+    setup.etcd.put("k", "v3");
     assert_eq!(value(&setup.get("k").await), "v3");
     assert_eq!((setup.served("hit"), setup.served("lagging")), (0.0, 1.0));
 }
@@ -57,7 +57,7 @@ async fn b27_a_mirror_that_is_behind_does_not_answer() {
 async fn b28_the_mirror_supports_every_range_option() {
     let setup = Setup::new().await;
     for at in 0..5 {
-        setup.world.put(&format!("p/{at}"), &at.to_string());
+        setup.etcd.put(&format!("p/{at}"), &at.to_string());
     }
     let all = pb::RangeRequest { key: "p/".into(), range_end: "p0".into(), ..Default::default() };
     let limited = setup.range(&pb::RangeRequest { limit: 2, ..all.clone() }, None).await.unwrap();
@@ -73,12 +73,12 @@ async fn b28_the_mirror_supports_every_range_option() {
 #[tokio::test(start_paused = true)]
 async fn b29_a_compaction_past_the_gateway_takes_effect_at_once() {
     let setup = Setup::new().await;
-    let first = setup.world.put("k", "v3");
-    setup.world.put("k", "v4");
+    let first = setup.etcd.put("k", "v3");
+    setup.etcd.put("k", "v4");
     let past = pb::RangeRequest { revision: first, ..get("k") };
     assert_eq!(value(&setup.range(&past, None).await.unwrap()), "v3");
     assert_eq!(setup.served("hit"), 1.0, "it is in the window");
-    setup.world.compact(first + 1);
+    setup.etcd.compact(first + 1);
     let (code, text) = setup.range(&past, None).await.unwrap_err();
     assert_eq!((code, text.as_str()), (11, "etcdserver: mvcc: required revision has been compacted"));
     let future = pb::RangeRequest { revision: 100, ..get("k") };
@@ -89,9 +89,9 @@ async fn b29_a_compaction_past_the_gateway_takes_effect_at_once() {
 #[tokio::test(start_paused = true)]
 async fn b34_reads_of_the_compacted_past_do_not_keep_others_from_the_mirror() {
     let setup = Setup::new().await;
-    setup.world.put("k", "v3");
+    setup.etcd.put("k", "v3");
     setup.get("k").await;
-    setup.world.compact(4);
+    setup.etcd.compact(4);
     let served = setup.served("hit");
     for _ in 0..10 {
         let (past, now) = (pb::RangeRequest { revision: 3, ..get("k") }, get("k"));
@@ -115,7 +115,7 @@ async fn b30_a_serializable_read_is_recent_and_sees_acknowledged_writes() {
     let serializable = pb::RangeRequest { serializable: true, ..get("k") };
     assert_eq!(value(&setup.range(&serializable, None).await.unwrap()), "v2");
     assert_eq!(setup.served("hit"), 1.0);
-    setup.world.set_mute(true);
+    setup.etcd.set_mute(true);
     setup.put("k", "mine").await;
     assert_eq!(value(&setup.range(&serializable, None).await.unwrap()), "mine");
     assert_eq!((setup.served("hit"), setup.served("lagging")), (1.0, 1.0));
@@ -124,7 +124,7 @@ async fn b30_a_serializable_read_is_recent_and_sees_acknowledged_writes() {
 #[tokio::test(start_paused = true)]
 async fn without_a_leader_only_serializable_reads_succeed() {
     let setup = Setup::new().await;
-    setup.world.set_leaderless(true);
+    setup.etcd.set_leaderless(true);
     let serializable = pb::RangeRequest { serializable: true, ..get("k") };
     assert_eq!(value(&setup.range(&serializable, None).await.unwrap()), "v2");
     let (code, text) = setup.range(&get("k"), None).await.unwrap_err();
@@ -136,15 +136,15 @@ async fn b31_a_txn_is_never_answered_from_the_mirror() {
     let setup = Setup::new().await;
     let range = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get("k"))) };
     let txn = pb::TxnRequest { success: vec![range], ..Default::default() };
-    let asked = setup.world.calls("Txn");
+    let asked = setup.etcd.calls("Txn");
     setup.call("KV/Txn", txn.encode_to_vec(), None).await;
-    assert_eq!(setup.world.calls("Txn") - asked, 1);
+    assert_eq!(setup.etcd.calls("Txn") - asked, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn b37_a_read_sees_writes_through_another_gateway() {
     let one = Setup::new().await;
-    let other = Setup::over(one.world.clone(), MirrorConfig::default()).await;
+    let other = Setup::over(one.etcd.clone(), MirrorConfig::default()).await;
     for value_written in ["a", "b", "c"] {
         let written = one.put("k", value_written).await;
         let read = other.get("k").await;
@@ -155,13 +155,13 @@ async fn b37_a_read_sees_writes_through_another_gateway() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_of_unmirrored_keys_are_forwarded() {
-    let world = World::new();
+    let etcd = FakeEtcd::new();
     for at in 0..100 {
-        world.put(&format!("big/{at}"), &"x".repeat(10_000));
+        etcd.put(&format!("big/{at}"), &"x".repeat(10_000));
     }
-    world.put("small/1", "v");
+    etcd.put("small/1", "v");
     let mirror = MirrorConfig { max_bytes: 200_000, prefixes: vec!["small/".into()], ..MirrorConfig::default() };
-    let setup = Setup::over(world, mirror).await;
+    let setup = Setup::over(etcd, mirror).await;
     setup.get("small/1").await;
     assert_eq!((setup.served("hit"), setup.served("uncovered")), (1.0, 0.0));
     assert_eq!(setup.get("big/7").await.count, 1);
@@ -169,7 +169,7 @@ async fn reads_of_unmirrored_keys_are_forwarded() {
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "too_large"), 1.0);
     // The upstream's revision grows by a change outside the mirrored keys. The mirror requests a progress notification,
     // and so learns that it has missed nothing.
-    setup.world.put("big/0", "y");
+    setup.etcd.put("big/0", "y");
     setup.get("small/1").await;
     assert_eq!(setup.served("hit"), 2.0);
 }

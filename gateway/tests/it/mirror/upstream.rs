@@ -29,10 +29,10 @@ pub(crate) const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 /// The upstream. Clones share its state.
 #[derive(Clone)]
-pub(crate) struct World(Arc<Inner>);
+pub(crate) struct FakeEtcd(Arc<Inner>);
 
 struct Inner {
-    state: Mutex<State>,
+    state: Mutex<FakeEtcdState>,
     /// While true, responses to reads are delayed. Their content is already determined.
     held: watch::Sender<bool>,
     /// While true, lists of all keys are delayed as well.
@@ -43,7 +43,7 @@ struct Inner {
     leaderless: watch::Sender<Option<Error>>,
 }
 
-struct State {
+struct FakeEtcdState {
     keyspace: Keyspace,
     hub: Hub,
     cluster_id: u64,
@@ -63,10 +63,10 @@ struct State {
     calls: HashMap<String, usize>,
 }
 
-impl World {
-    pub(crate) fn new() -> World {
+impl FakeEtcd {
+    pub(crate) fn new() -> FakeEtcd {
         let (keyspace, hub) = empty();
-        let state = State {
+        let state = FakeEtcdState {
             keyspace,
             hub,
             cluster_id: 7,
@@ -80,7 +80,7 @@ impl World {
             calls: HashMap::new(),
         };
         let (held, lists_held, broken, leaderless) = Default::default();
-        World(Arc::new(Inner { state: Mutex::new(state), held, lists_held, broken, leaderless }))
+        FakeEtcd(Arc::new(Inner { state: Mutex::new(state), held, lists_held, broken, leaderless }))
     }
 
     /// Writes a key as another client, past the gateway. Returns the revision.
@@ -199,7 +199,7 @@ fn empty() -> (Keyspace, Hub) {
     (keyspace, hub)
 }
 
-impl State {
+impl FakeEtcdState {
     fn write(&mut self, write: impl FnOnce(&mut forebay_keyspace::WriteTxn<'_>)) -> i64 {
         let mut txn = self.keyspace.write();
         write(&mut txn);
@@ -264,19 +264,19 @@ impl State {
     }
 }
 
-impl Service for World {
+impl Service for FakeEtcd {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
-        let world = self.clone();
-        async move { world.answer(request).await.unwrap_or_else(grpc::refuse) }.boxed()
+        let etcd = self.clone();
+        async move { etcd.answer(request).await.unwrap_or_else(grpc::refuse) }.boxed()
     }
 }
 
-impl World {
+impl FakeEtcd {
     async fn answer(&self, request: Request) -> Result<Response, Status> {
         let method = request.uri().path().rsplit('/').next().expect("a path has parts").to_owned();
         *self.0.state.lock().calls.entry(method.clone()).or_default() += 1;
         if grpc::requires_leader(request.headers()) {
-            self.is_led()?;
+            self.require_leader()?;
         }
         let token = request.headers().get("token").map(|token| token.to_str().expect("a token is text").to_owned());
         let token = token.as_deref().or(self.0.state.lock().common_name);
@@ -284,7 +284,7 @@ impl World {
             "Range" => {
                 let (_, range) = grpc::unary::<pb::RangeRequest>(request, 1 << 20).await?;
                 if !range.serializable {
-                    self.is_led()?;
+                    self.require_leader()?;
                 }
                 let (result, header) = {
                     let state = self.0.state.lock();
@@ -305,7 +305,7 @@ impl World {
                     _ => false,
                 };
                 if !txn.success.iter().chain(&txn.failure).all(is_serializable) {
-                    self.is_led()?;
+                    self.require_leader()?;
                 }
                 let (result, header) = {
                     let mut state = self.0.state.lock();
@@ -362,7 +362,7 @@ impl World {
         }
     }
 
-    fn is_led(&self) -> Result<(), Error> {
+    fn require_leader(&self) -> Result<(), Error> {
         self.0.leaderless.borrow().map_or(Ok(()), Err)
     }
 
@@ -378,7 +378,7 @@ impl World {
             HeaderBase { cluster_id: header.cluster_id, member_id: header.member_id, raft_term: header.raft_term };
         let hub = state.hub.clone();
         let watches = WatchService { hub, max_message: 1 << 20, progress_interval: Duration::from_secs(600) };
-        let source = Arc::new(Watched { world: self.clone(), token: token.map(str::to_owned), base });
+        let source = Arc::new(FakeWatchSource { etcd: self.clone(), token: token.map(str::to_owned), base });
         let ended = async move {
             let _ = broken.changed().await;
             Status::unavailable("the stream broke")
@@ -387,13 +387,13 @@ impl World {
     }
 }
 
-struct Watched {
-    world: World,
+struct FakeWatchSource {
+    etcd: FakeEtcd,
     token: Option<String>,
     base: HeaderBase,
 }
 
-impl WatchSource for Watched {
+impl WatchSource for FakeWatchSource {
     fn header(&self) -> HeaderBase {
         self.base
     }
@@ -401,7 +401,7 @@ impl WatchSource for Watched {
     fn admit(&self, request: &pb::WatchCreateRequest) -> Option<BoxFuture<'static, CreateDecision>> {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let (permitted, delay) = {
-            let state = self.world.0.state.lock();
+            let state = self.etcd.0.state.lock();
             (state.permit(self.token.as_deref(), &range), state.watch_delay)
         };
         if let Err(error) = permitted {

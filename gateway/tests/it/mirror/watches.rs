@@ -21,7 +21,7 @@ async fn many_watches_share_one_upstream_watch() {
     for stream in &mut streams {
         assert_eq!(stream.events(3).await, ["4 k v3"; 3]);
     }
-    assert_eq!(setup.world.calls("Watch"), 1);
+    assert_eq!(setup.etcd.calls("Watch"), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,27 +40,27 @@ async fn b04_a_watch_begins_after_acknowledged_writes() {
 #[tokio::test(start_paused = true)]
 async fn b20_a_watch_from_before_the_window_sees_everything_once_and_in_order() {
     let setup = Setup::with_past(0).await;
-    setup.world.put("k", "v3");
+    setup.etcd.put("k", "v3");
     let mut stream = setup.watch(None).await;
     assert!(stream.create(all_from(1)).await.created);
-    setup.world.put("k", "v4");
-    setup.world.delete("k");
+    setup.etcd.put("k", "v4");
+    setup.etcd.delete("k");
     assert_eq!(stream.events(5).await, ["2 k v1", "3 k v2", "4 k v3", "5 k v4", "6 k"]);
-    setup.world.put("k", "v5");
+    setup.etcd.put("k", "v5");
     assert_eq!(stream.events(1).await, ["7 k v5"]);
     stream.is_silent().await;
     assert_eq!(setup.metric("forebay_mirror_upstream_watches", ""), 1.0, "the private one is closed");
-    assert_eq!(setup.world.calls("Watch"), 2, "one to mirror, one to catch up");
+    assert_eq!(setup.etcd.calls("Watch"), 2, "one to mirror, one to catch up");
 }
 
 /// Creates a store with `k` = `v1`, `k` = `v2`, `other` = `v` and `k` = `v3` at the revisions 2 to 5, compacted at 3.
-fn compacted_world() -> World {
-    let world = World::new();
+fn compacted_etcd() -> FakeEtcd {
+    let etcd = FakeEtcd::new();
     for (key, value) in [("k", "v1"), ("k", "v2"), ("other", "v"), ("k", "v3")] {
-        world.put(key, value);
+        etcd.put(key, value);
     }
-    world.compact(3);
-    world
+    etcd.compact(3);
+    etcd
 }
 
 /// Checks watches and reads of past revisions after a start. Returns how many of the three reads the mirror answered.
@@ -73,7 +73,7 @@ async fn past_is_as_it_was(setup: &Setup) -> f64 {
     assert!(past.create(from_the_past).await.created);
     let mut edge = setup.watch(None).await;
     assert!(edge.create(all_from(6)).await.created);
-    setup.world.delete("k");
+    setup.etcd.delete("k");
     assert_eq!(past.events(3).await, ["4 other v", "5 k v3", "6 k"]);
     assert_eq!(edge.events(1).await, ["6 k"]);
     let at = |revision| pb::RangeRequest { revision, ..get("k") };
@@ -89,16 +89,16 @@ async fn past_is_as_it_was(setup: &Setup) -> f64 {
 
 #[tokio::test(start_paused = true)]
 async fn b11_after_a_start_everything_that_is_not_compacted_is_resumed_in_the_window() {
-    let setup = Setup::over(compacted_world(), MirrorConfig::default()).await;
-    let watches = setup.world.calls("Watch");
+    let setup = Setup::over(compacted_etcd(), MirrorConfig::default()).await;
+    let watches = setup.etcd.calls("Watch");
     assert_eq!(past_is_as_it_was(&setup).await, 3.0);
     assert_eq!(setup.metric("forebay_mirror_catch_ups_total", ""), 1.0, "for the compacted start alone");
-    assert_eq!(setup.world.calls("Watch") - watches, 1);
+    assert_eq!(setup.etcd.calls("Watch") - watches, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn b21_revisions_before_the_window_come_from_the_upstream() {
-    let setup = Setup::over(compacted_world(), MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }).await;
+    let setup = Setup::over(compacted_etcd(), MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }).await;
     assert_eq!(past_is_as_it_was(&setup).await, 1.0);
     assert_eq!(setup.metric("forebay_mirror_catch_ups_total", ""), 2.0);
 }
@@ -107,12 +107,12 @@ async fn b21_revisions_before_the_window_come_from_the_upstream() {
 async fn catch_ups_are_limited_and_unread_ones_hold_no_permit() {
     const STREAMS: usize = 100;
     const WRITES: usize = 40;
-    let world = World::new();
+    let etcd = FakeEtcd::new();
     let value = "v".repeat(64 << 10);
     for _ in 0..WRITES {
-        world.put("k", &value);
+        etcd.put("k", &value);
     }
-    let setup = Setup::over(world, MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }).await;
+    let setup = Setup::over(etcd, MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }).await;
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
         let mut stream = setup.watch(None).await;
@@ -144,10 +144,10 @@ async fn catch_ups_are_limited_and_unread_ones_hold_no_permit() {
 #[tokio::test(start_paused = true)]
 async fn watch_history_counts_as_load_and_new_events_are_not_delayed() {
     const WRITES: i64 = 64;
-    let world = World::new();
+    let etcd = FakeEtcd::new();
     let value = "v".repeat(64 << 10);
     for _ in 0..WRITES {
-        world.put("k", &value);
+        etcd.put("k", &value);
     }
     let limited = policy(
         "
@@ -158,7 +158,7 @@ async fn watch_history_counts_as_load_and_new_events_are_not_delayed() {
     );
     let admission = AdmissionConfig { policy: limited, ..AdmissionConfig::default() };
     let mirror = Some(MirrorConfig::default());
-    let setup = Setup::configured(world, Config { admission, mirror, ..Config::default() }).await;
+    let setup = Setup::configured(etcd, Config { admission, mirror, ..Config::default() }).await;
     let mut stream = setup.watch(None).await;
     let began = Instant::now();
     assert!(stream.create(pb::WatchCreateRequest { key: "now".into(), ..Default::default() }).await.created);
@@ -171,7 +171,7 @@ async fn watch_history_counts_as_load_and_new_events_are_not_delayed() {
             continue;
         }
         if seen == 0 {
-            setup.world.put("now", "v");
+            setup.etcd.put("now", "v");
         }
         seen += answer.events.iter().filter(|event| event.kv.as_ref().is_some_and(|kv| kv.key == "k")).count() as i64;
     }
@@ -183,14 +183,14 @@ async fn watch_history_counts_as_load_and_new_events_are_not_delayed() {
 async fn b20_a_revision_larger_than_the_memory_limit_is_delivered() {
     const EACH: usize = 512 << 10;
     const KEYS: usize = 24;
-    let world = World::new();
+    let etcd = FakeEtcd::new();
     let value = "v".repeat(EACH);
     for _ in 0..KEYS {
-        world.put("k", &value);
+        etcd.put("k", &value);
     }
-    world.put_all((0..KEYS).map(|n| format!("k{n:02}")), &value);
+    etcd.put_all((0..KEYS).map(|n| format!("k{n:02}")), &value);
     let without_past = MirrorConfig { past_revisions: 0, ..MirrorConfig::default() };
-    let setup = Setup::over(world, without_past).await;
+    let setup = Setup::over(etcd, without_past).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let limits = Limits { max_answer_bytes: 8 * EACH, ..Limits::default() };
@@ -202,9 +202,9 @@ async fn b20_a_revision_larger_than_the_memory_limit_is_delivered() {
     let from_the_past = pb::WatchCreateRequest { fragment: true, ..all_from(2) };
     assert!(stream.create(from_the_past).await.created);
     let mut events = stream.events(KEYS).await;
-    let opened = setup.world.calls("Watch");
+    let opened = setup.etcd.calls("Watch");
     events.extend(stream.events(KEYS).await);
-    let opened = setup.world.calls("Watch") - opened;
+    let opened = setup.etcd.calls("Watch") - opened;
     assert!(opened < 8, "{opened} watches upstream: one that has to begin anew asks for twice the memory");
     let seen = events.iter().map(|event| event.trim_end_matches('v').trim_end());
     let due = (0..KEYS).map(|n| format!("{} k", n + 2)).chain((0..KEYS).map(|n| format!("{} k{n:02}", KEYS + 2)));
@@ -216,10 +216,10 @@ async fn b20_a_revision_larger_than_the_memory_limit_is_delivered() {
 async fn b16_a_compacted_start_reports_the_upstreams_compact_revision() {
     let setup = Setup::new().await;
     for value in ["v3", "v4", "v5"] {
-        setup.world.put("k", value);
+        setup.etcd.put("k", value);
     }
     setup.get("k").await;
-    setup.world.compact(5);
+    setup.etcd.compact(5);
     let mut stream = setup.watch(None).await;
     assert!(stream.create(all_from(4)).await.created);
     let canceled = stream.next().await;
@@ -234,10 +234,10 @@ async fn b17_a_start_in_the_future_is_waited_for() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     assert!(stream.create(all_from(6)).await.created);
-    setup.world.put("k", "v3");
-    setup.world.put("k", "v4");
+    setup.etcd.put("k", "v3");
+    setup.etcd.put("k", "v4");
     stream.is_silent().await;
-    setup.world.put("k", "v5");
+    setup.etcd.put("k", "v5");
     assert_eq!(stream.events(1).await, ["6 k v5"]);
 }
 
@@ -273,10 +273,10 @@ async fn b09_events_of_one_upstream_response_arrive_in_one_response() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;
-    setup.world.set_mute(true);
-    setup.world.put_often("k", 12);
-    setup.world.break_streams();
-    setup.world.set_mute(false);
-    setup.world.put("k", "last");
+    setup.etcd.set_mute(true);
+    setup.etcd.put_often("k", 12);
+    setup.etcd.break_streams();
+    setup.etcd.set_mute(false);
+    setup.etcd.put("k", "last");
     assert_eq!(stream.next().await.events.len(), 13);
 }

@@ -15,7 +15,7 @@ pub const PARTS: usize = 10;
 
 /// Sums over requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct RequestSums {
     pub requests: u64,
     /// Objects read and written.
     pub objects: u64,
@@ -27,8 +27,8 @@ pub struct Sums {
     pub refused: u64,
 }
 
-impl Sums {
-    fn add(&mut self, other: Sums) {
+impl RequestSums {
+    fn add(&mut self, other: RequestSums) {
         self.requests += other.requests;
         self.objects += other.objects;
         self.bytes += other.bytes;
@@ -36,7 +36,7 @@ impl Sums {
         self.refused += other.refused;
     }
 
-    fn subtract(&mut self, other: Sums) {
+    fn subtract(&mut self, other: RequestSums) {
         self.requests -= other.requests;
         self.objects -= other.objects;
         self.bytes -= other.bytes;
@@ -52,21 +52,21 @@ impl Sums {
 
 /// The sums of one client × prefix × method.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct AccountingRow {
     pub client: String,
     pub prefix: Vec<u8>,
     pub rpc: Rpc,
     /// Sums since the row was created.
-    pub total: Sums,
+    pub total: RequestSums,
     /// Sums of the last window.
-    pub last: Sums,
+    pub last: RequestSums,
     /// Latencies of the requests in the last window, and of up to one window before it.
-    pub latency: Latency,
+    pub latency: LatencyHistogram,
     /// The latest refusal. It may be older than the last window.
     pub refusal: Option<Box<RowRefusal>>,
     parts: WindowParts,
-    recent_latency: Latency,
-    previous_latency: Latency,
+    recent_latency: LatencyHistogram,
+    previous_latency: LatencyHistogram,
     /// The number of parts that have ended for this row, modulo [`PARTS`].
     rotations: usize,
     key: u64,
@@ -85,12 +85,12 @@ pub struct RowRefusal {
 
 /// A histogram of latencies, in powers of two of microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Latency([u32; 24]);
+pub struct LatencyHistogram([u32; 24]);
 
 /// All rows, and the sums of replaced rows.
 #[derive(Debug)]
 pub struct Accounting {
-    rows: Vec<Row>,
+    rows: Vec<AccountingRow>,
     index: HashMap<u64, usize>,
     capacity: usize,
     /// Has a random key for each process, so that no client can choose names that share a row.
@@ -101,31 +101,31 @@ pub struct Accounting {
     rotations: usize,
     /// The number of rows for which the last part has ended. A row that gets a request earlier is updated then.
     rows_rotated: usize,
-    other: Window,
-    all: Window,
+    other: WindowSums,
+    all: WindowSums,
 }
 
 /// Sums over many rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Window {
+pub struct WindowSums {
     /// Sums since the start.
-    pub total: Sums,
+    pub total: RequestSums,
     /// Sums of the last window.
-    pub last: Sums,
+    pub last: RequestSums,
     parts: WindowParts,
 }
 
 /// The sums of each part of a window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct WindowParts {
-    ended: [Sums; PARTS],
+    ended: [RequestSums; PARTS],
     /// The sums since the last part ended.
-    recent: Sums,
+    recent: RequestSums,
 }
 
 impl WindowParts {
     /// Ends a part. `last` loses the oldest part and gains this one.
-    fn rotate(&mut self, at: usize, last: &mut Sums) {
+    fn rotate(&mut self, at: usize, last: &mut RequestSums) {
         let ended = std::mem::take(&mut self.recent);
         last.add(ended);
         last.subtract(std::mem::replace(&mut self.ended[at], ended));
@@ -153,14 +153,21 @@ impl Accounting {
             hand: 0,
             rotations: 0,
             rows_rotated: 0,
-            other: Window::default(),
-            all: Window::default(),
+            other: WindowSums::default(),
+            all: WindowSums::default(),
         }
     }
 
     /// Records a request. `duration` is the time from its arrival to the end of its response; `None` if there was no
     /// response.
-    pub fn record(&mut self, client: ClientName<'_>, prefix: &[u8], rpc: Rpc, sums: Sums, duration: Option<Duration>) {
+    pub fn record(
+        &mut self,
+        client: ClientName<'_>,
+        prefix: &[u8],
+        rpc: Rpc,
+        sums: RequestSums,
+        duration: Option<Duration>,
+    ) {
         let prefix = &prefix[..prefix.len().min(NAME_BYTES_MAX)];
         let key = self.hasher.hash_one((client, prefix, rpc));
         self.all.add(sums);
@@ -194,8 +201,8 @@ impl Accounting {
         refusal.retry_after = retry_after;
     }
 
-    /// Ends a part of a window: [`Row::last`] covers the last [`PARTS`] parts. Call it at a constant interval, because
-    /// rates are computed from it.
+    /// Ends a part of a window: [`AccountingRow::last`] covers the last [`PARTS`] parts. Call it at a constant
+    /// interval, because rates are computed from it.
     pub fn rotate(&mut self) {
         self.begin_rotation();
         self.rotate_rows(usize::MAX);
@@ -216,7 +223,7 @@ impl Accounting {
 
     /// Updates the next `count` rows after [`Accounting::begin_rotation`], and returns them. Call it until there are
     /// none left. Requests may be recorded in between.
-    pub fn rotate_rows(&mut self, count: usize) -> &[Row] {
+    pub fn rotate_rows(&mut self, count: usize) -> &[AccountingRow] {
         let (from, rotations) = (self.rows_rotated, self.rotations);
         self.rows_rotated = from.saturating_add(count).min(self.rows.len());
         let rows = &mut self.rows[from..self.rows_rotated];
@@ -225,34 +232,34 @@ impl Accounting {
     }
 
     /// All rows, in any order.
-    pub fn rows(&self) -> &[Row] {
+    pub fn rows(&self) -> &[AccountingRow] {
         &self.rows
     }
 
     /// The sums of all replaced rows.
-    pub fn other(&self) -> Window {
+    pub fn other(&self) -> WindowSums {
         self.other
     }
 
     /// The total: the sum of [`Accounting::rows`] and [`Accounting::other`].
-    pub fn all(&self) -> Window {
+    pub fn all(&self) -> WindowSums {
         self.all
     }
 
     fn insert(&mut self, key: u64, client: ClientName<'_>, prefix: &[u8], rpc: Rpc) -> usize {
         let mut client = client.to_string();
         client.truncate(client.floor_char_boundary(NAME_BYTES_MAX));
-        let row = Row {
+        let row = AccountingRow {
             client,
             prefix: prefix.to_vec(),
             rpc,
-            total: Sums::default(),
-            last: Sums::default(),
-            latency: Latency::default(),
+            total: RequestSums::default(),
+            last: RequestSums::default(),
+            latency: LatencyHistogram::default(),
             refusal: None,
             parts: WindowParts::default(),
-            recent_latency: Latency::default(),
-            previous_latency: Latency::default(),
+            recent_latency: LatencyHistogram::default(),
+            previous_latency: LatencyHistogram::default(),
             rotations: self.rotations,
             key,
             weight: 0,
@@ -267,7 +274,7 @@ impl Accounting {
         self.hand = (self.hand + CANDIDATES) % self.rows.len();
         self.rows[at].rotate(self.rotations);
         let weight = self.rows[at].weight;
-        let evicted = std::mem::replace(&mut self.rows[at], Row { weight, ..row });
+        let evicted = std::mem::replace(&mut self.rows[at], AccountingRow { weight, ..row });
         self.other.total.add(evicted.total);
         self.other.last.add(evicted.last);
         self.other.parts.add(&evicted.parts);
@@ -277,7 +284,7 @@ impl Accounting {
     }
 }
 
-impl Row {
+impl AccountingRow {
     /// Ends a part of the window, if that has not happened yet. `rotations` is [`Accounting::rotations`].
     fn rotate(&mut self, rotations: usize) {
         if self.rotations == rotations {
@@ -293,14 +300,14 @@ impl Row {
     }
 }
 
-impl Window {
-    fn add(&mut self, sums: Sums) {
+impl WindowSums {
+    fn add(&mut self, sums: RequestSums) {
         self.total.add(sums);
         self.parts.recent.add(sums);
     }
 }
 
-impl Latency {
+impl LatencyHistogram {
     fn record(&mut self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = (u64::BITS - micros.leading_zeros()) as usize;
@@ -308,8 +315,8 @@ impl Latency {
         *bucket = bucket.saturating_add(1);
     }
 
-    fn with(&self, other: &Latency) -> Latency {
-        Latency(std::array::from_fn(|bucket| self.0[bucket].saturating_add(other.0[bucket])))
+    fn with(&self, other: &LatencyHistogram) -> LatencyHistogram {
+        LatencyHistogram(std::array::from_fn(|bucket| self.0[bucket].saturating_add(other.0[bucket])))
     }
 
     /// The latency that this share of the requests did not exceed, within a factor of two. Returns `None` if there were
@@ -332,8 +339,8 @@ mod tests {
 
     use super::*;
 
-    fn bytes(bytes: u64) -> Sums {
-        Sums { requests: 1, objects: 1, bytes, ..Sums::default() }
+    fn bytes(bytes: u64) -> RequestSums {
+        RequestSums { requests: 1, objects: 1, bytes, ..RequestSums::default() }
     }
 
     #[test]
@@ -382,11 +389,11 @@ mod tests {
     fn a_request_counts_from_the_next_part_on_for_one_window() {
         let mut accounting = Accounting::new(2);
         accounting.record(ClientName::User("a"), b"", Rpc::Put, bytes(7), Some(Duration::from_millis(3)));
-        assert_eq!(accounting.all().last, Sums::default());
+        assert_eq!(accounting.all().last, RequestSums::default());
         for part in 0..2 * PARTS {
             accounting.rotate();
             let (row, all) = (&accounting.rows()[0], accounting.all());
-            let expected = if part < PARTS { bytes(7) } else { Sums::default() };
+            let expected = if part < PARTS { bytes(7) } else { RequestSums::default() };
             assert_eq!((row.last, all.last), (expected, expected), "part {part}");
             assert!(part >= PARTS || row.latency.quantile(0.5).is_some(), "part {part}");
         }
@@ -415,7 +422,7 @@ mod tests {
 
     #[test]
     fn latencies_are_accurate_to_a_factor_of_two() {
-        let mut latency = Latency::default();
+        let mut latency = LatencyHistogram::default();
         assert_eq!(latency.quantile(0.5), None);
         (1..=100).for_each(|millis| latency.record(Duration::from_millis(millis)));
         let (half, most) = (latency.quantile(0.5).expect("some"), latency.quantile(0.99).expect("some"));
