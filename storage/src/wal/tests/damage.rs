@@ -43,7 +43,7 @@ fn k10_a_file_cut_anywhere_ends_after_its_last_whole_record() {
         let at_an_end = ends.contains(&cut);
         assert_eq!(recovered.repair.is_none(), at_an_end, "cut {cut}");
         if !at_an_end {
-            let kept = disk.contents(&suffixed(&path, ".broken")).unwrap();
+            let kept = disk.contents(&open::suffixed(&path, ".broken")).unwrap();
             assert_eq!(kept, bytes[..cut], "the broken file is kept as it was");
         }
     }

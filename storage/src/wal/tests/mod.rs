@@ -11,7 +11,10 @@ use forebay_proto::{
 };
 
 use super::*;
-use crate::disk::{OsDisk, sim::SimDisk};
+use crate::{
+    data_dir::LockedDataDir,
+    disk::{OsDisk, sim::SimDisk},
+};
 
 const SMALL: Options = Options { segment_bytes: 4096, segments_max: 3 };
 

@@ -1,0 +1,246 @@
+//! Creates a log, or opens one and cuts off a torn write at its end.
+
+use std::{
+    collections::VecDeque,
+    io,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use forebay_proto::{raftpb::HardState, walpb};
+use prost::Message as _;
+
+use super::{
+    Options, Segment, Wal,
+    error::{Context as _, WalError},
+    exists,
+    helper::{self, SegmentWorker},
+    lock,
+    reader::{Reader, Step},
+    record::{Encoder, Kind},
+    recover::{Collector, RecoveredLog, Repair},
+    segment::{self, SegmentName},
+};
+use crate::{
+    data_dir::LockedDataDir,
+    disk::{Disk, create_dir_all_durably},
+    failpoint::{Point, reach},
+};
+
+impl Wal {
+    /// Creates a log. `metadata` is repeated at the beginning of every segment.
+    ///
+    /// The first segment gets its name after it is durable, so a log that exists is complete. Other files in the
+    /// directory are left alone.
+    pub fn create(locked: &LockedDataDir, options: Options, metadata: Bytes) -> Result<Self, WalError> {
+        let (disk, dir) = (locked.disk().clone(), locked.wal_dir());
+        create_dir_all_durably(&*disk, dir).context("create", dir)?;
+        if exists(&*disk, dir)? {
+            return Err(WalError::Exists { path: dir.to_owned() });
+        }
+        let building = dir.join(helper::temporary_name(0));
+        let file = disk.create(&building).context("create", &building)?;
+        lock(&*file, &building)?;
+        file.preallocate(options.segment_bytes).context("allocate", &building)?;
+        let mut encoder = Encoder::new(0);
+        encoder.chain_start();
+        encoder.record(Kind::Metadata, &metadata);
+        let first = walpb::Snapshot { index: Some(0), term: Some(0), conf_state: None };
+        encoder.record(Kind::Snapshot, &first.encode_to_vec());
+        file.write_at(encoder.bytes(), 0).context("write", &building)?;
+        file.sync_data().context("sync", &building)?;
+        reach(Point::WalCreateBuilt);
+        let name = SegmentName { sequence: 0, index: 0 };
+        disk.rename(&building, &name.path(dir)).context("rename", &building)?;
+        reach(Point::WalCreated);
+        disk.sync_dir(dir).context("sync", dir)?;
+        // The previous process may have ended after it created the directory and before the directory's name was
+        // durable.
+        let parent = parent(dir);
+        disk.sync_dir(parent).context("sync", parent)?;
+        let offset = encoder.bytes().len() as u64;
+        Ok(Self {
+            helper: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
+            disk,
+            dir: dir.to_owned(),
+            options,
+            metadata,
+            hard_state: HardState::default(),
+            last_index: 0,
+            encoder,
+            tail: Segment { name, file },
+            offset,
+            retained: VecDeque::new(),
+            released: VecDeque::new(),
+            poison: None,
+        })
+    }
+
+    /// Opens a log and reads it to its end. A torn record at the end is cut off; any other damage is an error.
+    ///
+    /// The returned entries begin after `start`, or after the newest committed snapshot if `start` is `None`. The log
+    /// must contain a record of the snapshot `start`.
+    pub fn open(
+        locked: &LockedDataDir,
+        options: Options,
+        start: Option<walpb::Snapshot>,
+    ) -> Result<(Self, RecoveredLog), WalError> {
+        let (disk, dir) = (locked.disk().clone(), locked.wal_dir());
+        let names = segment::list(&*disk, dir)?;
+        let mut retained = VecDeque::from(locked.take_segments()?);
+        let mut released = VecDeque::new();
+        if let Some(start) = &start {
+            let first = names.iter().rposition(|name| name.index <= start.index()).unwrap_or(0);
+            released.extend(retained.drain(..first).map(|segment| segment.name));
+        }
+        for stale in disk.list(dir).context("list", dir)?.iter().filter(|name| helper::is_temporary(name)) {
+            let path = dir.join(stale);
+            disk.remove(&path).context("remove", &path)?;
+        }
+
+        // If a sync of the previous process failed, the page cache may hold data that is not on the disk. The member
+        // must not acknowledge such entries. So sync again, then drop the cache and read from the disk. Only the last
+        // segment needs this: the others were synced before it got its name.
+        let tail = retained.back().expect("a log has at least one segment");
+        let path = tail.name.path(dir);
+        tail.file.sync_data().context("sync", &path)?;
+        tail.file.len().and_then(|len| tail.file.forget(len)).context("reread", &path)?;
+
+        let mut collector = Collector::new(retained[0].name.index, start);
+        let (mut crc, mut offset, mut is_torn) = (None, 0, false);
+        for (position, segment) in retained.iter().enumerate() {
+            let is_last = position + 1 == retained.len();
+            let path = segment.name.path(dir);
+            (crc, offset, is_torn) = read_segment(segment, &path, is_last, crc, &mut collector)?;
+        }
+        let tail = retained.pop_back().expect("a log has at least one segment");
+        let path = tail.name.path(dir);
+        confirm_end(&tail, &path, crc, offset, is_torn)?;
+        let last_index = collector.last_index();
+        let mut recovered = collector.finish().map_err(|(index, term, found)| WalError::Snapshot {
+            path: dir.to_owned(),
+            index,
+            term,
+            found,
+        })?;
+        let last = recovered.snapshot.index() + recovered.entries.len() as u64;
+        if recovered.hard_state.commit() > last {
+            return Err(WalError::CommitBeyondLog { path, offset, commit: recovered.hard_state.commit(), last });
+        }
+
+        reach(Point::WalOpenRead);
+        // Repair only now, so that a log with an error is left unchanged for inspection.
+        if is_torn {
+            keep_broken(&*disk, &tail, &path, offset)?;
+            recovered.repair = Some(Repair { path: path.clone(), offset });
+        }
+        // Remove everything after the end. It may contain later sectors of a torn write, which must not be read as
+        // records when new records reach them.
+        tail.file.set_len(offset).context("truncate", &path)?;
+        tail.file.preallocate(options.segment_bytes.max(offset)).context("allocate", &path)?;
+        reach(Point::WalOpenCut);
+        tail.file.sync_data().context("sync", &path)?;
+        // The previous process may have ended after it named a segment and before the name was durable.
+        disk.sync_dir(dir).context("sync", dir)?;
+        let parent = parent(dir);
+        disk.sync_dir(parent).context("sync", parent)?;
+        let wal = Self {
+            helper: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
+            disk,
+            dir: dir.to_owned(),
+            options,
+            metadata: recovered.metadata.clone(),
+            hard_state: recovered.hard_state,
+            last_index,
+            encoder: Encoder::new(crc.unwrap_or_default()),
+            tail,
+            offset,
+            retained,
+            released,
+            poison: None,
+        };
+        Ok((wal, recovered))
+    }
+}
+
+/// Reads one segment into the collector. Returns the checksum after it, the offset of its end, and true if a torn
+/// record follows there.
+fn read_segment(
+    segment: &Segment,
+    path: &Path,
+    is_last: bool,
+    crc: Option<u32>,
+    collector: &mut Collector,
+) -> Result<(Option<u32>, u64, bool), WalError> {
+    let mut reader = Reader::new(path, &*segment.file, is_last, crc)?;
+    let corrupt = |offset, (expected, found)| WalError::Corrupt { path: path.to_owned(), offset, expected, found };
+    for position in 0u64.. {
+        let (end, torn) = match reader.next()? {
+            Step::Record { offset, record } => {
+                if position == 1 && record.kind != Kind::Metadata {
+                    return Err(corrupt(offset, ("a metadata record".into(), format!("{:?}", record.kind))));
+                }
+                collector.take(record).map_err(|contradiction| corrupt(offset, contradiction))?;
+                continue;
+            }
+            Step::End { offset } => (offset, false),
+            Step::Torn { offset } => (offset, true),
+        };
+        if position < 2 {
+            let found = format!("{position} records");
+            return Err(corrupt(end, ("a segment with its crc and metadata records".into(), found)));
+        }
+        return Ok((reader.crc(), end, torn));
+    }
+    unreachable!("a segment has fewer than 2^64 records")
+}
+
+/// Reads the end of the log a second time, from the disk, and fails if the result differs.
+///
+/// A single wrong read must not lead to cutting off acknowledged records.
+fn confirm_end(segment: &Segment, path: &Path, crc: Option<u32>, end: u64, was_torn: bool) -> Result<(), WalError> {
+    segment.file.len().and_then(|len| segment.file.forget(len)).context("reread", path)?;
+    let found = match Reader::resume(path, &*segment.file, true, crc, end)?.next()? {
+        Step::End { .. } if !was_torn => return Ok(()),
+        Step::Torn { .. } if was_torn => return Ok(()),
+        Step::End { .. } => "the end",
+        Step::Torn { .. } => "a torn record",
+        Step::Record { .. } => "a record",
+    };
+    let expected = if was_torn { "a torn record" } else { "the end" };
+    let twice = format!("the disk returned {expected} at offset {end}, and {found} when it was read again");
+    Err(io::Error::other(twice)).context("read", path)
+}
+
+/// Copies a segment before its torn end is cut off.
+fn keep_broken(disk: &dyn Disk, segment: &Segment, path: &Path, offset: u64) -> Result<(), WalError> {
+    let broken = suffixed(path, ".broken");
+    let copy = disk.create(&broken).context("create", &broken)?;
+    let mut chunk = vec![0; 1 << 20];
+    let mut at = 0;
+    loop {
+        let read = segment.file.read_at(&mut chunk, at).context("read", path)?;
+        if read == 0 {
+            break;
+        }
+        copy.write_at(&chunk[..read], at).context("write", &broken)?;
+        at += read as u64;
+    }
+    copy.sync_data().context("sync", &broken)?;
+    tracing::warn!(path = %path.display(), offset, "cut a torn write off the WAL; the original has suffix .broken");
+    Ok(())
+}
+
+fn parent(dir: &Path) -> &Path {
+    match dir.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
+}
+
+pub(super) fn suffixed(path: &Path, suffix: &str) -> PathBuf {
+    // Change only the file name, because the path of a directory may end with a slash.
+    let mut name = path.file_name().unwrap_or_default().to_owned();
+    name.push(suffix);
+    path.with_file_name(name)
+}
