@@ -1,8 +1,8 @@
 //! The bundled server: a member of an etcd cluster.
 //!
-//! Read the modules in this order. [`start`](start()) starts a member from its files. [`Member`] has the functions that
-//! requests call. `rpc` has the gRPC services, `raft` orders their proposals, `apply` executes them, and `backend`
-//! writes the results to the db file.
+//! Read the modules in this order. [`start`](start()) starts a member from its files. [`Member`] has the state that
+//! requests share. `rpc` has the gRPC services, `propose` submits their writes, `raft` orders them, `apply` executes
+//! them, and `backend` writes the results to the db file.
 
 mod apply;
 mod auth;
@@ -23,6 +23,7 @@ mod rpc;
 #[cfg(test)]
 mod simulation;
 mod start;
+mod stop;
 pub mod version;
 
 pub use self::{config::AutoCompaction, membership::bootstrap::BootstrapError};
@@ -31,4 +32,4 @@ pub use config::{Config, Feature, GRPC_OVERHEAD_BYTES, InitialState};
 pub use maintenance::memory::{AllocatorControl, DELAY_MESSAGES_PERCENT, effective_limit as memory_limit};
 pub use member::{Member, MemberEnd};
 pub use probes::MemberProbes;
-pub use start::{PeerPorts, StartError, start, start_on};
+pub use start::{PeerPorts, error::StartError, start, start_on};

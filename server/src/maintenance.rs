@@ -1,5 +1,5 @@
 //! The work that a member does without a request: compaction, expiry of leases, and comparing its data with other
-//! members.
+//! members. [`requests`] has the maintenance that operators ask for.
 
 pub(crate) mod alarms;
 pub(crate) mod auto_compaction;
@@ -7,4 +7,5 @@ pub(crate) mod compactor;
 pub(crate) mod corruption;
 pub(crate) mod disk_space;
 pub(crate) mod memory;
+pub(crate) mod requests;
 pub(crate) mod upkeep;

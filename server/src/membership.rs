@@ -1,5 +1,6 @@
 //! The members of the cluster: changes, versions, and how a new member finds its cluster.
 
+pub(crate) mod announce;
 pub(crate) mod bootstrap;
 pub(crate) mod change;
 pub(crate) mod cluster;

@@ -1,5 +1,230 @@
-//! Prepares requests for the log: checks limits, handles differences between releases, and waits for the outcome.
+//! Proposes requests: checks that they may get into the log, queues them for raft, and waits for their outcomes.
 
-pub(crate) mod limits;
 pub(crate) mod release_differences;
 pub(crate) mod waiters;
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use forebay_proto::{
+    Error,
+    etcdserverpb::{
+        AlarmMember, AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, InternalRaftRequest,
+        alarm_request::AlarmAction,
+    },
+};
+use forebay_storage::db::{KEY_MAX, VALUE_MAX};
+use futures::future::Either;
+use prost::Message as _;
+use tonic::Status;
+
+use crate::{
+    apply::{Applied, Outcome},
+    auth::{Auth, Caller, check_permission},
+    maintenance::alarms,
+    member::{Deadline, Member, refused},
+    metrics::Kind,
+    raft::{Proposal, QueueError, RaftHandle},
+};
+
+/// The maximum size of a stored user or role. It grows with every grant, and many grants may be in progress at once. So
+/// this limit is well below the maximum size of a value in the db file.
+const RECORD_BYTES_MAX: usize = VALUE_MAX / 4;
+
+impl Member {
+    /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
+    /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
+    pub(crate) async fn check_quota(&self, cost: u64) -> Result<(), Error> {
+        self.memory().check_room()?;
+        let fits = |quota| self.0.backend.size() + cost < quota;
+        if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.try_reserve(cost) {
+            return Ok(());
+        }
+        let member = self.clone();
+        // Runs as a task of its own, because the client may cancel its request.
+        let _ = tokio::spawn(async move { member.raise_nospace().await }).await;
+        Err(Error::NoSpace)
+    }
+
+    /// Proposes a request and returns its outcome. Apply checks the permissions of `caller`.
+    ///
+    /// Dropping the future does not cancel the proposal.
+    pub(crate) fn propose<'a>(
+        &'a self,
+        caller: &Caller,
+        request: InternalRaftRequest,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
+        // This member may lag behind a change of permissions. That matters during an alarm, when older releases check none.
+        let is_surely_allowed =
+            || self.check_proposal(caller, &request).is_ok() && !self.is_alarm_raised(AlarmType::Nospace);
+        if !self.has_older_members() || is_surely_allowed() {
+            return Either::Left(self.propose_as_leader(caller, None, request, deadline));
+        }
+        // Members of older releases check fewer permissions, and forget an alarm when another one is raised or cleared.
+        // So a request that must be refused must not get into the log.
+        let caller = caller.clone();
+        Either::Right(Box::pin(async move {
+            // This member may not have applied the entry that gives or takes the permission.
+            self.linearize(deadline).await?;
+            self.check_proposal(&caller, &request)?;
+            self.propose_as_leader(&caller, None, request, deadline).await
+        }))
+    }
+
+    /// Proposes a request like [`Member::propose`]. If a term is given, the request is only proposed while this member
+    /// leads in that term.
+    ///
+    /// The request has more than a kilobyte, so it is encoded before the future is created. If the future held it, and
+    /// with it all futures that await this one, each open call would need many kilobytes. Requests that no quota
+    /// applies to are queued before this function returns, in the order of the calls.
+    pub(crate) fn propose_as_leader<'a>(
+        &'a self,
+        caller: &Caller,
+        term: Option<u64>,
+        mut request: InternalRaftRequest,
+        deadline: Deadline,
+    ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
+        let start = Instant::now();
+        let kind = Kind::of(&request);
+        let id = self.0.ids.next();
+        request.header = Some(caller.header(id));
+        let data = check_limits(&request, caller, &self.0.auth, self.0.config.max_request_bytes)
+            .map(|()| Bytes::from(request.encode_to_vec()));
+        let is_priority = self.0.config.priority_request && request.lease_revoke.is_some();
+        // Quotas apply only to puts and transactions. The leader's own proposals, which have a `term`, are neither.
+        let within_quotas = self.0.quotas.applies_to(&request).then(|| Box::new(request));
+        let propose = move |raft: &RaftHandle, data| match is_priority {
+            true => raft.propose_priority(Proposal { id, data, term }),
+            false => raft.propose(Proposal { id, data, term }),
+        };
+        let proposed = data.map(|data| match within_quotas {
+            None => Either::Left(self.wait_for(id, deadline, move |raft| propose(raft, data))),
+            Some(request) => Either::Right((request, data)),
+        });
+        async move {
+            let applied = match proposed.map_err(|refused| *refused)? {
+                Either::Left(answer) => answer.await?,
+                Either::Right((request, data)) => {
+                    Box::pin(self.propose_within_quotas(&request, id, data, deadline)).await?
+                }
+            };
+            self.0.metrics.request_seconds.observe(kind, applied.is_some(), start.elapsed());
+            self.outcome(applied, deadline)
+        }
+    }
+
+    /// Proposes something with this ID. Resolves to its outcome, or to `None` if the outcome is not known in time.
+    pub(crate) fn wait_for<P: FnOnce(&RaftHandle) -> Result<(), QueueError>>(
+        &self,
+        id: u64,
+        deadline: Deadline,
+        propose: P,
+    ) -> impl Future<Output = Result<Option<Applied>, Status>> + Send + use<P> {
+        let receiver = self.0.waiters.register(id, deadline.at());
+        let proposed = propose(&self.0.raft).map_err(|error| {
+            self.0.waiters.forget(id);
+            refused(error)
+        });
+        async move {
+            proposed?;
+            Ok(receiver.await.ok())
+        }
+    }
+
+    /// Converts the result of [`Member::wait_for`].
+    pub(crate) fn outcome(&self, applied: Option<Applied>, deadline: Deadline) -> Result<Outcome, Status> {
+        match applied {
+            Some(outcome) => Ok(outcome?),
+            None if self.0.stopping.has_started() => Err(Error::Stopped.into()),
+            None => Err(deadline.passed()),
+        }
+    }
+
+    /// Checks the raised alarms and the caller's permissions in the same way as apply.
+    fn check_proposal(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
+        alarms::check(request, |alarm| self.is_alarm_raised(alarm))?;
+        self.auth().authorize(caller, |rights| rights.request(request, &self.lessor()))
+    }
+
+    /// Raises the NOSPACE alarm. Returns false if it was raised already or could not be raised.
+    pub(crate) async fn raise_nospace(&self) -> bool {
+        let kind = AlarmType::Nospace as i32;
+        let is_own_alarm = |alarm: &AlarmMember| alarm.member_id == self.id() && alarm.alarm == kind;
+        if self.0.cluster.current().alarms.iter().any(is_own_alarm) {
+            return false;
+        }
+        let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id: self.id(), alarm: kind };
+        let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
+        let raised = self.propose(&Caller::nobody(), request, self.internal_deadline()).await;
+        if let Err(status) = &raised {
+            tracing::warn!(error = status.message(), "failed to raise the NOSPACE alarm");
+        }
+        raised.is_ok()
+    }
+}
+
+/// Checks a request of `caller` before it is proposed. `max_request_bytes` limits its encoded size.
+///
+/// Every member applies every entry of the log, and applies it again after a restart. An entry that cannot be stored
+/// would stop all members permanently. So the member that receives such a request refuses it.
+fn check_limits(
+    request: &InternalRaftRequest,
+    caller: &Caller,
+    auth: &Auth,
+    max_request_bytes: usize,
+) -> Result<(), Box<Status>> {
+    if request.encoded_len() > max_request_bytes {
+        return Err(Box::new(Error::RequestTooLarge.into()));
+    }
+    let checked = match request {
+        // These are checked first, because nearly all requests are of these kinds.
+        InternalRaftRequest { put: Some(_), .. } | InternalRaftRequest { txn: Some(_), .. } => Ok(()),
+        InternalRaftRequest { auth_user_add: Some(add), .. } => check_name("user", &add.name),
+        InternalRaftRequest { auth_role_add: Some(add), .. } => check_name("role", &add.name),
+        InternalRaftRequest { auth_user_grant_role: Some(grant), .. } => {
+            check_record_len("user", auth.read(|store| store.user_len(&grant.user)) + grant.role.len())
+        }
+        InternalRaftRequest { auth_role_grant_permission: Some(grant), .. } => check_grant(grant, caller, auth),
+        InternalRaftRequest { alarm: Some(request), .. } => check_alarm(request),
+        _ => Ok(()),
+    };
+    checked.map_err(Box::new)
+}
+
+/// Checks the name of a user or a role. The name is a key in the db file, so its length is limited.
+fn check_name(kind: &str, name: &str) -> Result<(), Status> {
+    if name.len() <= KEY_MAX {
+        return Ok(());
+    }
+    let len = name.len();
+    Err(Status::invalid_argument(format!("forebay: a {kind} name has at most {KEY_MAX} bytes, this one has {len}")))
+}
+
+fn check_record_len(kind: &str, len: usize) -> Result<(), Status> {
+    if len <= RECORD_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!("forebay: the {kind} would be larger than {RECORD_BYTES_MAX} bytes")))
+}
+
+/// Checks a permission. etcd before 3.5.8 stores a permission that names no keys. etcd before 3.4.25 crashes if the
+/// permission is missing.
+fn check_grant(grant: &AuthRoleGrantPermissionRequest, caller: &Caller, auth: &Auth) -> Result<(), Status> {
+    // A caller without the right to grant permissions must get that error first.
+    if auth.authorize(caller, |rights| rights.admin()).is_ok() {
+        check_permission(grant)?;
+    }
+    check_record_len("role", auth.read(|store| store.role_len(&grant.name)) + grant.encoded_len())
+}
+
+/// Checks an alarm request. etcd crashes when it has to raise an alarm of an unknown type.
+fn check_alarm(request: &AlarmRequest) -> Result<(), Status> {
+    if AlarmAction::try_from(request.action).is_err() {
+        return Err(Status::invalid_argument(format!("unknown alarm action {}", request.action)));
+    }
+    if request.action == AlarmAction::Activate as i32 && AlarmType::try_from(request.alarm).is_err() {
+        return Err(Status::invalid_argument(format!("unknown alarm type {}", request.alarm)));
+    }
+    Ok(())
+}

@@ -1,9 +1,11 @@
 //! Starts a member from its files, or creates the files of a new member.
 
+pub(crate) mod error;
+
 use std::{
-    fs, io,
+    fs,
     os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -14,14 +16,9 @@ use forebay_edge::{
     tls::Connector,
 };
 use forebay_keyspace::watch::Hub;
-use forebay_proto::{
-    etcdserverpb::InternalRaftRequest,
-    membershippb::{Attributes, ClusterMemberAttrSetRequest},
-};
-use forebay_services::db_values::DbValues;
-use forebay_services::watch::WatchService;
+use forebay_services::{db_values::DbValues, watch::WatchService};
 use forebay_storage::{
-    data_dir::{LockError, LockedDataDir},
+    data_dir::LockedDataDir,
     db::{self, Db},
     disk::{self, Disk, OsDisk},
     failpoint,
@@ -33,11 +30,11 @@ use governor::clock::DefaultClock;
 use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio::sync::{Semaphore, watch};
-use tonic::{Code, Status};
 
+use self::error::StartError;
 use crate::{
     apply::{Replica, Restored, StateMachineState},
-    auth::{AuditLog, Auth, JwtError, Passwords, Tokens},
+    auth::{AuditLog, Auth, Passwords, Tokens},
     backend::{self, Backend, BackendOp, files, state::StoredState},
     clock::Clock,
     config::Config,
@@ -47,26 +44,21 @@ use crate::{
         corruption,
         disk_space::{self, DiskReserve},
         memory::MemoryLimit,
+        requests::{MAINTENANCE_MAX, SNAPSHOTS_MAX},
         upkeep,
     },
-    member::{MAINTENANCE_MAX, Member, MemberEnd, MemberInner, MemberThreads, SNAPSHOTS_MAX},
-    membership::{
-        bootstrap::{self, BootstrapError},
-        cluster::ClusterView,
-        cluster_version, downgrade, history,
-    },
+    member::{Member, MemberEnd, MemberInner},
+    membership::{announce, bootstrap, cluster::ClusterView, cluster_version, downgrade, history},
     metrics::{self, Metrics},
     peer::{Client, Identity, PeerMetrics, PeerService, Peers, SnapshotReceiver, Timeouts, id_text},
     propose::waiters::{RequestIds, Waiters},
     quotas::Quotas,
     raft::{self, RaftMetrics},
-    version::Version,
+    stop::{record_end, watch_raft},
 };
 
 /// The time that requests of other members get to finish when the member stops. Streams never end by themselves.
 const PEER_GRACE: Duration = Duration::from_millis(100);
-/// The pause between two attempts to publish the member's attributes.
-const PUBLISH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The connections to and from other members.
 #[derive(Default)]
@@ -75,98 +67,6 @@ pub struct PeerPorts {
     pub ports: Vec<Port>,
     /// TLS for connections to members with https URLs.
     pub connector: Option<Connector>,
-}
-
-/// The reasons why a member cannot start. Each message says what to do.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// A directory of the member cannot be created or used.
-    #[error(
-        "cannot use the data directory {path}: {source}; set --data-dir to a directory that this user can write to"
-    )]
-    Directory {
-        /// The file or directory.
-        path: PathBuf,
-        /// The reason.
-        source: io::Error,
-    },
-    /// Another process uses the directory.
-    #[error(
-        "{0}: another member or a tool is using this data directory. Nothing was changed. Stop it first, or give \
-         this member a --data-dir of its own"
-    )]
-    Locked(#[from] LockError),
-    /// The db file cannot be used.
-    #[error("{}{}", .0, remedy(.0.is_damage()))]
-    Db(#[from] db::Error),
-    /// The db file's content does not have etcd's format.
-    #[error("the db file {path} is damaged: {reason}{}", remedy(true))]
-    Damaged {
-        /// The file or directory.
-        path: PathBuf,
-        /// The damage that was found.
-        reason: String,
-    },
-    /// A newer release wrote the db file.
-    #[error(
-        "the db file {path} was written by a newer release: {reason}; start that release, run `etcdctl downgrade \
-         enable {}.{}`, and stop it once `etcdctl downgrade` is done", Version::server().major, Version::server().minor
-    )]
-    Newer {
-        /// The file or directory.
-        path: PathBuf,
-        /// The version that was found.
-        reason: String,
-    },
-    /// The keys do not fit into memory.
-    #[error(
-        "the keys in {path} need {needed_mib} MiB of memory, but the limit is {limit_mib} MiB; start with \
-         --memory-limit={}MiB or more, on a machine with that much memory", 2 * needed_mib
-    )]
-    Memory {
-        /// The db file.
-        path: PathBuf,
-        /// The memory for all keys, without the values that can stay in the file.
-        needed_mib: u64,
-        /// The memory limit.
-        limit_mib: u64,
-    },
-    /// Auth tokens cannot be created.
-    #[error("{0}")]
-    Tokens(#[from] JwtError),
-    /// The cluster cannot be found.
-    #[error("{0}")]
-    Bootstrap(#[from] BootstrapError),
-    /// The files belong to a member that was removed from its cluster.
-    #[error(
-        "member {0} was removed from its cluster and cannot rejoin; add a new member, and start it with a new \
-         --data-dir"
-    )]
-    Removed(String),
-    /// The member started but could not publish its attributes through the log.
-    #[error("the member cannot publish itself: {}", .0.message())]
-    Publish(Status),
-    /// The member stopped before it could serve clients.
-    #[error("{0}")]
-    Failed(String),
-    /// The log cannot be used.
-    #[error("{}{}", .0, remedy(matches!(.0, raft::RaftError::Wal(error) if error.is_damage())))]
-    Raft(#[from] raft::RaftError),
-    /// The metrics cannot be registered, for example because two members in one process use the same registry.
-    #[error("metrics: {0}")]
-    Metrics(#[from] prometheus::Error),
-}
-
-/// Advice for damaged files. A member never repairs damage by guessing, and never serves a damaged file.
-fn remedy(is_damage: bool) -> &'static str {
-    match is_damage {
-        true => {
-            "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
-             utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
-             member, restore a backup: forebay utl snapshot restore FILE --data-dir DIR"
-        }
-        false => "",
-    }
 }
 
 /// Starts a member. Returns when the member serves clients, which needs a leader.
@@ -235,7 +135,7 @@ pub async fn start_on(
         let failed = failed.clone();
         move |message: String| {
             tracing::error!(error = message, "the member cannot continue");
-            end(&failed, MemberEnd::Failed(message));
+            record_end(&failed, MemberEnd::Failed(message));
         }
     };
     let pace = backend::CommitInterval {
@@ -310,10 +210,9 @@ pub async fn start_on(
     };
     let thread = log.start(replica, peers.clone(), RaftMetrics::register(registry)?)?;
     let raft = thread.handle().clone();
-    let running = MemberThreads::new(compactor_thread);
     let raft_failed = failed.clone();
-    running.watch_raft(thread, waiters.clone(), move |error| match error {
-        raft::RaftError::Removed => end(&raft_failed, MemberEnd::Removed),
+    let raft_ended = watch_raft(thread, waiters.clone(), move |error| match error {
+        raft::RaftError::Removed => record_end(&raft_failed, MemberEnd::Removed),
         error => fail(error.to_string()),
     });
 
@@ -350,7 +249,8 @@ pub async fn start_on(
         stopping: Drain::default(),
         leader_lost: watch::Sender::default(),
         failed,
-        running,
+        raft_ended,
+        compactor_thread: Mutex::new(Some(compactor_thread)),
     }));
     tokio::spawn(upkeep::expire_waiters(member.clone()));
     tokio::spawn(upkeep::watch_leader(member.clone()));
@@ -412,7 +312,7 @@ fn repair_members(
 async fn announce_after_replay(member: &Member, registry: &Registry) -> Result<(), StartError> {
     member.0.raft.replayed().await;
     tokio::select! {
-        published = publish(member) => published.map_err(StartError::Publish)?,
+        published = announce::publish(member) => published.map_err(StartError::Publish)?,
         ended = member.ended() => return Err(StartError::Failed(ended.to_string())),
     }
     // Start this after the first cluster version was proposed, or the version would be proposed twice.
@@ -453,33 +353,6 @@ fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, memb
         let closing = member.0.peers_closing.clone();
         tokio::spawn(listener::serve(port, service.clone(), Limits::default(), closing, PEER_GRACE));
     }
-}
-
-/// Publishes the member's name and client URLs through the log, as every etcd member does at start. Retries until this
-/// succeeds, which may take long without a leader.
-async fn publish(member: &Member) -> Result<(), Status> {
-    let attributes =
-        Attributes { name: member.config().name.clone(), client_urls: member.config().advertise_client_urls.clone() };
-    let set = ClusterMemberAttrSetRequest { member_id: member.id(), member_attributes: Some(attributes) };
-    let request = InternalRaftRequest { cluster_member_attr_set: Some(set), ..Default::default() };
-    while let Err(status) = member.announce(request.clone()).await {
-        // An invalid request would be refused again.
-        if status.code() == Code::InvalidArgument {
-            return Err(status);
-        }
-        tracing::warn!(error = status.message(), "failed to publish local member to cluster through raft");
-        tokio::time::sleep(PUBLISH_PAUSE).await;
-    }
-    // A cluster of one member need not wait for others to decide its version.
-    if member.cluster_version().is_none() && member.raft_status().role == raft::Role::Leader {
-        cluster_version::update(member).await;
-    }
-    Ok(())
-}
-
-/// Records why the member ends. Only the first reason is kept.
-fn end(ended: &watch::Sender<Option<MemberEnd>>, reason: MemberEnd) {
-    ended.send_if_modified(|first| first.is_none().then(|| *first = Some(reason)).is_some());
 }
 
 pub(crate) fn raft_config(config: &Config, memory: &MemoryLimit) -> raft::RaftConfig {

@@ -66,7 +66,7 @@ pub fn old_announcement(id: u64, request: &InternalRaftRequest) -> Option<Bytes>
 }
 
 /// Decodes an entry.
-pub fn read(data: Bytes) -> Result<InternalRaftRequest, EntryError> {
+pub fn read_entry(data: Bytes) -> Result<InternalRaftRequest, EntryError> {
     // The two formats cannot be confused: a path has bytes with which no field of a range may begin.
     decode_raft_request(data.clone()).or_else(|error| {
         if let Some(request) = announcement_of_any_bytes(data.clone()) {
@@ -173,12 +173,12 @@ mod tests {
     #[test]
     fn announcements_of_old_members_are_understood() {
         let json = r#"{"name":"m1","clientURLs":["http://127.0.0.1:2379"]}"#;
-        let request = read(request2("PUT", "/0/members/8e9e05c52164694d/attributes", json)).unwrap();
+        let request = read_entry(request2("PUT", "/0/members/8e9e05c52164694d/attributes", json)).unwrap();
         let set = request.cluster_member_attr_set.unwrap();
         assert_eq!((set.member_id, request.header.unwrap().id), (0x8e9e05c52164694d, 7));
         let attributes = set.member_attributes.unwrap();
         assert_eq!((&attributes.name[..], &attributes.client_urls[..]), ("m1", &["http://127.0.0.1:2379".into()][..]));
-        let request = read(request2("PUT", "/0/version", "3.4.0")).unwrap();
+        let request = read_entry(request2("PUT", "/0/version", "3.4.0")).unwrap();
         assert_eq!(request.cluster_version_set.unwrap().ver, "3.4.0");
     }
 
@@ -193,7 +193,7 @@ mod tests {
         ] {
             let header = Some(RequestHeader { id: 9, ..Default::default() });
             let old = old_announcement(9, &request).unwrap();
-            assert_eq!(read(old).unwrap(), InternalRaftRequest { header, ..request });
+            assert_eq!(read_entry(old).unwrap(), InternalRaftRequest { header, ..request });
         }
         assert_eq!(old_announcement(9, &InternalRaftRequest::default()), None);
     }
@@ -207,7 +207,7 @@ mod tests {
         let set = AnyBytesSet { member_id: 7, member_attributes: Some(attributes) };
         let header = Some(RequestHeader { id: 9, ..Default::default() });
         let entry = AnyBytes { header, cluster_member_attr_set: Some(set) }.encode_to_vec();
-        let request = read(entry.into()).unwrap();
+        let request = read_entry(entry.into()).unwrap();
         let set = request.cluster_member_attr_set.unwrap();
         let attributes = set.member_attributes.unwrap();
         assert_eq!((set.member_id, request.header.unwrap().id), (7, 9));
@@ -219,20 +219,20 @@ mod tests {
 
     #[test]
     fn a_health_check_of_an_old_member_only_reads() {
-        let request = read(request2("QGET", "", "")).unwrap();
+        let request = read_entry(request2("QGET", "", "")).unwrap();
         assert!(request.range.is_some() && request.header.unwrap().id == 7);
     }
 
     #[test]
     fn client_writes_to_the_v2_store_are_refused_with_their_path() {
         for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("SYNC", ""), ("PUT", "/0/members/x")] {
-            let error = read(request2(method, path, "")).unwrap_err();
+            let error = read_entry(request2(method, path, "")).unwrap_err();
             assert!(matches!(error, EntryError::Store2 { .. }), "{error}");
         }
         for (path, json) in [("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")] {
-            let error = read(request2("PUT", path, json)).unwrap_err();
+            let error = read_entry(request2("PUT", path, json)).unwrap_err();
             assert!(matches!(error, EntryError::Announcement { .. }), "{error}");
         }
-        assert!(matches!(read(Bytes::from_static(b"\xff")), Err(EntryError::NoRequest(_))));
+        assert!(matches!(read_entry(Bytes::from_static(b"\xff")), Err(EntryError::NoRequest(_))));
     }
 }

@@ -215,17 +215,13 @@ impl StateMachineState {
         } else if changes_nothing(request) {
             Ok(Outcome::Done)
         } else {
-            return self.auth(caller, request, index, now);
+            return auth::apply_request(&self.auth, caller, request, EntryPosition { index, now }, &mut self.ops);
         })
     }
 
     /// Checks the permissions of the entry's proposer, with the users and roles at this position of the log.
     fn authorize(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
         self.auth.authorize(caller, |rights| rights.request(request, &self.lessor.lock()))
-    }
-
-    fn auth(&mut self, caller: &Caller, request: &InternalRaftRequest, index: u64, now: Instant) -> Option<Applied> {
-        auth::apply_request(&self.auth, caller, request, EntryPosition { index, now }, &mut self.ops)
     }
 
     /// Sets the cluster version. The version of the db file's schema follows it since 3.6; before that, the schema had

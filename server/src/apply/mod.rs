@@ -5,7 +5,6 @@
 //! tokens on this member, which is not part of the replicated state.
 
 mod auth;
-mod cost;
 pub mod describe;
 mod entry;
 mod machine;
@@ -17,8 +16,7 @@ use forebay_proto::{Error, etcdserverpb::AlarmMember};
 use tokio::sync::oneshot;
 
 pub use auth::{AuthOutcome, EntryPosition};
-pub use cost::{LEASE_COST, put as put_cost, txn as txn_cost};
-pub(crate) use entry::{old_announcement, read as read_entry};
+pub(crate) use entry::{old_announcement, read_entry};
 pub use machine::{Restored, StateMachineState};
 pub use operation_counts::OperationCounts;
 pub use replica::Replica;

@@ -14,7 +14,7 @@ use forebay_storage::{
 };
 use parking_lot::Mutex;
 
-use super::{Applied, Outcome, StateMachineState, describe, entry};
+use super::{Applied, Outcome, StateMachineState, describe, read_entry};
 use crate::{
     backend::Backend,
     clock::Clock,
@@ -88,7 +88,7 @@ impl StateMachine for Replica {
         let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
             let Some(data) = entry.data.as_ref().filter(|data| !data.is_empty()) else { continue };
-            let request = entry::read(data.clone()).map_err(|error| apply_error(entry, "a request", &error))?;
+            let request = read_entry(data.clone()).map_err(|error| apply_error(entry, "a request", &error))?;
             let id = request.header.as_ref().map_or(request.id, |header| header.id);
             reach(Point::ApplyEntry);
             let kind = Kind::of(&request);

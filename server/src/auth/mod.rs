@@ -8,7 +8,6 @@ mod audit_log;
 mod go_sort;
 mod keys;
 pub(crate) mod login;
-mod needs;
 mod password;
 mod password_workers;
 mod permissions;
@@ -35,10 +34,9 @@ use tokio::sync::watch;
 
 pub(crate) use audit_log::AuditLog;
 pub use keys::Keys;
-pub use needs::AuthNeed;
 pub use password::{Passwords, check_length, to_entry};
 pub use permissions::TreeOrder;
-pub use rights::{Rights, watched};
+pub use rights::{AuthNeed, Rights, watched};
 pub use store::{ROOT, Store, check_permission};
 pub use tokens::{JwtError, JwtOptions, TokenKind, TokenLookup, Tokens, new_prefix};
 

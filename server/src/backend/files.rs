@@ -14,7 +14,7 @@ use super::{
     load,
     state::{StateError, StoredState, must_have_all_buckets},
 };
-use crate::{config::Config, maintenance::memory::MemoryLimit, peer, start::StartError};
+use crate::{config::Config, maintenance::memory::MemoryLimit, peer, start::error::StartError};
 
 /// Opens the db file, creates it if necessary, and reads its state.
 pub(crate) fn open(

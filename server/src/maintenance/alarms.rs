@@ -1,13 +1,22 @@
-//! The raised alarms, and the members that raised them.
+//! The raised alarms, and the requests that they forbid.
+//!
+//! NOSPACE is about requests that have a cost: an estimate of the bytes that they add to the db file. The formulas are
+//! etcd's.
 
 use std::collections::BTreeSet;
 
 use forebay_proto::{
     Error,
-    etcdserverpb::{AlarmMember, AlarmType, InternalRaftRequest},
+    etcdserverpb::{
+        AlarmMember, AlarmType, InternalRaftRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
+    },
 };
 
-use crate::apply::txn_cost;
+/// The cost of a new version, in addition to its key and value.
+const VERSION_OVERHEAD: u64 = 256;
+
+/// The cost of a lease.
+pub const LEASE_COST: u64 = 64;
 
 /// The raised alarms of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,6 +66,26 @@ pub fn check(request: &InternalRaftRequest, is_alarm_raised: impl Fn(AlarmType) 
     Ok(())
 }
 
+/// The cost of a put.
+pub fn put_cost(request: &PutRequest) -> u64 {
+    VERSION_OVERHEAD + request.key.len() as u64 + request.value.len() as u64
+}
+
+/// The cost of a transaction: that of its more expensive branch, including nested transactions. 0 means that both
+/// branches only read and delete.
+pub fn txn_cost(request: &TxnRequest) -> u64 {
+    let branch = |ops: &[RequestOp]| ops.iter().map(operation_cost).sum::<u64>();
+    branch(&request.success).max(branch(&request.failure))
+}
+
+fn operation_cost(op: &RequestOp) -> u64 {
+    match &op.request {
+        Some(Request::RequestPut(request)) => put_cost(request),
+        Some(Request::RequestTxn(request)) => txn_cost(request),
+        Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => 0,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,5 +103,21 @@ mod tests {
         assert!(!alarms.clear(&alarm(2, AlarmType::Nospace)));
         assert!(alarms.clear(&alarm(1, AlarmType::Nospace)));
         assert!(!alarms.any(AlarmType::Nospace) && alarms.any(AlarmType::Corrupt));
+    }
+
+    #[test]
+    fn a_txn_costs_its_dearer_branch_at_every_depth() {
+        let put = |value: usize| RequestOp {
+            request: Some(Request::RequestPut(PutRequest {
+                key: "k".into(),
+                value: vec![0; value].into(),
+                ..Default::default()
+            })),
+        };
+        let inner = TxnRequest { success: vec![put(10)], failure: vec![put(20), put(30)], ..Default::default() };
+        let nested = RequestOp { request: Some(Request::RequestTxn(inner)) };
+        let outer = TxnRequest { success: vec![nested], failure: vec![put(100)], ..Default::default() };
+        assert_eq!(txn_cost(&outer), 2 * 257 + 50);
+        assert_eq!(txn_cost(&TxnRequest::default()), 0);
     }
 }

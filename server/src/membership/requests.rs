@@ -16,8 +16,7 @@ use tonic::Status;
 
 use crate::{
     member::{Deadline, Member},
-    peer::Answer,
-    propose::limits,
+    peer::{Answer, PeerUrl},
 };
 
 /// A member counts as healthy after it was reachable without interruption for this time.
@@ -36,7 +35,7 @@ impl Member {
         deadline: Deadline,
     ) -> Result<MemberRecord, Status> {
         peer_urls.iter_mut().for_each(|url| *url = url.trim().to_owned());
-        limits::peer_urls(&peer_urls)?;
+        check_peer_urls(&peer_urls)?;
         peer_urls.sort_unstable();
         // The ID depends on the time, so that a removed member's URLs can be used again for a new member.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -65,7 +64,7 @@ impl Member {
         deadline: Deadline,
     ) -> Result<(), Status> {
         peer_urls.iter_mut().for_each(|url| *url = url.trim().to_owned());
-        limits::peer_urls(&peer_urls)?;
+        check_peer_urls(&peer_urls)?;
         // etcd before 3.5.31 replaces the member's whole record, so a learner must stay marked as one.
         let is_learner = self.0.cluster.current().members.iter().any(|member| member.id == id && member.is_learner);
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };
@@ -240,4 +239,10 @@ fn has_started(member: &MemberRecord) -> bool {
 
 fn quorum(members: usize) -> usize {
     members / 2 + 1
+}
+
+/// Checks the peer URLs of a member that is being added or changed.
+fn check_peer_urls(urls: &[String]) -> Result<(), Error> {
+    let are_valid = !urls.is_empty() && urls.iter().all(|url| PeerUrl::parse(url).is_some());
+    if are_valid { Ok(()) } else { Err(Error::MemberBadUrls) }
 }

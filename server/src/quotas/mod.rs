@@ -19,7 +19,6 @@
 //! and restored like any other key. etcd ignores them.
 
 mod hold;
-mod writes;
 
 use std::{
     ops::ControlFlow,
@@ -36,9 +35,12 @@ use forebay_policies::{
     Quota,
     file::{QUOTAS_MAX, quotas_from_json},
     prefix,
-    quota::{self, BudgetId, Ledger, Objects, Usage, Verdict},
+    quota::{self, Branch, BudgetId, Ledger, Objects, Usage, Verdict, Writes},
 };
-use forebay_proto::{KeyRange, etcdserverpb::InternalRaftRequest};
+use forebay_proto::{
+    KeyRange,
+    etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op::Request},
+};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -170,7 +172,7 @@ impl Quotas {
     pub(crate) fn applies_to(&self, request: &InternalRaftRequest) -> bool {
         self.any() && {
             let state = self.state.lock();
-            writes::keys(request).any(|key| !key.starts_with(RECORDS) && state.ledger.is_about(key))
+            put_keys(request).any(|key| !key.starts_with(RECORDS) && state.ledger.is_about(key))
         }
     }
 
@@ -193,7 +195,7 @@ impl Quotas {
     fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Result<(), Verdict> {
         let keyspace = self.keyspace.lock();
         let view = StoredObjects(keyspace.snapshot());
-        let writes = writes::of(request, &view);
+        let writes = writes_of(request, &view);
         let mut state = self.state.lock();
         if state.settled != term {
             return Err(Verdict::Wait);
@@ -254,4 +256,33 @@ impl Objects for StoredObjects<'_> {
     fn each(&self, range: &KeyRange, visit: &mut dyn FnMut(&[u8], u64) -> ControlFlow<()>) {
         self.0.scan(range, self.0.revision(), &mut |version| visit(version.key(), version.size()));
     }
+}
+
+/// The writes of a request. Empty if the request can only delete.
+fn writes_of<'r>(request: &'r InternalRaftRequest, view: &StoredObjects<'_>) -> Writes<'r> {
+    if let Some(put) = &request.put {
+        return Writes::of_put(put);
+    }
+    let certain = &mut |txn: &TxnRequest| Branch::certain(txn, view.revision(), view);
+    request.txn.as_ref().map_or_else(Writes::default, |txn| Writes::of_txn(txn, certain))
+}
+
+/// All keys that a request may put.
+fn put_keys(request: &InternalRaftRequest) -> impl Iterator<Item = &[u8]> {
+    let put = request.put.iter().map(|put| &put.key[..]);
+    let mut pending: Vec<&RequestOp> = request.txn.iter().flat_map(branches).collect();
+    let puts = std::iter::from_fn(move || {
+        loop {
+            match pending.pop()?.request.as_ref() {
+                Some(Request::RequestPut(put)) => return Some(&put.key[..]),
+                Some(Request::RequestTxn(txn)) => pending.extend(branches(txn)),
+                _ => {}
+            }
+        }
+    });
+    put.chain(puts)
+}
+
+fn branches(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+    txn.success.iter().chain(&txn.failure)
 }

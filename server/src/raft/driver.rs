@@ -6,17 +6,12 @@
 
 use std::{
     collections::BTreeSet,
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, atomic::Ordering},
-    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
-use forebay_proto::{
-    raftpb::{
-        ConfChange, ConfChangeType, Entry, EntryType, HardState, Message, MessageType, Snapshot, SnapshotMetadata,
-    },
-    walpb,
+use forebay_proto::raftpb::{
+    ConfChange, ConfChangeType, Entry, EntryType, HardState, Message, MessageType, Snapshot, SnapshotMetadata,
 };
 use forebay_storage::{
     disk::BackgroundWork,
@@ -32,31 +27,11 @@ use super::{
     Dropped, Leadership, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
     backlog::Backlog,
     group_commit::GroupCommit,
-    handle::{Control, Inbox, RaftHandle, Role, SharedRaftState},
+    handle::{Control, Inbox, Role, SharedRaftState},
     node::{Node, Ready, Rejected},
     reads::ReadIndexRounds,
 };
 use crate::clock::Clock;
-
-/// The running raft thread.
-#[derive(Debug)]
-pub struct RaftThread<S> {
-    handle: RaftHandle,
-    thread: JoinHandle<Result<S, RaftError>>,
-}
-
-impl<S> RaftThread<S> {
-    /// Waits until the thread has ended. Returns the state machine after [`RaftHandle::stop`]. If the thread ends for
-    /// any other reason, returns an error.
-    pub fn join(self) -> Result<S, RaftError> {
-        self.thread.join().unwrap_or_else(|panic| Err(RaftError::Panicked(panic_text(&*panic))))
-    }
-
-    /// The handle for sending requests to the thread.
-    pub fn handle(&self) -> &RaftHandle {
-        &self.handle
-    }
-}
 
 /// The state of the raft thread.
 ///
@@ -109,42 +84,8 @@ pub(super) enum SnapshotWork {
     },
 }
 
-/// Starts the thread.
-pub(super) fn spawn<S: StateMachine, T: Transport>(mut driver: Driver<S, T>) -> Result<RaftThread<S>, RaftError> {
-    let shared = driver.shared.clone();
-    let handle = RaftHandle::new(shared.clone());
-    let thread = std::thread::Builder::new().name("raft".into()).spawn(move || {
-        shared.mailbox.set_reader(std::thread::current());
-        let result = catch_unwind(AssertUnwindSafe(|| driver.run()));
-        // From here on, no request may wait for this thread.
-        shared.sole_read_index.store(0, Ordering::Release);
-        let left = shared.mailbox.close();
-        let result = result.unwrap_or_else(|panic| {
-            let text = panic_text(&*panic);
-            let change =
-                driver.applying_conf_change.map(|(index, term)| format!("entry {index} of term {term}, ConfChange"));
-            Err(RaftError::Panicked(match change.or_else(|| driver.state_machine.applying()) {
-                Some(entry) => format!("{entry}, cannot be applied: {text}"),
-                None => text,
-            }))
-        });
-        let result = result.map(|()| {
-            driver.drop_all(left);
-            driver.state_machine
-        });
-        if let Err(error) = &result {
-            tracing::error!(%error, "the raft thread has ended");
-        }
-        shared.replayed.send_replace(true);
-        shared.stopped.send_replace(true);
-        result
-    });
-    let thread = thread.map_err(|error| RaftError::Library(format!("cannot start its thread: {error}")))?;
-    Ok(RaftThread { handle, thread })
-}
-
 impl<S: StateMachine, T: Transport> Driver<S, T> {
-    fn run(&mut self) -> Result<(), RaftError> {
+    pub(super) fn run(&mut self) -> Result<(), RaftError> {
         self.begin()?;
         let mut inbox = Inbox::default();
         loop {
@@ -355,12 +296,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     fn persist(&mut self, ready: &Ready) -> Result<(), RaftError> {
         if let Some(snapshot) = &ready.snapshot {
-            // Write the file first. A log record without its snapshot file would stop an older member.
-            self.snapshots.save(snapshot)?;
-            reach(Point::RaftPersistSnapshot);
-            let metadata = snapshot.metadata.clone().unwrap_or_default();
-            let written = self.wal.save_snapshot(&wal_record(&metadata))?;
-            self.observe_write(written);
+            self.persist_snapshot(snapshot)?;
         }
         let sync = ready.sync && !self.config.unsafe_no_fsync;
         if !ready.sync && ready.entries.is_empty() {
@@ -454,72 +390,6 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         Ok(())
     }
 
-    fn restore(&mut self, snapshot: &Snapshot) -> Result<(), RaftError> {
-        reach(Point::RaftRestore);
-        self.state_machine.restore(snapshot).map_err(RaftError::Apply)?;
-        reach(Point::RaftRestored);
-        self.transport.set_members(&self.state_machine.membership());
-        let index = snapshot.metadata.as_ref().map_or(0, SnapshotMetadata::index);
-        self.snapshot_index = index;
-        self.wal.release_to(index);
-        self.shared.applied.store(index, Ordering::Release);
-        self.reads.answer(index);
-        Ok(())
-    }
-
-    /// Does the next step of making a snapshot, without waiting.
-    fn snapshot_step(&mut self) -> Result<(), RaftError> {
-        match std::mem::replace(&mut self.snapshot, SnapshotWork::None) {
-            SnapshotWork::None => {
-                let (index, _) = self.node.applied_mark();
-                // A member that starts has all entries since the last snapshot in memory.
-                let is_large = self.bytes_since_snapshot >= self.config.catchup_bytes_max;
-                if index - self.snapshot_index >= self.config.snapshot_count || is_large {
-                    reach(Point::RaftSnapshot);
-                    let snapshot = self.current_snapshot();
-                    self.state_machine.flush();
-                    (self.snapshot_index, self.bytes_since_snapshot) = (index, 0);
-                    self.snapshot = SnapshotWork::Flushing(snapshot);
-                }
-            }
-            SnapshotWork::Flushing(snapshot) => {
-                let metadata = snapshot.metadata.clone().unwrap_or_default();
-                self.snapshot = if self.state_machine.durable_index() < metadata.index() {
-                    SnapshotWork::Flushing(snapshot)
-                } else {
-                    reach(Point::RaftSnapshotDurable);
-                    let file = self
-                        .snapshots
-                        .begin_save(snapshot, self.config.snapshots_max)
-                        .map_err(|error| RaftError::Library(format!("cannot start a thread: {error}")))?;
-                    SnapshotWork::Saving { metadata, file }
-                };
-            }
-            SnapshotWork::Saving { metadata, file } if !file.is_finished() => {
-                self.snapshot = SnapshotWork::Saving { metadata, file };
-            }
-            SnapshotWork::Saving { metadata, file } => {
-                let took = file.join().map_err(|panic| RaftError::Panicked(panic_text(&*panic)))??;
-                self.metrics.snapshot_save_seconds.observe(took.as_secs_f64());
-                let written = self.wal.save_snapshot(&wal_record(&metadata))?;
-                self.observe_write(written);
-                self.wal.release_to(metadata.index());
-                tracing::info!(index = metadata.index(), term = metadata.term(), "saved snapshot");
-            }
-        }
-        Ok(())
-    }
-
-    /// Creates a snapshot of the applied state, without the db.
-    fn current_snapshot(&self) -> Snapshot {
-        let (index, term) = self.node.applied_mark();
-        let conf_state = Some(self.node.conf_state());
-        Snapshot {
-            data: Some(self.state_machine.membership().to_snapshot_data().into()),
-            metadata: Some(SnapshotMetadata { conf_state, index: Some(index), term: Some(term) }),
-        }
-    }
-
     /// Reports a new leader or term to the state machine and to other threads.
     fn observe_leadership(&mut self) {
         let (term, leader) = (self.node.term(), self.node.leader());
@@ -568,7 +438,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.metrics.is_learner.set(i64::from(node.is_learner()));
     }
 
-    fn observe_write(&self, written: WriteStats) {
+    pub(super) fn observe_write(&self, written: WriteStats) {
         self.metrics.wal_write_seconds.observe(written.write.as_secs_f64());
         self.metrics.wal_write_bytes.add(written.bytes as f64);
         if let Some(sync) = written.sync {
@@ -582,7 +452,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     }
 
     /// Drops everything that is still waiting when the thread ends. Reads notice that their channel is closed.
-    fn drop_all(&mut self, inbox: Inbox) {
+    pub(super) fn drop_all(&mut self, inbox: Inbox) {
         let changes = inbox.controls.into_iter().filter_map(|control| match control {
             Control::ConfChange(change) => Some(change.id()),
             _ => None,
@@ -593,15 +463,4 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             self.dropped(id, Dropped::Stopped);
         }
     }
-}
-
-/// The log record of a snapshot. It allows reading the log from that snapshot on.
-fn wal_record(metadata: &SnapshotMetadata) -> walpb::Snapshot {
-    walpb::Snapshot { index: metadata.index, term: metadata.term, conf_state: metadata.conf_state.clone() }
-}
-
-/// The message of a panic.
-pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
 }

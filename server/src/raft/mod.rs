@@ -16,8 +16,8 @@
 //! - [`log`] keeps the latest part of the log in memory, where the library reads it.
 //! - [`translate`] converts between the library's messages and etcd's. Only this module knows both.
 //! - [`driver`] executes the outputs of the node in order, on one thread. [`backlog`] and [`reads`] hold requests that
-//!   must wait. Other threads use [`handle`].
-//! - [`start`] opens or creates the files, and connects the node with the state machine.
+//!   must wait. Other threads use [`handle`]. [`snapshots`] makes and installs snapshots.
+//! - [`start`] opens or creates the files, and connects the node with the state machine. [`thread`] runs it.
 //!
 //! **Invariants.** No message is sent before the data that it confirms is synced. A leader's new entries may be sent
 //! earlier, because they confirm nothing. No entry is applied before it is committed, and synced on this member. After
@@ -33,9 +33,11 @@ mod logger;
 mod metrics;
 mod node;
 mod reads;
+mod snapshots;
 mod start;
 #[cfg(test)]
 mod tests;
+mod thread;
 mod translate;
 
 use std::{io, time::Duration};
@@ -46,14 +48,14 @@ use forebay_storage::{
     wal::WalError,
 };
 
-pub(crate) use self::driver::panic_text;
+pub(crate) use self::thread::panic_text;
 #[cfg(test)]
 pub(crate) use self::{driver::Driver, start::StartContext};
 pub use self::{
-    driver::RaftThread,
     handle::{Progress, Proposal, QueueError, RaftHandle, Role, Status},
     metrics::RaftMetrics,
     start::{Bootstrap, OpenedLog},
+    thread::RaftThread,
 };
 
 /// Any error. Only its text is used.
@@ -175,18 +177,6 @@ pub trait Transport: Send + 'static {
 
     /// Reports that the membership may have changed.
     fn set_members(&mut self, membership: &Membership);
-}
-
-/// The transport of a cluster with a single member.
-#[derive(Debug, Default, Clone, Copy)]
-pub struct NoPeers;
-
-impl Transport for NoPeers {
-    fn send(&mut self, _messages: Vec<Message>) {}
-
-    fn send_snapshot(&mut self, _message: Message, _db: Box<dyn SnapshotData>) {}
-
-    fn set_members(&mut self, _membership: &Membership) {}
 }
 
 /// The current leader and term, as far as this member knows.

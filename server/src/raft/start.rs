@@ -27,12 +27,13 @@ use crate::clock::Clock;
 use super::{
     AppliedPosition, Leadership, RaftConfig, RaftError, RaftMetrics, RaftThread, StateMachine, Transport,
     backlog::Backlog,
-    driver::{Driver, SnapshotWork, spawn},
+    driver::{Driver, SnapshotWork},
     group_commit::GroupCommit,
     handle::{RaftHandle, SharedRaftState},
     log::Log,
     node::{Node, NodeConfig},
     reads::ReadIndexRounds,
+    thread::spawn,
     translate::{conf_change_entry, conf_state_to_library, entry_to_library, hard_state_to_library},
 };
 

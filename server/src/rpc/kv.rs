@@ -20,8 +20,9 @@ use tonic::Status;
 
 use super::rights;
 use crate::{
-    apply::{self, OperationCounts, Outcome, describe},
+    apply::{OperationCounts, Outcome, describe},
     auth::Caller,
+    maintenance::alarms::{put_cost, txn_cost},
     member::{Deadline, Member, task_failed},
     metrics::Kind,
     propose::release_differences,
@@ -209,7 +210,7 @@ pub(super) async fn range_stream(member: &Member, request: Request) -> Result<Re
 
 pub(super) async fn put(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, put) = grpc::unary::<PutRequest>(request, member.config().max_message_bytes()).await?;
-    member.check_quota(apply::put_cost(&put)).await?;
+    member.check_quota(put_cost(&put)).await?;
     check::put(&put)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
@@ -243,7 +244,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         NestingError::TooDeep(_) => Error::TooManyOps.into(),
         error => grpc::malformed(error),
     })?;
-    if let cost @ 1.. = apply::txn_cost(&txn) {
+    if let cost @ 1.. = txn_cost(&txn) {
         member.check_quota(cost).await?;
     }
     check::txn(&txn, member.config().max_txn_ops)?;

@@ -203,8 +203,8 @@ fn check_metadata<'h>(member: &Member, headers: &'h HeaderMap) -> Result<Option<
             Some(Ok(version)) => Some(version),
             None => None,
         };
-    if grpc::requires_leader(headers) {
-        member.check_leader()?;
+    if grpc::requires_leader(headers) && !member.has_leader() {
+        return Err(Error::NoLeader);
     }
     Ok(version)
 }

@@ -20,8 +20,8 @@ use prometheus::Registry;
 
 use super::*;
 use crate::raft::{
-    AppliedPosition, Bootstrap, BoxError, Dropped, Leadership, NoPeers, OpenedLog, Proposal, QueueError, RaftConfig,
-    RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
+    AppliedPosition, Bootstrap, BoxError, Dropped, Leadership, OpenedLog, Proposal, QueueError, RaftConfig, RaftError,
+    RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
 };
 
 /// The calls that the state machine received. The test can read them while the thread runs.
@@ -465,6 +465,17 @@ fn a_state_machine_that_cannot_go_on_stops_the_member() {
     rig.propose(0..1);
     let Err(error) = rig.thread.join() else { panic!("not stopped") };
     assert_eq!(error.to_string(), "apply: the db is gone");
+}
+
+/// Drops all messages.
+struct NoPeers;
+
+impl Transport for NoPeers {
+    fn send(&mut self, _messages: Vec<Message>) {}
+
+    fn send_snapshot(&mut self, _message: Message, _db: Box<dyn SnapshotData>) {}
+
+    fn set_members(&mut self, _membership: &Membership) {}
 }
 
 /// Keeps the messages that would be sent.

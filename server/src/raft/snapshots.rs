@@ -1,0 +1,100 @@
+//! The driver's work on snapshots: it makes its own, and installs those of the leader.
+
+use std::sync::atomic::Ordering;
+
+use forebay_proto::{
+    raftpb::{Snapshot, SnapshotMetadata},
+    walpb,
+};
+use forebay_storage::failpoint::{Point, reach};
+
+use super::{
+    RaftError, StateMachine, Transport,
+    driver::{Driver, SnapshotWork},
+    thread::panic_text,
+};
+
+impl<S: StateMachine, T: Transport> Driver<S, T> {
+    /// Does the next step of making a snapshot, without waiting.
+    pub(super) fn snapshot_step(&mut self) -> Result<(), RaftError> {
+        match std::mem::replace(&mut self.snapshot, SnapshotWork::None) {
+            SnapshotWork::None => {
+                let (index, _) = self.node.applied_mark();
+                // A member that starts has all entries since the last snapshot in memory.
+                let is_large = self.bytes_since_snapshot >= self.config.catchup_bytes_max;
+                if index - self.snapshot_index >= self.config.snapshot_count || is_large {
+                    reach(Point::RaftSnapshot);
+                    let snapshot = self.current_snapshot();
+                    self.state_machine.flush();
+                    (self.snapshot_index, self.bytes_since_snapshot) = (index, 0);
+                    self.snapshot = SnapshotWork::Flushing(snapshot);
+                }
+            }
+            SnapshotWork::Flushing(snapshot) => {
+                let metadata = snapshot.metadata.clone().unwrap_or_default();
+                self.snapshot = if self.state_machine.durable_index() < metadata.index() {
+                    SnapshotWork::Flushing(snapshot)
+                } else {
+                    reach(Point::RaftSnapshotDurable);
+                    let file = self
+                        .snapshots
+                        .begin_save(snapshot, self.config.snapshots_max)
+                        .map_err(|error| RaftError::Library(format!("cannot start a thread: {error}")))?;
+                    SnapshotWork::Saving { metadata, file }
+                };
+            }
+            SnapshotWork::Saving { metadata, file } if !file.is_finished() => {
+                self.snapshot = SnapshotWork::Saving { metadata, file };
+            }
+            SnapshotWork::Saving { metadata, file } => {
+                let took = file.join().map_err(|panic| RaftError::Panicked(panic_text(&*panic)))??;
+                self.metrics.snapshot_save_seconds.observe(took.as_secs_f64());
+                let written = self.wal.save_snapshot(&wal_record(&metadata))?;
+                self.observe_write(written);
+                self.wal.release_to(metadata.index());
+                tracing::info!(index = metadata.index(), term = metadata.term(), "saved snapshot");
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a snapshot of the applied state, without the db.
+    pub(super) fn current_snapshot(&self) -> Snapshot {
+        let (index, term) = self.node.applied_mark();
+        let conf_state = Some(self.node.conf_state());
+        Snapshot {
+            data: Some(self.state_machine.membership().to_snapshot_data().into()),
+            metadata: Some(SnapshotMetadata { conf_state, index: Some(index), term: Some(term) }),
+        }
+    }
+
+    /// Saves a snapshot from the leader.
+    pub(super) fn persist_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), RaftError> {
+        // Write the file first. A log record without its snapshot file would stop an older member.
+        self.snapshots.save(snapshot)?;
+        reach(Point::RaftPersistSnapshot);
+        let metadata = snapshot.metadata.clone().unwrap_or_default();
+        let written = self.wal.save_snapshot(&wal_record(&metadata))?;
+        self.observe_write(written);
+        Ok(())
+    }
+
+    /// Replaces the state by a saved snapshot from the leader.
+    pub(super) fn restore(&mut self, snapshot: &Snapshot) -> Result<(), RaftError> {
+        reach(Point::RaftRestore);
+        self.state_machine.restore(snapshot).map_err(RaftError::Apply)?;
+        reach(Point::RaftRestored);
+        self.transport.set_members(&self.state_machine.membership());
+        let index = snapshot.metadata.as_ref().map_or(0, SnapshotMetadata::index);
+        self.snapshot_index = index;
+        self.wal.release_to(index);
+        self.shared.applied.store(index, Ordering::Release);
+        self.reads.answer(index);
+        Ok(())
+    }
+}
+
+/// The log record of a snapshot. It allows reading the log from that snapshot on.
+fn wal_record(metadata: &SnapshotMetadata) -> walpb::Snapshot {
+    walpb::Snapshot { index: metadata.index, term: metadata.term, conf_state: metadata.conf_state.clone() }
+}

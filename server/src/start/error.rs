@@ -1,0 +1,100 @@
+//! The errors that keep a member from starting.
+
+use std::{io, path::PathBuf};
+
+use forebay_storage::{data_dir::LockError, db};
+use tonic::Status;
+
+use crate::{auth::JwtError, membership::bootstrap::BootstrapError, raft, version::Version};
+
+/// The reasons why a member cannot start. Each message says what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A directory of the member cannot be created or used.
+    #[error(
+        "cannot use the data directory {path}: {source}; set --data-dir to a directory that this user can write to"
+    )]
+    Directory {
+        /// The file or directory.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
+    /// Another process uses the directory.
+    #[error(
+        "{0}: another member or a tool is using this data directory. Nothing was changed. Stop it first, or give \
+         this member a --data-dir of its own"
+    )]
+    Locked(#[from] LockError),
+    /// The db file cannot be used.
+    #[error("{}{}", .0, remedy(.0.is_damage()))]
+    Db(#[from] db::Error),
+    /// The db file's content does not have etcd's format.
+    #[error("the db file {path} is damaged: {reason}{}", remedy(true))]
+    Damaged {
+        /// The file or directory.
+        path: PathBuf,
+        /// The damage that was found.
+        reason: String,
+    },
+    /// A newer release wrote the db file.
+    #[error(
+        "the db file {path} was written by a newer release: {reason}; start that release, run `etcdctl downgrade \
+         enable {}.{}`, and stop it once `etcdctl downgrade` is done", Version::server().major, Version::server().minor
+    )]
+    Newer {
+        /// The file or directory.
+        path: PathBuf,
+        /// The version that was found.
+        reason: String,
+    },
+    /// The keys do not fit into memory.
+    #[error(
+        "the keys in {path} need {needed_mib} MiB of memory, but the limit is {limit_mib} MiB; start with \
+         --memory-limit={}MiB or more, on a machine with that much memory", 2 * needed_mib
+    )]
+    Memory {
+        /// The db file.
+        path: PathBuf,
+        /// The memory for all keys, without the values that can stay in the file.
+        needed_mib: u64,
+        /// The memory limit.
+        limit_mib: u64,
+    },
+    /// Auth tokens cannot be created.
+    #[error("{0}")]
+    Tokens(#[from] JwtError),
+    /// The cluster cannot be found.
+    #[error("{0}")]
+    Bootstrap(#[from] BootstrapError),
+    /// The files belong to a member that was removed from its cluster.
+    #[error(
+        "member {0} was removed from its cluster and cannot rejoin; add a new member, and start it with a new \
+         --data-dir"
+    )]
+    Removed(String),
+    /// The member started but could not publish its attributes through the log.
+    #[error("the member cannot publish itself: {}", .0.message())]
+    Publish(Status),
+    /// The member stopped before it could serve clients.
+    #[error("{0}")]
+    Failed(String),
+    /// The log cannot be used.
+    #[error("{}{}", .0, remedy(matches!(.0, raft::RaftError::Wal(error) if error.is_damage())))]
+    Raft(#[from] raft::RaftError),
+    /// The metrics cannot be registered, for example because two members in one process use the same registry.
+    #[error("metrics: {0}")]
+    Metrics(#[from] prometheus::Error),
+}
+
+/// Advice for damaged files. A member never repairs damage by guessing, and never serves a damaged file.
+fn remedy(is_damage: bool) -> &'static str {
+    match is_damage {
+        true => {
+            "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
+             utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
+             member, restore a backup: forebay utl snapshot restore FILE --data-dir DIR"
+        }
+        false => "",
+    }
+}
