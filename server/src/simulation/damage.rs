@@ -66,7 +66,7 @@ impl World {
         // Much of a file is unused, and some damage cannot be found. So try several times.
         for _ in 0..20 {
             let damaged = machine.disk.killed();
-            // The trap must not end this check, because it does not run in a member.
+            // Failpoints must not end this check, because it does not run in a member.
             let finds = || self.trap.suspended(|| can_be_found(&machine.disk, &damaged));
             if spoil(&damaged, &old_db, &mut self.rng).is_some() && finds() {
                 (machine.disk, machine.is_damaged) = (damaged, true);
@@ -136,7 +136,7 @@ impl World {
 
 const UNLIKE: &str = "its keys are not those of the others";
 
-/// The check of a member at its start. If its disk was damaged, at least one other member must have comparable keys.
+/// Runs the initial corruption check. If the disk was damaged, at least one other member must have comparable keys.
 pub(super) fn compare(machine: &Machine, own: &RevisionHash, others: &[Reader]) -> Result<(), String> {
     let answers: Vec<_> =
         others.iter().filter_map(|other| other.hash(own.revision).ok()).map(|(hash, _)| hash).collect();

@@ -27,14 +27,14 @@ const _: () = assert!(Point::ALL.len() <= u128::BITS as usize);
 struct Set {
     /// The failpoint at which the next member ends.
     at: Point,
-    /// The number of members that may pass before.
+    /// The number of times that the failpoint is passed before it triggers.
     after: u32,
     /// The failpoint to arm after that. Equal to `at` if there is no second one.
     goal: Point,
 }
 
 impl ArmedFailpoint {
-    /// Creates a trap for the members that run on this thread.
+    /// Installs a failpoint hook for the members that run on this thread.
     pub(super) fn new() -> ArmedFailpoint {
         let trap = ArmedFailpoint::default();
         let watching = trap.clone();

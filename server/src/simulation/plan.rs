@@ -15,7 +15,7 @@ pub(super) enum Bug {
     EarlyAcknowledgement,
     /// A read does not wait for a read index.
     UnprovenRead,
-    /// One of some hundred events does not reach its watcher.
+    /// One in a few hundred events does not reach its watcher.
     LostEvent,
     /// A lease expires one second too early.
     HastyLease,

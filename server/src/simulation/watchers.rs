@@ -18,7 +18,7 @@ use super::{member::Running, model::Model};
 pub(super) struct Watcher {
     key: Bytes,
     end: Bytes,
-    /// The revision from which on it still expects events.
+    /// The first revision whose events the watcher has not received.
     next: i64,
     connection: Option<Connection>,
     pub(super) events: u64,

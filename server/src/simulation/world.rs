@@ -329,7 +329,7 @@ impl World {
         self.around(Duration::from_micros(mean))
     }
 
-    /// Passes everything that a member did to the judge.
+    /// Passes the entries that a member applied or dropped to the invariant checker.
     fn see(&mut self, id: u64) {
         let machine = self.machines.get_mut(&id).expect("a machine does not go away");
         let (life, Some(running)) = (machine.starts, &mut machine.running) else { return };

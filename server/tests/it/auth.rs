@@ -1,4 +1,4 @@
-//! Users, what becomes of them, and how they show who they are.
+//! Users, roles, passwords, tokens and client certificates.
 
 use std::time::{Duration, Instant};
 
@@ -31,13 +31,13 @@ pub fn grant(user: &str, role: &str) -> AuthUserGrantRoleRequest {
     AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() }
 }
 
-/// `kind`: 0 reads, 1 writes, 2 does both.
+/// A request to grant a permission. `kind` is 0 for read, 1 for write, and 2 for both.
 pub fn permit(role: &str, kind: i32, key: &'static str, range_end: &'static str) -> AuthRoleGrantPermissionRequest {
     let perm = Permission { perm_type: kind, key: key.into(), range_end: range_end.into() };
     AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) }
 }
 
-/// root, alice who reads and writes a..c, and eve who may do nothing with keys; auth on.
+/// Adds three users and enables auth: root, alice who may read and write a..c, and eve who has no permissions.
 pub async fn people(node: &Node) {
     for name in ["root", "alice", "eve"] {
         node.user_add(user(name, name)).await.unwrap();
@@ -49,14 +49,14 @@ pub async fn people(node: &Node) {
     node.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-/// Logs in, with the name for a password.
+/// Logs in a user whose password is the user's name. Returns metadata with the token.
 pub async fn log_in(node: &Node, name: &str) -> HeaderMap {
     let request = AuthenticateRequest { name: name.to_owned(), password: name.to_owned() };
     let token = node.authenticate(request).await.unwrap().token;
     metadata("token", token.as_bytes())
 }
 
-/// What a read of a key comes to.
+/// Reads a key. Returns the count, or the error.
 async fn read(node: &Node, who: &HeaderMap, key: &str) -> Result<i64, (Code, String)> {
     let answer = node.call_with::<RangeResponse>(RANGE, who.clone(), &get(key)).await;
     answer.map(|answer| answer.count).map_err(|status| (status.code(), status.message().to_owned()))
@@ -84,7 +84,7 @@ async fn only_users_have_permissions_and_only_those_of_their_roles() {
     assert_eq!(read(&node, &bearer, "a").await, Ok(1));
 }
 
-/// The hash of all keys, as root is told it.
+/// Requests the hash of all keys as root.
 async fn hash_kv(node: &Node) -> u32 {
     let (path, root) = ("/etcdserverpb.Maintenance/HashKV", log_in(node, "root").await);
     node.call_with::<HashKvResponse>(path, root, &HashKvRequest::default()).await.unwrap().hash
@@ -97,7 +97,7 @@ async fn users_outlive_a_crash_and_tokens_do_not() {
     let hash = hash_kv(&node).await;
     let alice = log_in(&node, "alice").await;
     let node = node.crashed().await;
-    // Its entry is applied again, so a token may outlive a crash; a restart from the file forgets it.
+    // A token may survive a crash, because its entry is applied again. It does not survive a clean restart.
     let node = node.restart().await;
     assert_eq!(read(&node, &alice, "a").await, Err(error(Error::InvalidAuthToken)));
     assert_eq!(read(&node, &log_in(&node, "alice").await, "c").await, denied());
@@ -127,7 +127,7 @@ async fn a_token_expires_when_it_is_not_used() {
         tokio::time::sleep(Duration::from_millis(400)).await;
         match read(&node, &alice, "a").await {
             Err(refused) => return assert_eq!(refused, error(Error::InvalidAuthToken)),
-            // A machine that is busy may have slept less than it thinks.
+            // Timing is not exact on a busy machine, so try again.
             Ok(_) => continue,
         }
     }
@@ -147,7 +147,7 @@ async fn a_watch_ends_when_its_user_may_not_see_its_keys_any_more() {
         watch
     };
     let (mut hers, mut roots) = (open(&alice, "a").await, open(&root, "a").await);
-    // A change that takes nothing from her.
+    // This change does not affect the watcher's permissions.
     node.call_with::<AuthRoleAddResponse>(
         "/etcdserverpb.Auth/RoleAdd",
         root.clone(),
@@ -203,7 +203,7 @@ async fn a_lease_runs_out_whoever_has_keys_on_it() {
     }
 }
 
-/// Reads as whoever has a certificate with this name.
+/// Reads a key with a client certificate that has this common name.
 async fn read_over(node: &Node, name: Option<&str>, headers: HeaderMap, key: &str) -> Result<i64, (Code, String)> {
     let tls = TlsPeer { common_name: name.map(str::to_owned) };
     let mut call = node.open_over(Some(tls), RANGE, headers).await;
@@ -222,7 +222,7 @@ async fn a_certificate_names_a_user_where_clients_have_to_show_one() {
     assert_eq!(read_over(&node, Some("alice"), none(), "c").await, denied());
     assert_eq!(read_over(&node, Some("nobody"), none(), "a").await, denied());
     assert_eq!(read_over(&node, None, none(), "a").await, Err(error(Error::UserEmpty)));
-    // A token counts before it, even one that is none; and a certificate that comes with JSON is not its sender's.
+    // A token takes precedence over the certificate, even if it is invalid. JSON requests never use the certificate.
     assert_eq!(read_over(&node, Some("root"), log_in(&node, "eve").await, "a").await, denied());
     let bad = metadata("token", b"x.1");
     assert_eq!(read_over(&node, Some("root"), bad, "a").await, Err(error(Error::InvalidAuthToken)));
@@ -292,7 +292,7 @@ async fn passwords_are_refused_for_the_reasons_of_etcd() {
 
 #[tokio::test]
 async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
-    // So slow that the test would not end.
+    // With the highest bcrypt cost, the test would time out if any password were hashed.
     let node = Node::with(|config| config.bcrypt_cost = 4).await;
     people(&node).await;
     let node = node.restart_with(|config| config.bcrypt_cost = 31).await;
@@ -338,7 +338,7 @@ async fn h10_who_guesses_is_held_back_and_nobody_beside_notices() {
     let node = Node::start().await;
     people(&node).await;
     let alice = log_in(&node, "alice").await;
-    // One who is there, one who is not, and another one each time.
+    // Alternate between an existing user, an unknown user, and a new name each time.
     let name = |n| match n % 3 {
         0 => "alice".to_owned(),
         1 => "nobody".to_owned(),
@@ -358,7 +358,8 @@ async fn h10_who_guesses_is_held_back_and_nobody_beside_notices() {
     let of = |error: Error| answers.iter().filter(|answer| *answer.as_ref().unwrap_err() == error.message()).count();
     let (failed, held_back) = (of(Error::AuthFailed), of(Error::TooManyRequests));
     assert_eq!(failed + held_back, 600, "who is not there is refused in the same words");
-    // Of two names 50 each, of all together 250, what is given back meanwhile, and what was being tried just then.
+    // The limits are 50 guesses for each name and 250 in total. Add the refill during the test, and guesses in
+    // progress.
     assert!((200..250 + 25 * seconds + 25).contains(&failed), "{failed} guesses were tried in {seconds} s");
     for token in [metadata("token", token.as_bytes()), alice] {
         assert_eq!(read(&node, &token, "a").await, Ok(1), "tokens are good all the while");
@@ -380,7 +381,7 @@ async fn a_new_password_has_the_least_length_that_was_set_and_an_old_one_stays_g
         let change = node.call_with::<AuthUserChangePasswordResponse>(CHANGE_PASSWORD, root.clone(), &change).await;
         assert_eq!(refusal(change), refused);
     }
-    // Characters, and not bytes; and who has no password needs none.
+    // The length counts characters, not bytes. The minimum does not apply to users without a password.
     node.call_with::<AuthUserAddResponse>(ADD_USER, root.clone(), &user("bob", "pässwörd")).await.unwrap();
     let without = AuthUserAddRequest { options: Some(UserAddOptions { no_password: true }), ..user("carol", "") };
     node.call_with::<AuthUserAddResponse>(ADD_USER, root, &without).await.unwrap();

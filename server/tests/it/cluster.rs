@@ -22,7 +22,7 @@ use crate::{
     support::{Node, Stopped, error, eventually, get, grant, put, refusal, watch_create, watching_all},
 };
 
-/// A bound port for other members.
+/// A bound peer port.
 struct Port {
     listener: TcpListener,
     url: String,
@@ -34,20 +34,20 @@ fn port() -> Port {
     Port { listener, url }
 }
 
-/// What every member of these clusters is told.
+/// Sets the configuration that all members in these tests use.
 fn configure(config: &mut Config, name: &str, url: &str, list: &[(String, Vec<String>)]) {
     config.name = name.into();
     config.advertise_peer_urls = vec![url.into()];
     config.advertise_client_urls = vec![format!("http://{name}:2379")];
     config.initial_cluster = list.to_vec();
     config.heartbeat_interval = Duration::from_millis(20);
-    // A busy machine alone makes nobody stand for election.
+    // Long enough that a busy machine causes no election.
     config.election_timeout = Duration::from_secs(1);
-    // What these tests wait for is not what the strict checks ask.
+    // These tests do not wait until members count as healthy for the strict check.
     config.strict_reconfig_check = false;
 }
 
-/// A cluster that serves.
+/// A running cluster.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     urls: Vec<String>,
@@ -60,7 +60,7 @@ impl Cluster {
         Cluster::start_on(vec![disk; members], change).await
     }
 
-    /// The same with a disk for each member.
+    /// Starts a cluster with one member on each disk.
     pub async fn start_on(disks: Vec<Arc<dyn Disk>>, change: impl Fn(&mut Config)) -> Cluster {
         let mut bound = Vec::new();
         for _ in &disks {
@@ -80,7 +80,7 @@ impl Cluster {
         Cluster { nodes, urls, list }
     }
 
-    /// The place of the leader that everybody names.
+    /// Waits until all members agree on the leader. Returns its index in `nodes`.
     pub async fn leader(&self) -> usize {
         let found = std::cell::Cell::new(None);
         eventually("one leader", || async {
@@ -95,7 +95,7 @@ impl Cluster {
         found.get().expect("a leader was found")
     }
 
-    /// Waits until all members hold the same, and are at one revision.
+    /// Waits until all members have the same hash and revision. Returns the revision.
     pub async fn agree(&self) -> i64 {
         eventually("all members to agree", || async {
             let mut states = Vec::new();
@@ -109,7 +109,7 @@ impl Cluster {
         self.nodes[0].hash_kv(HashKvRequest { revision: 0 }).await.unwrap().hash_revision
     }
 
-    /// Adds a member, by way of the first one and in the name of whoever asks, and starts it.
+    /// Adds a member through the first one, with the credentials in `who`, and starts it.
     pub async fn join(&mut self, who: &HeaderMap, change: impl Fn(&mut Config)) -> &Node {
         let port = port();
         let add = MemberAddRequest { peer_ur_ls: vec![port.url.clone()], is_learner: false };
@@ -179,7 +179,7 @@ async fn without_a_quorum_streams_that_require_a_leader_end_and_others_go_on() {
         assert_eq!(refusal(node.open_with(path, requires_leader()).await.next_bytes().await), no_leader, "at once");
     }
     assert!(missed.elapsed() < Duration::from_secs(1), "{:?}", missed.elapsed());
-    // A renewal on its way waits for a leader longer than that.
+    // The stream must also end while a renewal is waiting for a leader.
     renewing.send(&LeaseKeepAliveRequest { id: 7 });
     for mut open in [watching, renewing, silent] {
         assert_eq!(refusal(open.next_bytes().await), no_leader);
@@ -280,7 +280,8 @@ async fn a_learner_joins_serves_what_a_learner_may_and_is_promoted_by_way_of_a_f
     let add = MemberAddRequest { peer_ur_ls: vec![port.url.clone()], is_learner: true };
     let added: MemberAddResponse = cluster.nodes[0].call("/etcdserverpb.Cluster/MemberAdd", &add).await.unwrap();
     let id = added.member.unwrap().id;
-    // With another URL beside it: an id is made of the URLs and the second.
+    // Add a second URL. A member ID is computed from the URLs and the time in seconds, so it might otherwise be the
+    // same.
     let again = MemberAddRequest { peer_ur_ls: vec![port.url.clone(), "http://127.0.0.1:2".into()], is_learner: false };
     let again: Result<MemberAddResponse, _> = cluster.nodes[1].call("/etcdserverpb.Cluster/MemberAdd", &again).await;
     assert_eq!(refusal(again), error(Error::PeerUrlExist));
@@ -307,7 +308,7 @@ async fn a_learner_joins_serves_what_a_learner_may_and_is_promoted_by_way_of_a_f
     assert!(learner.status(StatusRequest {}).await.unwrap().is_learner);
 
     for node in &cluster.nodes {
-        // One of them leads, and the other asks it.
+        // One member is the leader, and the other forwards the request to it.
         let again: Result<MemberPromoteResponse, _> = node.call("/etcdserverpb.Cluster/MemberPromote", &promote).await;
         assert!(again.is_ok() || refusal(again) == error(Error::MemberNotLearner));
     }
@@ -327,7 +328,7 @@ async fn with_auth_on_a_learner_is_promoted_by_way_of_a_follower_for_an_admin_al
         cluster.nodes[0].call_with("/etcdserverpb.Cluster/MemberAdd", root.clone(), &add).await;
     let id = added.unwrap().member.unwrap().id;
 
-    // It never started, so whoever may promote it hears that it lags.
+    // The learner never started, so an authorized caller gets the error that it is not in sync.
     let promote = MemberPromoteRequest { id };
     let promoted: Result<MemberPromoteResponse, _> =
         cluster.nodes[1 - leader].call_with("/etcdserverpb.Cluster/MemberPromote", root.clone(), &promote).await;
@@ -376,7 +377,7 @@ async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
     .await;
 }
 
-/// A request to a member's peer port, with a body that is sent as it is.
+/// Sends a request with this raw body to a member's peer port.
 async fn ask(url: &str, method: Method, path: &str, headers: &HeaderMap, body: Bytes) -> (StatusCode, String) {
     let uri: Uri = url.parse().unwrap();
     let stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
@@ -436,12 +437,12 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
     let (status, text) = post(fine.clone(), lost).await;
     let expected = "{\"message\":\"cannot process message to mismatch member\"}";
     assert_eq!((status, &text[..]), (StatusCode::FORBIDDEN, expected));
-    // Taken, looked at and dropped by raft: a commit beyond the log, an index that no log reaches, a snapshot alone.
+    // Raft drops messages with a commit index or an index beyond the log. A snapshot without a db is refused.
     assert_eq!(post(fine.clone(), message(own, raftpb::MessageType::MsgHeartbeat).encode_to_vec()).await.0, 204);
     assert_eq!(post(fine.clone(), message(own, raftpb::MessageType::MsgApp).encode_to_vec()).await.0, 204);
     assert_eq!(post(fine.clone(), message(own, raftpb::MessageType::MsgSnap).encode_to_vec()).await.0, 400);
 
-    // What no member would ask its leader to propose: carried out, it would end them all.
+    // No correct member forwards these proposals. Applying them would stop all members.
     let propose = |headers: HeaderMap, request: InternalRaftRequest| async move {
         ask(url, Method::POST, "/forebay/propose", &headers, request.encode_to_vec().into()).await.0
     };
@@ -466,7 +467,7 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
         assert_eq!(get(path.clone(), headers).await.0, status, "{path}");
     }
 
-    // A length that nothing follows, and a db that is none.
+    // First a length without data, then an invalid db file.
     let mut body = BytesMut::new();
     body.put_u64(u64::MAX);
     let snapshot = |body: Bytes| ask(url, Method::POST, "/raft/snapshot", &fine, body);
@@ -500,7 +501,7 @@ async fn a_removed_member_ends_and_does_not_come_back() {
         cluster.nodes[0].call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await.unwrap();
     let ended = tokio::time::timeout(Duration::from_secs(10), removed.member.ended()).await.unwrap();
     assert_eq!(ended, forebay_server::MemberEnd::Removed);
-    // It may have led, so that another one has to be elected first.
+    // If the removed member was the leader, an election comes first.
     eventually("a second removal to be refused", || async {
         let again: Result<MemberRemoveResponse, _> =
             cluster.nodes[1].call("/etcdserverpb.Cluster/MemberRemove", &MemberRemoveRequest { id }).await;

@@ -1,5 +1,5 @@
-//! Lock and Election: who waits for whom, who is told, and what is left behind. That the answers are etcd's to the
-//! byte is `conformance`'s to show.
+//! The Lock and Election services: order of waiters, notifications and clean-up. `conformance` compares the responses
+//! with etcd's.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn campaign(lease: i64, value: &str) -> CampaignRequest {
     CampaignRequest { name: bytes("e"), lease, value: bytes(value) }
 }
 
-/// Begins to wait, and returns when it stands in line.
+/// Starts a call that has to wait. Returns when its key exists.
 async fn waiting(node: &Node, path: &str, request: &impl Message) -> Call {
     let before = node.everything().await.len();
     let call = begin(node, path, request).await;
@@ -138,7 +138,7 @@ async fn an_observer_receives_each_leader_and_each_value() {
     let first: CampaignResponse = node.call(CAMPAIGN, &campaign(1, "one")).await.unwrap();
     let told: LeaderResponse = observer.next().await.unwrap();
     assert_eq!((told.header, told.kv.unwrap().value), (first.header, bytes("one")));
-    // Whoever only waits is no news.
+    // Observers are not notified of a waiting candidate.
     let mut second = waiting(&node, CAMPAIGN, &campaign(2, "two")).await;
     let proclaim = ProclaimRequest { leader: first.leader.clone(), value: bytes("uno") };
     let proclaimed: ProclaimResponse = node.call(PROCLAIM, &proclaim).await.unwrap();

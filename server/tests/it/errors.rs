@@ -1,4 +1,4 @@
-//! Every error of etcd's table that one member without auth can give, with its code and its text.
+//! Checks the code and text of every etcd error that a single member without auth can return.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use crate::support::{
     watching, watching_all,
 };
 
-/// etcd's table, from which the code is taken: the text is the key.
+/// etcd's errors. The expected code is looked up by the text.
 const TABLE: &str = include_str!("../../../proto/testdata/errors.txt");
 
-/// What one member without auth has no occasion to say, and why.
+/// The errors that a single member without auth cannot return, with the reason.
 const NOT_HERE: [(&str, &[Error]); 5] = [
     (
         "a cluster of several members gives these, see cluster.rs and conformance",
@@ -81,7 +81,7 @@ const NOT_HERE: [(&str, &[Error]); 5] = [
     ("etcd's client makes it itself", &[Error::WatchCanceled, Error::Canceled, Error::DeadlineExceeded]),
 ];
 
-/// Which errors were asked for, and what was wrong with them.
+/// The errors that were tested, and the responses that did not match.
 #[derive(Default)]
 struct Asked {
     seen: BTreeSet<&'static str>,
@@ -128,7 +128,7 @@ async fn every_error_has_etcds_code_and_text() {
     assert!(missing.is_empty(), "nothing asks for {missing:?}");
 }
 
-/// What is wrong with a request whatever the state.
+/// Tests requests that are invalid in any state.
 async fn requests(asked: &mut Asked) {
     let node = Node::start().await;
     asked.note("range", node.range(get("")).await, Error::EmptyKey);
@@ -171,7 +171,7 @@ async fn requests(asked: &mut Asked) {
     assert_eq!(node.revision().await, 1, "what is refused changes nothing");
 }
 
-/// Revisions that are gone, or not there yet.
+/// Tests compacted and future revisions.
 async fn revisions(asked: &mut Asked) {
     let node = Node::start().await;
     asked.note("compact before any", node.compact(compaction(-1)).await, Error::Compacted);
@@ -259,7 +259,7 @@ async fn txns(asked: &mut Asked) {
     assert_eq!(node.revision().await, 1, "what is refused changes nothing");
 }
 
-/// States of the whole member.
+/// Tests errors that depend on the member's state, such as alarms.
 async fn states(asked: &mut Asked) {
     let node = Node::start().await;
     for (kind, error) in [(AlarmType::Nospace, Error::NoSpace), (AlarmType::Corrupt, Error::Corrupt)] {
@@ -319,7 +319,7 @@ async fn a_watch_refuses_within_its_stream() {
         assert!(refused.created && refused.canceled, "{refused:?}");
         assert_eq!((refused.watch_id, &refused.cancel_reason[..], refused.compact_revision), (-1, reason, 0));
     }
-    // A start that is gone is told in a second message.
+    // A watcher at a compacted revision is created first, and cancelled by a second message.
     watch.send(&watch_create(WatchCreateRequest { watch_id: 6, ..watching_all(2) }));
     let created: WatchResponse = watch.next().await.unwrap();
     assert_eq!((created.created, created.canceled, created.watch_id), (true, false, 6));
@@ -327,7 +327,7 @@ async fn a_watch_refuses_within_its_stream() {
     assert_eq!((canceled.canceled, canceled.watch_id, canceled.compact_revision), (true, 6, 3));
     assert_eq!(canceled.cancel_reason, "");
 
-    // The stream and its first watch go on.
+    // The stream and its first watcher still work.
     node.put(put("a", "4")).await.unwrap();
     assert_eq!(watch.events().await.watch_id, 5);
 }

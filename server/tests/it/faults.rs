@@ -1,5 +1,5 @@
-//! A whole member on a disk that fails: wherever that happens, it ends with a reason, or goes on; what it acknowledged is
-//! there afterwards, and nothing else.
+//! A member on a failing disk. It must either continue or stop with an error message. After a restart, it must have all
+//! acknowledged writes.
 
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
@@ -11,19 +11,19 @@ use tempfile::TempDir;
 
 use crate::support::{Node, get, new_dir, put};
 
-/// As much as a WAL record of several sectors.
+/// Large enough that a WAL record spans several sectors.
 const VALUE_BYTES: usize = 1500;
-/// More puts than any place needs to be written several times.
+/// Enough puts to write every kind of file several times.
 const PUTS_MAX: u64 = 500;
-/// What of a member's files is struck.
+/// The files in which faults are injected, by a part of their path.
 const PLACES: [&str; 3] = ["/member/wal", "/member/snap/db", ".snap"];
 
-/// How many calls are made to fail in turn; `$FAULTS` says more.
+/// The number of disk calls to fail, one in each run. Set `$FAULTS` for more.
 fn faults() -> u64 {
     std::env::var("FAULTS").map_or(3, |n| n.parse().expect("FAULTS is a number"))
 }
 
-/// A full disk and a broken one in turn.
+/// Alternates between an I/O error and a full disk.
 fn kind(call: u64) -> ErrorKind {
     if call.is_multiple_of(2) { ErrorKind::Other } else { ErrorKind::StorageFull }
 }
@@ -32,7 +32,7 @@ fn value(n: u64) -> String {
     format!("{n:05}").repeat(VALUE_BYTES / 5)
 }
 
-/// Files are synced, and every kind of file is written often.
+/// Enables fsync, and makes the member write every kind of file often.
 fn busy(config: &mut Config) {
     config.unsafe_no_fsync = false;
     config.backend_batch_interval = Duration::from_millis(2);
@@ -52,8 +52,8 @@ async fn start(dir: &Arc<TempDir>, disk: &SimDisk) -> Result<Node, StartError> {
     Node::try_on_disk(dir.clone(), Arc::new(disk.clone()), busy).await
 }
 
-/// Puts until the fault has struck and then some, and stops. Returns how many were acknowledged, and why the member ended
-/// if it did before.
+/// Puts keys until shortly after the fault, then stops the member. Returns the number of acknowledged puts, and the
+/// reason if the member ended by itself.
 async fn put_until_struck(node: Node, disk: &SimDisk) -> (u64, Option<String>) {
     let (mut n, mut after) = (0, 0);
     while after < 10 && n < PUTS_MAX && node.put(put(&format!("key {n}"), &value(n))).await.is_ok() {
@@ -64,7 +64,7 @@ async fn put_until_struck(node: Node, disk: &SimDisk) -> (u64, Option<String>) {
     (n, node.member.ended().now_or_never().map(|reason| reason.to_string()))
 }
 
-/// A member on what is left holds every acknowledged put, at most the one after them, and can be written to.
+/// Restarts the member. Checks that it has every acknowledged put and at most one more, and that it accepts writes.
 async fn holds(dir: &Arc<TempDir>, disk: &SimDisk, acknowledged: u64, what: &str) {
     let node =
         start(dir, disk).await.unwrap_or_else(|error| panic!("{what}: the member does not start again: {error}"));

@@ -21,16 +21,16 @@ use crate::{
 
 /// Smaller than usual, so that requests beyond it are small too.
 const REQUEST_BYTES_MAX: usize = 100_000;
-/// Lengths around those that members look at: of passwords, of keys of the db file, and of requests.
+/// Lengths around the limits for passwords, keys of the db file, and requests.
 const LENGTHS: [usize; 8] = [0, 1, 72, 73, 32_768, 32_769, 99_000, 2 * REQUEST_BYTES_MAX];
 const NUMBERS: [u64; 8] = [0, 1, 2, 9, i32::MAX as u64, i64::MAX as u64, i64::MIN as u64, u64::MAX];
-/// Messages in messages that are looked into.
+/// The depth up to which nested messages are changed.
 const DEPTH_MAX: usize = 4;
 
 /// Messages by their full names, and the methods that take them.
 struct Schema {
     messages: HashMap<String, DescriptorProto>,
-    /// The path of a method, the name of its request, and whether it answers with a stream or takes one.
+    /// For each method: its path, the name of its request, and true if either direction is a stream.
     methods: Vec<(String, String, bool)>,
 }
 
@@ -81,7 +81,7 @@ fn length_delimited(field: &FieldDescriptorProto, value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Values of one field, and what they are.
+/// The test values of a field: a description and the encoding of each.
 fn values(field: &FieldDescriptorProto) -> Vec<(String, Vec<u8>)> {
     if matches!(field.r#type(), Type::String | Type::Bytes) {
         let text = |len: usize| match field.name() {
@@ -104,7 +104,7 @@ fn values(field: &FieldDescriptorProto) -> Vec<(String, Vec<u8>)> {
     numbers
 }
 
-/// A request that is accepted as it is, where there is one.
+/// A valid request for this method, if there is one.
 fn valid(path: &str, own_id: u64) -> Vec<u8> {
     let (name, key) = (|| "r".to_owned(), || "k".into());
     match path.rsplit('/').next().unwrap() {
@@ -139,13 +139,13 @@ fn valid(path: &str, own_id: u64) -> Vec<u8> {
 
 /// Creates the user, role and lease that requests name. Some requests remove them.
 async fn prepare(node: &Node) {
-    // Each fails if it is still there.
+    // These calls fail if the object still exists, which is fine.
     let _ = node.role_add(AuthRoleAddRequest { name: "r".into() }).await;
     let _ = node.user_add(user("u", "password")).await;
     let _ = node.grant(grant(7, 1000)).await;
 }
 
-/// Takes back what would keep other requests out.
+/// Undoes changes that would make later requests fail, such as alarms.
 async fn clean_up(node: &Node) {
     for AlarmMember { member_id, alarm } in node.alarm(AlarmRequest::default()).await.unwrap().alarms {
         node.alarm(AlarmRequest { action: 2, member_id, alarm }).await.unwrap();
@@ -171,16 +171,16 @@ async fn no_value_of_any_field_is_accepted_and_ends_a_member() {
         for (what, change) in schema.changes(request, 0) {
             let mut message = [valid(path, node.member.id()), change].concat();
             if path.ends_with("/MemberAdd") {
-                // A voter that never starts would take the quorum away, as it should.
+                // Add only learners. With a voter that never starts, the cluster would lose its quorum.
                 message.extend(MemberAddRequest { is_learner: true, ..Default::default() }.encode_to_vec());
             }
-            // The last one is seen if the process ends.
+            // If the process aborts, the last line of output names the request.
             println!("{path}: {what}");
             let mut call = node.open_with(path, metadata("grpc-timeout", b"200m")).await;
             call.send_bytes(grpc::framed(&message));
             call.half_close();
             if *streams {
-                // Some answer only when something happens.
+                // Some streams send nothing until there is an event.
                 let _ = tokio::time::timeout(Duration::from_millis(5), call.next_bytes()).await;
                 call.abandon();
             } else {

@@ -1,4 +1,4 @@
-//! Response headers: who answers, and which revision it says.
+//! The IDs, term and revision in response headers.
 
 use forebay_proto::etcdserverpb::{alarm_request::AlarmAction, request_op::Request as Op, response_op::Response, *};
 
@@ -7,7 +7,7 @@ use crate::support::{
     watching_all,
 };
 
-/// Checks who answered, and returns the revision.
+/// Checks that the header is from this member. Returns its revision.
 #[track_caller]
 fn revision(node: &Node, header: Option<ResponseHeader>) -> i64 {
     let header = header.expect("the answer has a header");
@@ -155,7 +155,7 @@ async fn inside_a_txn_headers_are_nothing_but_a_revision() {
         Response::ResponseTxn(txn) => txn.header,
     };
     let bare = |revision| Some(ResponseHeader { revision, ..ResponseHeader::default() });
-    // The revision before the txn, until something changed.
+    // Operations before the first write report the revision before the txn.
     let headers: Vec<_> = answer.responses.iter().map(header).collect();
     assert_eq!(headers, [bare(2), bare(2), bare(3), bare(0), bare(3)]);
     let Some(Response::ResponseTxn(inner)) = &answer.responses[3].response else { panic!("a nested txn's answer") };

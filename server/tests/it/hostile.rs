@@ -1,4 +1,4 @@
-//! Requests that no client sends: every one is answered, with the right code, and the member lives on.
+//! Malformed and extreme requests. Each must get the right status code, and the member must keep running.
 
 use bytes::Bytes;
 use forebay_edge::grpc;
@@ -36,7 +36,7 @@ const UNARY: [&str; 15] = [
     "/etcdserverpb.Maintenance/HashKV",
 ];
 
-/// Methods that answer with many messages.
+/// The methods that stream their responses.
 const STREAMS: [&str; 4] = [
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -44,7 +44,7 @@ const STREAMS: [&str; 4] = [
     "/etcdserverpb.Lease/LeaseKeepAlive",
 ];
 
-/// The status a call with this request body ends with.
+/// Sends this raw request body. Returns the final status.
 async fn status(node: &Node, path: &str, body: impl Into<Bytes>) -> Status {
     let mut call = node.open(path).await;
     call.send_bytes(body.into());
@@ -56,7 +56,7 @@ async fn status(node: &Node, path: &str, body: impl Into<Bytes>) -> Status {
     }
 }
 
-/// The member still does everything it did before, and would after a restart.
+/// Checks that the member can restart, and then still works.
 async fn lives_on(node: Node) {
     let node = node.restart().await;
     node.put(put("alive", "yes")).await.unwrap();
@@ -67,7 +67,7 @@ async fn lives_on(node: Node) {
 async fn bytes_that_are_no_message_are_refused_by_every_method() {
     let node = Node::start().await;
     for malformed in [
-        // A length beyond the end, a varint without one, tag 0, a wire type that does not exist, a group's end.
+        // A length beyond the end, an overlong varint, tag 0, an unknown wire type, and an end-group tag.
         &b"\x0a\x05abc"[..],
         b"\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
         b"\x00\x00",
@@ -119,7 +119,7 @@ async fn empty_messages_are_answered_by_every_method() {
         let answer = node.send_bytes(path, HeaderMap::new(), grpc::framed(b"")).await;
         let expected = match path.rsplit('/').next().expect("a path") {
             "Range" | "Put" | "DeleteRange" => Err(error(Error::EmptyKey)),
-            // Revision 0 may be compacted to once.
+            // The first compaction to revision 0 succeeds.
             "LeaseRevoke" => Err(error(Error::LeaseNotFound)),
             _ => Ok(()),
         };
@@ -129,7 +129,7 @@ async fn empty_messages_are_answered_by_every_method() {
     let keep_alive = status(&node, "/etcdserverpb.Lease/LeaseKeepAlive", grpc::framed(b"")).await;
     assert_eq!(keep_alive.code(), Code::Ok);
 
-    // A watch request that asks for nothing is passed over.
+    // An empty watch request is ignored.
     let mut watch = node.watch().await;
     watch.send(&WatchRequest::default());
     watch.send(&watch_create(watching("a")));
@@ -161,7 +161,7 @@ async fn a_second_message_of_a_unary_call_changes_nothing() {
 async fn txns_nested_to_any_depth_are_answered_and_survived() {
     let node = Node::start().await;
     for depth in (0..60).chain([90, 100, 126, 127, 128, 200, 255, 256, 500]) {
-        // The answer is as deep, and this client does not read so deep.
+        // Do not decode the response, because it exceeds prost's recursion limit too.
         let request = grpc::encode(&nested(depth, all(vec![op(Op::RequestPut(put("deep", "1")))])));
         let answered = node.send_bytes("/etcdserverpb.KV/Txn", HeaderMap::new(), request).await;
         match depth {
@@ -177,7 +177,7 @@ async fn txns_nested_to_any_depth_are_answered_and_survived() {
     }
     let node = node.crashed().await;
     assert_eq!(node.range(get("deeper")).await.unwrap().count, 1);
-    // A depth that only bytes can have: each level is the one success operation, a txn, of the level above.
+    // This depth has to be encoded by hand. Each txn is the only success operation of its parent.
     let mut message = Vec::new();
     for _ in 0..5000 {
         for tag in [b"\x22", b"\x12"] {
@@ -200,7 +200,7 @@ async fn numbers_that_are_no_enum_value_are_answered_as_etcd_does() {
     for odd in [-1, 99, i32::MIN, i32::MAX] {
         let sorted = RangeRequest { sort_order: odd, ..get("a") };
         assert_eq!(refusal(node.range(sorted).await), error(Error::InvalidSortOption));
-        // An unknown result holds, an unknown target compares as equal.
+        // A compare with an unknown result is true. An unknown target compares as equal.
         let compare = |result, target| TxnRequest {
             compare: vec![Compare { result, target, key: bytes("a"), ..Default::default() }],
             ..Default::default()
@@ -214,7 +214,7 @@ async fn numbers_that_are_no_enum_value_are_answered_as_etcd_does() {
         for action in [AlarmAction::Get, AlarmAction::Deactivate] {
             assert!(node.alarm(kind(action)).await.unwrap().alarms.is_empty(), "{action:?} on {odd}");
         }
-        // An etcd 3.5 in the same cluster would end when it applies this.
+        // An etcd 3.5 member of the same cluster would crash when it applies this.
         assert_eq!(refusal(node.alarm(kind(AlarmAction::Activate)).await).0, Code::InvalidArgument);
         let mut watch = node.watcher(WatchCreateRequest { filters: vec![odd], ..watching("a") }).await;
         node.put(put("a", "2")).await.unwrap();
@@ -224,7 +224,7 @@ async fn numbers_that_are_no_enum_value_are_answered_as_etcd_does() {
     lives_on(node).await;
 }
 
-/// One number of a range.
+/// Selects a numeric field of a range request.
 type Field = fn(&mut RangeRequest) -> &mut i64;
 
 #[tokio::test]
@@ -301,7 +301,7 @@ async fn a_txn_takes_any_number() {
                 }
             }
         }
-        // Numbers compare by value, not by their distance.
+        // Comparing by subtraction would overflow here.
         let greater = Compare {
             result: 1,
             key: bytes("a"),
@@ -383,7 +383,7 @@ async fn a_watch_takes_any_number() {
     watch.send(&watch_progress());
     assert_eq!(watch.next::<WatchResponse>().await.unwrap().watch_id, -1);
 
-    // A start that is never reached is waited for, and holds progress back.
+    // A watcher waits for a future start revision, and delays progress notifications meanwhile.
     let mut future = node.watcher(watching_all(i64::MAX)).await;
     future.send(&watch_progress());
     future.send(&watch_cancel(0));
@@ -405,7 +405,7 @@ async fn keys_and_values_are_any_bytes() {
     sorted.sort();
     let node = node.restart().await;
     assert_eq!(node.everything().await.into_iter().map(|kv| kv.key).collect::<Vec<_>>(), sorted);
-    // Ends at or below the start name nothing.
+    // A range is empty if its end is not above its start.
     for (key, end) in [(&b"\xff"[..], &b"\x01"[..]), (b"b", b"b"), (b"\xff\xff\xff\xff", b"\xff")] {
         let range =
             RangeRequest { key: Bytes::from_static(key), range_end: Bytes::from_static(end), ..Default::default() };
@@ -413,7 +413,7 @@ async fn keys_and_values_are_any_bytes() {
     }
 }
 
-/// Random bytes, and real requests with bytes changed, on every method.
+/// Sends random bytes and mutated valid requests to every method.
 #[tokio::test]
 async fn random_requests_are_answered_and_survived() {
     let seed = std::env::var("FOREBAY_TEST_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(20);
@@ -444,7 +444,7 @@ async fn random_requests_are_answered_and_survived() {
         if let Err(status) = node.send_bytes(path, HeaderMap::new(), grpc::framed(&message)).await {
             let expected = match status.code() {
                 Code::InvalidArgument | Code::OutOfRange | Code::NotFound | Code::FailedPrecondition => true,
-                // An alarm may have been among the requests.
+                // An earlier random request may have raised an alarm.
                 Code::ResourceExhausted | Code::DataLoss => true,
                 Code::Internal => status.message().starts_with("grpc: error unmarshalling request: "),
                 _ => false,
@@ -464,7 +464,7 @@ async fn random_requests_are_answered_and_survived() {
     assert_eq!(node.range(get("none")).await.unwrap().count, 0);
 }
 
-/// A small generator of numbers: the same ones for the same seed on every machine.
+/// A pseudorandom generator whose output depends only on its seed.
 struct Random(u64);
 
 impl Random {

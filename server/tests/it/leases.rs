@@ -1,4 +1,4 @@
-//! Leases: who lives how long, and what goes with them.
+//! Granting, renewal, expiry and revocation of leases, and their attached keys.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ async fn keys(node: &Node, id: i64) -> Vec<bytes::Bytes> {
     keys
 }
 
-/// The keys of deletions, which must hold nothing but key and revision.
+/// Returns the keys of delete events. Checks that each has only a key and a revision.
 fn deleted(events: &[Event], revision: i64) -> Vec<&[u8]> {
     let key = |event: &Event| {
         let kv = event.kv.as_ref().expect("an event has a key");
@@ -84,7 +84,7 @@ async fn a_lease_lives_as_long_as_it_is_renewed_and_no_longer() {
     }
     assert_eq!(node.range(get("a")).await.unwrap().count, 1);
     assert_eq!(deleted(&watch.events().await.events, 3), [b"a"]);
-    // The stream goes on, and says that there is nothing to renew.
+    // The stream stays open. A TTL of 0 means that the lease is gone.
     assert_eq!(keep_alive(&mut renewals, 7).await.ttl, 0);
 }
 
@@ -144,7 +144,7 @@ async fn a_key_belongs_to_the_lease_of_its_last_put() {
 
 #[tokio::test]
 async fn a_ttl_is_raised_to_the_minimum_and_not_above_the_maximum() {
-    // The minimum outlives an election: one and a half of its timeout.
+    // The minimum TTL is 1.5 election timeouts, so that a lease survives an election.
     let node = Node::with(|config| config.election_timeout = Duration::from_millis(3000)).await;
     for (id, (asked, granted)) in
         [(i64::MIN, 5), (-1, 5), (0, 5), (4, 5), (5, 5), (6, 6), (9_000_000_000, 9_000_000_000)].into_iter().enumerate()

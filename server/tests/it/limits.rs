@@ -1,4 +1,4 @@
-//! What cannot be stored, or would end some member, is refused before it is proposed.
+//! Requests that cannot be stored, or would crash a member, are refused before they are proposed.
 
 use forebay_proto::{Error, authpb::Permission, etcdserverpb::*};
 use tonic::Code;
@@ -24,7 +24,7 @@ async fn names_that_are_no_keys_of_the_db_file_are_refused() {
     node.user_add(user(&"u".repeat(NAME_MAX), "")).await.unwrap();
     assert_eq!(refusal(node.user_add(user(&"u".repeat(NAME_MAX + 1), "")).await), too_long("user"));
 
-    // Everything that was acknowledged is there after a restart, which carries the whole log out again.
+    // After a crash, the log is applied again, and all acknowledged changes are there.
     let node = node.crashed().await;
     assert_eq!(node.role_list(AuthRoleListRequest {}).await.unwrap().roles, ["r".repeat(NAME_MAX)]);
     assert_eq!(node.user_list(AuthUserListRequest {}).await.unwrap().users, ["u".repeat(NAME_MAX)]);

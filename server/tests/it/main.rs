@@ -1,6 +1,6 @@
-//! The bundled member from outside: started in this process, called with gRPC requests built by hand.
+//! Black-box tests of a member. It runs in this process, and gets gRPC requests that are built by hand.
 //!
-//! Nothing here needs more than cargo. What only a comparison with etcd can show is in `conformance`.
+//! These tests need only cargo. Comparisons with etcd are in `conformance`.
 
 mod auth;
 mod cluster;

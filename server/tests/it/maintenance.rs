@@ -1,4 +1,4 @@
-//! What an operator asks a member.
+//! The Maintenance service.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ async fn the_status_is_that_of_a_leader_which_is_its_own_cluster() {
     }
     node.hash(HashRequest {}).await.unwrap();
     let mut after = node.status(StatusRequest {}).await.unwrap();
-    // A put is answered a moment before the status tells that it was applied.
+    // The applied index in the status is updated shortly after the put's response.
     for _ in 0..1_000 {
         if after.raft_applied_index == after.raft_index {
             break;
@@ -68,7 +68,7 @@ async fn a_snapshot_is_the_db_file_and_its_hash() {
     }
     assert_eq!(remaining, 0);
 
-    // It is taken whole: everything that was acknowledged is in it, and it opens.
+    // The snapshot is a valid db file with all acknowledged writes.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     std::fs::write(&path, &bytes).unwrap();
@@ -92,7 +92,7 @@ async fn the_hash_of_the_keys_is_that_of_a_revision_whatever_came_later() {
     assert_eq!((past.hash, past.hash_revision, past.compact_revision), (present.hash, 21, -1));
     assert_ne!(hash_at(&node, 0).await.hash, present.hash);
 
-    // A compaction below it is part of the hash, and nothing else is.
+    // Only a compaction below a revision changes the hash at that revision.
     node.compact(compaction(15)).await.unwrap();
     let compacted = hash_at(&node, 21).await;
     assert_eq!((compacted.hash_revision, compacted.compact_revision), (21, 15));
@@ -108,7 +108,7 @@ async fn a_defragmentation_gives_back_what_a_compaction_freed() {
     for n in 0..60 {
         node.put(put("often", &format!("{n}").repeat(20_000))).await.unwrap();
     }
-    // Otherwise what is written and compacted within a moment never gets into the file.
+    // Hashing flushes the backend. Otherwise the versions could be compacted before they reach the file.
     node.hash(HashRequest {}).await.unwrap();
     node.compact(compaction(60)).await.unwrap();
     let compacted = node.status(StatusRequest {}).await.unwrap();
@@ -154,7 +154,7 @@ async fn a_client_that_does_not_read_its_snapshot_loses_its_place() {
         call.send(&SnapshotRequest {});
         idle.push(call);
     }
-    // Every place is taken once each of them has begun.
+    // After their first responses, these calls hold all snapshot permits.
     for call in &mut idle {
         call.next::<SnapshotResponse>().await.unwrap();
     }

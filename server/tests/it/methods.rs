@@ -1,4 +1,4 @@
-//! Which methods are served, and what is said about those that do not exist.
+//! The served methods, and the errors for unknown ones.
 
 use forebay_edge::grpc;
 use forebay_proto::{DESCRIPTORS, etcdserverpb::WatchCreateRequest};
@@ -32,10 +32,10 @@ fn all_methods() -> Vec<String> {
 async fn every_method_of_the_protocol_is_served() {
     let node = Node::start().await;
     for path in all_methods() {
-        // Some wait until there is something to say.
+        // Some methods would wait forever without a timeout.
         let mut call = node.open_with(&path, metadata("grpc-timeout", b"200m")).await;
         match &path[..] {
-            // It answers nothing before it is asked for something.
+            // A watch stream sends nothing until a watcher is created.
             WATCH => call.send(&watch_create(WatchCreateRequest::default())),
             _ => call.send_bytes(grpc::encode(&())),
         }

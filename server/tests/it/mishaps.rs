@@ -1,5 +1,5 @@
-//! Clusters in this process whose members lag, whose disks are slow, and whose users and leases change meanwhile. A test
-//! begins with the number of the row of `docs/FAULTS.md` that it holds.
+//! Clusters with lagging members or slow disks, and with concurrent changes of users and leases. The name of each test
+//! begins with its row in `docs/FAULTS.md`.
 
 use std::{
     sync::{
@@ -26,19 +26,19 @@ const GRANT_ROLE: &str = "/etcdserverpb.Auth/UserGrantRole";
 const REVOKE_ROLE: &str = "/etcdserverpb.Auth/UserRevokeRole";
 const PUT: &str = "/etcdserverpb.KV/Put";
 
-/// Whoever lags gets a snapshot.
+/// Keeps so few entries that a lagging member needs a snapshot.
 fn small(config: &mut Config) {
     (config.snapshot_count, config.snapshot_catchup_entries) = (10, 5);
 }
 
-/// Renews a lease by way of a member; its TTL, or 0 if it is gone.
+/// Renews a lease through this member. Returns its TTL, or 0 if the lease is gone.
 async fn renew(node: &Node, id: i64) -> Result<i64, Status> {
     let mut renewals = node.open(KEEP_ALIVE).await;
     renewals.send(&LeaseKeepAliveRequest { id });
     Ok(renewals.next::<LeaseKeepAliveResponse>().await?.ttl)
 }
 
-/// Puts until it is acknowledged: a leader may be being elected.
+/// Retries a put until it succeeds, because an election may be in progress.
 async fn put_at_last(node: &Node, key: &str) {
     eventually("a put", || async { node.put(put(key, "1")).await.is_ok() }).await;
 }
@@ -49,14 +49,14 @@ async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
     const PUTS: usize = 60;
     let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
     let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
-    // An election is due before a slow sync ends.
+    // The election timeout is shorter than a slow sync.
     let hasty = |config: &mut Config| {
         (config.unsafe_no_fsync, config.election_timeout) = (false, Duration::from_millis(200));
     };
     let cluster = Cluster::start_on(disks.iter().map(own).collect(), hasty).await;
     let follower = (cluster.leader().await + 1) % 3;
 
-    // Two others are a quorum.
+    // The other two members are a quorum without the slow follower.
     disks[follower].slow_down(SYNC);
     let began = Instant::now();
     for n in 0..PUTS {
@@ -66,7 +66,7 @@ async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
     assert!(took < SYNC * PUTS as u32 / 2, "{PUTS} puts took {took:?}: they wait for the slow disk");
     disks[follower].slow_down(Duration::ZERO);
 
-    // A leader whose disk is slow may lead on or be replaced; what it acknowledges is there, and its leases live.
+    // A leader with a slow disk may be replaced or not. Either way, acknowledged writes and leases must survive.
     let leader = cluster.leader().await;
     let mut renewed = Instant::now();
     cluster.nodes[leader].grant(grant(7, 5)).await.unwrap();
@@ -77,7 +77,7 @@ async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
         match renew(&cluster.nodes[(leader + 2) % 3], 7).await {
             Ok(0) => assert!(renewed.elapsed() >= Duration::from_secs(5), "it ended {:?} early", renewed.elapsed()),
             Ok(_) => renewed = asked,
-            // Nobody leads.
+            // There is no leader at the moment.
             Err(_) => {}
         }
     }
@@ -103,7 +103,7 @@ async fn n7_a_watch_of_the_future_on_a_member_that_lags_begins_there_whoever_lea
     let mut watch = lagging.watcher(watching_all(start)).await;
     for n in 0..60 {
         if n == 10 {
-            // Who led comes back as a follower.
+            // Restart the leader, so that it becomes a follower.
             let leader = cluster.nodes.iter().position(|node| node.metric("etcd_server_is_leader") > 0.0);
             let stopped = cluster.nodes.remove(leader.unwrap_or(0)).stopped().await;
             put_at_last(&lagging, "without who led").await;
@@ -156,7 +156,7 @@ async fn l2_no_renewal_succeeds_once_a_lease_is_revoked_or_has_ended() {
         races.extend(next.next().map(race));
     }
 
-    // Around the moment at which a lease ends by itself.
+    // Renew leases around the time at which they expire.
     let ends = (0..ENDS).map(async |n| {
         let (id, node) = (1000 + n, &cluster.nodes[n as usize % 3]);
         let ttl = node.grant(grant(id, 3)).await.unwrap().ttl;
@@ -185,7 +185,7 @@ async fn a1_rights_change_under_load_and_every_member_judges_alike_those_that_jo
     for round in 0..20 {
         let revoke = AuthUserRevokeRoleRequest { name: "alice".to_owned(), role: "some".to_owned() };
         let changes = cluster.nodes[0].call_with::<AuthUserRevokeRoleResponse>(REVOKE_ROLE, root.clone(), &revoke);
-        // Writes are under way while the right to them goes.
+        // Revoke the permission while writes are in progress.
         let writing = join_all(cluster.nodes.iter().map(|node| writes(node, "alice", "a", 5)));
         let (changed, _) = futures::join!(changes, writing);
         changed.unwrap();
@@ -196,7 +196,7 @@ async fn a1_rights_change_under_load_and_every_member_judges_alike_those_that_jo
         let grant = grant_role("alice", "some");
         cluster.nodes[0].call_with::<AuthUserGrantRoleResponse>(GRANT_ROLE, root.clone(), &grant).await.unwrap();
         match round {
-            // It comes back by a snapshot, and judges by what that holds.
+            // This member catches up by a snapshot, and must use the permissions in it.
             5 => {
                 let stopped = cluster.nodes.remove(1).stopped().await;
                 for _ in 0..30 {
@@ -225,7 +225,8 @@ async fn a1_rights_change_under_load_and_every_member_judges_alike_those_that_jo
     assert!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
 }
 
-/// What puts by way of a member come to. Whoever was judged by rights that changed meanwhile asks again, as clients do.
+/// Puts a key `count` times through this member, and returns the results. Like a client, it retries a put that failed
+/// because the permissions changed meanwhile.
 async fn writes(node: &Node, who: &str, key: &str, count: usize) -> Vec<Result<(), (Code, String)>> {
     let mut verdicts = Vec::new();
     let deadline = Instant::now() + LIMIT;

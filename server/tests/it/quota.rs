@@ -1,4 +1,4 @@
-//! A member that is full, and one that does not trust its data.
+//! The backend quota, and the NOSPACE and CORRUPT alarms.
 
 use std::{
     io,
@@ -24,7 +24,7 @@ fn large(key: &str) -> PutRequest {
     PutRequest { value: Bytes::from(vec![b'v'; 100 << 10]), ..put(key, "") }
 }
 
-/// A member that was written to until it refused.
+/// Starts a member and fills it up to its backend quota.
 async fn full() -> Node {
     let node = Node::with(|config| config.quota_backend_bytes = Some(QUOTA)).await;
     node.grant(grant(7, 600)).await.unwrap();
@@ -40,7 +40,7 @@ async fn full() -> Node {
         }
     }
     assert_eq!(raised(&node).await.len(), 1, "the alarm is raised before anybody is refused");
-    // The file follows behind; a hash waits for it.
+    // Hashing flushes the backend.
     node.hash(HashRequest {}).await.unwrap();
     node
 }
@@ -85,7 +85,7 @@ async fn the_quota_is_looked_at_before_the_request() {
     let node = Node::with(|config| config.quota_backend_bytes = Some(100 << 10)).await;
     assert_eq!(refusal(node.put(large("")).await), error(Error::NoSpace));
     assert_eq!(refusal(node.txn(all(vec![op(Op::RequestPut(large("")))])).await), error(Error::NoSpace));
-    // What would fit is refused by the alarm, which is looked at after the request.
+    // If a request fits into the quota, it is validated before the alarm is checked.
     assert_eq!(refusal(node.put(put("", "")).await), error(Error::EmptyKey));
 }
 
@@ -149,7 +149,7 @@ async fn the_nospace_alarm_of_any_member_holds_for_all() {
     let node = Node::start().await;
     node.alarm(alarm(AlarmAction::Activate, 12345, AlarmType::Nospace)).await.unwrap();
     assert_eq!(refusal(node.put(put("a", "1")).await), error(Error::NoSpace));
-    // It goes with the exact pair alone.
+    // Clearing an alarm needs both its member ID and its type.
     for other in [
         alarm(AlarmAction::Deactivate, 1, AlarmType::Nospace),
         alarm(AlarmAction::Deactivate, 12345, AlarmType::Corrupt),
@@ -173,7 +173,7 @@ async fn alarms_are_raised_once_and_listed_by_type() {
     }
     assert!(node.alarm(on(3, AlarmType::None)).await.unwrap().alarms.is_empty());
     for (kind, count) in [(AlarmType::None, 3), (AlarmType::Nospace, 2), (AlarmType::Corrupt, 1)] {
-        // The member in the question is ignored.
+        // The member ID in the request is ignored.
         let listed = node.alarm(alarm(AlarmAction::Get, 99, kind)).await.unwrap();
         assert_eq!(listed.alarms.len(), count, "{kind:?}");
     }
@@ -210,7 +210,7 @@ async fn a_corrupt_member_writes_nothing_and_goes_on_to_answer() {
     assert_eq!(node.delete(all_keys).await.unwrap().deleted, 1);
 }
 
-/// A disk that says that it is nearly full when it is told to.
+/// A disk that reports little free space while `is_short` is set.
 #[derive(Debug, Default)]
 struct SmallDisk {
     is_short: std::sync::atomic::AtomicBool,
@@ -274,7 +274,7 @@ async fn before_the_disk_is_full_the_alarm_is_raised_and_what_frees_space_goes_o
     node.delete(delete("a")).await.unwrap();
     node.compact(compaction(revision)).await.unwrap();
     node.defragment(DefragmentRequest {}).await.unwrap();
-    // Cleared too early, it is raised again.
+    // The alarm is raised again if it is cleared while space is still short.
     disarm(&node, AlarmType::Nospace).await;
     eventually("the alarm is raised again", async || !raised(&node).await.is_empty()).await;
 

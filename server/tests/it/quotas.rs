@@ -58,7 +58,7 @@ async fn fill(nodes: Arc<Vec<Node>>, writer: usize) -> usize {
         match nodes[(writer + n) % nodes.len()].put(put(&format!("/q/{writer}/{n}"), "v")).await {
             Ok(_) => acknowledged += 1,
             Err(status) if status.code() == Code::ResourceExhausted => break,
-            // The leader changed: nobody knows.
+            // The leader changed, so the outcome is unknown.
             Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
         }
     }
@@ -114,7 +114,7 @@ async fn quotas_outlive_restarts_and_crashes_and_end_with_their_record() {
 #[tokio::test]
 async fn bytes_and_revisions_are_counted() {
     let node = Node::start().await;
-    // What is there before counts too.
+    // Data from before the quota counts too.
     node.put(sized("/b/old", 60)).await.unwrap();
     node.put(sized("/u/old", 40)).await.unwrap();
     node.put(sized("/u/old", 10)).await.unwrap();
@@ -180,12 +180,12 @@ async fn a_quota_for_everything_can_be_raised() {
     node.put(put("b", "")).await.unwrap();
 }
 
-/// Writers at all members, while the leader changes: those who lead hold together what one alone would.
+/// Clients write through all members while the leader changes. The quota must be as exact as under a single leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_enforces_quotas_exactly_under_every_leader() {
     let cluster = Cluster::start(3, |_| {}).await;
     cluster.nodes[0].member.store_quotas("p", &objects(400)).await.unwrap();
-    // A member that has not heard of a quota yet cannot ask for it.
+    // Wait until all members know the quota. Before that, they would not ask the leader to enforce it.
     cluster.agree().await;
     let leader = cluster.leader().await;
     let ids: Vec<u64> = cluster.nodes.iter().map(|node| node.member.id()).collect();
@@ -208,7 +208,7 @@ async fn a_cluster_enforces_quotas_exactly_under_every_leader() {
         let next = (at + 1) % 3;
         let to = MoveLeaderRequest { target_id: ids[next] };
         let moving = nodes[at].call::<MoveLeaderResponse>("/etcdserverpb.Maintenance/MoveLeader", &to);
-        // It fails if the leader has changed by itself, and raft gives it up if the other lags; then nobody is told.
+        // The transfer fails if the leader has changed meanwhile. If the target lags, raft gives up without a response.
         let _ = tokio::time::timeout(Duration::from_millis(500), moving).await;
         at = next;
     }

@@ -1,5 +1,5 @@
-//! Files that a member does not start on: it says which, where, what was expected, and what to do; and leaves them as they
-//! are.
+//! Files with which a member refuses to start. The error must name the file, the position, the expected content and a
+//! remedy. The files must stay unchanged.
 
 use std::{
     fs,
@@ -43,10 +43,10 @@ async fn refusal(dir: &Arc<TempDir>) -> String {
     }
 }
 
-/// How a file is changed, and words of the refusal.
+/// A function that damages a file, and the phrases that the error must contain.
 type Case = (fn(&mut Vec<u8>), &'static [&'static str]);
 
-/// Each way to change the file is refused with all these words, and the file.
+/// Checks for each case that the start fails, with the file's path and all expected phrases in the error.
 async fn refuses(dir: &Arc<TempDir>, path: &Path, cases: &[Case]) {
     let whole = fs::read(path).unwrap();
     for (change, words) in cases {
@@ -82,7 +82,7 @@ async fn a_log_that_is_cut_off_flipped_foreign_or_of_another_format_is_refused()
         (|bytes| bytes.truncate(20), &["at offset"]),
         (|bytes| bytes[2000] ^= 1, &["at offset"]),
         (|bytes| *bytes = b"no log of anybody's\n".repeat(4096), &["at offset 0"]),
-        // The first record has a kind that is not known, and is whole.
+        // The first record is complete, but has an unknown type.
         (|bytes| bytes[9] = 9, &["at offset 0"]),
     ];
     refuses(&dir, &segment(&dir), &cases).await;

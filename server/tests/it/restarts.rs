@@ -1,7 +1,6 @@
-//! What is acknowledged stays: after a stop, and after a crash at any moment.
+//! Acknowledged writes survive a stop, and a crash at any moment.
 //!
-//! A crash is a copy of the directory while the member runs, on which another one starts: whatever the first kept in
-//! memory is gone.
+//! To simulate a crash, a test copies the directory of a running member and starts another member on the copy.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +25,7 @@ use crate::support::{
     watching_all, zero,
 };
 
-/// Everything a client can find out about a member that must not depend on whether it was restarted.
+/// The state that clients can see, and that a restart must not change.
 #[derive(Debug, PartialEq)]
 struct State {
     revision: i64,
@@ -34,7 +33,7 @@ struct State {
     compacted: i64,
     /// Every key at every revision that can be read.
     keys: BTreeMap<i64, Vec<KeyValue>>,
-    /// What a watch from the compacted revision on sees.
+    /// The events since the compacted revision.
     history: Vec<Event>,
     hash: (u32, i64),
     /// Leases with their TTL and keys.
@@ -83,7 +82,7 @@ async fn state(node: &Node) -> State {
     }
 }
 
-/// A bit of everything that leaves traces.
+/// Makes every kind of change that is stored.
 async fn live(node: &Node) {
     for id in [7, -8, 9] {
         node.grant(grant(id, 1000 + id)).await.unwrap();
@@ -107,7 +106,7 @@ async fn live(node: &Node) {
         .await
         .unwrap();
     node.delete(DeleteRangeRequest { range_end: bytes("txn/3"), ..delete("txn/") }).await.unwrap();
-    // The last thing, because it ends writing.
+    // Alarms come last, because they block writes.
     node.alarm(alarm(AlarmAction::Activate, 1, AlarmType::Corrupt)).await.unwrap();
     node.alarm(alarm(AlarmAction::Activate, 2, AlarmType::Nospace)).await.unwrap();
     node.alarm(alarm(AlarmAction::Activate, 3, AlarmType::Nospace)).await.unwrap();
@@ -121,7 +120,7 @@ async fn disarm(node: &Node) {
     }
 }
 
-/// The db file stays as it is until the member stops: the log has to bring everything back.
+/// Delays commits of the db file until the member stops. After a crash, everything must be recovered from the log.
 fn lazy_backend(config: &mut Config) {
     config.backend_batch_interval = Duration::from_secs(3600);
 }
@@ -147,7 +146,7 @@ async fn everything_is_there_after_a_crash_that_the_db_file_knows_nothing_of() {
     let crashed = node.crashed().await;
     let before = state(&node).await;
     assert_eq!(state(&crashed).await, before);
-    // It goes on where the other one was, and once more from the log of a log.
+    // The recovered member accepts writes, and survives a second crash.
     disarm(&crashed).await;
     crashed.put(put("more", "1")).await.unwrap();
     let before = state(&crashed).await;
@@ -174,7 +173,7 @@ async fn everything_is_there_after_a_crash_with_half_of_it_in_the_db_file() {
 async fn everything_is_there_after_a_crash_with_all_of_it_in_the_db_file() {
     let node = Node::start().await;
     live(&node).await;
-    // This waits until the file has everything.
+    // Hashing flushes the backend.
     node.hash(HashRequest {}).await.unwrap();
     let crashed = node.crashed().await;
     assert_eq!(state(&crashed).await, state(&node).await);
@@ -260,7 +259,7 @@ async fn what_was_acknowledged_before_a_crash_under_load_is_there_and_nothing_is
                 let mut n = 0;
                 while stopping.load(Ordering::Relaxed) == 0 {
                     n += 1;
-                    // Both keys or none.
+                    // After the crash, either both keys must have this value or neither.
                     let number = n.to_string();
                     let [one, two] =
                         ["one", "two"].map(|side| op(Op::RequestPut(put(&format!("{writer}/{side}"), &number))));
@@ -334,7 +333,7 @@ async fn a_stop_under_load_answers_everybody_and_loses_nothing() {
     let node = Arc::into_inner(node).expect("the writers are done").restart().await;
     for (writer, promised) in promised.into_iter().enumerate() {
         let kv = node.range(get(&format!("k{writer}"))).await.unwrap().kvs.pop().expect("it has written");
-        // The write that was under way may have been carried out or not.
+        // The write in progress may have been applied or not.
         assert!((promised..=promised + 1).contains(&(kv.version as u64)), "{} of {promised} writes", kv.version);
         assert_eq!(kv.value, bytes(&kv.version.to_string()));
     }
@@ -356,7 +355,7 @@ async fn a_compaction_that_a_crash_interrupts_is_in_force_and_finished_later() {
     assert_eq!(refusal(crashed.range(RangeRequest { revision: 49, ..get("k0") }).await), error(Error::Compacted));
     assert_eq!(refusal(crashed.compact(compaction(50)).await), error(Error::Compacted));
     assert_eq!(crashed.range(RangeRequest { revision: 50, ..get("k0") }).await.unwrap().count, 1);
-    // Compactions finish in order, so both have when the second has.
+    // Compactions finish in order, so this also waits for the interrupted one.
     crashed.compact(compaction(55)).await.unwrap();
     node.compact(compaction(55)).await.unwrap();
     let finished = state(&crashed).await;
@@ -375,7 +374,7 @@ async fn a_watch_goes_on_over_a_restart_without_a_gap() {
         for n in 0..10 {
             node.put(put("k", &format!("{round}/{n}"))).await.unwrap();
         }
-        // It sees half of them before the member stops.
+        // The watcher reads half of the events before the member stops.
         while seen.len() < round * 10 + 5 {
             seen.extend(watch.events().await.events.into_iter().map(|event| event.kv.unwrap().mod_revision));
         }
@@ -438,7 +437,7 @@ async fn a_member_that_cannot_make_itself_known_leaves_nothing_behind() {
             .err()
             .expect("too small");
     assert!(error.to_string().contains("publish"), "{error}");
-    // The threads are gone and with them the locks.
+    // The failed start has ended its threads and released its file locks.
     let config = Config { max_request_bytes: 1 << 20, ..config };
     let member = forebay_server::start(config, forebay_server::PeerPorts::default(), &prometheus::Registry::new())
         .await
@@ -452,7 +451,7 @@ async fn a_file_that_has_become_hollow_is_defragmented_at_start_if_that_is_asked
     for n in 0..100 {
         node.put(put(&format!("k{n}"), &"v".repeat(10_000))).await.unwrap();
     }
-    // Hashing the file waits for it.
+    // Hashing flushes the backend.
     node.hash(HashRequest {}).await.unwrap();
     let everything = DeleteRangeRequest { key: zero(), range_end: zero(), prev_kv: false };
     node.call::<DeleteRangeResponse>("/etcdserverpb.KV/DeleteRange", &everything).await.unwrap();

@@ -14,7 +14,7 @@ use crate::{
     support::{Node, metadata},
 };
 
-/// Sets up what the table says and logs everybody in. dora is deleted; that time goes by is tested where it does.
+/// Runs the table's set-up and logs all callers in. Deletes dora. Real expiry of tokens is tested elsewhere.
 async fn callers(node: &Node) -> Vec<HeaderMap> {
     for row in &TABLE.setup {
         node.send_bytes(&row.path, HeaderMap::new(), row.message())
@@ -32,7 +32,7 @@ async fn callers(node: &Node) -> Vec<HeaderMap> {
     callers
 }
 
-/// What the first answer says about the caller's rights.
+/// Calls a method, and converts its first response to the table's letter for it.
 async fn verdict(node: &Node, row: &Row, who: &HeaderMap, expected: char) -> char {
     let mut metadata = who.clone();
     if let Some(patience) = row.patience(expected) {
@@ -45,7 +45,7 @@ async fn verdict(node: &Node, row: &Row, who: &HeaderMap, expected: char) -> cha
         return 'c';
     }
     let refused = match &*row.path {
-        // Refused in a message, in etcd's printed form.
+        // A watch is refused by a response whose cancel reason ends with the error text.
         "/etcdserverpb.Watch/Watch" => {
             let message = WatchResponse::decode(answer.expect("a message")).expect("a watch response");
             let of = |error: &Error| message.cancel_reason.ends_with(error.message());

@@ -1,4 +1,4 @@
-//! How large a request may be.
+//! The size limits of requests.
 
 use bytes::Bytes;
 use forebay_edge::grpc;
@@ -14,7 +14,7 @@ use crate::support::{Node, all, error, get, op, put, refusal, watch_create, watc
 
 /// etcd's default.
 const REQUEST_MAX: usize = 1_572_864;
-/// What a message may be larger than the request it carries.
+/// The limit of a gRPC message: the request limit and etcd's allowance for overhead.
 const MESSAGE_MAX: usize = REQUEST_MAX + (512 << 10);
 
 fn sized_put(len: usize) -> PutRequest {
@@ -25,13 +25,13 @@ fn sized_txn(len: usize) -> TxnRequest {
     all(vec![op(Op::RequestPut(sized_put(len)))])
 }
 
-/// The size of a proposal as this member would make it. Ids of requests begin with the low bits of the member's.
+/// The encoded size of this request as a proposal. Request IDs begin with the low bits of the member ID.
 fn proposal_len(node: &Node, request: InternalRaftRequest) -> usize {
     let header = RequestHeader { id: node.member.id() << 48 | 1, ..RequestHeader::default() };
     InternalRaftRequest { header: Some(header), ..request }.encoded_len()
 }
 
-/// The longest value with which something is within `max` bytes.
+/// The largest value length for which `size` is at most `max`.
 fn longest(max: usize, size: impl Fn(usize) -> usize) -> usize {
     (0..=max).rev().find(|len| size(*len) <= max).expect("an empty value fits")
 }
@@ -96,7 +96,7 @@ async fn a_length_is_refused_before_its_bytes_arrive() {
         for len in [MESSAGE_MAX as u32 + 1, i32::MAX as u32, u32::MAX] {
             let mut call = node.open(path).await;
             call.send_bytes([&[0][..], &len.to_be_bytes()].concat().into());
-            // Nothing follows, and nothing is waited for.
+            // The member refuses the length without waiting for the message.
             assert_eq!(refusal(call.next_bytes().await), too_large_message(len as usize), "{path}");
         }
     }

@@ -1,5 +1,4 @@
-//! Watches that come and go, beside everything else. A test begins with the number of the row of `docs/FAULTS.md` that
-//! it holds.
+//! Watch streams with many watchers, under load. The name of each test begins with its row in `docs/FAULTS.md`.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +28,7 @@ async fn w6_watches_come_and_go_by_the_thousand_beside_writes_progress_and_a_sna
         for round in 0..ROUNDS {
             let mut ids = Vec::new();
             for n in 0..WATCHERS {
-                // Some of them see what is written meanwhile.
+                // Some watchers get events from the concurrent writes.
                 let key = if n % 100 == 0 { "written" } else { "silent" };
                 comes_and_goes.send(&watch_create(watching(key)));
             }
@@ -83,37 +82,37 @@ async fn w6_watches_come_and_go_by_the_thousand_beside_writes_progress_and_a_sna
     assert_eq!(node.metric("etcd_debugging_mvcc_watch_stream_total"), 0.0);
 }
 
-/// What the client of the slow stream takes in a second.
+/// The bytes that the slow client reads per second.
 const PACE: usize = 8 << 20;
-/// What it takes at most between a write and its event, or between two responses of a watch that has more to come: a
-/// mebibyte that waits for the stream, another that came meanwhile, one round of a mebibyte among the watches that lag,
-/// and what is on its way. At its pace that is half a second, however long the others have been behind.
+/// The most bytes that the client may read between a write and its event, or between two responses of an unsynced
+/// watcher. It allows 1 MiB each for: events queued for the stream, events that came meanwhile, one round among the
+/// unsynced watchers, and data in transit. That takes half a second, however far other watchers lag.
 const WAIT_MAX: usize = 4 << 20;
 
 const QUIET_WATCHES: usize = 300;
 const BUSY_WATCHES: usize = 20;
-/// So many busy revisions are there before, and come meanwhile: 24 MiB for all who watch them.
+/// The writes to busy keys before and during the watch. Together they cause 24 MiB of events.
 const BUSY_BEFORE: usize = 200;
 const BUSY_MEANWHILE: usize = 100;
 const BUSY_VALUE: usize = 4 << 10;
 
-/// A watch, and what arrived for it.
+/// A watcher, and the events that it received.
 struct Watched {
     keys: Range<String>,
-    /// The first revision that it gets; 0 until it is created if that is the one after.
+    /// The first expected revision. For a watcher without a start revision, it is 0 until the watcher is created.
     from: i64,
-    /// What was taken before it was created.
+    /// The bytes that the client had read when the watcher was created.
     created_after: usize,
-    /// Revision, key, and what was taken before.
+    /// For each event: its revision, its key, and the bytes that the client had read before it.
     arrived: Vec<(i64, String, usize)>,
 }
 
-/// What everybody knows.
+/// The state that the writers share with the slow client.
 #[derive(Default)]
 struct Slow {
-    /// What the client took so far, in bytes.
+    /// The bytes that the client has read so far.
     taken: AtomicUsize,
-    /// Every event, and what was taken when its write was answered.
+    /// For each event, the bytes that the client had read when its write was acknowledged.
     written: Mutex<BTreeMap<(i64, String), usize>>,
 }
 
@@ -126,7 +125,7 @@ impl Slow {
         revision
     }
 
-    /// What arrives for a watch, in order, and what was taken when it was written.
+    /// The entries of `written` that this watcher must receive, in order.
     fn of(&self, watched: &Watched) -> Vec<((i64, String), usize)> {
         let written = self.written.lock().unwrap();
         let since = written.range((watched.from, String::new())..);
@@ -139,8 +138,8 @@ fn quiet(key: usize) -> String {
     format!("quiet/{key:03}")
 }
 
-/// etcd promises a watch all its events in order, and no time: there, before this client, one waits for 22 MiB of the
-/// other watches' events, nearly all there are.
+/// etcd guarantees the order of events, but not their delay. In this scenario, a watcher of etcd waits for 22 MiB of
+/// other watchers' events, which is nearly all of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_to_catch_up() {
     let node = Node::start().await;
@@ -158,7 +157,7 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
         before = slow.write(&mut client, vec![format!("busy/{}", n % 10)], &busy_value).await;
     }
 
-    // Of one key or of ten; from now on, from the beginning on, and from some revision to come.
+    // Watch one key or ten. Start at the current revision, at the first one, or at a future one.
     let of_quiet = (0..QUIET_WATCHES).map(|n| {
         let end = if n % 10 == 0 { quiet(n + 10) } else { quiet(n) + "\0" };
         (quiet(n)..end, [0, 2, before + n as i64][n % 3])
@@ -180,7 +179,7 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
 
     let (over, mut is_over) = tokio::sync::watch::channel(false);
     let reading = async {
-        // Small windows: what the client does not take stays where it is.
+        // With a small window, unread events stay in the member.
         let endpoint = endpoint.initial_stream_window_size(65_535);
         let mut client = WatchClient::new(endpoint.connect().await.unwrap());
         let requests = futures::stream::iter(creates).chain(futures::stream::pending());
@@ -228,7 +227,8 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
     };
     let quietly = async {
         let mut client = client.clone();
-        // Until nearly everything is read: each of these events overtakes what lags.
+        // Keep writing until the client has read nearly everything. These events must overtake those of unsynced
+        // watchers.
         let much = (BUSY_BEFORE + BUSY_MEANWHILE) * BUSY_WATCHES * BUSY_VALUE;
         for n in 0.. {
             if n > QUIET_WATCHES && slow.taken.load(Ordering::SeqCst) > much {
@@ -254,7 +254,7 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
         let is_busy = watched.keys.start == "busy/";
         let mut before = watched.created_after;
         for ((_, written), (.., arrived)) in expected.iter().zip(&watched.arrived) {
-            // Who watches what is busy waits for itself.
+            // For a busy watcher, the wait for its own earlier events does not count.
             let since = if is_busy { before.max(*written) } else { watched.created_after.max(*written) };
             waited_most = waited_most.max(arrived.saturating_sub(since));
             before = *arrived;

@@ -1,5 +1,5 @@
-//! A member in this process, and gRPC calls on it that are built and read by hand: what a client would see on the wire,
-//! without a socket in between.
+//! Runs a member in this process and calls it without a socket. Calls are framed by hand, so tests see the same bytes
+//! as a client.
 
 use std::{
     net::TcpListener,
@@ -32,10 +32,10 @@ use tonic::{Code, Status};
 /// How long anything may take before a test fails instead of hanging.
 pub const LIMIT: Duration = Duration::from_secs(30);
 
-/// A running member and the directory it lives in.
+/// A running member and its data directory.
 pub struct Node {
     pub member: Member,
-    /// Where its metrics are.
+    /// The member's metrics.
     pub registry: Registry,
     api: Api,
     dir: Arc<TempDir>,
@@ -48,14 +48,14 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// Starts it where it was reached before.
+    /// Starts the member again, on the same peer port.
     pub async fn start(self) -> Node {
         let address = self.config.advertise_peer_urls[0].trim_start_matches("http://").to_owned();
         let deadline = Instant::now() + LIMIT;
         let listener = loop {
             match TcpListener::bind(&address) {
                 Ok(listener) => break listener,
-                // The port of the member before this one closes soon.
+                // The stopped member may not have closed the port yet.
                 Err(error) => assert!(Instant::now() < deadline, "{address}: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -65,23 +65,23 @@ impl Stopped {
 }
 
 impl Node {
-    /// A new member.
+    /// Starts a new member.
     pub async fn start() -> Node {
         Node::with(|_| {}).await
     }
 
-    /// A new member whose configuration `change` has seen.
+    /// Starts a new member. `change` adjusts its configuration.
     pub async fn with(change: impl FnOnce(&mut Config)) -> Node {
         Node::on(Arc::new(new_dir()), change).await
     }
 
-    /// A new member with its files on this disk.
+    /// Starts a new member with its files on this disk.
     pub async fn on_disk(disk: Arc<dyn Disk>) -> Node {
         let node = Node::try_on_disk(Arc::new(new_dir()), disk, |_| {}).await;
         node.unwrap_or_else(|error| panic!("the member does not start: {error}"))
     }
 
-    /// A member with its files under this name on this disk.
+    /// Tries to start a member in this directory of this disk.
     pub async fn try_on_disk(
         dir: Arc<TempDir>,
         disk: Arc<dyn Disk>,
@@ -93,18 +93,18 @@ impl Node {
         Ok(Node { api: member.api(), member, registry, dir })
     }
 
-    /// A new member that others reach.
+    /// Starts a new member with a peer port.
     pub async fn in_cluster(listener: TcpListener, change: impl FnOnce(&mut Config)) -> Node {
         let dir = Arc::new(new_dir());
         let config = configuration(&dir, change);
         Node::reached(dir, config, Some(listener)).await
     }
 
-    /// The same with its files on this disk.
+    /// Like [`Node::in_cluster`], with the files on this disk.
     pub async fn in_cluster_on(disk: Arc<dyn Disk>, listener: TcpListener, change: impl FnOnce(&mut Config)) -> Node {
         let dir = Arc::new(new_dir());
         if disk.is_simulated() {
-            // A member makes its directories before it knows what its disk is.
+            // A member creates its directories on the real disk only.
             disk.create_dir_all(&dir.path().join("member/snap")).expect("the disk is empty");
         }
         let config = configuration(&dir, change);
@@ -143,7 +143,7 @@ impl Node {
         self.restart_with(|_| {}).await
     }
 
-    /// As [`Node::restart`], with a configuration that `change` has seen.
+    /// Like [`Node::restart`]. `change` adjusts the configuration.
     pub async fn restart_with(self, change: impl FnOnce(&mut Config)) -> Node {
         let dir = self.dir.clone();
         self.member.stop().await;
@@ -151,18 +151,18 @@ impl Node {
         Node::on(dir, change).await
     }
 
-    /// A second member on a copy of the directory as it is now: what this one would be after a crash at this moment.
+    /// Simulates a crash: starts a second member on a copy of this member's directory.
     pub async fn crashed(&self) -> Node {
         self.crashed_with(|_| {}).await
     }
 
-    /// As [`Node::crashed`], with a configuration that `change` has seen.
+    /// Like [`Node::crashed`]. `change` adjusts the configuration.
     pub async fn crashed_with(&self, change: impl FnOnce(&mut Config)) -> Node {
         let copy = new_dir();
         let deadline = Instant::now() + LIMIT;
         loop {
-            // A copy takes time, a crash does not: take one during which no file but the log's tail moved. What is
-            // appended to the log meanwhile was written after everything that was acknowledged before.
+            // Copying is not atomic, so repeat it until no file but the log has changed meanwhile. Appends to the log
+            // do no harm, because they come after all acknowledged writes.
             let before = listing(self.dir.path());
             copy_dir(self.dir.path(), copy.path());
             if listing(self.dir.path()) == before {
@@ -191,7 +191,7 @@ impl Node {
         self.dir.path()
     }
 
-    /// Serves it on a socket, as long as the runtime of the test lives. Returns where clients connect.
+    /// Serves the member on a socket until the test's runtime ends. Returns the client URL.
     pub async fn listen(&self) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("there is a free port");
         let url = format!("http://{}", listener.local_addr().expect("it is bound"));
@@ -205,12 +205,12 @@ impl Node {
         self.open_with(path, HeaderMap::new()).await
     }
 
-    /// As [`Node::open`], with metadata.
+    /// Like [`Node::open`], with metadata.
     pub async fn open_with(&self, path: &str, metadata: HeaderMap) -> Call {
         self.open_over(None, path, metadata).await
     }
 
-    /// As [`Node::open_with`], over a connection under TLS.
+    /// Like [`Node::open_with`], as if over a TLS connection.
     pub async fn open_over(&self, tls: Option<TlsPeer>, path: &str, metadata: HeaderMap) -> Call {
         let mut extensions = Extensions::new();
         if let Some(tls) = tls {
@@ -219,7 +219,7 @@ impl Node {
         self.open_as(extensions, path, metadata).await
     }
 
-    /// As [`Node::open_with`], over a connection of which this is known.
+    /// Like [`Node::open_with`], with extensions that describe the connection.
     pub async fn open_as(&self, extensions: Extensions, path: &str, metadata: HeaderMap) -> Call {
         let (sender, receiver) = mpsc::unbounded_channel::<Bytes>();
         let frames = UnboundedReceiverStream::new(receiver).map(|bytes| Ok::<_, Status>(Frame::data(bytes)));
@@ -229,7 +229,7 @@ impl Node {
         *request.headers_mut() = metadata;
         *request.extensions_mut() = extensions;
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        // The head of a unary answer comes after the request, so it is waited for by whoever reads.
+        // The headers of a unary response come only after the request is sent, so do not wait for them here.
         let api = self.api.clone();
         let head = tokio::spawn(async move { api.call(request).await });
         Call { requests: Some(sender), answer: Answer::Awaited(head), buffer: BytesMut::new() }
@@ -273,12 +273,12 @@ impl Node {
         watch
     }
 
-    /// The present revision.
+    /// The current revision.
     pub async fn revision(&self) -> i64 {
         self.range(get("any")).await.unwrap().header.unwrap().revision
     }
 
-    /// Every key.
+    /// Reads all keys.
     pub async fn everything(&self) -> Vec<KeyValue> {
         let all = RangeRequest { key: zero(), range_end: zero(), ..Default::default() };
         self.range(all).await.unwrap().kvs
@@ -325,7 +325,7 @@ unary! {
 }
 
 impl Drop for Node {
-    /// Ends the member's threads and gives its files back, before the next test takes as much.
+    /// Stops the member, so that threads and open files do not accumulate over the tests.
     fn drop(&mut self) {
         let member = self.member.clone();
         let stop = move || {
@@ -358,11 +358,11 @@ impl Call {
     /// Sends a piece of the request body.
     pub fn send_bytes(&self, bytes: Bytes) {
         let requests = self.requests.as_ref().expect("the request body is open");
-        // A call that is answered already reads no more.
+        // This fails if the call has already ended, which is fine.
         let _ = requests.send(bytes);
     }
 
-    /// Goes away without waiting for the answer, as a client does that resets its stream.
+    /// Cancels the call, like a client that resets its stream.
     pub fn abandon(self) {
         if let Answer::Awaited(head) = self.answer {
             head.abort();
@@ -374,13 +374,13 @@ impl Call {
         self.requests = None;
     }
 
-    /// The next answer, or the status that ended the call.
+    /// The next response, or the status that ended the call.
     pub async fn next<R: Message + Default>(&mut self) -> Result<R, Status> {
         let bytes = self.next_bytes().await?;
         Ok(R::decode(bytes).expect("an answer is the method's message"))
     }
 
-    /// The next watch response that is no bare progress.
+    /// The next watch response that is not a progress notification.
     pub async fn events(&mut self) -> WatchResponse {
         loop {
             let response: WatchResponse = self.next().await.expect("the watch goes on");
@@ -390,12 +390,12 @@ impl Call {
         }
     }
 
-    /// As [`Call::next`], undecoded.
+    /// Like [`Call::next`], without decoding.
     pub async fn next_bytes(&mut self) -> Result<Bytes, Status> {
         tokio::time::timeout(LIMIT, self.read()).await.expect("an answer comes in time")
     }
 
-    /// The one message of a unary answer. A refusal has none.
+    /// Reads the only message of a unary response, or its error.
     pub async fn only(mut self) -> Result<Bytes, Status> {
         let message = self.next_bytes().await?;
         let end = self.next_bytes().await.expect_err("a unary answer is one message");
@@ -403,7 +403,7 @@ impl Call {
         Ok(message)
     }
 
-    /// All messages up to the end, and the status there.
+    /// Reads all remaining messages and the final status.
     pub async fn rest<R: Message + Default>(mut self) -> (Vec<R>, Status) {
         let mut messages = Vec::new();
         loop {
@@ -441,7 +441,7 @@ impl Call {
                             }
                             Err(trailers) => Status::from_header_map(trailers.trailers_ref().expect("trailers")),
                         },
-                        // A refusal may be all head.
+                        // An error may be a trailers-only response.
                         None => Status::from_header_map(head),
                     };
                     assert!(self.buffer.is_empty(), "the last message is whole");
@@ -453,14 +453,14 @@ impl Call {
     }
 }
 
-/// What a client sees of a refusal.
+/// The code and text of a failed call.
 #[track_caller]
 pub fn refusal<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
     let status = answer.expect_err("this is refused");
     (status.code(), status.message().to_owned())
 }
 
-/// What a client sees of one of etcd's errors.
+/// The code and text of an etcd error.
 pub fn error(error: forebay_proto::Error) -> (Code, String) {
     (error.code(), error.message().to_owned())
 }
@@ -473,7 +473,7 @@ pub fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The end of a range that has none.
+/// The range end that means "no upper bound".
 pub fn zero() -> Bytes {
     Bytes::from_static(b"\0")
 }
@@ -511,7 +511,7 @@ pub fn all(success: Vec<RequestOp>) -> TxnRequest {
     TxnRequest { success, ..Default::default() }
 }
 
-/// A txn below `depth` others.
+/// Wraps a txn in `depth` others.
 pub fn nested(depth: usize, innermost: TxnRequest) -> TxnRequest {
     (0..depth).fold(innermost, |inner, _| all(vec![op(Op::RequestTxn(inner))]))
 }
@@ -542,7 +542,7 @@ pub fn watch_progress() -> WatchRequest {
     WatchRequest { request_union: Some(watch_request::RequestUnion::ProgressRequest(WatchProgressRequest {})) }
 }
 
-/// Asks again until `done`. For what happens soon, but not before an answer.
+/// Polls until `done` returns true. Panics after [`LIMIT`].
 pub async fn eventually<F: Future<Output = bool>>(what: &str, mut done: impl FnMut() -> F) {
     let deadline = Instant::now() + LIMIT;
     while !done().await {
@@ -551,13 +551,13 @@ pub async fn eventually<F: Future<Output = bool>>(what: &str, mut done: impl FnM
     }
 }
 
-/// What members are told here, but for what `change` changes.
+/// The default configuration of these tests, adjusted by `change`.
 fn configuration(dir: &TempDir, change: impl FnOnce(&mut Config)) -> Config {
     let mut config = Config {
         data_dir: dir.path().to_owned(),
         heartbeat_interval: Duration::from_millis(10),
         election_timeout: Duration::from_millis(100),
-        // What these tests lose of a machine is the process, never the page cache.
+        // These tests simulate crashes of the process, not power cuts.
         unsafe_no_fsync: true,
         bcrypt_cost: 4,
         ..Config::default()
@@ -572,14 +572,15 @@ pub fn new_dir() -> TempDir {
     tempfile::Builder::new().permissions(private).tempdir().expect("a temporary directory")
 }
 
-/// Every file that a crash must find as a whole: its path, size and time; of those that are only appended to, the path.
+/// Lists the files, to detect changes: the path, size and modification time of each. Append-only files have only a
+/// path.
 fn listing(dir: &Path) -> Vec<(std::path::PathBuf, Option<(u64, std::time::SystemTime)>)> {
     let mut found = Vec::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).unwrap() {
             let entry = entry.unwrap();
-            // A file that goes away while it is looked at shows in the next listing.
+            // If a file is removed meanwhile, the next listing differs.
             let Ok(metadata) = entry.metadata() else { continue };
             if metadata.is_dir() {
                 dirs.push(entry.path());
@@ -603,7 +604,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
             std::fs::set_permissions(&target, std::fs::Permissions::from_mode(0o700)).unwrap();
             copy_dir(&entry.path(), &target);
         } else {
-            // Whatever vanished meanwhile makes the next listing differ.
+            // If a file is removed meanwhile, the next listing differs and the copy is repeated.
             let _ = std::fs::copy(entry.path(), target);
         }
     }

@@ -1,5 +1,5 @@
-//! Row n8 of `docs/FAULTS.md`: a member's wall clock may jump by hours. Nothing that a member promises depends on it,
-//! because nothing asks it but what stands in this list.
+//! Row n8 of `docs/FAULTS.md`: a member's wall clock may jump by hours. No guarantee depends on it, because only the
+//! files listed here read it.
 
 use std::{fs, path::Path};
 
@@ -36,8 +36,8 @@ fn n8_only_these_places_ask_the_wall_clock_and_no_ttl_is_among_them() {
     assert_eq!(found, listed, "who asks the wall clock must say in this list why a jump does no harm");
 }
 
-/// What is promised by time (leases, elections, tokens of a session) goes by [`std::time::Instant`], which never jumps,
-/// and neither the crates below a member nor apply know any time but what they are handed.
+/// Leases, elections and simple tokens use [`std::time::Instant`], which never jumps. Apply and the crates below the
+/// member get the time passed in.
 #[test]
 fn n8_what_is_below_a_member_never_asks_it() {
     for below in ["keyspace", "storage", "policies", "proto"] {

@@ -1,4 +1,4 @@
-//! Reads `table.txt`. Two tests go by it: each method asked in this process, and every way into the processes.
+//! Reads `table.txt`, the auth matrix. The tests of this crate use it, and so does `tests/roles/rights.rs`.
 
 use std::sync::LazyLock;
 
@@ -10,38 +10,38 @@ use forebay_proto::{
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 
-/// Who asks, in the order of the verdicts.
+/// The callers, in the order of the table's columns.
 pub const CALLERS: [&str; 9] =
     ["nobody", "a bad token", "emil, expired", "dora, deleted", "eve", "alice", "rita", "wendy", "root"];
-/// The place of the one whose token has expired.
+/// The index of the caller whose token has expired.
 pub const EXPIRED: usize = 2;
-/// A token that was never given.
+/// A token that no member has issued.
 pub const BAD_TOKEN: &str = "AAAAAAAAAAAAAAAA.1";
 
-/// What is asked of a method.
+/// A request, and the expected result for each caller.
 #[derive(Debug)]
 pub struct Row {
-    /// The path over gRPC.
+    /// The gRPC path of the method.
     pub path: String,
     pub json: &'static str,
-    /// One for each caller; none of what is set up.
+    /// One letter for each caller. Empty in set-up rows.
     verdicts: &'static str,
 }
 
 impl Row {
-    /// What is to be told to the caller of that place, if it is asked.
+    /// The expected result for the caller with this index, or `None` if the combination is not tested.
     pub fn expected(&self, caller: usize) -> Option<char> {
         self.verdicts.chars().nth(caller).filter(|verdict| *verdict != '.')
     }
 
-    /// Its path as JSON, if it has one.
+    /// The method's route in the JSON API, if it has one.
     pub fn route(&self) -> Option<&'static Route> {
         routes().find(|route| route.grpc_path == self.path)
     }
 
-    /// The message, as gRPC frames it.
+    /// The request as a gRPC frame.
     pub fn message(&self) -> Bytes {
-        // RangeStream takes what Range does, and has no path as JSON.
+        // RangeStream has no JSON route, but its request is that of Range.
         let of_range = || routes().find(|route| route.grpc_path == "/etcdserverpb.KV/Range");
         let route = self.route().or_else(of_range).expect("Range has a route");
         let mut bytes = vec![0; 5];
@@ -51,20 +51,20 @@ impl Row {
         bytes.into()
     }
 
-    /// How long a call waits that may have to wait for others. A refusal comes when it comes.
+    /// The timeout for Lock and Election calls, which may block. It is long if a refusal is expected.
     pub fn patience(&self, expected: char) -> Option<&'static str> {
         let patience = if expected == '+' { "500m" } else { "60S" };
         self.path.starts_with("/v3").then_some(patience)
     }
 }
 
-/// What the file says.
+/// The content of `table.txt`.
 pub struct Table {
     pub setup: Vec<Row>,
     pub rows: Vec<Row>,
 }
 
-/// Read once.
+/// The parsed table.
 pub static TABLE: LazyLock<Table> = LazyLock::new(|| {
     let lines = include_str!("table.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let rows = lines.map(|line| {
@@ -77,7 +77,7 @@ pub static TABLE: LazyLock<Table> = LazyLock::new(|| {
     Table { setup, rows }
 });
 
-/// Panics unless every method of the protocol has a row, and every row a method and as many verdicts as there are callers.
+/// Checks that methods and rows match one to one, and that every row has a result for each caller.
 pub fn check() {
     let files = FileDescriptorSet::decode(DESCRIPTORS).expect("the descriptors decode");
     let mut methods = Vec::new();
