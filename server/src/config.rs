@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
-use crate::{auth::TokenKind, lease::Rules};
+use crate::{auth::TokenKind, lease::LeaseRules};
 
 /// The policy for automatic compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,8 +192,8 @@ impl Config {
     }
 
     /// The rules for the lease table.
-    pub(crate) fn lease_rules(&self) -> Rules {
-        Rules {
+    pub(crate) fn lease_rules(&self) -> LeaseRules {
+        LeaseRules {
             min_ttl: self.min_lease_ttl(),
             checkpoint_interval: self.lease_checkpoint_interval,
             persist_checkpoints: self.lease_checkpoint_persist,

@@ -22,7 +22,7 @@ use tokio::sync::{Semaphore, watch};
 use tonic::Status;
 
 use crate::{
-    apply::Applied,
+    apply::ApplyResult,
     auth::{AuditLog, Auth},
     backend::Backend,
     config::Config,
@@ -33,7 +33,7 @@ use crate::{
     peer::Peers,
     propose::waiters::{RequestIds, Waiters},
     quotas::Quotas,
-    raft::{Progress, QueueError, RaftHandle, Role},
+    raft::{Progress, QueueError, RaftHandle, RaftStatus, Role},
     version::{self, Version},
 };
 
@@ -49,7 +49,7 @@ pub(crate) struct MemberInner {
     pub(crate) cluster_id: u64,
     pub(crate) member_id: u64,
     pub(crate) ids: RequestIds,
-    pub(crate) waiters: Arc<Waiters<Applied>>,
+    pub(crate) waiters: Arc<Waiters<ApplyResult>>,
     pub(crate) raft: RaftHandle,
     pub(crate) reader: Reader,
     pub(crate) watches: WatchService,
@@ -227,7 +227,7 @@ impl Member {
         &self.0.metrics
     }
 
-    pub(crate) fn raft_status(&self) -> crate::raft::Status {
+    pub(crate) fn raft_status(&self) -> RaftStatus {
         self.0.raft.status()
     }
 
@@ -292,8 +292,8 @@ impl Member {
 
     /// The last index at which each member's log matches this one, if this member leads.
     pub(crate) async fn progress(&self) -> Result<Option<Progress>, Status> {
-        let receiver = self.0.raft.progress().map_err(refused)?;
-        receiver.await.map_err(|_| refused(QueueError::Stopped))
+        let receiver = self.0.raft.progress().map_err(queue_error_status)?;
+        receiver.await.map_err(|_| queue_error_status(QueueError::Stopped))
     }
 
     /// Waits until this member has applied everything that was committed before this call.
@@ -306,7 +306,7 @@ impl Member {
         }
         let failed = match waited {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) => refused(error),
+            Ok(Err(error)) => queue_error_status(error),
             Err(_) => deadline.passed(),
         };
         self.0.metrics.read_indexes_failed.inc();
@@ -328,12 +328,13 @@ impl Member {
     }
 }
 
-/// The error if such work panics.
+/// The error if work on another thread panics.
 pub(crate) fn task_failed(error: tokio::task::JoinError) -> Status {
     Status::internal(format!("the background task failed: {error}"))
 }
 
-pub(crate) fn refused(error: QueueError) -> Status {
+/// The status for a request that could not be queued.
+pub(crate) fn queue_error_status(error: QueueError) -> Status {
     match error {
         QueueError::Stopped => Error::Stopped.into(),
         // etcd's server sends this text with this code.

@@ -1,11 +1,11 @@
 //! The Prometheus metrics of a member, with etcd's names. Raft has its own.
 //!
 //! Code that counts events gets the handles passed in. Values that the member knows anyway are read when the metrics
-//! page is requested ([`observed`]).
+//! page is requested ([`collector`]).
 
 mod by_kind;
 mod clients;
-pub(crate) mod observed;
+pub(crate) mod collector;
 
 use forebay_services::db_values::ColdReadMetrics;
 use prometheus::{
@@ -14,7 +14,7 @@ use prometheus::{
 };
 
 pub(crate) use self::{
-    by_kind::{ByKind, ByOutcome, Kind},
+    by_kind::{HistogramsByKind, HistogramsByOutcome, RequestKind},
     clients::ClientRequests,
 };
 
@@ -25,9 +25,9 @@ pub(crate) struct Metrics {
     pub(crate) apply: ApplyMetrics,
     pub(crate) compaction: CompactionMetrics,
     pub(crate) cold_reads: ColdReadMetrics,
-    pub(crate) request_seconds: ByKind,
+    pub(crate) request_seconds: HistogramsByKind,
     /// The time to evaluate a range, without waiting.
-    pub(crate) range_seconds: ByOutcome,
+    pub(crate) range_seconds: HistogramsByOutcome,
     pub(crate) hash_revision_seconds: Histogram,
     pub(crate) leases_renewed: IntCounter,
     pub(crate) leases_expired: IntCounter,
@@ -56,7 +56,7 @@ pub(crate) struct BackendMetrics {
 /// Metrics of the state machine, and of reads from its keyspace.
 #[derive(Clone, Debug)]
 pub(crate) struct ApplyMetrics {
-    pub(crate) seconds: ByKind,
+    pub(crate) seconds: HistogramsByKind,
     pub(crate) slow: IntCounter,
     pub(crate) puts: IntCounter,
     pub(crate) put_bytes: IntGauge,
@@ -119,7 +119,7 @@ impl Metrics {
                     "Failed reads of values from the db file. The log names the damaged page.",
                 )?,
             },
-            request_seconds: ByKind::register(
+            request_seconds: HistogramsByKind::register(
                 registry,
                 options(
                     "etcd_server_request_duration_seconds",
@@ -128,7 +128,7 @@ impl Metrics {
                 )?,
                 "type",
             )?,
-            range_seconds: ByOutcome::register(
+            range_seconds: HistogramsByOutcome::register(
                 registry,
                 options("etcd_server_range_duration_seconds", "How long evaluating a range takes.", (0.0001, 20))?,
             )?,
@@ -229,7 +229,7 @@ impl ApplyMetrics {
         let make = MetricFactory(registry);
         let seconds = options("etcd_server_apply_duration_seconds", "How long applying an entry takes.", (0.0001, 20))?;
         Ok(ApplyMetrics {
-            seconds: ByKind::register(registry, seconds.const_label("version", "v3"), "op")?,
+            seconds: HistogramsByKind::register(registry, seconds.const_label("version", "v3"), "op")?,
             slow: make
                 .counter("etcd_server_slow_apply_total", "Requests that took longer than --warning-apply-duration.")?,
             puts: make.counter("etcd_mvcc_put_total", "Puts.")?,

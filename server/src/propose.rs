@@ -19,11 +19,11 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    apply::{Applied, Outcome},
+    apply::{ApplyResult, Outcome},
     auth::{Auth, Caller, check_permission},
     maintenance::alarms,
-    member::{Deadline, Member, refused},
-    metrics::Kind,
+    member::{Deadline, Member, queue_error_status},
+    metrics::RequestKind,
     raft::{Proposal, QueueError, RaftHandle},
 };
 
@@ -34,7 +34,7 @@ const RECORD_BYTES_MAX: usize = VALUE_MAX / 4;
 impl Member {
     /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
     /// short, also raises the NOSPACE alarm and waits until it is raised. Memory may be short on this member alone.
-    pub(crate) async fn check_quota(&self, cost: u64) -> Result<(), Error> {
+    pub(crate) async fn check_space(&self, cost: u64) -> Result<(), Error> {
         self.memory().check_room()?;
         let fits = |quota| self.0.backend.size() + cost < quota;
         if self.0.config.quota_backend_bytes.is_none_or(fits) && self.0.reserve.try_reserve(cost) {
@@ -59,7 +59,7 @@ impl Member {
         let is_surely_allowed =
             || self.check_proposal(caller, &request).is_ok() && !self.is_alarm_raised(AlarmType::Nospace);
         if !self.has_older_members() || is_surely_allowed() {
-            return Either::Left(self.propose_as_leader(caller, None, request, deadline));
+            return Either::Left(self.propose_with_term(caller, None, request, deadline));
         }
         // Members of older releases check fewer permissions, and forget an alarm when another one is raised or cleared.
         // So a request that must be refused must not get into the log.
@@ -68,7 +68,7 @@ impl Member {
             // This member may not have applied the entry that gives or takes the permission.
             self.linearize(deadline).await?;
             self.check_proposal(&caller, &request)?;
-            self.propose_as_leader(&caller, None, request, deadline).await
+            self.propose_with_term(&caller, None, request, deadline).await
         }))
     }
 
@@ -78,7 +78,7 @@ impl Member {
     /// The request has more than a kilobyte, so it is encoded before the future is created. If the future held it, and
     /// with it all futures that await this one, each open call would need many kilobytes. Requests that no quota
     /// applies to are queued before this function returns, in the order of the calls.
-    pub(crate) fn propose_as_leader<'a>(
+    pub(crate) fn propose_with_term<'a>(
         &'a self,
         caller: &Caller,
         term: Option<u64>,
@@ -86,7 +86,7 @@ impl Member {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
         let start = Instant::now();
-        let kind = Kind::of(&request);
+        let kind = RequestKind::of(&request);
         let id = self.0.ids.next();
         request.header = Some(caller.header(id));
         let data = check_limits(&request, caller, &self.0.auth, self.0.config.max_request_bytes)
@@ -103,7 +103,7 @@ impl Member {
             Some(request) => Either::Right((request, data)),
         });
         async move {
-            let applied = match proposed.map_err(|refused| *refused)? {
+            let applied = match proposed.map_err(|status| *status)? {
                 Either::Left(answer) => answer.await?,
                 Either::Right((request, data)) => {
                     Box::pin(self.propose_within_quotas(&request, id, data, deadline)).await?
@@ -120,11 +120,11 @@ impl Member {
         id: u64,
         deadline: Deadline,
         propose: P,
-    ) -> impl Future<Output = Result<Option<Applied>, Status>> + Send + use<P> {
+    ) -> impl Future<Output = Result<Option<ApplyResult>, Status>> + Send + use<P> {
         let receiver = self.0.waiters.register(id, deadline.at());
         let proposed = propose(&self.0.raft).map_err(|error| {
             self.0.waiters.forget(id);
-            refused(error)
+            queue_error_status(error)
         });
         async move {
             proposed?;
@@ -133,7 +133,7 @@ impl Member {
     }
 
     /// Converts the result of [`Member::wait_for`].
-    pub(crate) fn outcome(&self, applied: Option<Applied>, deadline: Deadline) -> Result<Outcome, Status> {
+    pub(crate) fn outcome(&self, applied: Option<ApplyResult>, deadline: Deadline) -> Result<Outcome, Status> {
         match applied {
             Some(outcome) => Ok(outcome?),
             None if self.0.stopping.has_started() => Err(Error::Stopped.into()),

@@ -33,7 +33,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::error::StartError;
 use crate::{
-    apply::{Replica, Restored, StateMachineState},
+    apply::{Replica, ReplicatedState, RestoredState},
     auth::{AuditLog, Auth, Passwords, Tokens},
     backend::{self, Backend, BackendOp, files, state::StoredState},
     clock::Clock,
@@ -50,7 +50,7 @@ use crate::{
     member::{Member, MemberEnd, MemberInner},
     membership::{announce, bootstrap, cluster::ClusterView, cluster_version, downgrade, history},
     metrics::{self, Metrics},
-    peer::{Client, Identity, PeerMetrics, PeerService, Peers, SnapshotReceiver, Timeouts, id_text},
+    peer::{PeerClient, PeerIdentity, PeerMetrics, PeerService, Peers, SnapshotReceiver, Timeouts, id_text},
     propose::waiters::{RequestIds, Waiters},
     quotas::Quotas,
     raft::{self, RaftMetrics},
@@ -94,7 +94,7 @@ pub async fn start_on(
     let task_disk = disk.clone();
     let (dir, db, state, log) = blocking(move || open_files(&task_config, &task_memory, task_disk)).await?;
     let timeouts = Timeouts { read: config.peer_read_timeout, write: config.peer_write_timeout };
-    let client = Client::new(peer_ports.connector, timeouts, config.local_address());
+    let client = PeerClient::new(peer_ports.connector, timeouts, config.local_address());
     let plan = match log {
         Some(_) => bootstrap::replan(&config),
         None => Some(bootstrap::plan(&config, &client).await?),
@@ -120,7 +120,7 @@ pub async fn start_on(
     if state.membership.removed.contains(&member_id) {
         return Err(StartError::Removed(id_text(member_id)));
     }
-    let identity = Identity { member_id, cluster_id, peer_urls: config.advertise_peer_urls.clone() };
+    let identity = PeerIdentity { member_id, cluster_id, peer_urls: config.advertise_peer_urls.clone() };
     let metrics = Metrics::register(registry)?;
     state.keyspace.set_store(Arc::new(DbValues { db: db.clone(), metrics: metrics.cold_reads.clone() }));
     if config.initial_corrupt_check {
@@ -183,7 +183,7 @@ pub async fn start_on(
     peers.set(&state.membership.members, &state.membership.removed);
     let prepared = Arc::new(Mutex::new(None));
     let receiver = SnapshotReceiver::new(backend.clone(), config.lease_rules(), memory.clone(), prepared.clone());
-    let restored = Restored {
+    let restored = RestoredState {
         keyspace,
         lessor: lessor.clone(),
         auth: auth.clone(),
@@ -193,7 +193,7 @@ pub async fn start_on(
         repairs,
     };
     let replica = Replica {
-        machine: StateMachineState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),
+        machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),
         max_learners: config.max_learners,
         clock: Clock::System,
         prepared,
@@ -318,7 +318,7 @@ async fn announce_after_replay(member: &Member, registry: &Registry) -> Result<(
     // Start this after the first cluster version was proposed, or the version would be proposed twice.
     tokio::spawn(cluster_version::watch(member.clone()));
     watch_cluster(member);
-    Ok(metrics::observed::register(registry, member)?)
+    Ok(metrics::collector::register(registry, member)?)
 }
 
 /// Starts the leader's periodic checks, each with its configured interval.

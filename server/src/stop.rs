@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use tokio::sync::watch;
 
 use crate::{
-    apply::Applied,
+    apply::ApplyResult,
     member::{Member, MemberEnd},
     propose::waiters::Waiters,
     raft::{RaftError, RaftThread, Role},
@@ -77,7 +77,7 @@ impl Member {
 /// The returned value is then set to true.
 pub(crate) fn watch_raft<S: Send + 'static>(
     thread: RaftThread<S>,
-    waiters: Arc<Waiters<Applied>>,
+    waiters: Arc<Waiters<ApplyResult>>,
     fail: impl FnOnce(RaftError) + Send + 'static,
 ) -> watch::Sender<bool> {
     let raft_ended = watch::Sender::new(false);

@@ -14,7 +14,7 @@ use forebay_storage::{
 use prost::Message as _;
 use serde::Serialize;
 
-use crate::{Error, Result, files, table::Facts};
+use crate::{Error, Result, files, table::Summary};
 
 /// The hash of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -121,9 +121,9 @@ fn kept(txn: &ReadTxn, path: &Path, revision: i64) -> Result<KeptVersions> {
 
 /// Returns the hash in etcdutl's output formats.
 #[must_use]
-pub fn facts(hash: &HashKv) -> Facts {
+pub fn facts(hash: &HashKv) -> Summary {
     let row = vec![hash.hash.to_string(), hash.revision.to_string(), hash.compact_revision.to_string()];
-    Facts {
+    Summary {
         json: serde_json::to_string(hash).expect("three numbers always serialize"),
         head: vec!["hash", "hash revision", "compact revision"],
         fields: ["Hash", "Hash revision", "Compact revision"].into_iter().zip(row.clone()).collect(),

@@ -61,7 +61,7 @@ pub struct Log {
     end_index: u64,
     metadata: Metadata,
     hard_state: HardState,
-    survivors: Survivors,
+    survivors: SurvivingEntries,
     /// The text to print first.
     preface: String,
     position: Position,
@@ -72,7 +72,7 @@ pub struct Log {
 ///
 /// Entries are numbered in the order in which they were written.
 #[derive(Debug, Default)]
-struct Survivors {
+struct SurvivingEntries {
     /// The index before the first entry.
     base: u64,
     /// The numbers of the entries with the indexes from `base + 1` on.
@@ -80,7 +80,7 @@ struct Survivors {
     seen: u64,
 }
 
-impl Survivors {
+impl SurvivingEntries {
     fn take(&mut self, index: u64, after: u64) {
         let number = self.seen;
         self.seen += 1;
@@ -114,7 +114,7 @@ impl Log {
         };
         let scan = Scan::new(Arc::new(OsDisk), part.wal_dir());
         let (mut metadata, mut hard_state) = (Metadata::default(), HardState::default());
-        let mut survivors = Survivors::default();
+        let mut survivors = SurvivingEntries::default();
         let end = scan.run(ScanStart::Index(after), &mut |_, record| {
             match record {
                 Scanned::Metadata(bytes) => {
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn an_entry_replaces_those_from_its_index_on() {
-        let mut survivors = Survivors::default();
+        let mut survivors = SurvivingEntries::default();
         for index in [1, 2, 3, 4, 3, 4, 5] {
             survivors.take(index, 1);
         }

@@ -62,7 +62,7 @@ pub struct Restore {
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreReport {
     /// The ID of this member.
     pub member_id: u64,
     /// The ID of the cluster.
@@ -75,7 +75,7 @@ pub struct Restored {
 
 impl Restore {
     /// Runs the restore. After an error, the new files are removed.
-    pub fn run(&self) -> Result<Restored> {
+    pub fn run(&self) -> Result<RestoreReport> {
         let cluster = Cluster::of(self)?;
         files::must_be_empty(&self.data_dir)?;
         let wal_dir = self.wal_dir.clone().unwrap_or_else(|| files::wal_dir(&self.data_dir));
@@ -111,12 +111,12 @@ impl Restore {
     }
 
     /// Fills the empty db file, and writes the log. The locks are held until both are complete.
-    fn write(&self, cluster: &Cluster, dir: LockedDataDir, db_file: File) -> Result<Restored> {
+    fn write(&self, cluster: &Cluster, dir: LockedDataDir, db_file: File) -> Result<RestoreReport> {
         copy_verified(&self.snapshot, db_file, dir.db_path(), self.skip_hash_check)?;
         let db = Db::open_locked(&dir, Options::default(), schema::KEY, &mut |_| {})?;
         let revision = self.rewrite(&db, cluster)?;
         cluster.write_log(&dir)?;
-        Ok(Restored { member_id: cluster.own, cluster_id: cluster.id, revision, size: db.size() })
+        Ok(RestoreReport { member_id: cluster.own, cluster_id: cluster.id, revision, size: db.size() })
     }
 
     /// Changes the db file to that of a member of the new cluster, in one commit. Returns its last revision.

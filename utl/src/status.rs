@@ -5,7 +5,7 @@ use std::path::Path;
 use forebay_storage::schema::{self, Status};
 use serde::Serialize;
 
-use crate::{Error, Result, files, gotext, table::Facts};
+use crate::{Error, Result, files, gotext, table::Summary};
 
 /// The JSON that etcdutl prints.
 #[derive(Serialize)]
@@ -27,7 +27,7 @@ pub fn status(path: &Path) -> Result<Status> {
 
 /// Returns the status in etcdutl's output formats.
 #[must_use]
-pub fn facts(status: &Status) -> Facts {
+pub fn facts(status: &Status) -> Summary {
     let version = status.version.clone().unwrap_or_default();
     let json = Json {
         hash: status.hash,
@@ -36,7 +36,7 @@ pub fn facts(status: &Status) -> Facts {
         total_size: status.total_size,
         version: &version,
     };
-    Facts {
+    Summary {
         json: serde_json::to_string(&json).expect("five fields always serialize"),
         head: vec!["hash", "revision", "total keys", "total size", "version"],
         row: vec![

@@ -2,7 +2,7 @@
 
 /// A result as a row of values, for all output formats of etcdutl.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct Summary {
     /// The result as a JSON object on one line.
     pub json: String,
     /// The names of the columns.
@@ -26,7 +26,7 @@ pub enum Shape {
     Fields,
 }
 
-impl Facts {
+impl Summary {
     /// Formats the result.
     #[must_use]
     pub fn print(&self, shape: Shape) -> String {
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn facts_have_etcdutls_shapes() {
-        let facts = Facts {
+        let facts = Summary {
             json: "{\"hash\":3636043224,\"revision\":6}".into(),
             head: vec!["hash", "revision"],
             row: vec!["3636043224".into(), "6".into()],

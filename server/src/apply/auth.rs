@@ -8,9 +8,9 @@ use forebay_proto::{
     etcdserverpb::{InternalAuthenticateRequest, InternalRaftRequest},
 };
 
-use super::{Applied, Outcome};
+use super::{ApplyResult, Outcome};
 use crate::{
-    auth::{Auth, AuthNeed, Caller, Store, Tokens},
+    auth::{Auth, AuthNeed, AuthStore, Caller, Tokens},
     backend::BackendOp,
 };
 
@@ -46,7 +46,7 @@ pub fn apply_request(
     request: &InternalRaftRequest,
     position: EntryPosition,
     ops: &mut Vec<BackendOp>,
-) -> Option<Applied> {
+) -> Option<ApplyResult> {
     let need = AuthNeed::of(request)?;
     if let Err(error) = auth.authorize(caller, |rights| need.authorize(rights)) {
         return Some(Err(error));
@@ -99,18 +99,18 @@ pub fn apply_request(
 fn change(
     auth: &Auth,
     ops: &mut Vec<BackendOp>,
-    change: impl FnOnce(&mut Store, &mut Vec<BackendOp>) -> Result<(), Error>,
-) -> Applied {
+    change: impl FnOnce(&mut AuthStore, &mut Vec<BackendOp>) -> Result<(), Error>,
+) -> ApplyResult {
     auth.change(|store| change(store, ops)).map(|()| Outcome::Done)
 }
 
-fn read_store(auth: &Auth, answer: impl FnOnce(&Store) -> Result<AuthOutcome, Error>) -> Applied {
+fn read_store(auth: &Auth, answer: impl FnOnce(&AuthStore) -> Result<AuthOutcome, Error>) -> ApplyResult {
     auth.read(answer).map(Outcome::Auth)
 }
 
 /// Applies a login. The member that proposed it has already checked the password, and checks it again if auth has
 /// changed since.
-fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, position: EntryPosition) -> Applied {
+fn log_in(auth: &Auth, request: &InternalAuthenticateRequest, position: EntryPosition) -> ApplyResult {
     let revision = auth.read(|store| {
         if !store.is_enabled() {
             return Err(Error::AuthNotEnabled);

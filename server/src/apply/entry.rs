@@ -38,7 +38,7 @@ pub enum EntryError {
 
 /// The fields of `etcdserverpb.Request` in etcd 3.5 and before that members use.
 #[derive(Clone, PartialEq, Message)]
-struct Request2 {
+struct V2Request {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
@@ -62,7 +62,7 @@ pub fn old_announcement(id: u64, request: &InternalRaftRequest) -> Option<Bytes>
         }
         _ => return None,
     };
-    Some(Request2 { id, method: "PUT".into(), path, value }.encode_to_vec().into())
+    Some(V2Request { id, method: "PUT".into(), path, value }.encode_to_vec().into())
 }
 
 /// Decodes an entry.
@@ -72,7 +72,7 @@ pub fn read_entry(data: Bytes) -> Result<InternalRaftRequest, EntryError> {
         if let Some(request) = announcement_of_any_bytes(data.clone()) {
             return Ok(request);
         }
-        match Request2::decode(data) {
+        match V2Request::decode(data) {
             Ok(request) => announcement(request),
             Err(_) => Err(EntryError::NoRequest(error)),
         }
@@ -81,23 +81,23 @@ pub fn read_entry(data: Bytes) -> Result<InternalRaftRequest, EntryError> {
 
 /// An announcement whose text need not be valid UTF-8.
 #[derive(Clone, PartialEq, Message)]
-struct AnyBytes {
+struct RawAnnouncement {
     #[prost(message, optional, tag = "100")]
     header: Option<RequestHeader>,
     #[prost(message, optional, tag = "1301")]
-    cluster_member_attr_set: Option<AnyBytesSet>,
+    cluster_member_attr_set: Option<RawAttrSetRequest>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct AnyBytesSet {
+struct RawAttrSetRequest {
     #[prost(uint64, tag = "1")]
     member_id: u64,
     #[prost(message, optional, tag = "2")]
-    member_attributes: Option<AnyBytesAttributes>,
+    member_attributes: Option<RawAttributes>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct AnyBytesAttributes {
+struct RawAttributes {
     #[prost(bytes = "bytes", tag = "1")]
     name: Bytes,
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -106,9 +106,9 @@ struct AnyBytesAttributes {
 
 /// Decodes an announcement of etcd 3.6, which accepts any bytes as a name.
 fn announcement_of_any_bytes(data: Bytes) -> Option<InternalRaftRequest> {
-    let AnyBytes { header, cluster_member_attr_set } = AnyBytes::decode(data).ok()?;
-    let AnyBytesSet { member_id, member_attributes } = cluster_member_attr_set?;
-    let AnyBytesAttributes { name, client_urls } = member_attributes.unwrap_or_default();
+    let RawAnnouncement { header, cluster_member_attr_set } = RawAnnouncement::decode(data).ok()?;
+    let RawAttrSetRequest { member_id, member_attributes } = cluster_member_attr_set?;
+    let RawAttributes { name, client_urls } = member_attributes.unwrap_or_default();
     let client_urls = client_urls.iter().map(|url| as_in_json(url)).collect();
     let attributes = Attributes { name: as_in_json(&name), client_urls };
     let set = ClusterMemberAttrSetRequest { member_id, member_attributes: Some(attributes) };
@@ -126,8 +126,8 @@ fn as_in_json(bytes: &[u8]) -> String {
     text
 }
 
-fn announcement(request: Request2) -> Result<InternalRaftRequest, EntryError> {
-    let Request2 { id, method, path, value } = request;
+fn announcement(request: V2Request) -> Result<InternalRaftRequest, EntryError> {
+    let V2Request { id, method, path, value } = request;
     let header = Some(RequestHeader { id, ..RequestHeader::default() });
     if method == "QGET" {
         // The health check of etcd 3.4 reads the old store through the log. It changes nothing.
@@ -162,8 +162,8 @@ mod tests {
     use super::*;
 
     /// Encodes a request like etcd 3.4: with all fields, even if they are not set.
-    fn request2(method: &str, path: &str, value: &str) -> Bytes {
-        let request = Request2 { id: 7, method: method.into(), path: path.into(), value: value.into() };
+    fn v2_request(method: &str, path: &str, value: &str) -> Bytes {
+        let request = V2Request { id: 7, method: method.into(), path: path.into(), value: value.into() };
         let mut bytes = request.encode_to_vec();
         // dir, prevValue, prevIndex, expiration, wait, since, recursive, sorted, quorum, time, stream.
         bytes.extend(b"\x28\x00\x32\x00\x38\x00\x48\x00\x50\x00\x58\x00\x60\x00\x68\x00\x70\x00\x78\x00\x80\x01\x00");
@@ -173,12 +173,12 @@ mod tests {
     #[test]
     fn announcements_of_old_members_are_understood() {
         let json = r#"{"name":"m1","clientURLs":["http://127.0.0.1:2379"]}"#;
-        let request = read_entry(request2("PUT", "/0/members/8e9e05c52164694d/attributes", json)).unwrap();
+        let request = read_entry(v2_request("PUT", "/0/members/8e9e05c52164694d/attributes", json)).unwrap();
         let set = request.cluster_member_attr_set.unwrap();
         assert_eq!((set.member_id, request.header.unwrap().id), (0x8e9e05c52164694d, 7));
         let attributes = set.member_attributes.unwrap();
         assert_eq!((&attributes.name[..], &attributes.client_urls[..]), ("m1", &["http://127.0.0.1:2379".into()][..]));
-        let request = read_entry(request2("PUT", "/0/version", "3.4.0")).unwrap();
+        let request = read_entry(v2_request("PUT", "/0/version", "3.4.0")).unwrap();
         assert_eq!(request.cluster_version_set.unwrap().ver, "3.4.0");
     }
 
@@ -200,13 +200,13 @@ mod tests {
 
     #[test]
     fn a_member_may_have_any_bytes_for_a_name() {
-        let attributes = AnyBytesAttributes {
+        let attributes = RawAttributes {
             name: Bytes::from_static(b"m\xff\xc3 1"),
             client_urls: vec![Bytes::from_static(b"http://a:1")],
         };
-        let set = AnyBytesSet { member_id: 7, member_attributes: Some(attributes) };
+        let set = RawAttrSetRequest { member_id: 7, member_attributes: Some(attributes) };
         let header = Some(RequestHeader { id: 9, ..Default::default() });
-        let entry = AnyBytes { header, cluster_member_attr_set: Some(set) }.encode_to_vec();
+        let entry = RawAnnouncement { header, cluster_member_attr_set: Some(set) }.encode_to_vec();
         let request = read_entry(entry.into()).unwrap();
         let set = request.cluster_member_attr_set.unwrap();
         let attributes = set.member_attributes.unwrap();
@@ -219,18 +219,18 @@ mod tests {
 
     #[test]
     fn a_health_check_of_an_old_member_only_reads() {
-        let request = read_entry(request2("QGET", "", "")).unwrap();
+        let request = read_entry(v2_request("QGET", "", "")).unwrap();
         assert!(request.range.is_some() && request.header.unwrap().id == 7);
     }
 
     #[test]
     fn client_writes_to_the_v2_store_are_refused_with_their_path() {
         for (method, path) in [("PUT", "/1/foo"), ("DELETE", "/1/foo"), ("SYNC", ""), ("PUT", "/0/members/x")] {
-            let error = read_entry(request2(method, path, "")).unwrap_err();
+            let error = read_entry(v2_request(method, path, "")).unwrap_err();
             assert!(matches!(error, EntryError::Store2 { .. }), "{error}");
         }
         for (path, json) in [("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")] {
-            let error = read_entry(request2("PUT", path, json)).unwrap_err();
+            let error = read_entry(v2_request("PUT", path, json)).unwrap_err();
             assert!(matches!(error, EntryError::Announcement { .. }), "{error}");
         }
         assert!(matches!(read_entry(Bytes::from_static(b"\xff")), Err(EntryError::NoRequest(_))));

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{Applied, EntryPosition, OperationCounts, Outcome, auth};
+use super::{ApplyResult, EntryPosition, OperationCounts, Outcome, auth};
 use crate::{
     auth::{Auth, Caller},
     backend::{Backend, BackendOp, state::StoredState},
@@ -37,7 +37,7 @@ use crate::{
 
 /// The replicated state of a member, and handles that are shared with reads.
 #[derive(Debug)]
-pub struct StateMachineState {
+pub struct ReplicatedState {
     keyspace: Arc<Mutex<Keyspace>>,
     lessor: Arc<Mutex<Lessor>>,
     auth: Arc<Auth>,
@@ -55,7 +55,7 @@ pub struct StateMachineState {
 
 /// The initial state, as restored from the db file.
 #[derive(Debug)]
-pub struct Restored {
+pub struct RestoredState {
     /// The keyspace.
     pub keyspace: Arc<Mutex<Keyspace>>,
     /// The leases, with their keys attached.
@@ -72,17 +72,17 @@ pub struct Restored {
     pub repairs: Vec<BackendOp>,
 }
 
-impl StateMachineState {
+impl ReplicatedState {
     /// Continues from a restored state.
     pub fn new(
-        restored: Restored,
+        restored: RestoredState,
         cluster: Arc<ClusterView>,
         compactor: Compactor,
         metrics: ApplyMetrics,
         quotas: Arc<Quotas>,
-    ) -> StateMachineState {
-        let Restored { keyspace, lessor, auth, alarms, membership, downgrade, repairs: ops } = restored;
-        let machine = StateMachineState {
+    ) -> ReplicatedState {
+        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, repairs: ops } = restored;
+        let machine = ReplicatedState {
             keyspace,
             lessor,
             auth,
@@ -178,7 +178,7 @@ impl StateMachineState {
     ///
     /// Alarms are checked first, then permissions, then the request itself. This order is etcd's, and determines the
     /// error if there are several reasons to refuse.
-    pub fn apply(&mut self, request: &InternalRaftRequest, index: u64, now: Instant) -> Option<Applied> {
+    pub fn apply(&mut self, request: &InternalRaftRequest, index: u64, now: Instant) -> Option<ApplyResult> {
         let caller = &Caller::of_entry(request.header.as_ref());
         if let Err(error) = alarms::check(request, |alarm| self.alarms.any(alarm)) {
             return Some(Err(error));
@@ -236,7 +236,7 @@ impl StateMachineState {
         });
     }
 
-    fn put(&mut self, request: &PutRequest) -> Applied {
+    fn put(&mut self, request: &PutRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
         let mut lessor = self.lessor.lock();
         let mut txn = keyspace.write();
@@ -247,7 +247,7 @@ impl StateMachineState {
         Ok(Outcome::Put(result))
     }
 
-    fn delete_range(&mut self, request: &DeleteRangeRequest) -> Applied {
+    fn delete_range(&mut self, request: &DeleteRangeRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
         let mut lessor = self.lessor.lock();
         let mut txn = keyspace.write();
@@ -258,7 +258,7 @@ impl StateMachineState {
         Ok(Outcome::DeleteRange(result))
     }
 
-    fn txn(&mut self, request: &TxnRequest) -> Applied {
+    fn txn(&mut self, request: &TxnRequest) -> ApplyResult {
         let mut keyspace = self.keyspace.lock();
         let mut lessor = self.lessor.lock();
         let mut txn = keyspace.write();
@@ -269,13 +269,13 @@ impl StateMachineState {
         Ok(Outcome::Txn(result))
     }
 
-    fn compact(&mut self, request: &CompactionRequest) -> Applied {
+    fn compact(&mut self, request: &CompactionRequest) -> ApplyResult {
         let hash = self.keyspace.lock().compact(request.revision)?;
         self.ops.push(BackendOp::Put(schema::scheduled_compaction(request.revision)));
         Ok(Outcome::Compact(self.compactor.schedule(request.revision, hash)))
     }
 
-    fn grant(&mut self, request: &LeaseGrantRequest, now: Instant) -> Applied {
+    fn grant(&mut self, request: &LeaseGrantRequest, now: Instant) -> ApplyResult {
         reach(Point::LeaseGrant);
         let granted = self.lessor.lock().grant(request.id, request.ttl, now)?;
         self.metrics.leases_granted.inc();
@@ -285,7 +285,7 @@ impl StateMachineState {
         Ok(Outcome::LeaseGrant(granted))
     }
 
-    fn revoke(&mut self, id: i64) -> Applied {
+    fn revoke(&mut self, id: i64) -> ApplyResult {
         reach(Point::LeaseRevoke);
         let keys = self.lessor.lock().revoke(id)?;
         reach(Point::LeaseRevoked);

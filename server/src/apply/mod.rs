@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 pub use auth::{AuthOutcome, EntryPosition};
 pub(crate) use entry::{old_announcement, read_entry};
-pub use machine::{Restored, StateMachineState};
+pub use machine::{ReplicatedState, RestoredState};
 pub use operation_counts::OperationCounts;
 pub use replica::Replica;
 
@@ -46,4 +46,4 @@ pub enum Outcome {
 }
 
 /// The result of an entry, or the reason for its refusal.
-pub type Applied = Result<Outcome, Error>;
+pub type ApplyResult = Result<Outcome, Error>;

@@ -21,15 +21,15 @@ impl OperationCounts {
     }
 
     /// Counts a deletion. It also counts as a range if it returns the previous values.
-    pub fn deletion(looks: bool) -> OperationCounts {
-        OperationCounts { deletes: 1, ranges: looks.into(), ..OperationCounts::default() }
+    pub fn deletion(reads_previous: bool) -> OperationCounts {
+        OperationCounts { deletes: 1, ranges: reads_previous.into(), ..OperationCounts::default() }
     }
 
     /// Counts a put. It also counts as a range if it needs the previous version of the key.
     pub fn put(request: &PutRequest) -> OperationCounts {
-        let looks = request.prev_kv || request.ignore_value || request.ignore_lease;
+        let reads_previous = request.prev_kv || request.ignore_value || request.ignore_lease;
         let put_bytes = (request.key.len() + request.value.len()) as i64;
-        OperationCounts { puts: 1, put_bytes, ranges: looks.into(), deletes: 0 }
+        OperationCounts { puts: 1, put_bytes, ranges: reads_previous.into(), deletes: 0 }
     }
 
     /// Counts the operations that a transaction executed.

@@ -14,29 +14,29 @@ use forebay_storage::{
 };
 use parking_lot::Mutex;
 
-use super::{Applied, Outcome, StateMachineState, describe, read_entry};
+use super::{ApplyResult, Outcome, ReplicatedState, describe, read_entry};
 use crate::{
     backend::Backend,
     clock::Clock,
     lease::Lessor,
     membership::change::{self, MembershipChange},
-    metrics::{ApplyMetrics, Kind},
+    metrics::{ApplyMetrics, RequestKind},
     peer::PreparedSnapshot,
     propose::waiters::Waiters,
     quotas::Quotas,
-    raft::{self, BoxError, Dropped, Leadership, SnapshotData, StateMachine},
+    raft::{self, BoxError, DropReason, Leadership, SnapshotData, StateMachine},
 };
 
 /// The state machine as raft uses it.
 pub struct Replica {
     /// The replicated state.
-    pub machine: StateMachineState,
+    pub machine: ReplicatedState,
     /// Writes the changes to the db file.
     pub backend: Arc<Backend>,
     /// Sends the changes to watchers.
     pub hub: Hub,
     /// The requests that wait for the outcome of their entries.
-    pub waiters: Arc<Waiters<Applied>>,
+    pub waiters: Arc<Waiters<ApplyResult>>,
     /// The quotas, which count pending writes.
     pub quotas: Arc<Quotas>,
     /// The lease table. It is primary while this member leads.
@@ -55,13 +55,13 @@ pub struct Replica {
     /// The position of the db file when it was opened.
     pub restored: raft::AppliedPosition,
     /// Index, term and kind of the entry that is being applied.
-    pub applying: Option<(u64, u64, Kind)>,
+    pub applying: Option<(u64, u64, RequestKind)>,
 }
 
 impl Replica {
     /// Publishes the results of a batch: first to readers, then to the db file, to watchers and to waiting requests. So
     /// a client that gets its response can read what it has written.
-    fn finish(&mut self, entry: &Entry, outcomes: Vec<(u64, Applied)>, began: Instant) {
+    fn finish(&mut self, entry: &Entry, outcomes: Vec<(u64, ApplyResult)>, began: Instant) {
         reach(Point::ApplyPublish);
         let batch = self.machine.publish(&self.backend, entry.index(), entry.term());
         reach(Point::ApplyPublished);
@@ -91,7 +91,7 @@ impl StateMachine for Replica {
             let request = read_entry(data.clone()).map_err(|error| apply_error(entry, "a request", &error))?;
             let id = request.header.as_ref().map_or(request.id, |header| header.id);
             reach(Point::ApplyEntry);
-            let kind = Kind::of(&request);
+            let kind = RequestKind::of(&request);
             self.applying = Some((entry.index(), entry.term(), kind));
             let applied = self.machine.apply(&request, entry.index(), now);
             let outcome = applied.ok_or_else(|| {
@@ -100,7 +100,7 @@ impl StateMachine for Replica {
             self.applying = None;
             let took = self.clock.now() - now;
             now += took;
-            self.metrics.seconds.observe(Kind::applied(&request), outcome.is_ok(), took);
+            self.metrics.seconds.observe(RequestKind::applied(&request), outcome.is_ok(), took);
             if took > self.warning_apply_duration {
                 self.metrics.slow.inc();
                 tracing::warn!(
@@ -150,12 +150,12 @@ impl StateMachine for Replica {
         Ok(())
     }
 
-    fn dropped(&mut self, proposal: u64, reason: Dropped) {
+    fn dropped(&mut self, proposal: u64, reason: DropReason) {
         let error = match reason {
-            Dropped::Refused => Error::LeaderChanged,
+            DropReason::Refused => Error::LeaderChanged,
             // The same error as from the request's own timeout, which may end later.
-            Dropped::TimedOut => Error::Timeout,
-            Dropped::Stopped => Error::Stopped,
+            DropReason::TimedOut => Error::Timeout,
+            DropReason::Stopped => Error::Stopped,
         };
         self.quotas.done(std::iter::once(proposal));
         self.waiters.refuse(proposal, Err(error));

@@ -7,20 +7,20 @@ use forebay_proto::KeyRange;
 ///
 /// One binary search finds out if a range lies in the set, however many ranges were added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keys {
-    spans: Vec<Span>,
+pub struct KeySet {
+    spans: Vec<KeySpan>,
     /// The memory of all spans.
     memory: usize,
 }
 
 /// All keys `>= start` and, if there is an end, `< end`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Span {
+struct KeySpan {
     start: Bytes,
     end: Option<Bytes>,
 }
 
-impl Keys {
+impl KeySet {
     /// Returns true if the set has all keys of `range`. An empty range stands for its first key.
     pub fn cover(&self, range: &KeyRange) -> bool {
         let start = range.start();
@@ -39,7 +39,7 @@ impl Keys {
     /// Adds the keys of a range. An empty range stands for its first key. The bounds are copied, so that the buffer
     /// they came from can be freed.
     pub fn add(&mut self, range: &KeyRange) {
-        let Span { mut start, mut end } = Span::copied(range);
+        let KeySpan { mut start, mut end } = KeySpan::copied(range);
         let from = self.spans.partition_point(|span| span.end.as_ref().is_some_and(|end| *end < start));
         let to = self.spans.partition_point(|span| end.as_ref().is_none_or(|end| span.start <= *end));
         for span in self.spans.drain(from..to) {
@@ -47,14 +47,14 @@ impl Keys {
             start = start.min(span.start);
             end = end.zip(span.end).map(|(a, b)| a.max(b));
         }
-        let span = Span { start, end };
+        let span = KeySpan { start, end };
         self.memory += span.memory();
         self.spans.insert(from, span);
     }
 
     /// The ranges of the set, merged.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> {
-        self.spans.iter().cloned().map(|Span { start, end }| match end {
+        self.spans.iter().cloned().map(|KeySpan { start, end }| match end {
             Some(end) => KeyRange::Range(start, end),
             None => KeyRange::From(start),
         })
@@ -66,19 +66,19 @@ impl Keys {
     }
 }
 
-impl Span {
+impl KeySpan {
     fn memory(&self) -> usize {
-        size_of::<Span>() + self.start.len() + self.end.as_ref().map_or(0, Bytes::len)
+        size_of::<KeySpan>() + self.start.len() + self.end.as_ref().map_or(0, Bytes::len)
     }
 
-    fn copied(range: &KeyRange) -> Span {
+    fn copied(range: &KeyRange) -> KeySpan {
         let start = Bytes::copy_from_slice(range.start());
         let end = match range {
             KeyRange::Range(from, to) if from < to => Some(Bytes::copy_from_slice(to)),
             KeyRange::From(_) => None,
             KeyRange::Key(_) | KeyRange::Range(..) => Some(next(&start)),
         };
-        Span { start, end }
+        KeySpan { start, end }
     }
 }
 
@@ -92,8 +92,8 @@ mod tests {
     use super::*;
     use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-    fn keys(ranges: &[(&[u8], &[u8])]) -> Keys {
-        let mut keys = Keys::default();
+    fn keys(ranges: &[(&[u8], &[u8])]) -> KeySet {
+        let mut keys = KeySet::default();
         ranges.iter().for_each(|(key, end)| keys.add(&range(key, end)));
         keys
     }
@@ -148,7 +148,7 @@ mod tests {
                 }
             };
             let list: Vec<KeyRange> = keys.iter().step_by(7).map(|key| range_from(key)).collect();
-            let mut added = Keys::default();
+            let mut added = KeySet::default();
             list.iter().for_each(|range| added.add(range));
             for key in &keys {
                 let asked = range_from(key);

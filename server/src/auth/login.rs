@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::{
     apply::{AuthOutcome, Outcome},
     auth::{Caller, Credentials, IdentityLookup, Tokens, new_prefix},
-    member::{Deadline, Member, refused},
+    member::{Deadline, Member, queue_error_status},
     version::Version,
 };
 
@@ -66,7 +66,7 @@ impl Member {
         let deadline = self.deadline(&parts.headers)?;
         let peer = parts.extensions.get::<Peer>();
         let address = peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.address.ip());
-        self.auth().passwords().may_try(address, &name).map_err(refused)?;
+        self.auth().passwords().may_try(address, &name).map_err(queue_error_status)?;
         self.linearize(deadline).await?;
         loop {
             let checked = self.check_password(address, &name, &password).await?;
@@ -121,7 +121,7 @@ impl Member {
                 tracing::warn!(user = name, "invalid authentication was requested");
                 Err(Error::AuthFailed.into())
             }
-            Err(error) => Err(refused(error)),
+            Err(error) => Err(queue_error_status(error)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Users, roles and permissions.
 //!
-//! [`Store`] has the data that all members agree on. Only apply changes it. [`Tokens`] identify clients, and each
+//! [`AuthStore`] has the data that all members agree on. Only apply changes it. [`Tokens`] identify clients, and each
 //! member keeps its own. [`Rights`] checks the permissions for requests, in apply and for reads that a member serves
 //! alone. [`Auth`] combines them.
 
@@ -33,11 +33,11 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 pub(crate) use audit_log::AuditLog;
-pub use keys::Keys;
+pub use keys::KeySet;
 pub use password::{Passwords, check_length, to_entry};
 pub use permissions::TreeOrder;
 pub use rights::{AuthNeed, Rights, watched};
-pub use store::{ROOT, Store, check_permission};
+pub use store::{AuthStore, ROOT, check_permission};
 pub use tokens::{JwtError, JwtOptions, TokenKind, TokenLookup, Tokens, new_prefix};
 
 /// The user who makes a request, and the auth revision at which it was identified. An anonymous caller has neither.
@@ -130,7 +130,7 @@ pub enum IdentityLookup {
 /// All state about auth that a member has.
 #[derive(Debug)]
 pub struct Auth {
-    store: RwLock<Store>,
+    store: RwLock<AuthStore>,
     /// A copy of the value in `store`. While auth is disabled, requests read it without a lock.
     enabled: AtomicBool,
     tokens: Tokens,
@@ -144,7 +144,7 @@ pub struct Auth {
 impl Auth {
     /// Creates the state from the content of a db file.
     pub fn new(file: schema::Auth, tokens: Tokens, passwords: Passwords, client_cert_auth: bool) -> Auth {
-        let store = Store::new(file);
+        let store = AuthStore::new(file);
         Auth {
             enabled: AtomicBool::new(store.is_enabled()),
             changed: watch::Sender::new(store.revision()),
@@ -166,12 +166,12 @@ impl Auth {
     }
 
     /// Reads the store.
-    pub fn read<T>(&self, read: impl FnOnce(&Store) -> T) -> T {
+    pub fn read<T>(&self, read: impl FnOnce(&AuthStore) -> T) -> T {
         read(&self.store.read())
     }
 
     /// Changes the store. Only apply may call this. Later requests are checked against the new state.
-    pub fn change<T>(&self, change: impl FnOnce(&mut Store) -> T) -> T {
+    pub fn change<T>(&self, change: impl FnOnce(&mut AuthStore) -> T) -> T {
         let mut store = self.store.write();
         let was_enabled = store.is_enabled();
         let changed = change(&mut store);
@@ -199,7 +199,7 @@ impl Auth {
     pub fn restore(&self, file: schema::Auth) {
         self.change(|store| {
             let order = store.tree_order();
-            *store = Store::new(file);
+            *store = AuthStore::new(file);
             store.set_tree_order(order);
         });
         self.tokens.clear();

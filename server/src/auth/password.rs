@@ -30,7 +30,7 @@ const BASE64: GeneralPurpose =
 
 /// The error for an entry whose password hash cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Undecodable;
+pub struct UndecodableHash;
 
 /// The error for a password that is longer than bcrypt can process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,12 +39,12 @@ pub struct TooLong;
 
 /// Returns the hash in an entry. An entry of etcd before 3.5 has the password itself, and each member that applies it
 /// computes a different hash.
-pub fn of_entry(password: &str, hashed: &str) -> Result<Bytes, Undecodable> {
+pub fn of_entry(password: &str, hashed: &str) -> Result<Bytes, UndecodableHash> {
     if !password.is_empty() && hashed.is_empty() {
-        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| Undecodable);
+        return hash(password, ENTRY_COST).map(Bytes::from).map_err(|TooLong| UndecodableHash);
     }
     let lines: String = hashed.chars().filter(|char| !matches!(char, '\r' | '\n')).collect();
-    BASE64.decode(lines).map(Bytes::from).map_err(|_| Undecodable)
+    BASE64.decode(lines).map(Bytes::from).map_err(|_| UndecodableHash)
 }
 
 /// Encodes a hash for an entry.
@@ -166,11 +166,11 @@ mod tests {
         assert_eq!(of_entry("", &to_entry("a hash")), Ok("a hash".into()));
         assert_eq!(of_entry("ignored", "YWJj\nZA=="), Ok("abcd".into()));
         assert_eq!(of_entry("", ""), Ok(Bytes::new()));
-        assert_eq!(of_entry("", "not base64"), Err(Undecodable));
-        assert_eq!(of_entry("", "YWJj\tZA=="), Err(Undecodable));
+        assert_eq!(of_entry("", "not base64"), Err(UndecodableHash));
+        assert_eq!(of_entry("", "YWJj\tZA=="), Err(UndecodableHash));
         let hashed = of_entry("secret", "").unwrap();
         assert!(bcrypt::verify("secret", str::from_utf8(&hashed).unwrap()).unwrap());
-        assert_eq!(of_entry(&"x".repeat(73), ""), Err(Undecodable));
+        assert_eq!(of_entry(&"x".repeat(73), ""), Err(UndecodableHash));
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use forebay_proto::{
 };
 
 use super::{
-    Caller, ROOT, Store,
+    AuthStore, Caller, ROOT,
     permissions::{GrantedKeys, PermissionTree},
     store::has_role,
 };
@@ -23,13 +23,13 @@ use crate::lease::Lessor;
 /// A caller, and the users and roles by which to judge its requests.
 #[derive(Debug)]
 pub struct Rights<'s> {
-    store: &'s Store,
+    store: &'s AuthStore,
     caller: &'s Caller,
 }
 
 impl<'s> Rights<'s> {
     /// Returns `None` while auth is disabled, because then everything is allowed.
-    pub fn of(store: &'s Store, caller: &'s Caller) -> Option<Rights<'s>> {
+    pub fn of(store: &'s AuthStore, caller: &'s Caller) -> Option<Rights<'s>> {
         store.is_enabled().then_some(Rights { store, caller })
     }
 

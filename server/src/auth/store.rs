@@ -25,7 +25,7 @@ use prost::Message as _;
 
 use super::{
     go_sort,
-    password::{self, Undecodable},
+    password::{self, UndecodableHash},
     permissions::{GrantedKeys, TreeOrder},
 };
 use crate::backend::BackendOp;
@@ -37,7 +37,7 @@ pub const ROOT: &str = "root";
 ///
 /// Invariant: the roles of a user are ascending. A user's `granted`, if it is computed, matches the user's roles.
 #[derive(Debug, Default)]
-pub struct Store {
+pub struct AuthStore {
     enabled: bool,
     revision: u64,
     /// The order of permissions in the interval tree. It depends on the cluster version.
@@ -60,13 +60,13 @@ impl<T> CachedRecord<T> {
     }
 }
 
-impl Store {
+impl AuthStore {
     /// Creates the store from the content of a db file.
-    pub fn new(file: schema::Auth) -> Store {
+    pub fn new(file: schema::Auth) -> AuthStore {
         let schema::Auth { enabled, revision, users, roles } = file;
         let users = users.into_iter().map(|user| (user.name.clone(), CachedRecord::new(user))).collect();
         let roles = roles.into_iter().map(|role| (role.name.clone(), CachedRecord::new(role))).collect();
-        Store { enabled, revision, tree_order: TreeOrder::default(), users, roles }
+        AuthStore { enabled, revision, tree_order: TreeOrder::default(), users, roles }
     }
 
     /// Returns true if auth is enabled.
@@ -380,7 +380,7 @@ fn hash(options: Option<&UserAddOptions>, password: &str, hashed: &str) -> Resul
     if options.is_some_and(|options| options.no_password) {
         return Ok(Bytes::new());
     }
-    password::of_entry(password, hashed).map_err(|Undecodable| Error::AuthFailed)
+    password::of_entry(password, hashed).map_err(|UndecodableHash| Error::AuthFailed)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use forebay_storage::{
 
 use super::load::LoadedKeys;
 use crate::{
-    lease::{Lessor, Rules},
+    lease::{LeaseRules, Lessor},
     maintenance::alarms::Alarms,
     raft,
     version::Version,
@@ -68,7 +68,7 @@ impl StoredState {
     pub(crate) fn empty() -> StoredState {
         StoredState {
             keyspace: Keyspace::new(),
-            lessor: Lessor::new(Rules::default()),
+            lessor: Lessor::new(LeaseRules::default()),
             auth: schema::Auth::default(),
             alarms: Alarms::default(),
             membership: Membership::default(),
@@ -84,7 +84,7 @@ impl StoredState {
     /// Reads everything except the keys, which were loaded when the file was opened.
     ///
     /// Leases do not expire yet, because a member that reads its file is not a leader.
-    pub(crate) fn read(txn: &ReadTxn, keys: LoadedKeys, leases: Rules) -> Result<StoredState, StateError> {
+    pub(crate) fn read(txn: &ReadTxn, keys: LoadedKeys, leases: LeaseRules) -> Result<StoredState, StateError> {
         must_have_all_buckets(txn)?;
         schema::check_last_written(txn)?;
         let (scheduled, finished) = schema::read_compactions(txn)?;

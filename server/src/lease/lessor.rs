@@ -9,7 +9,7 @@ use forebay_keyspace::Change;
 use forebay_proto::{Error, etcdserverpb::LeaseCheckpoint, leasepb};
 use forebay_storage::failpoint::{Point, reach};
 
-use super::{MAX_TTL_SECONDS, Rules, spread};
+use super::{LeaseRules, MAX_TTL_SECONDS, spread};
 
 /// A granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Renewal {
 
 /// The remaining time of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remaining {
+pub struct RemainingTtl {
     /// Whole seconds until the lease expires.
     pub ttl: i64,
     /// The granted TTL in seconds.
@@ -71,14 +71,14 @@ pub struct Lessor {
     leases: HashMap<i64, Lease>,
     order: BTreeSet<(Instant, i64)>,
     checkpoints: BTreeSet<(Instant, i64)>,
-    rules: Rules,
+    rules: LeaseRules,
     /// The term in which this member leads, if it does.
     primary: Option<u64>,
 }
 
 impl Lessor {
     /// Creates an empty table.
-    pub fn new(rules: Rules) -> Lessor {
+    pub fn new(rules: LeaseRules) -> Lessor {
         Lessor { leases: HashMap::new(), order: BTreeSet::new(), checkpoints: BTreeSet::new(), rules, primary: None }
     }
 
@@ -212,13 +212,13 @@ impl Lessor {
     }
 
     /// Returns the remaining time of a lease.
-    pub fn remaining(&self, id: i64, now: Instant) -> Option<Remaining> {
+    pub fn remaining(&self, id: i64, now: Instant) -> Option<RemainingTtl> {
         let lease = self.leases.get(&id)?;
         let ttl = match lease.expiry {
             Some(expiry) => expiry.saturating_duration_since(now).as_secs() as i64,
             None => lease.ttl,
         };
-        Some(Remaining { ttl, granted: lease.ttl })
+        Some(RemainingTtl { ttl, granted: lease.ttl })
     }
 
     /// Lists all leases by expiry, the next one to expire first. Leases without a known expiry follow, by ID.
@@ -337,8 +337,8 @@ mod tests {
         Duration::from_secs(n)
     }
 
-    fn rules() -> Rules {
-        Rules { min_ttl: 2, ..Rules::default() }
+    fn rules() -> LeaseRules {
+        LeaseRules { min_ttl: 2, ..LeaseRules::default() }
     }
 
     fn primary() -> (Lessor, Instant) {
@@ -391,7 +391,7 @@ mod tests {
         lessor.grant(1, 10, now).unwrap();
         assert_eq!(lessor.renew(1, now + seconds(9)), Renewal::Renewed { ttl: 10, was_checkpointed: false });
         assert_eq!(lessor.expired(now + seconds(18), 10), [0i64; 0]);
-        assert_eq!(lessor.remaining(1, now + seconds(12)), Some(Remaining { ttl: 7, granted: 10 }));
+        assert_eq!(lessor.remaining(1, now + seconds(12)), Some(RemainingTtl { ttl: 7, granted: 10 }));
         assert_eq!(lessor.remaining(1, now + seconds(30)).unwrap().ttl, 0);
         assert_eq!(lessor.remaining(9, now), None);
     }
@@ -419,7 +419,7 @@ mod tests {
     }
     #[test]
     fn what_is_left_of_a_checkpointed_lease_never_grows_with_leaders() {
-        let rules = Rules { min_ttl: 2, checkpoint_interval: Some(seconds(300)), ..Rules::default() };
+        let rules = LeaseRules { min_ttl: 2, checkpoint_interval: Some(seconds(300)), ..LeaseRules::default() };
         let mut now = start();
         let mut lessor = Lessor::new(rules);
         lessor.promote(1, now, Duration::ZERO);
@@ -453,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_renewal_that_a_checkpoint_may_follow_is_written_to_the_log() {
-        let rules = Rules { min_ttl: 2, checkpoint_interval: Some(seconds(300)), ..Rules::default() };
+        let rules = LeaseRules { min_ttl: 2, checkpoint_interval: Some(seconds(300)), ..LeaseRules::default() };
         let (now, mut lessor) = (start(), Lessor::new(rules));
         lessor.promote(1, now, Duration::ZERO);
         lessor.grant(1, 1000, now).unwrap();

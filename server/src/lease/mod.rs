@@ -31,7 +31,7 @@ pub const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
 /// The settings of a lease table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct LeaseRules {
     /// The minimum TTL in seconds. Shorter ones are raised to it, so that a lease outlives an election.
     pub min_ttl: i64,
     /// The interval at which the remaining TTL of long leases is recorded in the log; `None` for never. With a short

@@ -148,7 +148,7 @@ impl Member {
     async fn forget_checkpoint(&self, term: u64, id: i64) -> Result<(), LeaseError> {
         let request = LeaseCheckpointRequest { checkpoints: vec![LeaseCheckpoint { id, remaining_ttl: 0 }] };
         let request = InternalRaftRequest { lease_checkpoint: Some(request), ..Default::default() };
-        self.propose_as_leader(&Caller::nobody(), Some(term), request, self.internal_deadline())
+        self.propose_with_term(&Caller::nobody(), Some(term), request, self.internal_deadline())
             .await
             .map(drop)
             .map_err(|_| LeaseError::Behind)

@@ -19,21 +19,21 @@ use tonic::Status;
 use crate::{
     auth::Caller,
     member::Member,
-    peer::{Client, HashKvAnswer, HashKvQuery, Identity, id_text},
+    peer::{HashKvAnswer, HashKvQuery, PeerClient, PeerIdentity, id_text},
     raft::Role,
 };
 
 /// The responses of other members by ID; `None` for a member that did not respond or does not have the revision.
-type Answers = BTreeMap<u64, Option<HashKvAnswer>>;
+type PeerHashes = BTreeMap<u64, Option<HashKvAnswer>>;
 
 /// Asks the other members for their hashes at a revision.
 async fn fetch(
-    client: &Client,
-    identity: &Identity,
+    client: &PeerClient,
+    identity: &PeerIdentity,
     others: &[MemberRecord],
     revision: i64,
     limit: Duration,
-) -> Answers {
+) -> PeerHashes {
     let body = serde_json::to_vec(&HashKvQuery { revision }).expect("a number can be printed");
     let requests = others.iter().filter(|other| other.id != identity.member_id).map(|other| async {
         for url in &other.peer_urls {
@@ -64,8 +64,8 @@ async fn fetch(
 /// revision has different data.
 pub(crate) async fn check_at_start(
     own: RevisionHash,
-    client: &Client,
-    identity: &Identity,
+    client: &PeerClient,
+    identity: &PeerIdentity,
     members: &[MemberRecord],
     limit: Duration,
 ) -> Result<(), String> {
@@ -122,7 +122,7 @@ async fn wait_as_leader(member: &Member, interval: Duration) -> bool {
     }
 }
 
-async fn others(member: &Member, revision: i64) -> Answers {
+async fn others(member: &Member, revision: i64) -> PeerHashes {
     let cluster_state = member.0.cluster.current();
     let peers = &member.0.peers;
     fetch(peers.client(), peers.identity(), &cluster_state.members, revision, member.config().request_timeout()).await
@@ -147,7 +147,7 @@ fn find_corrupt(
     before: &RevisionHash,
     after: &RevisionHash,
     revision: i64,
-    answers: &Answers,
+    answers: &PeerHashes,
 ) -> Option<u64> {
     let is_same_state = before.revision == after.revision && before.compact_revision == after.compact_revision;
     if is_same_state && before.hash != after.hash {
@@ -192,7 +192,7 @@ enum Comparison {
     Different(Vec<u64>),
 }
 
-fn compare(leader: u64, own: &RevisionHash, answers: &Answers) -> Comparison {
+fn compare(leader: u64, own: &RevisionHash, answers: &PeerHashes) -> Comparison {
     let mut by_hash: BTreeMap<u32, Vec<u64>> = BTreeMap::from([(own.hash, vec![leader])]);
     let comparable = |answer: &&HashKvAnswer| answer.compact_revision == own.compact_revision;
     let mut compared = 0;
@@ -256,7 +256,7 @@ mod tests {
         assert_eq!(found(&[(2, answer(13, 3, 77))]), Some(2), "ahead of the leader");
         assert_eq!(found(&[(2, answer(10, 4, 78))]), Some(2), "compacted beyond the leader");
         let changed = own(10, 3, 78);
-        assert_eq!(find_corrupt(1, &leader, &changed, 12, &Answers::new()), Some(1));
+        assert_eq!(find_corrupt(1, &leader, &changed, 12, &PeerHashes::new()), Some(1));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use crate::{
-    member::{Member, refused},
+    member::{Member, queue_error_status},
     raft::QueueError,
 };
 
@@ -60,12 +60,12 @@ impl Member {
 
     /// Returns a permit to read a snapshot. Hold it until the snapshot is read.
     pub(crate) fn snapshot_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
-        self.0.snapshots.clone().try_acquire_owned().map_err(|_| refused(QueueError::TooManyRequests))
+        self.0.snapshots.clone().try_acquire_owned().map_err(|_| queue_error_status(QueueError::TooManyRequests))
     }
 
     /// Transfers leadership to another member. Resolves when that member leads, or at `until`.
     pub(crate) async fn move_leader(&self, to: u64, until: Option<Instant>) -> Result<(), Status> {
-        self.0.raft.transfer_leader(to).map_err(refused)?;
+        self.0.raft.transfer_leader(to).map_err(queue_error_status)?;
         let moved = async {
             while self.raft_status().leader != to {
                 tokio::time::sleep(self.config().heartbeat_interval).await;

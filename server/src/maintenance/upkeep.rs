@@ -113,14 +113,14 @@ fn checkpoint(
 ) -> impl Future<Output = Result<Outcome, Status>> {
     let request = LeaseCheckpointRequest { checkpoints };
     let request = InternalRaftRequest { lease_checkpoint: Some(request), ..Default::default() };
-    member.propose_as_leader(&Caller::nobody(), term, request, member.internal_deadline())
+    member.propose_with_term(&Caller::nobody(), term, request, member.internal_deadline())
 }
 
 /// Revokes a lease that has expired according to the leader of this term. A later leader must not apply this, because
 /// it may have renewed the lease.
 async fn revoke(member: &Member, term: Option<u64>, id: i64) {
     let request = InternalRaftRequest { lease_revoke: Some(LeaseRevokeRequest { id }), ..Default::default() };
-    match member.propose_as_leader(&member.auth().root(), term, request, member.internal_deadline()).await {
+    match member.propose_with_term(&member.auth().root(), term, request, member.internal_deadline()).await {
         Ok(_) => {
             member.metrics().leases_expired.inc();
             tracing::debug!(lease = format_args!("{id:x}"), "revoked an expired lease");

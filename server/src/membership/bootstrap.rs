@@ -7,7 +7,7 @@ use forebay_storage::{identity, snap::MemberRecord};
 
 use crate::{
     config::{Config, InitialState},
-    peer::{Client, ClientError, get_members, get_versions, id_text},
+    peer::{ClientError, PeerClient, get_members, get_versions, id_text},
     raft::Bootstrap,
     version::{MIN_CLUSTER, Version},
 };
@@ -68,14 +68,14 @@ pub enum BootstrapError {
 
 /// The way in which a member without a log starts.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct BootstrapPlan {
     pub(crate) bootstrap: Bootstrap,
     /// The other members, if this member joins a running cluster.
     pub(crate) others: Vec<MemberRecord>,
 }
 
 /// Decides how a member without a log starts. Asks other members if necessary.
-pub(crate) async fn plan(config: &Config, client: &Client) -> Result<Plan, BootstrapError> {
+pub(crate) async fn plan(config: &Config, client: &PeerClient) -> Result<BootstrapPlan, BootstrapError> {
     let listed = listed(config)?;
     let own = own(config, &listed)?.clone();
     match config.initial_state {
@@ -86,7 +86,7 @@ pub(crate) async fn plan(config: &Config, client: &Client) -> Result<Plan, Boots
 
 /// Returns the plan of a member of a new cluster that ended before its log had any entries. Other members are not asked
 /// again.
-pub(crate) fn replan(config: &Config) -> Option<Plan> {
+pub(crate) fn replan(config: &Config) -> Option<BootstrapPlan> {
     let listed = listed(config).ok().filter(|_| config.initial_state == InitialState::New)?;
     let own = own(config, &listed).ok()?.id;
     Some(new_cluster(listed, own))
@@ -127,10 +127,10 @@ fn own<'m>(config: &Config, listed: &'m [MemberRecord]) -> Result<&'m MemberReco
 /// Starts a new cluster. Fails if the other members report that this member has already been started.
 async fn found(
     config: &Config,
-    client: &Client,
+    client: &PeerClient,
     members: Vec<MemberRecord>,
     own: MemberRecord,
-) -> Result<Plan, BootstrapError> {
+) -> Result<BootstrapPlan, BootstrapError> {
     let known = fetch_members(client, &members, own.id, config.bootstrap_timeout()).await;
     let has_started = |member: &MemberRecord| member.id == own.id && !member.client_urls.is_empty();
     if known.is_ok_and(|(_, members)| members.iter().any(has_started)) {
@@ -139,29 +139,32 @@ async fn found(
     Ok(new_cluster(members, own.id))
 }
 
-fn new_cluster(members: Vec<MemberRecord>, member_id: u64) -> Plan {
+fn new_cluster(members: Vec<MemberRecord>, member_id: u64) -> BootstrapPlan {
     let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-    Plan { bootstrap: Bootstrap { member_id, cluster_id: identity::cluster_id(&ids), members }, others: Vec::new() }
+    BootstrapPlan {
+        bootstrap: Bootstrap { member_id, cluster_id: identity::cluster_id(&ids), members },
+        others: Vec::new(),
+    }
 }
 
 /// Joins a running cluster. Its members provide the ID of this member.
 async fn join(
     config: &Config,
-    client: &Client,
+    client: &PeerClient,
     listed: Vec<MemberRecord>,
     own: MemberRecord,
-) -> Result<Plan, BootstrapError> {
+) -> Result<BootstrapPlan, BootstrapError> {
     let fetched = fetch_members(client, &listed, own.id, MEMBERS_LIMIT).await;
     let (cluster_id, members) = fetched.map_err(|error| BootstrapError::Unreachable { reason: error.to_string() })?;
     let member_id = match_members(&listed, &members, &own)?;
     let others: Vec<MemberRecord> = members.into_iter().filter(|member| member.id != member_id).collect();
     check_versions(client, &others, config.request_timeout()).await?;
-    Ok(Plan { bootstrap: Bootstrap { member_id, cluster_id, members: Vec::new() }, others })
+    Ok(BootstrapPlan { bootstrap: Bootstrap { member_id, cluster_id, members: Vec::new() }, others })
 }
 
 /// Asks the other members for the member list, in the order of their URLs, and returns the first answer.
 async fn fetch_members(
-    client: &Client,
+    client: &PeerClient,
     listed: &[MemberRecord],
     own: u64,
     limit: Duration,
@@ -212,7 +215,7 @@ fn match_members(listed: &[MemberRecord], members: &[MemberRecord], own: &Member
 
 /// Checks the cluster version. At least one member must report a version, and this member must support every reported
 /// one.
-async fn check_versions(client: &Client, others: &[MemberRecord], limit: Duration) -> Result<(), BootstrapError> {
+async fn check_versions(client: &PeerClient, others: &[MemberRecord], limit: Duration) -> Result<(), BootstrapError> {
     let oldest = Version::parse(MIN_CLUSTER).expect("our own version is one");
     let mut is_known = false;
     for versions in get_versions(client, others, limit).await.into_values().flatten() {

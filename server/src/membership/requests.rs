@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::{
     member::{Deadline, Member},
-    peer::{Answer, PeerUrl},
+    peer::{PeerResponse, PeerUrl},
 };
 
 /// A member counts as healthy after it was reachable without interruption for this time.
@@ -114,7 +114,7 @@ impl Member {
         body: Vec<u8>,
         token: Option<&HeaderValue>,
         deadline: Deadline,
-    ) -> Result<Option<Answer>, Status> {
+    ) -> Result<Option<PeerResponse>, Status> {
         let leader = self.raft_status().leader;
         let cluster_state = self.0.cluster.current();
         let known = cluster_state.members.iter().find(|member| member.id == leader && leader != self.id());

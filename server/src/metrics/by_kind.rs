@@ -10,7 +10,7 @@ use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
 
 /// The kinds of requests in etcd's metrics and logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RequestKind {
     Range,
     ReadonlyTxn,
     Put,
@@ -78,11 +78,11 @@ const NAMES: [&str; 31] = [
     "unknown",
 ];
 
-impl Kind {
+impl RequestKind {
     /// The kind for counting applied requests. etcd counts `AuthStatus` as unknown there, and so does this.
-    pub(crate) fn applied(request: &InternalRaftRequest) -> Kind {
-        match Kind::of(request) {
-            Kind::AuthStatus => Kind::Unknown,
+    pub(crate) fn applied(request: &InternalRaftRequest) -> RequestKind {
+        match RequestKind::of(request) {
+            RequestKind::AuthStatus => RequestKind::Unknown,
             kind => kind,
         }
     }
@@ -92,61 +92,65 @@ impl Kind {
         NAMES[self as usize]
     }
 
-    pub(crate) fn of(request: &InternalRaftRequest) -> Kind {
+    pub(crate) fn of(request: &InternalRaftRequest) -> RequestKind {
         match request {
-            InternalRaftRequest { put: Some(_), .. } => Kind::Put,
-            InternalRaftRequest { txn: Some(_), .. } => Kind::Txn,
-            InternalRaftRequest { delete_range: Some(_), .. } => Kind::DeleteRange,
-            InternalRaftRequest { compaction: Some(_), .. } => Kind::Compaction,
-            InternalRaftRequest { lease_grant: Some(_), .. } => Kind::LeaseGrant,
-            InternalRaftRequest { lease_revoke: Some(_), .. } => Kind::LeaseRevoke,
-            InternalRaftRequest { lease_checkpoint: Some(_), .. } => Kind::LeaseCheckpoint,
-            InternalRaftRequest { alarm: Some(_), .. } => Kind::Alarm,
-            InternalRaftRequest { range: Some(_), .. } => Kind::Range,
-            InternalRaftRequest { cluster_version_set: Some(_), .. } => Kind::ClusterVersionSet,
-            InternalRaftRequest { cluster_member_attr_set: Some(_), .. } => Kind::ClusterMemberAttrSet,
-            InternalRaftRequest { downgrade_info_set: Some(_), .. } => Kind::DowngradeInfoSet,
-            InternalRaftRequest { authenticate: Some(_), .. } => Kind::Authenticate,
-            InternalRaftRequest { auth_enable: Some(_), .. } => Kind::AuthEnable,
-            InternalRaftRequest { auth_disable: Some(_), .. } => Kind::AuthDisable,
-            InternalRaftRequest { auth_status: Some(_), .. } => Kind::AuthStatus,
-            InternalRaftRequest { auth_user_add: Some(_), .. } => Kind::AuthUserAdd,
-            InternalRaftRequest { auth_user_delete: Some(_), .. } => Kind::AuthUserDelete,
-            InternalRaftRequest { auth_user_change_password: Some(_), .. } => Kind::AuthUserChangePassword,
-            InternalRaftRequest { auth_user_grant_role: Some(_), .. } => Kind::AuthUserGrantRole,
-            InternalRaftRequest { auth_user_get: Some(_), .. } => Kind::AuthUserGet,
-            InternalRaftRequest { auth_user_revoke_role: Some(_), .. } => Kind::AuthUserRevokeRole,
-            InternalRaftRequest { auth_user_list: Some(_), .. } => Kind::AuthUserList,
-            InternalRaftRequest { auth_role_add: Some(_), .. } => Kind::AuthRoleAdd,
-            InternalRaftRequest { auth_role_grant_permission: Some(_), .. } => Kind::AuthRoleGrantPermission,
-            InternalRaftRequest { auth_role_get: Some(_), .. } => Kind::AuthRoleGet,
-            InternalRaftRequest { auth_role_revoke_permission: Some(_), .. } => Kind::AuthRoleRevokePermission,
-            InternalRaftRequest { auth_role_delete: Some(_), .. } => Kind::AuthRoleDelete,
-            InternalRaftRequest { auth_role_list: Some(_), .. } => Kind::AuthRoleList,
-            _ => Kind::Unknown,
+            InternalRaftRequest { put: Some(_), .. } => RequestKind::Put,
+            InternalRaftRequest { txn: Some(_), .. } => RequestKind::Txn,
+            InternalRaftRequest { delete_range: Some(_), .. } => RequestKind::DeleteRange,
+            InternalRaftRequest { compaction: Some(_), .. } => RequestKind::Compaction,
+            InternalRaftRequest { lease_grant: Some(_), .. } => RequestKind::LeaseGrant,
+            InternalRaftRequest { lease_revoke: Some(_), .. } => RequestKind::LeaseRevoke,
+            InternalRaftRequest { lease_checkpoint: Some(_), .. } => RequestKind::LeaseCheckpoint,
+            InternalRaftRequest { alarm: Some(_), .. } => RequestKind::Alarm,
+            InternalRaftRequest { range: Some(_), .. } => RequestKind::Range,
+            InternalRaftRequest { cluster_version_set: Some(_), .. } => RequestKind::ClusterVersionSet,
+            InternalRaftRequest { cluster_member_attr_set: Some(_), .. } => RequestKind::ClusterMemberAttrSet,
+            InternalRaftRequest { downgrade_info_set: Some(_), .. } => RequestKind::DowngradeInfoSet,
+            InternalRaftRequest { authenticate: Some(_), .. } => RequestKind::Authenticate,
+            InternalRaftRequest { auth_enable: Some(_), .. } => RequestKind::AuthEnable,
+            InternalRaftRequest { auth_disable: Some(_), .. } => RequestKind::AuthDisable,
+            InternalRaftRequest { auth_status: Some(_), .. } => RequestKind::AuthStatus,
+            InternalRaftRequest { auth_user_add: Some(_), .. } => RequestKind::AuthUserAdd,
+            InternalRaftRequest { auth_user_delete: Some(_), .. } => RequestKind::AuthUserDelete,
+            InternalRaftRequest { auth_user_change_password: Some(_), .. } => RequestKind::AuthUserChangePassword,
+            InternalRaftRequest { auth_user_grant_role: Some(_), .. } => RequestKind::AuthUserGrantRole,
+            InternalRaftRequest { auth_user_get: Some(_), .. } => RequestKind::AuthUserGet,
+            InternalRaftRequest { auth_user_revoke_role: Some(_), .. } => RequestKind::AuthUserRevokeRole,
+            InternalRaftRequest { auth_user_list: Some(_), .. } => RequestKind::AuthUserList,
+            InternalRaftRequest { auth_role_add: Some(_), .. } => RequestKind::AuthRoleAdd,
+            InternalRaftRequest { auth_role_grant_permission: Some(_), .. } => RequestKind::AuthRoleGrantPermission,
+            InternalRaftRequest { auth_role_get: Some(_), .. } => RequestKind::AuthRoleGet,
+            InternalRaftRequest { auth_role_revoke_permission: Some(_), .. } => RequestKind::AuthRoleRevokePermission,
+            InternalRaftRequest { auth_role_delete: Some(_), .. } => RequestKind::AuthRoleDelete,
+            InternalRaftRequest { auth_role_list: Some(_), .. } => RequestKind::AuthRoleList,
+            _ => RequestKind::Unknown,
         }
     }
 }
 
 /// A histogram for each kind and outcome. A histogram appears on the metrics page with its first value.
 #[derive(Clone, Debug)]
-pub(crate) struct ByKind(Arc<Cells>);
+pub(crate) struct HistogramsByKind(Arc<LazyHistograms>);
 
 #[derive(Debug)]
-struct Cells {
+struct LazyHistograms {
     vec: HistogramVec,
     cells: [[OnceLock<Histogram>; 2]; NAMES.len()],
 }
 
-impl ByKind {
-    pub(super) fn register(registry: &Registry, options: HistogramOpts, label: &str) -> prometheus::Result<ByKind> {
+impl HistogramsByKind {
+    pub(super) fn register(
+        registry: &Registry,
+        options: HistogramOpts,
+        label: &str,
+    ) -> prometheus::Result<HistogramsByKind> {
         let vec = HistogramVec::new(options, &[label, "success"])?;
         registry.register(Box::new(vec.clone()))?;
-        Ok(ByKind(Arc::new(Cells { vec, cells: Default::default() })))
+        Ok(HistogramsByKind(Arc::new(LazyHistograms { vec, cells: Default::default() })))
     }
 
-    pub(crate) fn observe(&self, kind: Kind, success: bool, took: Duration) {
-        let Cells { vec, cells } = &*self.0;
+    pub(crate) fn observe(&self, kind: RequestKind, success: bool, took: Duration) {
+        let LazyHistograms { vec, cells } = &*self.0;
         let made = || vec.with_label_values(&[kind.name(), outcome(success)]);
         cells[kind as usize][usize::from(success)].get_or_init(made).observe(took.as_secs_f64());
     }
@@ -154,13 +158,13 @@ impl ByKind {
 
 /// A histogram for each outcome.
 #[derive(Clone, Debug)]
-pub(crate) struct ByOutcome(Arc<(HistogramVec, [OnceLock<Histogram>; 2])>);
+pub(crate) struct HistogramsByOutcome(Arc<(HistogramVec, [OnceLock<Histogram>; 2])>);
 
-impl ByOutcome {
-    pub(super) fn register(registry: &Registry, options: HistogramOpts) -> prometheus::Result<ByOutcome> {
+impl HistogramsByOutcome {
+    pub(super) fn register(registry: &Registry, options: HistogramOpts) -> prometheus::Result<HistogramsByOutcome> {
         let vec = HistogramVec::new(options, &["success"])?;
         registry.register(Box::new(vec.clone()))?;
-        Ok(ByOutcome(Arc::new((vec, Default::default()))))
+        Ok(HistogramsByOutcome(Arc::new((vec, Default::default()))))
     }
 
     pub(crate) fn observe(&self, success: bool, took: Duration) {
@@ -180,11 +184,12 @@ mod tests {
 
     #[test]
     fn every_kind_has_its_name_and_appears_with_its_first_value() {
-        assert_eq!(NAMES[Kind::Unknown as usize], "unknown");
+        assert_eq!(NAMES[RequestKind::Unknown as usize], "unknown");
         let registry = Registry::new();
-        let seconds = ByKind::register(&registry, HistogramOpts::new("seconds", "For nobody."), "type").unwrap();
+        let seconds =
+            HistogramsByKind::register(&registry, HistogramOpts::new("seconds", "For nobody."), "type").unwrap();
         assert!(registry.gather().is_empty());
-        seconds.observe(Kind::LeaseRevoke, false, Duration::from_millis(1));
+        seconds.observe(RequestKind::LeaseRevoke, false, Duration::from_millis(1));
         let families = registry.gather();
         let labels: Vec<_> = families[0].get_metric()[0].get_label().iter().map(|label| label.value()).collect();
         assert_eq!(labels, ["false", "LeaseRevoke"]);

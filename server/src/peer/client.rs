@@ -33,7 +33,7 @@ const ANSWER_BYTES_MAX: usize = 100 << 20;
 
 /// A client for requests to other members.
 #[derive(Clone)]
-pub(crate) struct Client {
+pub(crate) struct PeerClient {
     tls: Option<Connector>,
     timeouts: Timeouts,
     /// The source address of connections. `None` lets the system choose.
@@ -60,13 +60,13 @@ impl Timeouts {
 
 /// A response that was read completely.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct PeerResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl PeerResponse {
     /// The body as text, for log messages.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim_end().to_owned()
@@ -104,10 +104,10 @@ impl ClientError {
     }
 }
 
-impl Client {
+impl PeerClient {
     /// Creates a client. It can use https URLs only if there is a `tls` connector.
-    pub(crate) fn new(tls: Option<Connector>, timeouts: Timeouts, from: Option<IpAddr>) -> Client {
-        Client { tls, timeouts, from }
+    pub(crate) fn new(tls: Option<Connector>, timeouts: Timeouts, from: Option<IpAddr>) -> PeerClient {
+        PeerClient { tls, timeouts, from }
     }
 
     /// The longest silence after which a stream is closed.
@@ -138,7 +138,7 @@ impl Client {
         sender.send_request(request).await.map_err(failed)
     }
 
-    /// Sends a request like [`Client::send`], and reads the whole response. All of it must take at most `limit`.
+    /// Sends a request like [`PeerClient::send`], and reads the whole response. All of it must take at most `limit`.
     pub(crate) async fn fetch(
         &self,
         base: &str,
@@ -147,17 +147,17 @@ impl Client {
         headers: HeaderMap,
         body: Body,
         limit: Duration,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<PeerResponse, ClientError> {
         let pending = async {
             let (parts, body) = self.send(base, method, path, headers, body).await?.into_parts();
             let body = BodyReader::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(body_error)?;
-            Ok(Answer { status: parts.status, headers: parts.headers, body })
+            Ok(PeerResponse { status: parts.status, headers: parts.headers, body })
         };
         tokio::time::timeout(limit, pending).await.unwrap_or(Err(ClientError::Timeout(limit)))
     }
 
     /// Sends a GET request. Any status other than 200 is an error.
-    pub(crate) async fn get(&self, base: &str, path: &str, limit: Duration) -> Result<Answer, ClientError> {
+    pub(crate) async fn get(&self, base: &str, path: &str, limit: Duration) -> Result<PeerResponse, ClientError> {
         let answer = self.fetch(base, Method::GET, path, HeaderMap::new(), Body::empty(), limit).await?;
         if answer.status != StatusCode::OK {
             return Err(ClientError::Status(answer.status, answer.text()));
@@ -234,7 +234,7 @@ fn failed(error: impl Into<BoxError>) -> ClientError {
 
 /// Asks the member at `base` for the cluster ID and the list of members.
 pub(crate) async fn get_members(
-    client: &Client,
+    client: &PeerClient,
     base: &str,
     limit: Duration,
 ) -> Result<(u64, Vec<MemberRecord>), ClientError> {
@@ -261,7 +261,11 @@ pub(crate) struct Versions {
 }
 
 /// Asks a member for its versions. Tries `urls` in order.
-pub(crate) async fn get_version(client: &Client, urls: &[String], limit: Duration) -> Result<Versions, ClientError> {
+pub(crate) async fn get_version(
+    client: &PeerClient,
+    urls: &[String],
+    limit: Duration,
+) -> Result<Versions, ClientError> {
     let mut last = ClientError::InvalidResponse("the member has no peer URL".into());
     for url in urls {
         match client.get(url, "/version", limit).await {
@@ -278,7 +282,7 @@ pub(crate) async fn get_version(client: &Client, urls: &[String], limit: Duratio
 
 /// Asks several members for their versions. The result has `None` for members that did not respond.
 pub(crate) async fn get_versions(
-    client: &Client,
+    client: &PeerClient,
     members: &[MemberRecord],
     limit: Duration,
 ) -> BTreeMap<u64, Option<Versions>> {

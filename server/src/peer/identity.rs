@@ -16,7 +16,7 @@ const BEFORE_HEADERS: Version = Version { major: 2, minor: 0, patch: 0 };
 
 /// The identity of this member.
 #[derive(Clone, Debug)]
-pub(crate) struct Identity {
+pub(crate) struct PeerIdentity {
     pub(crate) member_id: u64,
     pub(crate) cluster_id: u64,
     /// The URLs at which other members reach this one.
@@ -34,7 +34,7 @@ pub(super) enum IdentityMismatch {
     Cluster,
 }
 
-impl Identity {
+impl PeerIdentity {
     /// The headers of all raft requests.
     pub(crate) fn headers(&self) -> HeaderMap {
         let text = |text: &str| HeaderValue::from_str(text).expect("ids and URLs are header text");
@@ -97,8 +97,8 @@ pub(super) fn id_of(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn identity() -> Identity {
-        Identity { member_id: 0xab, cluster_id: 0xcdf8, peer_urls: vec!["http://a:1".into(), "http://b:2".into()] }
+    fn identity() -> PeerIdentity {
+        PeerIdentity { member_id: 0xab, cluster_id: 0xcdf8, peer_urls: vec!["http://a:1".into(), "http://b:2".into()] }
     }
 
     #[test]

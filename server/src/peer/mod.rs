@@ -32,8 +32,8 @@ mod url;
 
 pub(crate) use self::{
     calls::{HashKvAnswer, HashKvQuery},
-    client::{Answer, Client, ClientError, Timeouts, get_members, get_versions},
-    identity::{Identity, id_text},
+    client::{ClientError, PeerClient, PeerResponse, Timeouts, get_members, get_versions},
+    identity::{PeerIdentity, id_text},
     metrics::PeerMetrics,
     peers::Peers,
     receive::{PreparedSnapshot, SnapshotReceiver, file_name, remove_received},

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::runtime::Handle;
 
-use super::{client::Client, id_text, identity::Identity, link::Link, metrics::PeerMetrics};
+use super::{client::PeerClient, id_text, identity::PeerIdentity, link::Link, metrics::PeerMetrics};
 use crate::{
     membership::{
         cluster::ClusterView,
@@ -34,8 +34,8 @@ const SNAPSHOTS_MAX: usize = 16;
 
 /// The data that all links share.
 pub(super) struct Network {
-    pub(super) identity: Identity,
-    pub(super) client: Client,
+    pub(super) identity: PeerIdentity,
+    pub(super) client: PeerClient,
     pub(super) raft: RaftHandle,
     pub(super) cluster: Arc<ClusterView>,
     pub(super) metrics: PeerMetrics,
@@ -125,8 +125,8 @@ struct PeersInner {
 impl Peers {
     /// Creates a value without links. Call this in a tokio runtime, which will run the tasks of the links.
     pub(crate) fn new(
-        identity: Identity,
-        client: Client,
+        identity: PeerIdentity,
+        client: PeerClient,
         raft: RaftHandle,
         cluster: Arc<ClusterView>,
         metrics: PeerMetrics,
@@ -153,11 +153,11 @@ impl Peers {
         &self.0.network
     }
 
-    pub(crate) fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &PeerClient {
         &self.0.network.client
     }
 
-    pub(crate) fn identity(&self) -> &Identity {
+    pub(crate) fn identity(&self) -> &PeerIdentity {
         &self.0.network.identity
     }
 

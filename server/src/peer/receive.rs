@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     backend::{Backend, load, state::StoredState},
-    lease::Rules,
+    lease::LeaseRules,
     maintenance::memory::MemoryLimit,
 };
 
@@ -59,7 +59,7 @@ impl PreparedSnapshot {
         db: &Db,
         path: PathBuf,
         index: u64,
-        leases: Rules,
+        leases: LeaseRules,
         memory: &MemoryLimit,
     ) -> Result<PreparedSnapshot, SaveError> {
         let (replacement, keys) =
@@ -75,7 +75,7 @@ impl PreparedSnapshot {
 /// Receives snapshots.
 pub(crate) struct SnapshotReceiver {
     backend: Arc<Backend>,
-    leases: Rules,
+    leases: LeaseRules,
     memory: Arc<MemoryLimit>,
     /// The prepared snapshot, for the raft thread.
     prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
@@ -88,7 +88,7 @@ pub(super) type ErrorResponse = (StatusCode, String);
 impl SnapshotReceiver {
     pub(crate) fn new(
         backend: Arc<Backend>,
-        leases: Rules,
+        leases: LeaseRules,
         memory: Arc<MemoryLimit>,
         prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     ) -> SnapshotReceiver {

@@ -18,7 +18,7 @@
 //! The quotas are stored in keys, one for each policy that defines any. So they are replicated, compacted, backed up
 //! and restored like any other key. etcd ignores them.
 
-mod hold;
+mod requests;
 
 use std::{
     ops::ControlFlow,
@@ -28,7 +28,7 @@ use std::{
     },
 };
 
-pub(crate) use hold::{ForwardedProposal, HOLDS, PROPOSE, peer_status};
+pub(crate) use requests::{ForwardedProposal, HOLDS, PROPOSE, peer_status};
 
 use forebay_keyspace::{Change, Keyspace, Snapshot, Version};
 use forebay_policies::{

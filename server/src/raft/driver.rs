@@ -24,11 +24,11 @@ use raft::StateRole;
 use tokio::sync::oneshot;
 
 use super::{
-    Dropped, Leadership, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
+    DropReason, Leadership, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
     backlog::Backlog,
     group_commit::GroupCommit,
     handle::{Control, Inbox, Role, SharedRaftState},
-    node::{Node, Ready, Rejected},
+    node::{Node, Ready, StepError},
     reads::ReadIndexRounds,
 };
 use crate::clock::Clock;
@@ -177,7 +177,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             match control {
                 Control::ConfChange(change) => {
                     if self.node.propose_conf_change(&change).is_err() {
-                        self.dropped(change.id(), Dropped::Refused);
+                        self.dropped(change.id(), DropReason::Refused);
                     }
                 }
                 Control::TransferLeader(to) => self.node.transfer_leader(to),
@@ -213,7 +213,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn step_message(&mut self, message: Message) {
         match self.node.step(message) {
             // The member of the proposer handles this: the proposal times out there.
-            Ok(()) | Err(Rejected::ProposalDropped) => {}
+            Ok(()) | Err(StepError::ProposalDropped) => {}
             Err(rejected) => {
                 self.metrics.messages_rejected.inc();
                 tracing::debug!(%rejected, "ignored a message from a peer");
@@ -225,7 +225,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn step_backlog(&mut self) -> usize {
         let leader_term = (self.node.role() == StateRole::Leader).then(|| self.node.term());
         for id in self.backlog.take_outdated(leader_term) {
-            self.dropped(id, Dropped::Refused);
+            self.dropped(id, DropReason::Refused);
         }
         let len = if self.node.leader() != 0 { self.backlog.batch_len() } else { 0 };
         if len > 0 {
@@ -233,7 +233,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             for id in self.backlog.take(len) {
                 if refused {
                     self.metrics.proposals_failed.inc();
-                    self.state_machine.dropped(id, Dropped::Refused);
+                    self.state_machine.dropped(id, DropReason::Refused);
                 }
             }
         }
@@ -245,7 +245,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn drop_expired(&mut self, now: Instant) {
         self.reads.remove_cancelled();
         for id in self.backlog.take(self.backlog.overdue(now)).collect::<Vec<_>>() {
-            self.dropped(id, Dropped::TimedOut);
+            self.dropped(id, DropReason::TimedOut);
         }
     }
 
@@ -446,7 +446,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         }
     }
 
-    fn dropped(&mut self, proposal: u64, reason: Dropped) {
+    fn dropped(&mut self, proposal: u64, reason: DropReason) {
         self.metrics.proposals_failed.inc();
         self.state_machine.dropped(proposal, reason);
     }
@@ -460,7 +460,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let late = inbox.proposals.into_iter().map(|proposal| proposal.id);
         let ids: Vec<_> = self.backlog.take(self.backlog.len()).chain(late).chain(changes).collect();
         for id in ids {
-            self.dropped(id, Dropped::Stopped);
+            self.dropped(id, DropReason::Stopped);
         }
     }
 }

@@ -68,7 +68,7 @@ pub enum Role {
 
 /// The raft state after the last step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     pub id: u64,
     pub term: u64,
     /// The leader's ID, or 0 if there is none.
@@ -231,9 +231,9 @@ impl RaftHandle {
     }
 
     /// Returns the raft state after the last step. This never waits. Some fields may already be of the next step.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         let shared = &*self.shared;
-        Status {
+        RaftStatus {
             id: shared.id,
             term: shared.term.load(Ordering::Acquire),
             leader: shared.leader.load(Ordering::Acquire),

@@ -52,7 +52,7 @@ pub(crate) use self::thread::panic_text;
 #[cfg(test)]
 pub(crate) use self::{driver::Driver, start::StartContext};
 pub use self::{
-    handle::{Progress, Proposal, QueueError, RaftHandle, Role, Status},
+    handle::{Progress, Proposal, QueueError, RaftHandle, RaftStatus, Role},
     metrics::RaftMetrics,
     start::{Bootstrap, OpenedLog},
     thread::RaftThread,
@@ -124,7 +124,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Reports that a proposal will not get into the log through this member. A proposal that was passed on to the
     /// leader can also get lost without notice. Then only the timeout of its proposer ends the wait.
-    fn dropped(&mut self, proposal: u64, reason: Dropped);
+    fn dropped(&mut self, proposal: u64, reason: DropReason);
 
     /// Reports a new leader or a new term, as far as this member knows.
     fn leader_changed(&mut self, leadership: Leadership);
@@ -192,7 +192,7 @@ pub struct Leadership {
 
 /// The reason why a proposal will not get into the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Dropped {
+pub enum DropReason {
     /// The leader is transferring its leadership, or is no longer a member.
     #[error("raft proposal dropped")]
     Refused,

@@ -55,7 +55,7 @@ pub(super) struct Ready {
 
 /// The work that is allowed once a [`Ready`] is persisted.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Persisted {
+pub(super) struct AfterPersist {
     pub(super) send: Vec<raftpb::Message>,
     /// Committed entries to apply in order. Call [`Node::applied`] afterwards.
     pub(super) apply: Vec<raftpb::Entry>,
@@ -67,7 +67,7 @@ pub(super) struct Persisted {
 
 /// The reason why an input was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Rejected {
+pub(super) enum StepError {
     /// There is no leader, or the leader accepts no proposals at the moment.
     #[error("proposal dropped")]
     ProposalDropped,
@@ -132,30 +132,30 @@ impl Node {
     }
 
     /// Appends all proposals of `batch` to the log, in order. A follower passes them on to the leader.
-    pub(super) fn propose(&mut self, batch: impl IntoIterator<Item = Bytes>) -> Result<(), Rejected> {
+    pub(super) fn propose(&mut self, batch: impl IntoIterator<Item = Bytes>) -> Result<(), StepError> {
         let entries = batch.into_iter().map(|data| Entry { data, ..Entry::default() });
         self.propose_entries(entries.collect())
     }
 
     /// Proposes a membership change. If an earlier one is not applied yet, the leader replaces this one by an empty
     /// entry.
-    pub(super) fn propose_conf_change(&mut self, change: &raftpb::ConfChange) -> Result<(), Rejected> {
+    pub(super) fn propose_conf_change(&mut self, change: &raftpb::ConfChange) -> Result<(), StepError> {
         let entry = entry_to_library(translate::conf_change_entry(change))
-            .map_err(|unknown| Rejected::Message(unknown.to_string()))?;
+            .map_err(|unknown| StepError::Message(unknown.to_string()))?;
         self.propose_entries(vec![entry])
     }
 
-    fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Rejected> {
+    fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), StepError> {
         if entries.is_empty() {
             return Ok(());
         }
         let mut message = Message { from: self.raw.raft.id, ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         message.set_entries(entries.into());
-        self.raw.step(message).map_err(|_| Rejected::ProposalDropped)
+        self.raw.step(message).map_err(|_| StepError::ProposalDropped)
     }
 
-    /// Requests an index at which a read is linearizable. The index is returned in [`Persisted::reads`] with the same
+    /// Requests an index at which a read is linearizable. The index is returned in [`AfterPersist::reads`] with the same
     /// context. The response may get lost; then ask again with a new context.
     pub(super) fn read_index(&mut self, context: u64) {
         self.raw.read_index(context.to_be_bytes().to_vec());
@@ -192,15 +192,15 @@ impl Node {
     }
 
     /// Processes a message from another member.
-    pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), Rejected> {
-        let message = message_to_library(message).map_err(|unknown| Rejected::Message(unknown.to_string()))?;
-        self.vet(&message).map_err(Rejected::Message)?;
+    pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), StepError> {
+        let message = message_to_library(message).map_err(|unknown| StepError::Message(unknown.to_string()))?;
+        self.vet(&message).map_err(StepError::Message)?;
         let is_proposal = message.msg_type == MessageType::MsgPropose;
         let result = self.raw.step(message);
         self.redraw_timeout();
         result.map_err(
             |error| {
-                if is_proposal { Rejected::ProposalDropped } else { Rejected::Message(error.to_string()) }
+                if is_proposal { StepError::ProposalDropped } else { StepError::Message(error.to_string()) }
             },
         )
     }
@@ -285,7 +285,7 @@ impl Node {
     }
 
     /// Reports that everything in `ready` is persisted, and that its messages are sent.
-    pub(super) fn persisted(&mut self, mut ready: Ready) -> Persisted {
+    pub(super) fn persisted(&mut self, mut ready: Ready) -> AfterPersist {
         let log = self.raw.mut_store();
         let restored = ready.inner.snapshot().get_metadata().index;
         if restored > 0 {
@@ -303,7 +303,7 @@ impl Node {
             self.raw.advance_apply_to(restored);
         }
         let context = |bytes: Vec<u8>| bytes.try_into().ok().map(u64::from_be_bytes);
-        Persisted {
+        AfterPersist {
             send: send.iter().map(message_from_library).collect(),
             apply: apply.iter().map(entry_from_library).collect(),
             commit: light.commit_index(),

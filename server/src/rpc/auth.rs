@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::{
     apply::{AuthOutcome, Outcome},
     auth::{check_length, to_entry},
-    member::{Deadline, Member, refused},
+    member::{Deadline, Member, queue_error_status},
 };
 
 /// etcd's error text for a password hash that cannot be decoded. etcd's client library has no named error for this
@@ -162,7 +162,7 @@ async fn hashed(member: &Member, user: &str, password: String) -> Result<String,
     if password.chars().count() < SHORT {
         tracing::warn!(user, "the password is short enough to be guessed");
     }
-    member.auth().passwords().hash(user, password).await.map(|hash| to_entry(&hash)).map_err(refused)
+    member.auth().passwords().hash(user, password).await.map(|hash| to_entry(&hash)).map_err(queue_error_status)
 }
 
 /// Replaces the error for a hash that cannot be decoded. Apply reports it as `AuthFailed`, but etcd sends another text

@@ -11,14 +11,14 @@ use forebay_proto::{
         compare::{CompareResult, CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         request_op::Request as Op,
-        response_op::Response as Answer,
+        response_op::Response as PeerResponse,
     },
     mvccpb::{KeyValue, event::EventType},
 };
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::caller::LocalClient;
+use super::local_client::LocalClient;
 
 /// The TTL in seconds of a lease that is granted because the request has none.
 const SESSION_TTL: i64 = 60;
@@ -94,7 +94,7 @@ pub(super) fn delete(key: &Bytes, created: i64) -> TxnRequest {
 /// The first key in the response to an operation of a transaction.
 pub(super) fn found(answer: &TxnResponse, operation: usize) -> Option<&KeyValue> {
     match &answer.responses.get(operation)?.response {
-        Some(Answer::ResponseRange(range)) => range.kvs.first(),
+        Some(PeerResponse::ResponseRange(range)) => range.kvs.first(),
         _ => None,
     }
 }

@@ -12,8 +12,8 @@ use prost::Message as _;
 use tonic::{Code, Status};
 
 use super::{
-    caller::{LocalClient, WatchEvents},
     concurrency::{self, WaitingKey},
+    local_client::{LocalClient, WatchEvents},
 };
 use crate::member::Member;
 

@@ -24,7 +24,7 @@ use crate::{
     auth::Caller,
     maintenance::alarms::{put_cost, txn_cost},
     member::{Deadline, Member, task_failed},
-    metrics::Kind,
+    metrics::RequestKind,
     propose::release_differences,
 };
 
@@ -34,7 +34,7 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
         return Err(Error::NotSupportedForLearner.into());
     }
     check::range(&range)?;
-    let read = ReadTimer::begin(member, Kind::Range);
+    let read = ReadTimer::begin(member, RequestKind::Range);
     let deadline = member.deadline(&parts.headers)?;
     if !range.serializable {
         member.linearize(deadline).await?;
@@ -81,13 +81,13 @@ fn measure(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> 
 /// A read request, measured from its arrival.
 struct ReadTimer<'m> {
     member: &'m Member,
-    kind: Kind,
+    kind: RequestKind,
     start: Instant,
     succeeded: bool,
 }
 
 impl ReadTimer<'_> {
-    fn begin(member: &Member, kind: Kind) -> ReadTimer<'_> {
+    fn begin(member: &Member, kind: RequestKind) -> ReadTimer<'_> {
         ReadTimer { member, kind, start: Instant::now(), succeeded: false }
     }
 
@@ -210,7 +210,7 @@ pub(super) async fn range_stream(member: &Member, request: Request) -> Result<Re
 
 pub(super) async fn put(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, put) = grpc::unary::<PutRequest>(request, member.config().max_message_bytes()).await?;
-    member.check_quota(put_cost(&put)).await?;
+    member.check_space(put_cost(&put)).await?;
     check::put(&put)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
@@ -245,7 +245,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         error => grpc::malformed(error),
     })?;
     if let cost @ 1.. = txn_cost(&txn) {
-        member.check_quota(cost).await?;
+        member.check_space(cost).await?;
     }
     check::txn(&txn, member.config().max_txn_ops)?;
     let deadline = member.deadline(&parts.headers)?;
@@ -299,7 +299,7 @@ async fn off_thread<T: Send + 'static>(
 }
 
 async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadline) -> Result<Response, Status> {
-    let read = ReadTimer::begin(member, Kind::ReadonlyTxn);
+    let read = ReadTimer::begin(member, RequestKind::ReadonlyTxn);
     if !eval::is_serializable(&txn) {
         member.linearize(deadline).await?;
     }

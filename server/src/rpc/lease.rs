@@ -14,7 +14,7 @@ use crate::{
 
 pub(super) async fn grant(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, mut grant) = rights::unary::<LeaseGrantRequest>(member, request).await?;
-    member.check_quota(LEASE_COST).await?;
+    member.check_space(LEASE_COST).await?;
     if grant.id == 0 {
         // The request ID is unique among all members. A positive lease ID has no sign when printed in hex.
         grant.id = (member.next_request_id() & i64::MAX as u64) as i64;

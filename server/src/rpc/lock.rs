@@ -6,8 +6,8 @@ use forebay_proto::{etcdserverpb::*, v3lockpb::*};
 use tonic::Status;
 
 use super::{
-    caller::LocalClient,
     concurrency::{self, WaitingKey},
+    local_client::LocalClient,
 };
 use crate::member::Member;
 

@@ -3,13 +3,13 @@
 
 mod audit;
 mod auth;
-mod caller;
 mod cluster;
 mod concurrency;
 mod election;
 mod health;
 mod kv;
 mod lease;
+mod local_client;
 mod lock;
 mod maintenance;
 mod quotas;

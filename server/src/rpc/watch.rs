@@ -22,7 +22,7 @@ use tokio::sync::watch::Receiver;
 use tonic::Status;
 
 use crate::{
-    auth::{Caller, Credentials, Keys, watched},
+    auth::{Caller, Credentials, KeySet, watched},
     member::Member,
 };
 
@@ -59,7 +59,7 @@ struct GrantedRights {
     /// Set if a watcher was allowed because auth was disabled.
     auth_was_disabled: bool,
     /// The user, and the keys of all watchers that the stream has ever had.
-    rights: Option<(String, Keys)>,
+    rights: Option<(String, KeySet)>,
     /// Set if the list was full. Contains the auth revision at which the first watcher was not added to it. The stream
     /// ends at the next auth revision, because the permission of that watcher cannot be checked.
     unlisted: Option<u64>,
@@ -68,11 +68,11 @@ struct GrantedRights {
 impl GrantedRights {
     /// Records that the user was allowed to watch a range at this auth revision.
     fn add(&mut self, caller: &str, revision: u64, range: &KeyRange) {
-        let (_, keys) = self.rights.get_or_insert_with(|| (caller.to_owned(), Keys::default()));
+        let (_, keys) = self.rights.get_or_insert_with(|| (caller.to_owned(), KeySet::default()));
         if keys.cover(range) {
             return;
         }
-        let mut one = Keys::default();
+        let mut one = KeySet::default();
         one.add(range);
         match keys.memory() + one.memory() <= LISTED_BYTES_MAX {
             true => keys.add(range),

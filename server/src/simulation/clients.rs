@@ -25,7 +25,7 @@ use super::{
     world::{Event, World, min_lease_ttl},
 };
 use crate::{
-    apply::{Applied, Outcome},
+    apply::{ApplyResult, Outcome},
     lease::Renewal,
     raft::{Proposal, QueueError},
 };
@@ -40,7 +40,7 @@ pub(super) struct Client {
     member: u64,
     /// The number of the current request.
     serial: u64,
-    pending: Option<Pending>,
+    pending: Option<PendingCall>,
     lease: Option<RenewedLease>,
     is_keeper: bool,
 }
@@ -54,7 +54,7 @@ struct RenewedLease {
     has_key: bool,
 }
 
-struct Pending {
+struct PendingCall {
     floor: i64,
     invoked: Duration,
     call: Call,
@@ -65,7 +65,7 @@ enum Call {
         request: u64,
         grants: Option<(i64, i64)>,
         attaches: bool,
-        reply: oneshot::Receiver<Applied>,
+        reply: oneshot::Receiver<ApplyResult>,
     },
     Read {
         request: RangeRequest,
@@ -80,7 +80,7 @@ enum Call {
 }
 
 /// The result of a call.
-enum Ended {
+enum CallOutcome {
     Answered,
     /// The request may have been executed or not.
     Unknown,
@@ -91,7 +91,7 @@ impl World {
         for client in 0..self.plan.clients + self.plan.keepers {
             let is_keeper = client >= self.plan.clients;
             self.clients.push(Client { member: 1, serial: 0, pending: None, lease: None, is_keeper });
-            let think = self.around(self.plan.think);
+            let think = self.random_duration(self.plan.think);
             self.after(think, Event::Client(client, 0));
         }
         for watcher in 0..self.plan.watchers {
@@ -115,18 +115,19 @@ impl World {
         }
         if self.clients[client].pending.take().is_some() {
             // The client has waited too long.
-            return self.ended(client, &Ended::Unknown);
+            return self.ended(client, &CallOutcome::Unknown);
         }
         if !self.open {
             return;
         }
         let member = self.clients[client].member;
         if self.machines.get(&member).is_none_or(|machine| machine.running.is_none()) {
-            return self.ended(client, &Ended::Unknown);
+            return self.ended(client, &CallOutcome::Unknown);
         }
-        let call = if self.clients[client].is_keeper { self.keep(client) } else { self.ask(client) };
-        let Some(call) = call else { return self.ended(client, &Ended::Unknown) };
-        let pending = Pending { floor: self.judge.floor(), invoked: self.now, call };
+        let call =
+            if self.clients[client].is_keeper { self.next_lease_call(client) } else { self.next_kv_call(client) };
+        let Some(call) = call else { return self.ended(client, &CallOutcome::Unknown) };
+        let pending = PendingCall { floor: self.checker.floor(), invoked: self.now, call };
         self.clients[client].pending = Some(pending);
         self.after(PATIENCE, Event::Client(client, serial));
         // The response may already be available.
@@ -135,7 +136,7 @@ impl World {
     }
 
     /// The next request of a client that reads and writes.
-    fn ask(&mut self, client: usize) -> Option<Call> {
+    fn next_kv_call(&mut self, client: usize) -> Option<Call> {
         let key = self.key();
         let put = |key: Bytes, value: String| PutRequest { key, value: value.into(), ..PutRequest::default() };
         let value = format!("{client}.{}", self.clients[client].serial);
@@ -148,7 +149,7 @@ impl World {
                 request.delete_range = Some(DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() });
             }
             36..50 => {
-                let known = self.judge.model.at(&key, i64::MAX).map_or(0, |version| version.modified);
+                let known = self.checker.model.at(&key, i64::MAX).map_or(0, |version| version.modified);
                 let wanted = if self.rng.random_bool(0.7) { known } else { known - 1 };
                 let op = |request| RequestOp { request: Some(request) };
                 let condition = Compare {
@@ -169,7 +170,7 @@ impl World {
                 request.txn = Some(TxnRequest { compare: vec![condition], success, failure });
             }
             50..52 if self.plan.compacts => {
-                let revision = self.judge.model.revision - self.rng.random_range(-1..20);
+                let revision = self.checker.model.revision - self.rng.random_range(-1..20);
                 request.compaction = Some(CompactionRequest { revision, physical: self.rng.random_bool(0.5) });
             }
             52..60 => {
@@ -177,7 +178,7 @@ impl World {
                 return Some(Call::Read { request: serializable, confirmation: None });
             }
             60..64 => {
-                let revision = self.judge.model.revision - self.rng.random_range(0..30);
+                let revision = self.checker.model.revision - self.rng.random_range(0..30);
                 let past = RangeRequest { key, revision: revision.max(1), ..RangeRequest::default() };
                 return self.read(client, past);
             }
@@ -199,7 +200,7 @@ impl World {
 
     /// The next request of a keeper. It grants a lease, attaches a key and renews the lease. Then it either revokes the
     /// lease or lets it expire.
-    fn keep(&mut self, client: usize) -> Option<Call> {
+    fn next_lease_call(&mut self, client: usize) -> Option<Call> {
         let shortest = min_lease_ttl(&self.plan);
         if let Some(keeper) = &mut self.clients[client].lease {
             let (id, has_key) = (keeper.id, keeper.has_key);
@@ -274,21 +275,21 @@ impl World {
         }
     }
 
-    fn poll_call(&mut self, client: usize, pending: &mut Pending) -> Option<Ended> {
+    fn poll_call(&mut self, client: usize, pending: &mut PendingCall) -> Option<CallOutcome> {
         let member = self.clients[client].member;
         let machine = &self.machines[&member];
-        let Some(running) = &machine.running else { return Some(Ended::Unknown) };
+        let Some(running) = &machine.running else { return Some(CallOutcome::Unknown) };
         match &mut pending.call {
             Call::Write { request, grants, attaches, reply } => {
                 let answer = match reply.try_recv() {
                     Ok(answer) => answer,
                     Err(TryRecvError::Empty) => return None,
-                    Err(TryRecvError::Closed) => return Some(Ended::Unknown),
+                    Err(TryRecvError::Closed) => return Some(CallOutcome::Unknown),
                 };
-                self.judge.wrote(*request, &answer, pending.floor);
+                self.checker.wrote(*request, &answer, pending.floor);
                 if answer.is_ok() {
                     if let Some((id, ttl)) = *grants {
-                        self.judge.renewed(id, pending.invoked);
+                        self.checker.renewed(id, pending.invoked);
                         let renewals = self.rng.random_range(0..12);
                         self.clients[client].lease = Some(RenewedLease { id, ttl, renewals, has_key: false });
                     } else if let Some(keeper) = self.clients[client].lease.as_mut().filter(|_| *attaches) {
@@ -301,34 +302,34 @@ impl World {
                     Ok(_) => "done",
                     Err(_) => "refused",
                 };
-                self.note((client, *request, told));
-                Some(Ended::Answered)
+                self.add_to_trace((client, *request, told));
+                Some(CallOutcome::Answered)
             }
             Call::Read { request, confirmation } => {
                 if let Some(confirmation) = confirmation
                     && poll(confirmation)?.is_err()
                 {
-                    return Some(Ended::Unknown);
+                    return Some(CallOutcome::Unknown);
                 }
                 // The revision is compacted, or this member does not have it yet.
                 let Ok(mut result) = running.reader.evaluate(|snapshot| eval::range(snapshot, request)) else {
-                    return Some(Ended::Answered);
+                    return Some(CallOutcome::Answered);
                 };
                 result.load().expect("the db file has every value that is not in memory");
-                self.judge.read(request, &result, pending.floor);
-                self.note((client, result.revision, result.kvs.len()));
-                Some(Ended::Answered)
+                self.checker.read(request, &result, pending.floor);
+                self.add_to_trace((client, result.revision, result.kvs.len()));
+                Some(CallOutcome::Answered)
             }
             Call::Renew { lease, term, confirmation } => {
                 if poll(confirmation)?.is_err() {
-                    return Some(Ended::Unknown);
+                    return Some(CallOutcome::Unknown);
                 }
                 let (lease, term) = (*lease, *term);
                 let Some(term) = term else {
                     // This member has now applied all earlier entries, so the lease either exists or not.
                     pending.call = match self.renew(client, lease, true) {
                         Some(call) => call,
-                        None => return Some(Ended::Unknown),
+                        None => return Some(CallOutcome::Unknown),
                     };
                     self.wake(member);
                     return None;
@@ -336,9 +337,9 @@ impl World {
                 let lessor = running.lessor.lock();
                 if lessor.primary_term() == Some(term) && lessor.exists(lease) {
                     drop(lessor);
-                    self.judge.renewed(lease, pending.invoked);
+                    self.checker.renewed(lease, pending.invoked);
                 }
-                Some(Ended::Answered)
+                Some(CallOutcome::Answered)
             }
         }
     }
@@ -347,7 +348,7 @@ impl World {
     fn renew(&mut self, client: usize, lease: i64, is_proven: bool) -> Option<Call> {
         let machine = &self.machines[&self.clients[client].member];
         let running = machine.running.as_ref()?;
-        let now = machine.look_at_clock(self.now);
+        let now = machine.update_clock(self.now);
         let mut lessor = running.lessor.lock();
         let term = lessor.primary_term()?;
         let renewal = lessor.renew(lease, now);
@@ -383,8 +384,8 @@ impl World {
     }
 
     /// Ends a call, and schedules the client's next one.
-    fn ended(&mut self, client: usize, ended: &Ended) {
-        if let Ended::Unknown = ended {
+    fn ended(&mut self, client: usize, ended: &CallOutcome) {
+        if let CallOutcome::Unknown = ended {
             let leader = self.leader().filter(|_| self.clients[client].is_keeper);
             let members: Vec<_> = self.machines.keys().copied().collect();
             let any = members.choose(&mut self.rng).copied().expect("a cluster has members");
@@ -393,7 +394,7 @@ impl World {
         self.clients[client].serial += 1;
         let think = match &self.clients[client].lease {
             Some(keeper) if keeper.has_key => Duration::from_secs(keeper.ttl as u64) / 3,
-            _ => self.around(self.plan.think),
+            _ => self.random_duration(self.plan.think),
         };
         let serial = self.clients[client].serial;
         self.after(think, Event::Client(client, serial));
@@ -403,7 +404,7 @@ impl World {
     pub(super) fn disconnect(&mut self, member: u64) {
         for client in 0..self.clients.len() {
             if self.clients[client].member == member && self.clients[client].pending.take().is_some() {
-                self.ended(client, &Ended::Unknown);
+                self.ended(client, &CallOutcome::Unknown);
             }
         }
         for watcher in &mut self.watchers {
@@ -418,7 +419,7 @@ impl World {
         for watcher in &mut self.watchers {
             if watcher.member() == Some(member) {
                 let rng = &mut self.rng;
-                watcher.poll(&self.judge.model, || loses && rng.random_bool(0.005));
+                watcher.poll(&self.checker.model, || loses && rng.random_bool(0.005));
             }
         }
     }
@@ -450,7 +451,7 @@ impl World {
             self.poll_watchers(member);
         }
         // After a watcher has lost its member, it must connect to another one before the final check.
-        let pause = self.around(Duration::from_secs(10)).min(REST / 4);
+        let pause = self.random_duration(Duration::from_secs(10)).min(REST / 4);
         self.after(pause, Event::Watcher(watcher));
     }
 }

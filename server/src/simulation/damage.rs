@@ -36,7 +36,7 @@ pub(super) const PAGE: usize = 1024;
 
 /// The number of damaged disks, and how the damage was found.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Damages {
+pub(super) struct DamageCounts {
     pub(super) done: u64,
     /// Members that did not start.
     pub(super) refused: u64,
@@ -47,10 +47,10 @@ pub(super) struct Damages {
 impl World {
     /// Schedules the damage of a disk, if the cluster can lose that member.
     pub(super) fn begin_damage(&mut self, id: u64) {
-        if self.is_well() {
+        if self.is_healthy() {
             let machine = self.machines.get_mut(&id).expect("it runs");
             machine.old_db = machine.disk.contents(DB.as_ref());
-            let delay = self.around(Duration::from_secs(5));
+            let delay = self.random_duration(Duration::from_secs(5));
             self.after(delay, Event::Damage(id));
         }
     }
@@ -58,7 +58,7 @@ impl World {
     /// Ends a member and damages its disk.
     pub(super) fn damage(&mut self, id: u64) {
         let Some(old_db) = self.machines.get_mut(&id).and_then(|machine| machine.old_db.take()) else { return };
-        if self.healed || !self.is_well() {
+        if self.healed || !self.is_healthy() {
             return;
         }
         self.crash(id);
@@ -67,8 +67,8 @@ impl World {
         for _ in 0..20 {
             let damaged = machine.disk.killed();
             // Failpoints must not end this check, because it does not run in a member.
-            let finds = || self.trap.suspended(|| can_be_found(&machine.disk, &damaged));
-            if spoil(&damaged, &old_db, &mut self.rng).is_some() && finds() {
+            let finds = || self.failpoint.suspended(|| can_be_found(&machine.disk, &damaged));
+            if damage_file(&damaged, &old_db, &mut self.rng).is_some() && finds() {
                 (machine.disk, machine.is_damaged) = (damaged, true);
                 self.damages.done += 1;
                 return;
@@ -78,7 +78,7 @@ impl World {
 
     /// Records that a member did not start on a damaged disk.
     pub(super) fn refuse(&mut self, id: u64, reason: &str) {
-        self.note(("refused", id));
+        self.add_to_trace(("refused", id));
         self.damages.refused += 1;
         self.damages.unlike += u64::from(reason == UNLIKE);
         let machine = self.machines.get_mut(&id).expect("it was started");
@@ -88,7 +88,7 @@ impl World {
 
     /// Removes a refused member from the cluster, then adds a new one.
     pub(super) fn replace(&mut self, id: u64) {
-        let pause = self.around(Duration::from_secs(3)) + Duration::from_secs(2);
+        let pause = self.random_duration(Duration::from_secs(3)) + Duration::from_secs(2);
         if let Some(leader) = self.leader() {
             let cluster_state = self.machines[&leader].running.as_ref().expect("it leads").cluster.current();
             if cluster_state.members.iter().any(|member| member.id == id) {
@@ -106,7 +106,7 @@ impl World {
 
     /// Returns true if all members run, follow the same leader and are up to date. The cluster can then lose one
     /// member.
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let leading = self.machines[&leader].running.as_ref().expect("it leads");
         let cluster_state = leading.cluster.current();
@@ -151,7 +151,7 @@ pub(super) fn compare(machine: &Machine, own: &RevisionHash, others: &[Reader]) 
 }
 
 /// Damages one of a member's files. Returns `None` if there was nothing to change.
-fn spoil(disk: &SimDisk, old_db: &[u8], rng: &mut impl Rng) -> Option<()> {
+fn damage_file(disk: &SimDisk, old_db: &[u8], rng: &mut impl Rng) -> Option<()> {
     let (path, unit) = choose_file(disk, rng)?;
     let mut bytes = disk.contents(&path)?;
     let used = bytes.iter().rposition(|byte| *byte != 0)? + 1;

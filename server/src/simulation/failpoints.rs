@@ -13,8 +13,8 @@ use crate::raft::panic_text;
 /// The armed failpoint of one run. Each run has its own, because a run must depend on its seed alone.
 #[derive(Clone, Default)]
 pub(super) struct ArmedFailpoint {
-    armed: Rc<Cell<Option<Set>>>,
-    struck: Rc<Cell<HitFailpoints>>,
+    armed: Rc<Cell<Option<FailpointTrigger>>>,
+    hit: Rc<Cell<HitFailpoints>>,
 }
 
 /// The failpoints at which members have ended, one bit for each.
@@ -24,7 +24,7 @@ pub(super) struct HitFailpoints(u128);
 const _: () = assert!(Point::ALL.len() <= u128::BITS as usize);
 
 #[derive(Clone, Copy)]
-struct Set {
+struct FailpointTrigger {
     /// The failpoint at which the next member ends.
     at: Point,
     /// The number of times that the failpoint is passed before it triggers.
@@ -36,10 +36,10 @@ struct Set {
 impl ArmedFailpoint {
     /// Installs a failpoint hook for the members that run on this thread.
     pub(super) fn new() -> ArmedFailpoint {
-        let trap = ArmedFailpoint::default();
-        let watching = trap.clone();
-        failpoint::watch(move |point| watching.look(point));
-        trap
+        let failpoint = ArmedFailpoint::default();
+        let watching = failpoint.clone();
+        failpoint::watch(move |point| watching.on_reach(point));
+        failpoint
     }
 
     /// Arms a failpoint, unless a member still has to reach the second failpoint of the last one.
@@ -47,7 +47,7 @@ impl ArmedFailpoint {
         // A member installs a snapshot at its start only if it ended while it was restoring one.
         let at = if goal == Point::StartInstall { Point::RaftRestore } else { goal };
         if self.armed.get().is_none_or(|set| set.at != Point::StartInstall) {
-            self.armed.set(Some(Set { at, after, goal }));
+            self.armed.set(Some(FailpointTrigger { at, after, goal }));
         }
     }
 
@@ -68,17 +68,17 @@ impl ArmedFailpoint {
     }
 
     /// The failpoints at which members have ended so far.
-    pub(super) fn struck(&self) -> HitFailpoints {
-        self.struck.get()
+    pub(super) fn hit(&self) -> HitFailpoints {
+        self.hit.get()
     }
 
-    fn look(&self, point: Point) {
+    fn on_reach(&self, point: Point) {
         let Some(set) = self.armed.get().filter(|set| set.at == point) else { return };
         if set.after > 0 {
-            return self.armed.set(Some(Set { after: set.after - 1, ..set }));
+            return self.armed.set(Some(FailpointTrigger { after: set.after - 1, ..set }));
         }
-        self.armed.set((set.goal != point).then_some(Set { at: set.goal, ..set }));
-        self.struck.set(self.struck.get().and(HitFailpoints(1 << point as u32)));
+        self.armed.set((set.goal != point).then_some(FailpointTrigger { at: set.goal, ..set }));
+        self.hit.set(self.hit.get().and(HitFailpoints(1 << point as u32)));
         // This skips the panic hook, because an injected fault needs no message.
         resume_unwind(Box::new(format!("injected fault at {}", point.name())));
     }
@@ -91,13 +91,13 @@ impl HitFailpoints {
     }
 
     /// The failpoints at which no member has ended yet.
-    pub(super) fn untouched(self) -> Vec<Point> {
+    pub(super) fn not_hit(self) -> Vec<Point> {
         Point::ALL.iter().copied().filter(|point| self.0 & 1 << *point as u32 == 0).collect()
     }
 }
 
 /// Runs some code of a member. Returns `None` if it ended at a failpoint.
-pub(super) fn unless_trapped<T>(work: impl FnOnce() -> T) -> Option<T> {
+pub(super) fn catch_failpoint<T>(work: impl FnOnce() -> T) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(result) => Some(result),
         Err(panic) if panic_text(&*panic).contains("injected fault") => None,

@@ -8,10 +8,10 @@ use forebay_storage::{failpoint::Point, snap::member_json};
 use rand::{Rng as _, seq::IndexedRandom as _};
 
 use super::{
-    failpoints::unless_trapped,
+    failpoints::catch_failpoint,
     member::{CLUSTER, record},
     plan::Fault,
-    world::{Cuts, Event, World},
+    world::{Event, Partitions, World},
 };
 use crate::raft::Bootstrap;
 
@@ -24,15 +24,15 @@ impl World {
         let fault = fault.expect("a plan has faults");
         let running = self.running();
         if let Some(id) = running.choose(&mut self.rng).copied() {
-            self.note(("fault", fault as u8, id));
-            self.strike(fault, id);
+            self.add_to_trace(("fault", fault as u8, id));
+            self.inject(fault, id);
         }
-        let calm = self.around(self.plan.calm);
+        let calm = self.random_duration(self.plan.calm);
         self.after(calm, Event::Fault);
     }
 
-    fn strike(&mut self, fault: Fault, id: u64) {
-        let long = self.around(Duration::from_secs(8)).min(Duration::from_secs(60));
+    fn inject(&mut self, fault: Fault, id: u64) {
+        let long = self.random_duration(Duration::from_secs(8)).min(Duration::from_secs(60));
         match fault {
             Fault::Kill => self.crash(id),
             Fault::PowerLoss => self.lose_power(id),
@@ -52,7 +52,7 @@ impl World {
             Fault::Partition => {
                 let (machines, rng) = (&self.machines, &mut self.rng);
                 let sides: Vec<_> = machines.keys().map(|id| (*id, rng.random_bool(0.5))).collect();
-                self.cuts = Cuts::default();
+                self.cuts = Partitions::default();
                 for (from, side) in &sides {
                     for (to, other) in &sides {
                         if side != other {
@@ -85,20 +85,20 @@ impl World {
             Fault::Membership => self.change_membership(id),
             Fault::Defragment => {
                 let running = self.machines[&id].running.as_ref().expect("it runs");
-                let defragmented = unless_trapped(|| running.backend.defragment());
+                let defragmented = catch_failpoint(|| running.backend.defragment());
                 if !matches!(defragmented, Some(Ok(()))) {
                     self.end(id);
                 }
             }
             // A member may take a while to reach the failpoint, so it is not changed each time.
-            Fault::Failpoint if self.trap.is_set() && self.rng.random_bool(0.85) => {}
+            Fault::Failpoint if self.failpoint.is_set() && self.rng.random_bool(0.85) => {}
             Fault::Failpoint => {
-                let untouched = self.trap.struck().untouched();
-                let goals: Vec<_> = untouched.iter().copied().filter(|point| self.plan.goals.contains(point)).collect();
-                let points = [&goals, &untouched, Point::ALL].into_iter().find(|points| !points.is_empty());
+                let not_hit = self.failpoint.hit().not_hit();
+                let goals: Vec<_> = not_hit.iter().copied().filter(|point| self.plan.goals.contains(point)).collect();
+                let points = [&goals, &not_hit, Point::ALL].into_iter().find(|points| !points.is_empty());
                 let point = *points.and_then(|points| points.choose(&mut self.rng)).expect("there are places");
                 let after = self.rng.random_range(0..4);
-                self.trap.set(point, after);
+                self.failpoint.set(point, after);
             }
             Fault::Damage => self.begin_damage(id),
         }
@@ -147,7 +147,7 @@ impl World {
         let id = self.next_member;
         self.next_member += 1;
         self.propose_change(leader, kind, id, Some(member_json(&record(id, is_learner))));
-        self.place(id, Bootstrap { member_id: id, cluster_id: CLUSTER, members: Vec::new() });
+        self.add_machine(id, Bootstrap { member_id: id, cluster_id: CLUSTER, members: Vec::new() });
         self.after(Duration::from_secs(1), Event::Restart(id));
     }
 
@@ -166,8 +166,8 @@ impl World {
     /// Repairs all faults, and injects no more.
     pub(super) fn heal(&mut self) {
         self.healed = true;
-        self.trap.clear();
-        self.cuts = Cuts::default();
+        self.failpoint.clear();
+        self.cuts = Partitions::default();
         self.loss = 0.0;
         self.plan.loss = 0.0;
         let ids: Vec<_> = self.machines.keys().copied().collect();

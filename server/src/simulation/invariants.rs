@@ -18,8 +18,8 @@ use forebay_proto::{
 };
 use prost::Message as _;
 
-use super::model::{Model, Verdict};
-use crate::apply::{Applied, Outcome};
+use super::model::{ExpectedOutcome, Model};
+use crate::apply::{ApplyResult, Outcome};
 
 pub(super) struct InvariantChecker {
     pub(super) model: Model,
@@ -108,17 +108,21 @@ impl InvariantChecker {
     }
 
     pub(super) fn dropped(&mut self, request: u64) {
-        assert!(self.model.verdict(request).is_none(), "request {request:x} was carried out and said to be dropped");
+        assert!(
+            self.model.expected_outcome(request).is_none(),
+            "request {request:x} was carried out and said to be dropped"
+        );
         self.dropped.insert(request);
     }
 
     /// Checks the response to a write. `floor` is the value of [`InvariantChecker::floor`] when the request was sent.
-    pub(super) fn wrote(&mut self, request: u64, answer: &Applied, floor: i64) {
+    pub(super) fn wrote(&mut self, request: u64, answer: &ApplyResult, floor: i64) {
         if let Err(Error::LeaderChanged | Error::Timeout | Error::Stopped) = answer {
             return;
         }
-        let verdict = self.model.verdict(request);
-        let verdict = verdict.unwrap_or_else(|| panic!("request {request:x} was acknowledged and is not in the log"));
+        let expected_outcome = self.model.expected_outcome(request);
+        let expected_outcome =
+            expected_outcome.unwrap_or_else(|| panic!("request {request:x} was acknowledged and is not in the log"));
         let told = match answer {
             Err(_) => None,
             Ok(Outcome::Put(put)) => Some((put.revision, 0, true)),
@@ -127,17 +131,20 @@ impl InvariantChecker {
             // The headers of these responses get the current revision later.
             Ok(_) => Some((-1, -1, true)),
         };
-        match (told, verdict) {
-            (None, Verdict::Refused) => {}
-            (Some(told), Verdict::Done { revision, deleted, succeeded }) => {
+        match (told, expected_outcome) {
+            (None, ExpectedOutcome::Refused) => {}
+            (Some(told), ExpectedOutcome::Done { revision, deleted, succeeded }) => {
                 let fits = (told.0 == revision || told.0 == -1) && (told.1 == deleted || told.1 == -1);
-                assert!(fits && told.2 == succeeded, "request {request:x}: told {told:?}, but it was {verdict:?}");
+                assert!(
+                    fits && told.2 == succeeded,
+                    "request {request:x}: told {told:?}, but it was {expected_outcome:?}"
+                );
                 assert!(revision >= floor, "a write at {revision} was asked for after {floor} was told");
                 if told.0 != -1 {
                     self.floor = self.floor.max(revision);
                 }
             }
-            _ => panic!("request {request:x}: told {answer:?}, but it was {verdict:?}"),
+            _ => panic!("request {request:x}: told {answer:?}, but it was {expected_outcome:?}"),
         }
         self.checked += 1;
     }

@@ -36,12 +36,12 @@ use super::{
     plan::{Bug, Plan},
 };
 use crate::{
-    apply::{self, Replica, Restored, StateMachineState},
+    apply::{self, Replica, ReplicatedState, RestoredState},
     auth::{Auth, Passwords, Tokens},
     backend::{self, Backend, files},
     clock::Clock,
     config::Config,
-    lease::{Lessor, Rules},
+    lease::{LeaseRules, Lessor},
     maintenance::{
         compactor::{Compaction, Compactor},
         memory::MemoryLimit,
@@ -52,7 +52,7 @@ use crate::{
     propose::waiters::{RequestIds, Waiters},
     quotas::{self, Quotas},
     raft::{
-        self, Bootstrap, BoxError, Driver, Dropped, Leadership, OpenedLog, RaftHandle, RaftMetrics, SnapshotData,
+        self, Bootstrap, BoxError, Driver, DropReason, Leadership, OpenedLog, RaftHandle, RaftMetrics, SnapshotData,
         StartContext, StateMachine, Transport,
     },
     start::raft_config,
@@ -64,7 +64,7 @@ pub(super) const CLUSTER: u64 = 0xf0eba;
 pub(super) struct Machine {
     pub(super) id: u64,
     pub(super) disk: SimDisk,
-    pub(super) running: Option<Running>,
+    pub(super) running: Option<RunningMember>,
     /// The bootstrap data of the member. Only its first start uses it.
     pub(super) bootstrap: Bootstrap,
     pub(super) starts: u64,
@@ -85,23 +85,23 @@ pub(super) struct Machine {
     epoch: Instant,
     /// The speed of its clock.
     rate: f64,
-    leases: Rules,
+    leases: LeaseRules,
 }
 
 /// A running member.
-pub(super) struct Running {
-    pub(super) driver: Driver<Observed, Outbox>,
+pub(super) struct RunningMember {
+    pub(super) driver: Driver<RecordingReplica, Outbox>,
     pub(super) raft: RaftHandle,
     pub(super) reader: Reader,
     pub(super) hub: Hub,
     pub(super) lessor: Arc<Mutex<Lessor>>,
-    pub(super) waiters: Arc<Waiters<apply::Applied>>,
+    pub(super) waiters: Arc<Waiters<apply::ApplyResult>>,
     pub(super) backend: Arc<Backend>,
     pub(super) compaction: Compaction,
     pub(super) cluster: Arc<ClusterView>,
     pub(super) prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
     pub(super) ids: RequestIds,
-    pub(super) sent: Arc<Mutex<Sent>>,
+    pub(super) sent: Arc<Mutex<OutgoingMessages>>,
     pub(super) seen: Arc<Mutex<AppliedAndDropped>>,
     pub(super) commit_due: bool,
     /// Takes all values out of memory now and then, so that reads get them from the db file.
@@ -111,7 +111,7 @@ pub(super) struct Running {
 
 /// Messages and snapshots that a member wants to send.
 #[derive(Default)]
-pub(super) struct Sent {
+pub(super) struct OutgoingMessages {
     pub(super) messages: Vec<Message>,
     pub(super) snapshots: Vec<(Message, Bytes)>,
 }
@@ -141,12 +141,12 @@ impl Machine {
             hand: Arc::new(Mutex::new(epoch)),
             epoch,
             rate,
-            leases: Rules::default(),
+            leases: LeaseRules::default(),
         }
     }
 
     /// Sets the member's clock; returns its time.
-    pub(super) fn look_at_clock(&self, now: Duration) -> Instant {
+    pub(super) fn update_clock(&self, now: Duration) -> Instant {
         let shown = self.epoch + now.mul_f64(self.rate);
         let mut hand = self.hand.lock();
         *hand = (*hand).max(shown);
@@ -160,7 +160,7 @@ impl Machine {
 
     /// Starts the member from the files on its disk.
     pub(super) fn start(&mut self, plan: &Plan, now: Duration, seed: u64, others: &[Reader]) -> Result<(), String> {
-        self.look_at_clock(now);
+        self.update_clock(now);
         self.starts += 1;
         let config = Config {
             lease_checkpoint_interval: Some(Duration::from_secs(5)),
@@ -227,7 +227,7 @@ impl Machine {
             drop(compactor.schedule(revision, None));
         }
         let prepared = Arc::new(Mutex::new(None));
-        let restored = Restored {
+        let restored = RestoredState {
             keyspace,
             lessor: lessor.clone(),
             auth: Arc::new(Auth::new(state.auth, Tokens::None, Passwords::new(config.bcrypt_cost), false)),
@@ -237,13 +237,7 @@ impl Machine {
             repairs: Vec::new(),
         };
         let replica = Replica {
-            machine: StateMachineState::new(
-                restored,
-                cluster.clone(),
-                compactor,
-                metrics.apply.clone(),
-                quotas.clone(),
-            ),
+            machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),
             max_learners: config.max_learners,
             clock: clock.clone(),
             prepared: prepared.clone(),
@@ -258,8 +252,8 @@ impl Machine {
             restored: state.applied,
             applying: None,
         };
-        let (seen, sent) = (Arc::<Mutex<AppliedAndDropped>>::default(), Arc::<Mutex<Sent>>::default());
-        let observed = Observed { replica, seen: seen.clone() };
+        let (seen, sent) = (Arc::<Mutex<AppliedAndDropped>>::default(), Arc::<Mutex<OutgoingMessages>>::default());
+        let observed = RecordingReplica { replica, seen: seen.clone() };
         let raft = log.handle();
         // Two starts within a millisecond must not use the same IDs.
         let since_1970 = now + Duration::from_millis(self.starts);
@@ -270,7 +264,7 @@ impl Machine {
             log.into_driver(observed, outbox, raft_metrics, circumstances).map_err(|error| text(&error))?;
         driver.begin().map_err(|error| text(&error))?;
         let ids = RequestIds::new(self.id, since_1970.as_millis() as u64);
-        self.running = Some(Running {
+        self.running = Some(RunningMember {
             driver,
             raft,
             reader,
@@ -313,7 +307,7 @@ impl Machine {
     }
 }
 
-impl Running {
+impl RunningMember {
     /// All current keys, ascending.
     pub(super) fn contents(&self) -> Vec<Version> {
         let everything = |snapshot: &Snapshot<'_>| {
@@ -330,12 +324,12 @@ impl Running {
 }
 
 /// The state machine of a member. It also records the calls.
-pub(super) struct Observed {
+pub(super) struct RecordingReplica {
     replica: Replica,
     seen: Arc<Mutex<AppliedAndDropped>>,
 }
 
-impl StateMachine for Observed {
+impl StateMachine for RecordingReplica {
     fn applied(&self) -> raft::AppliedPosition {
         self.replica.applied()
     }
@@ -360,7 +354,7 @@ impl StateMachine for Observed {
         self.replica.apply_conf_change(entry, change, accepted, conf_state)
     }
 
-    fn dropped(&mut self, proposal: u64, reason: Dropped) {
+    fn dropped(&mut self, proposal: u64, reason: DropReason) {
         self.seen.lock().dropped.push(proposal);
         self.replica.dropped(proposal, reason);
     }
@@ -391,7 +385,7 @@ impl StateMachine for Observed {
 }
 
 /// Keeps outgoing messages until the simulated network takes them.
-pub(super) struct Outbox(Arc<Mutex<Sent>>);
+pub(super) struct Outbox(Arc<Mutex<OutgoingMessages>>);
 
 impl Transport for Outbox {
     fn send(&mut self, messages: Vec<Message>) {

@@ -21,11 +21,11 @@ mod clients;
 mod damage;
 mod failpoints;
 mod faults;
+mod final_check;
 mod invariants;
 mod member;
 mod model;
 mod plan;
-mod rest;
 mod watchers;
 mod world;
 
@@ -39,7 +39,7 @@ use forebay_storage::failpoint::Point;
 use parking_lot::Mutex;
 
 use self::{
-    damage::Damages,
+    damage::DamageCounts,
     failpoints::HitFailpoints,
     plan::{Bug, Plan},
     world::World,
@@ -57,8 +57,8 @@ struct Report {
     entries: u64,
     expired: u64,
     events: u64,
-    damages: Damages,
-    struck: HitFailpoints,
+    damages: DamageCounts,
+    hit: HitFailpoints,
     trace: u64,
 }
 
@@ -73,7 +73,7 @@ impl Report {
         self.damages.done += other.damages.done;
         self.damages.refused += other.damages.refused;
         self.damages.unlike += other.damages.unlike;
-        self.struck = self.struck.and(other.struck);
+        self.hit = self.hit.and(other.hit);
         self.trace ^= other.trace;
     }
 }
@@ -87,15 +87,15 @@ fn run(seed: u64, plan: Plan) -> Report {
     world.run_to(chaos + REST / 2);
     world.open = false;
     world.run_to(chaos + REST);
-    world.check_rest();
+    world.check_final_state();
     Report {
         simulated: world.now,
-        operations: world.judge.checked,
-        entries: world.judge.log_len(),
-        expired: world.judge.expired,
+        operations: world.checker.checked,
+        entries: world.checker.log_len(),
+        expired: world.checker.expired,
         events: world.watchers.iter().map(|watcher| watcher.events).sum(),
         damages: world.damages,
-        struck: world.trap.struck(),
+        hit: world.failpoint.hit(),
         trace: world.trace(),
     }
 }
@@ -175,8 +175,8 @@ fn a_member_may_end_at_every_failpoint() {
     }
     let hours = number("HOURS").unwrap_or(1.0);
     let (total, runs) = run_for(hours, Plan::with_failpoints).unwrap_or_else(|failed| panic!("{failed}"));
-    let untouched = total.struck.untouched();
-    assert!(untouched.is_empty(), "in {runs} runs no member ended at {untouched:?}");
+    let not_hit = total.hit.not_hit();
+    assert!(not_hit.is_empty(), "in {runs} runs no member ended at {not_hit:?}");
     println!("members ended at all {} failpoints, in {runs} runs", Point::ALL.len());
 }
 
@@ -187,7 +187,7 @@ fn damaged_disks_are_refused_and_members_replaced() {
         found.add(run(seed, Plan::with_damage(seed)));
     }
     println!("{:?}", found.damages);
-    let Damages { done, refused, unlike } = found.damages;
+    let DamageCounts { done, refused, unlike } = found.damages;
     assert!(done > refused && refused > unlike && unlike > 0, "{:?}", found.damages);
 }
 

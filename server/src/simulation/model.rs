@@ -28,7 +28,7 @@ pub(super) struct Event {
 
 /// The result of applying an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum ExpectedOutcome {
     /// The request was executed. `revision` is the revision of the store afterwards.
     Done {
         revision: i64,
@@ -52,7 +52,7 @@ pub(super) struct Model {
     keys: BTreeMap<Bytes, Vec<Version>>,
     /// All changes, ascending by revision. Changes of the same revision are in the order of their operations.
     events: Vec<Event>,
-    verdicts: HashMap<u64, Verdict>,
+    expected_outcomes: HashMap<u64, ExpectedOutcome>,
 }
 
 impl Model {
@@ -63,7 +63,7 @@ impl Model {
             leases: BTreeMap::new(),
             keys: BTreeMap::new(),
             events: Vec::new(),
-            verdicts: HashMap::new(),
+            expected_outcomes: HashMap::new(),
         }
     }
 
@@ -73,7 +73,7 @@ impl Model {
         let id = request.header.as_ref().map_or(request.id, |header| header.id);
         let before = self.revision;
         let (deleted, succeeded) = (0, true);
-        let verdict = if let Some(put) = &request.put {
+        let expected_outcome = if let Some(put) = &request.put {
             self.put(put, before + 1).then_some((deleted, succeeded))
         } else if let Some(delete) = &request.delete_range {
             Some((self.delete(&delete.key, &delete.range_end, before + 1), succeeded))
@@ -100,19 +100,17 @@ impl Model {
         } else {
             Some((deleted, succeeded))
         };
-        let verdict = verdict.map_or(Verdict::Refused, |(deleted, succeeded)| Verdict::Done {
-            revision: self.revision,
-            deleted,
-            succeeded,
+        let expected_outcome = expected_outcome.map_or(ExpectedOutcome::Refused, |(deleted, succeeded)| {
+            ExpectedOutcome::Done { revision: self.revision, deleted, succeeded }
         });
-        match self.verdicts.insert(id, verdict) {
+        match self.expected_outcomes.insert(id, expected_outcome) {
             Some(_) if id != 0 => Err(format!("request {id:x} stands in the log twice")),
             _ => Ok(()),
         }
     }
 
-    pub(super) fn verdict(&self, id: u64) -> Option<Verdict> {
-        self.verdicts.get(&id).copied()
+    pub(super) fn expected_outcome(&self, id: u64) -> Option<ExpectedOutcome> {
+        self.expected_outcomes.get(&id).copied()
     }
 
     /// The version of a key at a revision.

@@ -13,7 +13,7 @@ use forebay_proto::{
 };
 use prost::Message as _;
 
-use super::{member::Running, model::Model};
+use super::{member::RunningMember, model::Model};
 
 pub(super) struct Watcher {
     key: Bytes,
@@ -44,7 +44,7 @@ impl Watcher {
         self.connection = None;
     }
 
-    pub(super) fn connect(&mut self, member: u64, running: &Running) {
+    pub(super) fn connect(&mut self, member: u64, running: &RunningMember) {
         let woken = Arc::new(AtomicBool::new(true));
         let wake = woken.clone();
         let mut stream = running.hub.open(Arc::new(move || wake.store(true, Ordering::Relaxed)));

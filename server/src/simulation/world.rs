@@ -17,8 +17,8 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     clients::Client,
-    damage::Damages,
-    failpoints::{ArmedFailpoint, unless_trapped},
+    damage::DamageCounts,
+    failpoints::{ArmedFailpoint, catch_failpoint},
     invariants::InvariantChecker,
     member::{CLUSTER, Machine, record},
     plan::{Bug, Plan},
@@ -68,7 +68,7 @@ pub(super) enum Event {
 
 /// Interrupted connections, by sender and receiver.
 #[derive(Debug, Default)]
-pub(super) struct Cuts(BTreeSet<(u64, u64)>);
+pub(super) struct Partitions(BTreeSet<(u64, u64)>);
 
 pub(super) struct World {
     pub(super) plan: Plan,
@@ -79,13 +79,13 @@ pub(super) struct World {
     queue: BTreeMap<(Duration, u64), Event>,
     scheduled: u64,
     pub(super) machines: BTreeMap<u64, Machine>,
-    pub(super) trap: ArmedFailpoint,
-    pub(super) cuts: Cuts,
+    pub(super) failpoint: ArmedFailpoint,
+    pub(super) cuts: Partitions,
     pub(super) loss: f64,
     pub(super) clients: Vec<Client>,
     pub(super) watchers: Vec<Watcher>,
-    pub(super) judge: InvariantChecker,
-    pub(super) damages: Damages,
+    pub(super) checker: InvariantChecker,
+    pub(super) damages: DamageCounts,
     pub(super) healed: bool,
     /// Set while clients may start new requests.
     pub(super) open: bool,
@@ -103,13 +103,13 @@ impl World {
             queue: BTreeMap::new(),
             scheduled: 0,
             machines: BTreeMap::new(),
-            trap: ArmedFailpoint::new(),
-            cuts: Cuts::default(),
+            failpoint: ArmedFailpoint::new(),
+            cuts: Partitions::default(),
             loss: plan.loss,
             clients: Vec::new(),
             watchers: Vec::new(),
-            judge: InvariantChecker::new(),
-            damages: Damages::default(),
+            checker: InvariantChecker::new(),
+            damages: DamageCounts::default(),
             healed: false,
             open: true,
             next_member: plan.members + 1,
@@ -119,17 +119,17 @@ impl World {
         };
         let members: Vec<_> = (1..=world.plan.members).map(|id| record(id, false)).collect();
         for id in 1..=world.plan.members {
-            world.place(id, Bootstrap { member_id: id, cluster_id: CLUSTER, members: members.clone() });
+            world.add_machine(id, Bootstrap { member_id: id, cluster_id: CLUSTER, members: members.clone() });
             world.start(id);
         }
         world.add_clients();
-        let calm = world.around(world.plan.calm);
+        let calm = world.random_duration(world.plan.calm);
         world.after(calm, Event::Fault);
         world
     }
 
     /// Adds a machine with an empty disk.
-    pub(super) fn place(&mut self, id: u64, bootstrap: Bootstrap) {
+    pub(super) fn add_machine(&mut self, id: u64, bootstrap: Bootstrap) {
         let rate = self.rng.random_range(0.995..1.005);
         self.machines.insert(id, Machine::new(id, bootstrap, self.epoch, rate));
     }
@@ -139,7 +139,7 @@ impl World {
         while let Some(first) = self.queue.first_entry().filter(|entry| entry.key().0 <= until) {
             let ((at, _), event) = first.remove_entry();
             self.now = self.now.max(at);
-            self.happen(event);
+            self.handle_event(event);
         }
         self.now = until;
     }
@@ -149,7 +149,7 @@ impl World {
         self.trace.finish()
     }
 
-    pub(super) fn note(&mut self, what: impl std::hash::Hash) {
+    pub(super) fn add_to_trace(&mut self, what: impl std::hash::Hash) {
         (self.now, what).hash(&mut self.trace);
     }
 
@@ -163,12 +163,12 @@ impl World {
     }
 
     /// A random duration, with `mean` as its average. It is often much shorter or longer.
-    pub(super) fn around(&mut self, mean: Duration) -> Duration {
+    pub(super) fn random_duration(&mut self, mean: Duration) -> Duration {
         let uniform: f64 = self.rng.random_range(1e-4..1.0);
         mean.mul_f64(-uniform.ln())
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Turn(id) => {
                 if self.machines.get(&id).is_some_and(|machine| machine.turn_at == Some(self.now)) {
@@ -185,20 +185,20 @@ impl World {
             }
             Event::Upkeep(id, life) => self.upkeep(id, life),
             Event::Commit(id, life) => {
-                let Some(machine) = self.living(id, life) else { return };
+                let Some(machine) = self.running_machine(id, life) else { return };
                 let running = machine.running.as_mut().expect("it lives");
                 running.commit_due = false;
                 let (backend, revision) = (running.backend.clone(), running.reader.revision());
-                if !matches!(unless_trapped(|| backend.flush()), Some(Ok(()))) {
+                if !matches!(catch_failpoint(|| backend.flush()), Some(Ok(()))) {
                     self.end(id);
                 } else if revision % 5 == 0 {
                     running.evictor.evict(u64::MAX, revision);
                 }
             }
             Event::Compact(id, life) => {
-                let Some(machine) = self.living(id, life) else { return };
+                let Some(machine) = self.running_machine(id, life) else { return };
                 let running = machine.running.as_mut().expect("it lives");
-                let Some(goes_on) = unless_trapped(|| running.compaction.step()) else { return self.end(id) };
+                let Some(goes_on) = catch_failpoint(|| running.compaction.step()) else { return self.end(id) };
                 running.compaction_due = goes_on;
                 if goes_on {
                     self.after(Duration::from_millis(10), Event::Compact(id, life));
@@ -214,14 +214,14 @@ impl World {
                     self.wake(id);
                 }
             }
-            Event::Rejoin => self.cuts = Cuts::default(),
+            Event::Rejoin => self.cuts = Partitions::default(),
             Event::Calm => self.loss = self.plan.loss,
             Event::Damage(id) => self.damage(id),
             Event::Replace(id) => self.replace(id),
         }
     }
 
-    fn living(&mut self, id: u64, life: u64) -> Option<&mut Machine> {
+    fn running_machine(&mut self, id: u64, life: u64) -> Option<&mut Machine> {
         self.machines.get_mut(&id).filter(|machine| machine.starts == life && machine.running.is_some())
     }
 
@@ -232,11 +232,11 @@ impl World {
             return;
         }
         (machine.turn_at, machine.busy_until) = (None, now);
-        let started = unless_trapped(|| machine.start(&plan, now, seed, &others));
+        let started = catch_failpoint(|| machine.start(&plan, now, seed, &others));
         let started = started.unwrap_or_else(|| Err("injected fault".to_owned()));
         let (life, is_damaged) = (machine.starts, machine.is_damaged);
-        self.note(("start", id, life));
-        self.see(id);
+        self.add_to_trace(("start", id, life));
+        self.check_applied(id);
         match started {
             Ok(()) => {
                 self.machines.get_mut(&id).expect("it was started").is_damaged = false;
@@ -252,23 +252,23 @@ impl World {
 
     /// Ends a process. Its clients get no response.
     pub(super) fn crash(&mut self, id: u64) {
-        self.note(("crash", id));
+        self.add_to_trace(("crash", id));
         let machine = self.machines.get_mut(&id).expect("a machine that is there crashes");
         let disk = machine.disk.killed();
         machine.disk = disk;
         // Dropping the member runs some of its code, which must not trigger a failpoint.
-        self.trap.suspended(|| machine.running = None);
+        self.failpoint.suspended(|| machine.running = None);
         machine.turn_at = None;
         self.disconnect(id);
-        self.missed(id);
+        self.report_gone(id);
         if !self.machines[&id].is_removed {
-            let delay = if self.healed { Duration::from_secs(1) } else { self.around(Duration::from_secs(5)) };
+            let delay = if self.healed { Duration::from_secs(1) } else { self.random_duration(Duration::from_secs(5)) };
             self.after(delay, Event::Restart(id));
         }
     }
 
     /// Reports the end of a process to the members that can reach its machine. Their connections are refused.
-    fn missed(&mut self, id: u64) {
+    fn report_gone(&mut self, id: u64) {
         for other in self.running() {
             if !self.cuts.0.contains(&(other, id)) && !self.cuts.0.contains(&(id, other)) {
                 self.machines[&other].running.as_ref().expect("it runs").raft.gone(id);
@@ -294,13 +294,13 @@ impl World {
     fn turn(&mut self, id: u64) {
         let machine = self.machines.get_mut(&id).expect("checked by the caller");
         machine.turn_at = None;
-        machine.look_at_clock(self.now);
+        machine.update_clock(self.now);
         let before = machine.disk.mutations();
         let Some(running) = &mut machine.running else { return };
         let driver = &mut running.driver;
-        let result = unless_trapped(|| driver.run_once_now().and_then(|_| driver.prepare_to_sleep()));
+        let result = catch_failpoint(|| driver.run_once_now().and_then(|_| driver.prepare_to_sleep()));
         let has_written = machine.disk.mutations() > before;
-        self.see(id);
+        self.check_applied(id);
         let rests_until = match result {
             None => return self.end(id),
             Some(Ok(rests_until)) => rests_until,
@@ -326,11 +326,11 @@ impl World {
 
     fn sync_time(&mut self, id: u64) -> Duration {
         let mean = if self.now < self.machines[&id].slow_until { 400_000 } else { 500 };
-        self.around(Duration::from_micros(mean))
+        self.random_duration(Duration::from_micros(mean))
     }
 
     /// Passes the entries that a member applied or dropped to the invariant checker.
-    fn see(&mut self, id: u64) {
+    fn check_applied(&mut self, id: u64) {
         let machine = self.machines.get_mut(&id).expect("a machine does not go away");
         let (life, Some(running)) = (machine.starts, &mut machine.running) else { return };
         let seen = std::mem::take(&mut *running.seen.lock());
@@ -340,11 +340,11 @@ impl World {
             (running.commit_due, running.compaction_due) = (true, true);
         }
         for entry in &seen.applied {
-            self.judge.applied(id, entry, self.now);
-            self.note((id, entry.index, entry.term));
+            self.checker.applied(id, entry, self.now);
+            self.add_to_trace((id, entry.index, entry.term));
         }
         for request in seen.dropped {
-            self.judge.dropped(request);
+            self.checker.dropped(request);
         }
         if commits {
             self.after(self.plan.batch, Event::Commit(id, life));
@@ -373,7 +373,7 @@ impl World {
 
     /// The time until a message arrives. It is sent when the sender's disk has finished.
     fn transit(&mut self, from: u64) -> Duration {
-        let delay = self.around(self.plan.delay);
+        let delay = self.random_duration(self.plan.delay);
         self.machines[&from].busy_until.saturating_sub(self.now) + delay
     }
 
@@ -401,7 +401,7 @@ impl World {
 
     fn deliver(&mut self, message: Message) {
         let (from, to) = (message.from(), message.to());
-        self.note((from, to, message.r#type, message.term, message.index));
+        self.add_to_trace((from, to, message.r#type, message.term, message.index));
         let Some(running) = self.machines.get(&to).and_then(|machine| machine.running.as_ref()) else { return };
         if running.cluster.is_removed(from) {
             let delay = self.transit(to);
@@ -413,9 +413,9 @@ impl World {
 
     fn deliver_snapshot(&mut self, message: &Message, content: &[u8]) {
         let (from, to) = (message.from(), message.to());
-        self.note(("snapshot", from, to, content.len()));
+        self.add_to_trace(("snapshot", from, to, content.len()));
         let received = self.machines.get(&to).map(|machine| {
-            unless_trapped(|| machine.receive(message, content)).unwrap_or_else(|| Err("injected fault".to_owned()))
+            catch_failpoint(|| machine.receive(message, content)).unwrap_or_else(|| Err("injected fault".to_owned()))
         });
         let arrived = match received {
             None => false,
@@ -427,14 +427,14 @@ impl World {
             }
         };
         self.wake(to);
-        let delay = self.around(self.plan.delay) + Duration::from_millis(1);
+        let delay = self.random_duration(self.plan.delay) + Duration::from_millis(1);
         self.after(delay, Event::SnapshotSent { from, to, arrived });
     }
 
     /// Does the background work of a member: expiry and checkpoints of leases.
     fn upkeep(&mut self, id: u64, life: u64) {
         let (now, healthy, bug) = (self.now, self.healed, self.plan.bug);
-        let Some(machine) = self.living(id, life) else { return };
+        let Some(machine) = self.running_machine(id, life) else { return };
         // After a pause, this task may run before the raft thread has processed the waiting messages.
         const FIRST: Duration = Duration::from_micros(1);
         if now + FIRST < machine.busy_until && !healthy {
@@ -443,7 +443,7 @@ impl World {
         }
         let early = if bug == Some(Bug::HastyLease) { Duration::from_millis(1500) } else { Duration::ZERO };
         let is_bound = bug != Some(Bug::DeposedRevoke);
-        let shown = machine.look_at_clock(now) + early;
+        let shown = machine.update_clock(now) + early;
         let running = machine.running.as_ref().expect("it lives");
         let (term, expired, due) = {
             let mut lessor = running.lessor.lock();
@@ -471,7 +471,7 @@ impl World {
             proposed.push(request_id);
         }
         for request_id in &proposed {
-            self.judge.expires(*request_id);
+            self.checker.expires(*request_id);
         }
         self.wake(id);
         self.after(Duration::from_millis(500), Event::Upkeep(id, life));
@@ -491,7 +491,7 @@ impl World {
     }
 }
 
-impl Cuts {
+impl Partitions {
     pub(super) fn cut(&mut self, from: u64, to: u64) {
         self.0.insert((from, to));
     }

@@ -38,7 +38,7 @@ pub fn permit(role: &str, kind: i32, key: &'static str, range_end: &'static str)
 }
 
 /// Adds three users and enables auth: root, alice who may read and write a..c, and eve who has no permissions.
-pub async fn people(node: &Node) {
+pub async fn set_up_auth(node: &Node) {
     for name in ["root", "alice", "eve"] {
         node.user_add(user(name, name)).await.unwrap();
     }
@@ -69,7 +69,7 @@ fn denied() -> Result<i64, (Code, String)> {
 #[tokio::test]
 async fn only_users_have_permissions_and_only_those_of_their_roles() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let alice = log_in(&node, "alice").await;
     let put = |key: &str| put(key, "v");
     node.call_with::<PutResponse>(PUT, alice.clone(), &put("a")).await.unwrap();
@@ -93,7 +93,7 @@ async fn hash_kv(node: &Node) -> u32 {
 #[tokio::test]
 async fn users_outlive_a_crash_and_tokens_do_not() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let hash = hash_kv(&node).await;
     let alice = log_in(&node, "alice").await;
     let node = node.crashed().await;
@@ -107,7 +107,7 @@ async fn users_outlive_a_crash_and_tokens_do_not() {
 #[tokio::test]
 async fn a_token_ends_with_its_password() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
     assert_eq!(read(&node, &alice, "a").await, Ok(0));
     let change =
@@ -120,7 +120,7 @@ async fn a_token_ends_with_its_password() {
 #[tokio::test]
 async fn a_token_expires_when_it_is_not_used() {
     let node = Node::with(|config| config.auth_token = TokenKind::Simple(Duration::from_millis(300))).await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let alice = log_in(&node, "alice").await;
     let began = Instant::now();
     while began.elapsed() < LIMIT {
@@ -137,7 +137,7 @@ async fn a_token_expires_when_it_is_not_used() {
 #[tokio::test]
 async fn a_watch_ends_when_its_user_may_not_see_its_keys_any_more() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
     let open = async |who: &HeaderMap, key: &str| -> Call {
         let mut watch = node.open_with(WATCH, who.clone()).await;
@@ -168,14 +168,14 @@ async fn a_watch_ends_when_its_user_may_not_see_its_keys_any_more() {
 async fn a_watch_of_nobody_ends_when_auth_is_enabled() {
     let node = Node::start().await;
     let mut watch = node.watcher(watching("a")).await;
-    people(&node).await;
+    set_up_auth(&node).await;
     assert_eq!(refusal(watch.next::<WatchResponse>().await), error(Error::UserEmpty));
 }
 
 #[tokio::test]
 async fn a_watch_that_may_not_be_is_created_and_cancelled_at_once() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     for (who, text) in [
         (HeaderMap::new(), "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"),
         (metadata("token", b"x.1"), "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"),
@@ -191,7 +191,7 @@ async fn a_watch_that_may_not_be_is_created_and_cancelled_at_once() {
 #[tokio::test]
 async fn a_lease_runs_out_whoever_has_keys_on_it() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let root = log_in(&node, "root").await;
     let lease = crate::support::grant(7, 3);
     node.call_with::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", root.clone(), &lease).await.unwrap();
@@ -216,7 +216,7 @@ async fn read_over(node: &Node, name: Option<&str>, headers: HeaderMap, key: &st
 #[tokio::test]
 async fn a_certificate_names_a_user_where_clients_have_to_show_one() {
     let node = Node::with(|config| config.client_cert_auth = true).await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let none = HeaderMap::new;
     assert_eq!(read_over(&node, Some("alice"), none(), "a").await, Ok(0));
     assert_eq!(read_over(&node, Some("alice"), none(), "c").await, denied());
@@ -230,7 +230,7 @@ async fn a_certificate_names_a_user_where_clients_have_to_show_one() {
     assert_eq!(read_over(&node, Some("root"), json, "a").await, Err(error(Error::UserEmpty)));
 
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     assert_eq!(read_over(&node, Some("root"), none(), "a").await, Err(error(Error::UserEmpty)));
 }
 
@@ -247,7 +247,7 @@ async fn a_signed_token_is_good_until_users_or_roles_change() {
     };
     let signed = |config: &mut Config| config.auth_token = TokenKind::Jwt(options.clone());
     let node = Node::with(signed).await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
     assert_eq!(alice["token"].as_bytes().iter().filter(|byte| **byte == b'.').count(), 2);
     assert_eq!((read(&node, &alice, "a").await, read(&node, &alice, "c").await), (Ok(0), denied()));
@@ -269,7 +269,7 @@ async fn passwords_are_refused_for_the_reasons_of_etcd() {
     );
     let options = Some(UserAddOptions { no_password: true });
     node.user_add(AuthUserAddRequest { options, ..user("certificate", "") }).await.unwrap();
-    people(&node).await;
+    set_up_auth(&node).await;
     let root = log_in(&node, "root").await;
     let no_password = unknown("auth: authentication failed, password was given for no password user");
     let change = AuthUserChangePasswordRequest {
@@ -294,7 +294,7 @@ async fn passwords_are_refused_for_the_reasons_of_etcd() {
 async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
     // With the highest bcrypt cost, the test would time out if any password were hashed.
     let node = Node::with(|config| config.bcrypt_cost = 4).await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let node = node.restart_with(|config| config.bcrypt_cost = 31).await;
     assert_eq!(refusal(node.user_add(user("x", "x")).await), error(Error::UserEmpty));
     let eve = log_in(&node, "eve").await;
@@ -308,7 +308,7 @@ async fn no_password_and_no_token_stands_in_the_log_of_a_member() {
     let node = Node::start().await;
     let password = "correct horse battery staple";
     node.user_add(user("clear", password)).await.unwrap();
-    people(&node).await;
+    set_up_auth(&node).await;
     let request = AuthenticateRequest { name: "clear".to_owned(), password: password.to_owned() };
     let framed = grpc::encode(&request);
     assert!(AuthenticateRequest::decode(&framed[grpc::PREFIX..]).is_ok());
@@ -336,7 +336,7 @@ async fn h10_who_guesses_is_held_back_and_nobody_beside_notices() {
     const THERE: [u8; 4] = [192, 0, 2, 1];
     const ELSEWHERE: [u8; 4] = [192, 0, 2, 2];
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let alice = log_in(&node, "alice").await;
     // Alternate between an existing user, an unknown user, and a new name each time.
     let name = |n| match n % 3 {
@@ -369,7 +369,7 @@ async fn h10_who_guesses_is_held_back_and_nobody_beside_notices() {
 #[tokio::test]
 async fn a_new_password_has_the_least_length_that_was_set_and_an_old_one_stays_good() {
     let node = Node::with(|config| config.bcrypt_cost = 4).await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let node = node.restart_with(|config| config.password_min_length = 8).await;
     let root = log_in(&node, "root").await;
     let refused = (Code::InvalidArgument, "forebay: a password must have at least 8 characters".to_owned());

@@ -18,8 +18,8 @@ use prost::Message as _;
 use tokio::net::TcpStream;
 
 use crate::{
-    auth::{log_in, people},
-    support::{Node, Stopped, error, eventually, get, grant, put, refusal, watch_create, watching_all},
+    auth::{log_in, set_up_auth},
+    support::{Node, StoppedNode, error, eventually, get, grant, put, refusal, watch_create, watching_all},
 };
 
 /// A bound peer port.
@@ -187,7 +187,7 @@ async fn without_a_quorum_streams_that_require_a_leader_end_and_others_go_on() {
     let waited = missed.elapsed();
     assert!((Duration::from_secs(2)..Duration::from_secs(6)).contains(&waited), "{waited:?}");
 
-    let _others = futures::future::join_all(others.into_iter().map(Stopped::start)).await;
+    let _others = futures::future::join_all(others.into_iter().map(StoppedNode::start)).await;
     node.put(put("a", "1")).await.unwrap();
     assert_eq!(patient.events().await.events.len(), 1, "a watch that requires no leader has gone on");
 }
@@ -321,7 +321,7 @@ async fn a_learner_joins_serves_what_a_learner_may_and_is_promoted_by_way_of_a_f
 async fn with_auth_on_a_learner_is_promoted_by_way_of_a_follower_for_an_admin_alone() {
     let cluster = Cluster::start(2, |_| {}).await;
     let leader = cluster.leader().await;
-    people(&cluster.nodes[0]).await;
+    set_up_auth(&cluster.nodes[0]).await;
     let (root, alice) = (log_in(&cluster.nodes[0], "root").await, log_in(&cluster.nodes[0], "alice").await);
     let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
     let added: Result<MemberAddResponse, _> =
@@ -335,13 +335,13 @@ async fn with_auth_on_a_learner_is_promoted_by_way_of_a_follower_for_an_admin_al
     assert_eq!(refusal(promoted), error(Error::LearnerNotReady));
 
     let path = format!("/members/promote/{id}");
-    let ask = async |token: Option<&HeaderValue>| {
+    let peer_request = async |token: Option<&HeaderValue>| {
         let headers = token.map(|token| (http::header::AUTHORIZATION, token.clone())).into_iter().collect();
-        ask(&cluster.urls[leader], Method::POST, &path, &headers, Bytes::new()).await.0
+        peer_request(&cluster.urls[leader], Method::POST, &path, &headers, Bytes::new()).await.0
     };
-    assert_eq!(ask(root.get("token")).await, StatusCode::PRECONDITION_FAILED);
-    assert_eq!(ask(alice.get("token")).await, StatusCode::INTERNAL_SERVER_ERROR);
-    assert_eq!(ask(None).await, StatusCode::INTERNAL_SERVER_ERROR);
+    assert_eq!(peer_request(root.get("token")).await, StatusCode::PRECONDITION_FAILED);
+    assert_eq!(peer_request(alice.get("token")).await, StatusCode::INTERNAL_SERVER_ERROR);
+    assert_eq!(peer_request(None).await, StatusCode::INTERNAL_SERVER_ERROR);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,16 +349,16 @@ async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
     let cluster = Cluster::start(3, |_| {}).await;
     let node = &cluster.nodes[0];
     eventually("the cluster version", || async { node.member.cluster_version().as_deref() == Some("3.7.0") }).await;
-    let ask = |action: downgrade_request::DowngradeAction, version: &str| {
+    let peer_request = |action: downgrade_request::DowngradeAction, version: &str| {
         let wish = DowngradeRequest { action: action as i32, version: version.into() };
         async move { node.call::<DowngradeResponse>("/etcdserverpb.Maintenance/Downgrade", &wish).await }
     };
     use downgrade_request::DowngradeAction::{Cancel, Enable, Validate};
-    assert_eq!(refusal(ask(Validate, "3.5.0").await), error(Error::InvalidDowngradeTargetVersion));
-    assert_eq!(refusal(ask(Enable, "none").await), error(Error::WrongDowngradeVersionFormat));
-    assert_eq!(ask(Validate, "3.6.0").await.unwrap().version, "3.7");
-    ask(Enable, "3.6.0").await.unwrap();
-    assert_eq!(refusal(ask(Enable, "3.6.0").await), error(Error::DowngradeInProcess));
+    assert_eq!(refusal(peer_request(Validate, "3.5.0").await), error(Error::InvalidDowngradeTargetVersion));
+    assert_eq!(refusal(peer_request(Enable, "none").await), error(Error::WrongDowngradeVersionFormat));
+    assert_eq!(peer_request(Validate, "3.6.0").await.unwrap().version, "3.7");
+    peer_request(Enable, "3.6.0").await.unwrap();
+    assert_eq!(refusal(peer_request(Enable, "3.6.0").await), error(Error::DowngradeInProcess));
     for other in &cluster.nodes {
         eventually("everybody to know of it", || async {
             let status = other.status(StatusRequest {}).await.unwrap();
@@ -370,7 +370,7 @@ async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
         node.member.cluster_version().as_deref() == Some("3.6.0")
     })
     .await;
-    ask(Cancel, "").await.unwrap();
+    peer_request(Cancel, "").await.unwrap();
     eventually("the cluster version to come back", || async {
         node.member.cluster_version().as_deref() == Some("3.7.0")
     })
@@ -378,7 +378,7 @@ async fn a_downgrade_goes_one_version_down_and_is_cancelled() {
 }
 
 /// Sends a request with this raw body to a member's peer port.
-async fn ask(url: &str, method: Method, path: &str, headers: &HeaderMap, body: Bytes) -> (StatusCode, String) {
+async fn peer_request(url: &str, method: Method, path: &str, headers: &HeaderMap, body: Bytes) -> (StatusCode, String) {
     let uri: Uri = url.parse().unwrap();
     let stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
@@ -425,8 +425,9 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
         commit: Some(u64::MAX),
         ..Default::default()
     };
-    let post =
-        |headers: HeaderMap, body: Vec<u8>| async move { ask(url, Method::POST, "/raft", &headers, body.into()).await };
+    let post = |headers: HeaderMap, body: Vec<u8>| async move {
+        peer_request(url, Method::POST, "/raft", &headers, body.into()).await
+    };
 
     let (status, text) = post(headers(cluster_id + 1, &[]), vec![]).await;
     assert_eq!((status, &text[..]), (StatusCode::PRECONDITION_FAILED, "cluster ID mismatch\n"));
@@ -444,7 +445,7 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
 
     // No correct member forwards these proposals. Applying them would stop all members.
     let propose = |headers: HeaderMap, request: InternalRaftRequest| async move {
-        ask(url, Method::POST, "/forebay/propose", &headers, request.encode_to_vec().into()).await.0
+        peer_request(url, Method::POST, "/forebay/propose", &headers, request.encode_to_vec().into()).await.0
     };
     let header = Some(RequestHeader { id: 1, ..RequestHeader::default() });
     let nothing = InternalRaftRequest { header, ..InternalRaftRequest::default() };
@@ -453,8 +454,9 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
     assert_eq!(propose(fine.clone(), nothing).await, StatusCode::BAD_REQUEST);
     assert_eq!(propose(fine.clone(), unasked).await, StatusCode::CONFLICT);
 
-    let get =
-        |path: String, headers: HeaderMap| async move { ask(url, Method::GET, &path, &headers, Bytes::new()).await };
+    let get = |path: String, headers: HeaderMap| async move {
+        peer_request(url, Method::GET, &path, &headers, Bytes::new()).await
+    };
     for (path, headers, status) in [
         ("/raft".to_owned(), fine.clone(), 405),
         ("/nothing".to_owned(), fine.clone(), 404),
@@ -470,7 +472,7 @@ async fn hostile_and_lost_peers_are_refused_and_change_nothing() {
     // First a length without data, then an invalid db file.
     let mut body = BytesMut::new();
     body.put_u64(u64::MAX);
-    let snapshot = |body: Bytes| ask(url, Method::POST, "/raft/snapshot", &fine, body);
+    let snapshot = |body: Bytes| peer_request(url, Method::POST, "/raft/snapshot", &fine, body);
     assert_eq!(snapshot(body.freeze()).await.0, StatusCode::BAD_REQUEST);
     let metadata = raftpb::SnapshotMetadata {
         conf_state: Some(raftpb::ConfState { voters: vec![own], ..Default::default() }),
@@ -511,13 +513,13 @@ async fn a_removed_member_ends_and_does_not_come_back() {
     let message = raftpb::Message { to: Some(cluster.nodes[0].member.id()), from: Some(id), ..Default::default() }
         .encode_to_vec();
     let fine = headers(removed.member.cluster_id(), &[]);
-    let (status, text) = ask(&cluster.urls[0], Method::POST, "/raft", &fine, message.into()).await;
+    let (status, text) = peer_request(&cluster.urls[0], Method::POST, "/raft", &fine, message.into()).await;
     assert_eq!(
         (status, &text[..]),
         (StatusCode::FORBIDDEN, "{\"message\":\"cannot process message from removed member\"}")
     );
     let (status, text) =
-        ask(&cluster.urls[0], Method::GET, &format!("/raft/stream/message/{id:x}"), &fine, Bytes::new()).await;
+        peer_request(&cluster.urls[0], Method::GET, &format!("/raft/stream/message/{id:x}"), &fine, Bytes::new()).await;
     assert_eq!((status, &text[..]), (StatusCode::GONE, "removed member\n"));
 }
 

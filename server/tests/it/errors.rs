@@ -18,7 +18,7 @@ use crate::support::{
 const TABLE: &str = include_str!("../../../proto/testdata/errors.txt");
 
 /// The errors that a single member without auth cannot return, with the reason.
-const NOT_HERE: [(&str, &[Error]); 5] = [
+const UNREACHABLE_ERRORS: [(&str, &[Error]); 5] = [
     (
         "a cluster of several members gives these, see cluster.rs and conformance",
         &[
@@ -83,13 +83,13 @@ const NOT_HERE: [(&str, &[Error]); 5] = [
 
 /// The errors that were tested, and the responses that did not match.
 #[derive(Default)]
-struct Asked {
+struct ErrorChecks {
     seen: BTreeSet<&'static str>,
     wrong: Vec<String>,
 }
 
-impl Asked {
-    fn note<T>(&mut self, what: &str, answer: Result<T, Status>, expected: Error) {
+impl ErrorChecks {
+    fn check<T>(&mut self, what: &str, answer: Result<T, Status>, expected: Error) {
         let text = expected.message();
         self.seen.insert(text);
         let code = table()[text];
@@ -112,69 +112,70 @@ fn table() -> BTreeMap<&'static str, Code> {
 
 #[tokio::test]
 async fn every_error_has_etcds_code_and_text() {
-    let mut asked = Asked::default();
-    requests(&mut asked).await;
-    revisions(&mut asked).await;
-    leases(&mut asked).await;
-    txns(&mut asked).await;
-    states(&mut asked).await;
-    assert!(asked.wrong.is_empty(), "{:#?}", asked.wrong);
+    let mut checks = ErrorChecks::default();
+    requests(&mut checks).await;
+    revisions(&mut checks).await;
+    leases(&mut checks).await;
+    txns(&mut checks).await;
+    states(&mut checks).await;
+    assert!(checks.wrong.is_empty(), "{:#?}", checks.wrong);
 
-    let elsewhere: BTreeSet<_> = NOT_HERE.iter().flat_map(|(_, errors)| *errors).map(|error| error.message()).collect();
-    let both: Vec<_> = asked.seen.intersection(&elsewhere).collect();
+    let elsewhere: BTreeSet<_> =
+        UNREACHABLE_ERRORS.iter().flat_map(|(_, errors)| *errors).map(|error| error.message()).collect();
+    let both: Vec<_> = checks.seen.intersection(&elsewhere).collect();
     assert!(both.is_empty(), "said not to occur, and yet asked for: {both:?}");
     let missing: Vec<_> =
-        table().into_keys().filter(|text| !asked.seen.contains(text) && !elsewhere.contains(text)).collect();
+        table().into_keys().filter(|text| !checks.seen.contains(text) && !elsewhere.contains(text)).collect();
     assert!(missing.is_empty(), "nothing asks for {missing:?}");
 }
 
 /// Tests requests that are invalid in any state.
-async fn requests(asked: &mut Asked) {
+async fn requests(checks: &mut ErrorChecks) {
     let node = Node::start().await;
-    asked.note("range", node.range(get("")).await, Error::EmptyKey);
+    checks.check("range", node.range(get("")).await, Error::EmptyKey);
     let to_the_end = RangeRequest { range_end: bytes("z"), ..get("") };
-    asked.note("range with an end alone", node.range(to_the_end).await, Error::EmptyKey);
+    checks.check("range with an end alone", node.range(to_the_end).await, Error::EmptyKey);
     let stream = node.call::<RangeStreamResponse>("/etcdserverpb.KV/RangeStream", &get("")).await;
-    asked.note("range stream", stream, Error::EmptyKey);
-    asked.note("put", node.put(put("", "v")).await, Error::EmptyKey);
-    asked.note("delete", node.delete(delete("")).await, Error::EmptyKey);
+    checks.check("range stream", stream, Error::EmptyKey);
+    checks.check("put", node.put(put("", "v")).await, Error::EmptyKey);
+    checks.check("delete", node.delete(delete("")).await, Error::EmptyKey);
 
     for (order, target) in [(3, 0), (-1, 0), (0, 5), (i32::MIN, 0), (0, i32::MAX)] {
         let odd = || RangeRequest { sort_order: order, sort_target: target, ..get("a") };
-        asked.note("range in an odd order", node.range(odd()).await, Error::InvalidSortOption);
+        checks.check("range in an odd order", node.range(odd()).await, Error::InvalidSortOption);
         let stream = node.call::<RangeStreamResponse>("/etcdserverpb.KV/RangeStream", &odd()).await;
-        asked.note("range stream in an odd order", stream, Error::InvalidSortOption);
+        checks.check("range stream in an odd order", stream, Error::InvalidSortOption);
         let txn = all(vec![op(Op::RequestRange(odd()))]);
-        asked.note("range of a txn in an odd order", node.txn(txn).await, Error::InvalidSortOption);
+        checks.check("range of a txn in an odd order", node.txn(txn).await, Error::InvalidSortOption);
     }
 
     let both = PutRequest { ignore_value: true, ..put("a", "v") };
-    asked.note("put of a value to ignore", node.put(both).await, Error::ValueProvided);
+    checks.check("put of a value to ignore", node.put(both).await, Error::ValueProvided);
     let both = PutRequest { ignore_lease: true, ..leased("a", 7) };
-    asked.note("put of a lease to ignore", node.put(both).await, Error::LeaseProvided);
+    checks.check("put of a lease to ignore", node.put(both).await, Error::LeaseProvided);
     let missing = PutRequest { ignore_value: true, ..put("missing", "") };
-    asked.note("put that keeps no value", node.put(missing).await, Error::KeyNotFound);
+    checks.check("put that keeps no value", node.put(missing).await, Error::KeyNotFound);
     let missing = PutRequest { ignore_lease: true, ..put("missing", "v") };
-    asked.note("put that keeps no lease", node.put(missing).await, Error::KeyNotFound);
+    checks.check("put that keeps no lease", node.put(missing).await, Error::KeyNotFound);
 
     let large = PutRequest { value: vec![0; 1_572_864].into(), ..put("a", "") };
-    asked.note("put", node.put(large.clone()).await, Error::RequestTooLarge);
-    asked.note("txn", node.txn(all(vec![op(Op::RequestPut(large))])).await, Error::RequestTooLarge);
+    checks.check("put", node.put(large.clone()).await, Error::RequestTooLarge);
+    checks.check("txn", node.txn(all(vec![op(Op::RequestPut(large))])).await, Error::RequestTooLarge);
     let large = DeleteRangeRequest { key: vec![b'k'; 1_572_864].into(), ..Default::default() };
-    asked.note("delete", node.delete(large).await, Error::RequestTooLarge);
+    checks.check("delete", node.delete(large).await, Error::RequestTooLarge);
 
     let odd = || metadata("client-api-version", b"3.7\xff");
     let answer = node.call_with::<RangeResponse>("/etcdserverpb.KV/Range", odd(), &get("a")).await;
-    asked.note("range of an odd client", answer, Error::InvalidClientApiVersion);
+    checks.check("range of an odd client", answer, Error::InvalidClientApiVersion);
     let mut watch = node.open_with("/etcdserverpb.Watch/Watch", odd()).await;
-    asked.note("watch of an odd client", watch.next::<WatchResponse>().await, Error::InvalidClientApiVersion);
+    checks.check("watch of an odd client", watch.next::<WatchResponse>().await, Error::InvalidClientApiVersion);
     assert_eq!(node.revision().await, 1, "what is refused changes nothing");
 }
 
 /// Tests compacted and future revisions.
-async fn revisions(asked: &mut Asked) {
+async fn revisions(checks: &mut ErrorChecks) {
     let node = Node::start().await;
-    asked.note("compact before any", node.compact(compaction(-1)).await, Error::Compacted);
+    checks.check("compact before any", node.compact(compaction(-1)).await, Error::Compacted);
     for value in ["1", "2", "3", "4"] {
         node.put(put("a", value)).await.unwrap();
     }
@@ -183,36 +184,36 @@ async fn revisions(asked: &mut Asked) {
         [(1, Error::Compacted), (3, Error::Compacted), (6, Error::FutureRev), (i64::MAX, Error::FutureRev)]
     {
         let then = || RangeRequest { revision, ..get("a") };
-        asked.note("range", node.range(then()).await, error);
-        asked.note("serializable range", node.range(RangeRequest { serializable: true, ..then() }).await, error);
-        asked.note("count", node.range(RangeRequest { count_only: true, ..then() }).await, error);
+        checks.check("range", node.range(then()).await, error);
+        checks.check("serializable range", node.range(RangeRequest { serializable: true, ..then() }).await, error);
+        checks.check("count", node.range(RangeRequest { count_only: true, ..then() }).await, error);
         let stream = node.call::<RangeStreamResponse>("/etcdserverpb.KV/RangeStream", &then()).await;
-        asked.note("range stream", stream, error);
-        asked.note("range of a txn", node.txn(all(vec![op(Op::RequestRange(then()))])).await, error);
+        checks.check("range stream", stream, error);
+        checks.check("range of a txn", node.txn(all(vec![op(Op::RequestRange(then()))])).await, error);
         let beside_a_put = all(vec![op(Op::RequestPut(put("b", "1"))), op(Op::RequestRange(then()))]);
-        asked.note("range of a txn that writes", node.txn(beside_a_put).await, error);
-        asked.note("hash", node.hash_kv(HashKvRequest { revision }).await, error);
-        asked.note("compact", node.compact(compaction(revision)).await, error);
+        checks.check("range of a txn that writes", node.txn(beside_a_put).await, error);
+        checks.check("hash", node.hash_kv(HashKvRequest { revision }).await, error);
+        checks.check("compact", node.compact(compaction(revision)).await, error);
     }
     for revision in [0, 4, -1, i64::MIN] {
-        asked.note("compact again", node.compact(compaction(revision)).await, Error::Compacted);
+        checks.check("compact again", node.compact(compaction(revision)).await, Error::Compacted);
     }
     assert_eq!(node.revision().await, 5, "what is refused changes nothing");
 }
 
-async fn leases(asked: &mut Asked) {
+async fn leases(checks: &mut ErrorChecks) {
     let node = Node::start().await;
-    asked.note("revoke", node.revoke(LeaseRevokeRequest { id: 7 }).await, Error::LeaseNotFound);
-    asked.note("put", node.put(leased("a", 7)).await, Error::LeaseNotFound);
+    checks.check("revoke", node.revoke(LeaseRevokeRequest { id: 7 }).await, Error::LeaseNotFound);
+    checks.check("put", node.put(leased("a", 7)).await, Error::LeaseNotFound);
     let txn = all(vec![op(Op::RequestPut(leased("a", 7)))]);
-    asked.note("put of a txn", node.txn(txn).await, Error::LeaseNotFound);
+    checks.check("put of a txn", node.txn(txn).await, Error::LeaseNotFound);
     node.grant(grant(7, 60)).await.unwrap();
-    asked.note("grant", node.grant(grant(7, 60)).await, Error::LeaseExist);
-    asked.note("grant", node.grant(grant(8, 9_000_000_001)).await, Error::LeaseTtlTooLarge);
-    asked.note("grant of a known one", node.grant(grant(7, i64::MAX)).await, Error::LeaseTtlTooLarge);
+    checks.check("grant", node.grant(grant(7, 60)).await, Error::LeaseExist);
+    checks.check("grant", node.grant(grant(8, 9_000_000_001)).await, Error::LeaseTtlTooLarge);
+    checks.check("grant of a known one", node.grant(grant(7, i64::MAX)).await, Error::LeaseTtlTooLarge);
 }
 
-async fn txns(asked: &mut Asked) {
+async fn txns(checks: &mut ErrorChecks) {
     let node = Node::start().await;
     let puts = |key: &str| op(Op::RequestPut(put(key, "v")));
     let deletes =
@@ -220,12 +221,12 @@ async fn txns(asked: &mut Asked) {
     let failing = |failure| TxnRequest { failure, ..Default::default() };
 
     let many: Vec<_> = (0..129).map(|n| puts(&format!("k{n}"))).collect();
-    asked.note("success of 129", node.txn(all(many.clone())).await, Error::TooManyOps);
-    asked.note("failure of 129", node.txn(failing(many.clone())).await, Error::TooManyOps);
+    checks.check("success of 129", node.txn(all(many.clone())).await, Error::TooManyOps);
+    checks.check("failure of 129", node.txn(failing(many.clone())).await, Error::TooManyOps);
     let compare = vec![Compare { key: bytes("a"), ..Default::default() }; 129];
-    asked.note("compare of 129", node.txn(TxnRequest { compare, ..Default::default() }).await, Error::TooManyOps);
+    checks.check("compare of 129", node.txn(TxnRequest { compare, ..Default::default() }).await, Error::TooManyOps);
     let one_below = nested(1, all(many[..128].to_vec()));
-    asked.note("128 below one", node.txn(one_below).await, Error::TooManyOps);
+    checks.check("128 below one", node.txn(one_below).await, Error::TooManyOps);
 
     for (what, ops) in [
         ("two puts", vec![puts("a"), puts("a")]),
@@ -234,24 +235,24 @@ async fn txns(asked: &mut Asked) {
         ("put and nested put", vec![puts("a"), op(Op::RequestTxn(failing(vec![puts("a")])))]),
         ("nested puts", vec![op(Op::RequestTxn(all(vec![puts("a")]))), op(Op::RequestTxn(all(vec![puts("a")])))]),
     ] {
-        asked.note(what, node.txn(all(ops.clone())).await, Error::DuplicateKey);
-        asked.note(what, node.txn(failing(ops)).await, Error::DuplicateKey);
+        checks.check(what, node.txn(all(ops.clone())).await, Error::DuplicateKey);
+        checks.check(what, node.txn(failing(ops)).await, Error::DuplicateKey);
     }
 
     let no_key = TxnRequest { compare: vec![Compare::default()], ..Default::default() };
-    asked.note("compare without a key", node.txn(no_key).await, Error::EmptyKey);
+    checks.check("compare without a key", node.txn(no_key).await, Error::EmptyKey);
     for empty in [puts(""), op(Op::RequestRange(get(""))), deletes("", "z")] {
-        asked.note("operation without a key", node.txn(all(vec![empty.clone()])).await, Error::EmptyKey);
-        asked.note("the same below", node.txn(nested(2, failing(vec![empty]))).await, Error::EmptyKey);
+        checks.check("operation without a key", node.txn(all(vec![empty.clone()])).await, Error::EmptyKey);
+        checks.check("the same below", node.txn(nested(2, failing(vec![empty]))).await, Error::EmptyKey);
     }
-    asked.note("nothing asked", node.txn(all(vec![RequestOp { request: None }])).await, Error::KeyNotFound);
-    asked.note(
+    checks.check("nothing asked", node.txn(all(vec![RequestOp { request: None }])).await, Error::KeyNotFound);
+    checks.check(
         "nothing asked below",
         node.txn(nested(1, failing(vec![RequestOp::default()]))).await,
         Error::KeyNotFound,
     );
     let created = PutRequest { ignore_value: true, ..put("created", "") };
-    asked.note(
+    checks.check(
         "a value to keep is missing",
         node.txn(all(vec![op(Op::RequestPut(created))])).await,
         Error::KeyNotFound,
@@ -260,12 +261,12 @@ async fn txns(asked: &mut Asked) {
 }
 
 /// Tests errors that depend on the member's state, such as alarms.
-async fn states(asked: &mut Asked) {
+async fn states(checks: &mut ErrorChecks) {
     let node = Node::start().await;
     for (kind, error) in [(AlarmType::Nospace, Error::NoSpace), (AlarmType::Corrupt, Error::Corrupt)] {
         node.alarm(alarm(AlarmAction::Activate, 1, kind)).await.unwrap();
-        asked.note("put", node.put(put("a", "v")).await, error);
-        asked.note("grant", node.grant(grant(7, 60)).await, error);
+        checks.check("put", node.put(put("a", "v")).await, error);
+        checks.check("grant", node.grant(grant(7, 60)).await, error);
         node.alarm(alarm(AlarmAction::Deactivate, 1, kind)).await.unwrap();
     }
 
@@ -275,14 +276,14 @@ async fn states(asked: &mut Asked) {
     renewals.send(&LeaseKeepAliveRequest { id: 7 });
     renewals.next::<LeaseKeepAliveResponse>().await.unwrap();
     node.member.stop().await;
-    asked.note("watch", watch.next::<WatchResponse>().await, Error::Stopped);
-    asked.note("renewals", renewals.next::<LeaseKeepAliveResponse>().await, Error::Stopped);
-    asked.note("put", node.put(put("a", "w")).await, Error::Stopped);
-    asked.note("delete", node.delete(delete("a")).await, Error::Stopped);
-    asked.note("compact", node.compact(compaction(1)).await, Error::Stopped);
-    asked.note("grant", node.grant(grant(7, 60)).await, Error::Stopped);
-    asked.note("range", node.range(get("a")).await, Error::Stopped);
-    asked.note("alarm", node.alarm(alarm(AlarmAction::Get, 0, AlarmType::None)).await, Error::Stopped);
+    checks.check("watch", watch.next::<WatchResponse>().await, Error::Stopped);
+    checks.check("renewals", renewals.next::<LeaseKeepAliveResponse>().await, Error::Stopped);
+    checks.check("put", node.put(put("a", "w")).await, Error::Stopped);
+    checks.check("delete", node.delete(delete("a")).await, Error::Stopped);
+    checks.check("compact", node.compact(compaction(1)).await, Error::Stopped);
+    checks.check("grant", node.grant(grant(7, 60)).await, Error::Stopped);
+    checks.check("range", node.range(get("a")).await, Error::Stopped);
+    checks.check("alarm", node.alarm(alarm(AlarmAction::Get, 0, AlarmType::None)).await, Error::Stopped);
 }
 
 #[tokio::test]

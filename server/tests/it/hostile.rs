@@ -57,7 +57,7 @@ async fn status(node: &Node, path: &str, body: impl Into<Bytes>) -> Status {
 }
 
 /// Checks that the member can restart, and then still works.
-async fn lives_on(node: Node) {
+async fn assert_still_works(node: Node) {
     let node = node.restart().await;
     node.put(put("alive", "yes")).await.unwrap();
     assert_eq!(node.range(get("alive")).await.unwrap().count, 1);
@@ -81,7 +81,7 @@ async fn bytes_that_are_no_message_are_refused_by_every_method() {
             assert!(status.message().starts_with("grpc: error unmarshalling request: "), "{path} {status:?}");
         }
     }
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn frames_that_end_early_are_refused_by_every_method() {
         let status = status(&node, path, Bytes::new()).await;
         assert_eq!(status.code(), Code::Internal, "{path} without a request: {status:?}");
     }
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -135,7 +135,7 @@ async fn empty_messages_are_answered_by_every_method() {
     watch.send(&watch_create(watching("a")));
     assert!(watch.next::<WatchResponse>().await.unwrap().created);
     drop(watch);
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -154,7 +154,7 @@ async fn a_second_message_of_a_unary_call_changes_nothing() {
     let twice = [grpc::encode(&put("a", "1")), grpc::encode(&put("b", "1"))].concat();
     let _ = node.send_bytes("/etcdserverpb.KV/Put", HeaderMap::new(), twice).await;
     assert_eq!(node.range(get("b")).await.unwrap().count, 0);
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -190,7 +190,7 @@ async fn txns_nested_to_any_depth_are_answered_and_survived() {
     let refused = status(&node, "/etcdserverpb.KV/Txn", grpc::framed(&message)).await;
     assert_eq!(refused.code(), Code::Internal);
     assert_eq!(refused.message(), "grpc: error unmarshalling request: proto:\u{a0}exceeded maximum recursion depth");
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -221,7 +221,7 @@ async fn numbers_that_are_no_enum_value_are_answered_as_etcd_does() {
         assert_eq!(watch.events().await.events.len(), 1, "a filter that is not known lets everything through");
     }
     node.put(put("b", "1")).await.unwrap();
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 /// Selects a numeric field of a range request.
@@ -275,7 +275,7 @@ async fn a_range_takes_any_number() {
         .await;
         assert_eq!(stream.code(), Code::Ok, "{stream:?}");
     }
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -326,7 +326,7 @@ async fn a_txn_takes_any_number() {
         }
     }
     assert_eq!(node.revision().await, 2);
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -355,7 +355,7 @@ async fn leases_compactions_and_hashes_take_any_number() {
         node.put(PutRequest { lease: 1000, ..put("b", "1") }).await.unwrap();
         node.revoke(LeaseRevokeRequest { id: 1000 }).await.unwrap();
     }
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]
@@ -389,7 +389,7 @@ async fn a_watch_takes_any_number() {
     future.send(&watch_cancel(0));
     assert!(future.next::<WatchResponse>().await.unwrap().canceled);
     drop((watch, future));
-    lives_on(node).await;
+    assert_still_works(node).await;
 }
 
 #[tokio::test]

@@ -2,11 +2,14 @@
 //!
 //! These tests need only cargo. Comparisons with etcd are in `conformance`.
 
+mod alarms;
 mod auth;
 mod cluster;
+mod cluster_faults;
 mod concurrency;
+mod damaged_files;
+mod disk_faults;
 mod errors;
-mod faults;
 mod fields;
 mod headers;
 mod hostile;
@@ -14,13 +17,10 @@ mod leases;
 mod limits;
 mod maintenance;
 mod methods;
-mod mishaps;
-mod quota;
 mod quotas;
-mod refused;
 mod restarts;
 mod rights;
 mod sizes;
-mod streams;
 mod support;
 mod wall_clock;
+mod watch_streams;

@@ -27,7 +27,7 @@ use crate::support::{
 
 /// The state that clients can see, and that a restart must not change.
 #[derive(Debug, PartialEq)]
-struct State {
+struct VisibleState {
     revision: i64,
     /// The lowest revision that can be read.
     compacted: i64,
@@ -43,7 +43,7 @@ struct State {
     cluster_id: u64,
 }
 
-async fn state(node: &Node) -> State {
+async fn state(node: &Node) -> VisibleState {
     let revision = node.revision().await;
     let mut keys = BTreeMap::new();
     for at in 1..=revision {
@@ -69,7 +69,7 @@ async fn state(node: &Node) -> State {
         leases.insert(lease.id, (left.granted_ttl, left.keys));
     }
     let members = node.member_list(MemberListRequest { linearizable: true }).await.unwrap();
-    State {
+    VisibleState {
         revision,
         compacted,
         keys,
@@ -83,7 +83,7 @@ async fn state(node: &Node) -> State {
 }
 
 /// Makes every kind of change that is stored.
-async fn live(node: &Node) {
+async fn make_all_changes(node: &Node) {
     for id in [7, -8, 9] {
         node.grant(grant(id, 1000 + id)).await.unwrap();
     }
@@ -128,7 +128,7 @@ fn lazy_backend(config: &mut Config) {
 #[tokio::test]
 async fn everything_is_there_after_a_stop() {
     let node = Node::start().await;
-    live(&node).await;
+    make_all_changes(&node).await;
     let before = state(&node).await;
     assert_eq!((before.leases.len(), before.alarms.len(), before.compacted), (2, 2, 6));
     let node = node.restart().await;
@@ -142,7 +142,7 @@ async fn everything_is_there_after_a_stop() {
 #[tokio::test]
 async fn everything_is_there_after_a_crash_that_the_db_file_knows_nothing_of() {
     let node = Node::with(lazy_backend).await;
-    live(&node).await;
+    make_all_changes(&node).await;
     let crashed = node.crashed().await;
     let before = state(&node).await;
     assert_eq!(state(&crashed).await, before);
@@ -164,7 +164,7 @@ async fn everything_is_there_after_a_crash_with_half_of_it_in_the_db_file() {
     node.put(leased("before", 100)).await.unwrap();
     let node = node.restart_with(lazy_backend).await;
     node.revoke(LeaseRevokeRequest { id: 100 }).await.unwrap();
-    live(&node).await;
+    make_all_changes(&node).await;
     let crashed = node.crashed().await;
     assert_eq!(state(&crashed).await, state(&node).await);
 }
@@ -172,7 +172,7 @@ async fn everything_is_there_after_a_crash_with_half_of_it_in_the_db_file() {
 #[tokio::test]
 async fn everything_is_there_after_a_crash_with_all_of_it_in_the_db_file() {
     let node = Node::start().await;
-    live(&node).await;
+    make_all_changes(&node).await;
     // Hashing flushes the backend.
     node.hash(HashRequest {}).await.unwrap();
     let crashed = node.crashed().await;
@@ -391,7 +391,7 @@ async fn a_watch_goes_on_over_a_restart_without_a_gap() {
 #[tokio::test]
 async fn a_defragmented_file_is_as_good_as_before() {
     let node = Node::start().await;
-    live(&node).await;
+    make_all_changes(&node).await;
     let before = state(&node).await;
     node.defragment(DefragmentRequest {}).await.unwrap();
     assert_eq!(state(&node).await, before);

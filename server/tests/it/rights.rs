@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use self::table::{BAD_TOKEN, CALLERS, EXPIRED, Row, TABLE};
 use crate::{
-    auth::{log_in, people},
+    auth::{log_in, set_up_auth},
     support::{Node, metadata},
 };
 
@@ -94,7 +94,7 @@ async fn a_call_begun_before_auth_was_enabled_is_authorized_when_its_message_arr
         }
     }
     assert!(calls.len() > 15, "{}", calls.len());
-    people(&node).await;
+    set_up_auth(&node).await;
     for (row, mut call) in calls {
         call.send_bytes(row.message());
         let status = call.next_bytes().await.expect_err(&row.path);
@@ -105,7 +105,7 @@ async fn a_call_begun_before_auth_was_enabled_is_authorized_when_its_message_arr
 #[tokio::test]
 async fn no_alarm_opens_what_auth_has_closed() {
     let node = Node::start().await;
-    people(&node).await;
+    set_up_auth(&node).await;
     let (root, eve) = (log_in(&node, "root").await, log_in(&node, "eve").await);
     let row = |path| TABLE.rows.iter().find(|row| row.path == path).expect("every method has a row");
     for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {

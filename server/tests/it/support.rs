@@ -42,12 +42,12 @@ pub struct Node {
 }
 
 /// A member that was stopped, and can be started again.
-pub struct Stopped {
+pub struct StoppedNode {
     dir: Arc<TempDir>,
     config: Config,
 }
 
-impl Stopped {
+impl StoppedNode {
     /// Starts the member again, on the same peer port.
     pub async fn start(self) -> Node {
         let address = self.config.advertise_peer_urls[0].trim_start_matches("http://").to_owned();
@@ -60,7 +60,7 @@ impl Stopped {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
-        Node::reached(self.dir, self.config, Some(listener)).await
+        Node::launch(Arc::new(OsDisk), self.dir, self.config, Some(listener)).await
     }
 }
 
@@ -95,9 +95,7 @@ impl Node {
 
     /// Starts a new member with a peer port.
     pub async fn in_cluster(listener: TcpListener, change: impl FnOnce(&mut Config)) -> Node {
-        let dir = Arc::new(new_dir());
-        let config = configuration(&dir, change);
-        Node::reached(dir, config, Some(listener)).await
+        Node::in_cluster_on(Arc::new(OsDisk), listener, change).await
     }
 
     /// Like [`Node::in_cluster`], with the files on this disk.
@@ -108,25 +106,21 @@ impl Node {
             disk.create_dir_all(&dir.path().join("member/snap")).expect("the disk is empty");
         }
         let config = configuration(&dir, change);
-        Node::reached_on(disk, dir, config, Some(listener)).await
+        Node::launch(disk, dir, config, Some(listener)).await
     }
 
     /// Stops the member.
-    pub async fn stopped(self) -> Stopped {
+    pub async fn stopped(self) -> StoppedNode {
         self.member.stop().await;
-        Stopped { dir: self.dir.clone(), config: self.member.config().clone() }
+        StoppedNode { dir: self.dir.clone(), config: self.member.config().clone() }
     }
 
     async fn on(dir: Arc<TempDir>, change: impl FnOnce(&mut Config)) -> Node {
         let config = configuration(&dir, change);
-        Node::reached(dir, config, None).await
+        Node::launch(Arc::new(OsDisk), dir, config, None).await
     }
 
-    async fn reached(dir: Arc<TempDir>, config: Config, listener: Option<TcpListener>) -> Node {
-        Node::reached_on(Arc::new(OsDisk), dir, config, listener).await
-    }
-
-    async fn reached_on(disk: Arc<dyn Disk>, dir: Arc<TempDir>, config: Config, listener: Option<TcpListener>) -> Node {
+    async fn launch(disk: Arc<dyn Disk>, dir: Arc<TempDir>, config: Config, listener: Option<TcpListener>) -> Node {
         let port = |listener: TcpListener| {
             listener.set_nonblocking(true).expect("a socket can be used without waiting");
             tokio::net::TcpListener::from_std(listener).expect("it is bound").into()
@@ -232,7 +226,7 @@ impl Node {
         // The headers of a unary response come only after the request is sent, so do not wait for them here.
         let api = self.api.clone();
         let head = tokio::spawn(async move { api.call(request).await });
-        Call { requests: Some(sender), answer: Answer::Awaited(head), buffer: BytesMut::new() }
+        Call { requests: Some(sender), answer: ResponseState::Awaited(head), buffer: BytesMut::new() }
     }
 
     /// A unary call with these bytes as its request body.
@@ -339,11 +333,11 @@ impl Drop for Node {
 /// A call in progress.
 pub struct Call {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
-    answer: Answer,
+    answer: ResponseState,
     buffer: BytesMut,
 }
 
-enum Answer {
+enum ResponseState {
     Awaited(tokio::task::JoinHandle<forebay_edge::Response>),
     Body { head: Box<HeaderMap>, body: Box<Body> },
     Ended(Status),
@@ -364,7 +358,7 @@ impl Call {
 
     /// Cancels the call, like a client that resets its stream.
     pub fn abandon(self) {
-        if let Answer::Awaited(head) = self.answer {
+        if let ResponseState::Awaited(head) = self.answer {
             head.abort();
         }
     }
@@ -425,14 +419,14 @@ impl Call {
                 }
             }
             match &mut self.answer {
-                Answer::Awaited(head) => {
+                ResponseState::Awaited(head) => {
                     let response = head.await.expect("a handler does not panic");
                     assert_eq!(response.status(), http::StatusCode::OK);
                     assert_eq!(response.headers()[CONTENT_TYPE], "application/grpc");
                     let (parts, body) = response.into_parts();
-                    self.answer = Answer::Body { head: Box::new(parts.headers), body: Box::new(body) };
+                    self.answer = ResponseState::Body { head: Box::new(parts.headers), body: Box::new(body) };
                 }
-                Answer::Body { head, body } => {
+                ResponseState::Body { head, body } => {
                     let status = match body.frame().await {
                         Some(frame) => match frame.expect("an answer does not break").into_data() {
                             Ok(data) => {
@@ -445,9 +439,9 @@ impl Call {
                         None => Status::from_header_map(head),
                     };
                     assert!(self.buffer.is_empty(), "the last message is whole");
-                    self.answer = Answer::Ended(status.expect("a call ends with a status"));
+                    self.answer = ResponseState::Ended(status.expect("a call ends with a status"));
                 }
-                Answer::Ended(status) => return Err(status.clone()),
+                ResponseState::Ended(status) => return Err(status.clone()),
             }
         }
     }

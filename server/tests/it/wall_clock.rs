@@ -4,7 +4,7 @@
 use std::{fs, path::Path};
 
 /// The files that read the wall clock, how often, and why a jump does no harm.
-const ASKED: [(&str, usize, &str); 7] = [
+const WALL_CLOCK_READERS: [(&str, usize, &str); 7] = [
     ("auth/login.rs", 1, "a JWT that this member signs expires some time from now"),
     ("auth/mod.rs", 1, "a JWT contains its expiry in the signer's time"),
     ("maintenance/compactor.rs", 1, "a metric has the time of the last compaction"),
@@ -32,7 +32,8 @@ fn n8_only_these_places_ask_the_wall_clock_and_no_ttl_is_among_them() {
         }
     }
     found.sort();
-    let listed: Vec<(String, usize)> = ASKED.iter().map(|(file, asks, _)| ((*file).to_owned(), *asks)).collect();
+    let listed: Vec<(String, usize)> =
+        WALL_CLOCK_READERS.iter().map(|(file, asks, _)| ((*file).to_owned(), *asks)).collect();
     assert_eq!(found, listed, "who asks the wall clock must say in this list why a jump does no harm");
 }
 

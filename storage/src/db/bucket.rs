@@ -7,7 +7,7 @@ use super::{
     freelist::PageRun,
     node::{Leaf, Value},
     page::{self, BUCKET_HEADER, BucketValue},
-    sink::{Sink, StagedPages},
+    sink::{PageSink, StagedPages},
     store::Pages,
     tree::Tree,
     write::Writer,
@@ -104,7 +104,7 @@ impl OpenBucket {
     }
 
     /// Writes the changed nested buckets, and updates their entries in this bucket.
-    pub(super) fn write_nested(&mut self, pages: &mut Pages<'_>, sink: &mut Sink<'_>) -> Result<()> {
+    pub(super) fn write_nested(&mut self, pages: &mut Pages<'_>, sink: &mut PageSink<'_>) -> Result<()> {
         for bucket in self.nested.iter_mut().filter(|bucket| bucket.is_changed()) {
             bucket.write_nested(pages, sink)?;
             let value = bucket.write(pages, sink)?;
@@ -117,7 +117,7 @@ impl OpenBucket {
     ///
     /// The value is normally the number of the root page. A bucket that is one leaf without nested buckets, and fits
     /// into a quarter of a page, is stored inline in the value.
-    fn write(&mut self, pages: &mut Pages<'_>, sink: &mut Sink<'_>) -> Result<Vec<u8>> {
+    fn write(&mut self, pages: &mut Pages<'_>, sink: &mut PageSink<'_>) -> Result<Vec<u8>> {
         let mut value = Vec::with_capacity(BUCKET_HEADER);
         self.tree.rebalance(pages, self.fill, &mut sink.staged.freed)?;
         match self.tree.root_leaf() {
@@ -137,7 +137,7 @@ impl OpenBucket {
     }
 
     /// Writes the tree to pages and returns its root.
-    pub(super) fn write_tree(&mut self, pages: &mut Pages<'_>, sink: &mut Sink<'_>, fill: f64) -> Result<u64> {
+    pub(super) fn write_tree(&mut self, pages: &mut Pages<'_>, sink: &mut PageSink<'_>, fill: f64) -> Result<u64> {
         self.tree.rebalance(pages, fill, &mut sink.staged.freed)?;
         self.tree.spill(sink, fill)
     }
@@ -219,7 +219,7 @@ impl<'t> BucketMut<'t> {
         self.bucket.broken = true;
         let store = self.writer.store.clone();
         let mut pages = Pages::new(&store, self.staged.high_water);
-        let mut sink = Sink::new(self.writer, self.staged);
+        let mut sink = PageSink::new(self.writer, self.staged);
         self.bucket.write_tree(&mut pages, &mut sink, self.bucket.fill)?;
         sink.flush()?;
         (self.bucket.broken, self.bucket.weight) = (false, 0);

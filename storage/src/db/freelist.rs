@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 /// Open readers: for each transaction id, the number of readers that began at it.
-pub(super) type Pins = BTreeMap<u64, usize>;
+pub(super) type OpenReaders = BTreeMap<u64, usize>;
 
 /// Consecutive pages, such as a page with its overflow pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -89,7 +89,7 @@ struct PendingFree {
 impl PendingFree {
     /// Returns true if an open reader can see the pages, because it began at a state from `born` up to, but not
     /// including, `died`.
-    fn is_seen(&self, pins: &Pins) -> bool {
+    fn is_seen(&self, pins: &OpenReaders) -> bool {
         pins.range(self.born..self.died).next().is_some()
     }
 }
@@ -130,7 +130,7 @@ impl Freelist {
     }
 
     /// Frees the pages that no open reader can see. `closed` is the number of readers that have closed so far.
-    pub(super) fn release(&mut self, pins: &Pins, closed: u64) {
+    pub(super) fn release(&mut self, pins: &OpenReaders, closed: u64) {
         if pins.is_empty() {
             self.born.clear();
         }
@@ -238,16 +238,16 @@ mod tests {
         let mut free = list(&[2, 3, 4, 5], 6);
         // Transaction 10 frees page 2 while two readers are open, one at state 9 and one at state 10.
         free.commit(10, &[], &[run(2, 1)], true);
-        free.release(&Pins::from([(9, 1), (10, 1)]), 0);
+        free.release(&OpenReaders::from([(9, 1), (10, 1)]), 0);
         assert_eq!(free.allocate(1), None);
-        free.release(&Pins::from([(10, 1)]), 1);
+        free.release(&OpenReaders::from([(10, 1)]), 1);
         assert_eq!(free.allocate(1), Some(2));
     }
 
     #[test]
     fn pages_written_and_freed_behind_a_readers_back_are_free_at_once() {
         let mut free = list(&[2, 3, 4, 5], 6);
-        let pins = Pins::from([(9, 1)]);
+        let pins = OpenReaders::from([(9, 1)]);
         free.commit(10, &[run(3, 2)], &[run(2, 1)], true);
         free.release(&pins, 0);
         free.commit(11, &[], &[run(3, 2)], true);
@@ -257,7 +257,7 @@ mod tests {
         let mut free = list(&[2, 3, 4, 5], 6);
         free.commit(10, &[run(3, 2)], &[], true);
         free.commit(11, &[], &[run(3, 2)], true);
-        free.release(&Pins::from([(9, 1), (10, 1)]), 0);
+        free.release(&OpenReaders::from([(9, 1), (10, 1)]), 0);
         assert_eq!((free.free_count(), free.pending_count()), (0, 2));
     }
 }

@@ -27,8 +27,8 @@ mod read;
 mod sink;
 mod snapshot;
 mod store;
-mod survey;
 mod tree;
+mod tree_check;
 mod write;
 
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ use self::{
     freelist::Freelist,
     meta::{META_LENGTH, Meta},
     store::Store,
-    survey::LeafVisitor,
+    tree_check::LeafVisitor,
     write::Writer,
 };
 
@@ -54,7 +54,7 @@ pub use self::{
     bucket::{APPEND_FILL, BucketMut, KEY_MAX, VALUE_MAX},
     error::{Error, Result},
     leaves::{Leaf, Leaves},
-    read::{Backward, Bucket, Cursor, Entry, ReadTxn},
+    read::{Bucket, Cursor, Entry, ReadTxn, ReverseCursor},
     snapshot::SnapshotReader,
     write::WriteTxn,
 };
@@ -326,7 +326,7 @@ fn open_writer(
         return Err(Error::Truncated { path: name.to_path_buf(), length, promised: meta.size() });
     }
     let store = Store::new(name.to_path_buf(), file, meta, options.read_only);
-    let used = survey::used_pages(&store, &meta, show)?;
+    let used = tree_check::used_pages(&store, &meta, show)?;
     let freelist = Freelist::new(&used, meta.high_water);
     store.state(|state| state.free_pages = freelist.free_count());
     if !options.read_only && options.sync {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     freelist::PageRun,
-    page::{self, Header, Kind, Page},
+    page::{self, Header, Page, PageKind},
 };
 
 /// Each part of a split node has at least this many items.
@@ -92,8 +92,8 @@ impl Item {
 impl Node {
     pub(super) fn from_page(page: Page, origin: Option<PageRun>) -> Self {
         match page.kind {
-            Kind::Leaf => Self::Leaf(Leaf::from_page(page, origin)),
-            Kind::Branch => Self::Branch(Branch::from_page(page, origin)),
+            PageKind::Leaf => Self::Leaf(Leaf::from_page(page, origin)),
+            PageKind::Branch => Self::Branch(Branch::from_page(page, origin)),
         }
     }
 

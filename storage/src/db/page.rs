@@ -62,7 +62,7 @@ impl Header {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum PageKind {
     Branch,
     Leaf,
 }
@@ -72,7 +72,7 @@ pub(super) enum Kind {
 /// Invariant: every element, its key and its value lie inside `bytes`; a branch has at least one element.
 #[derive(Debug, Clone)]
 pub(super) struct Page {
-    pub(super) kind: Kind,
+    pub(super) kind: PageKind,
     count: usize,
     bytes: Bytes,
 }
@@ -85,15 +85,15 @@ impl Page {
         }
         let header = Header::read(&bytes);
         let kind = match header.flags {
-            BRANCH => Kind::Branch,
-            LEAF => Kind::Leaf,
+            BRANCH => PageKind::Branch,
+            LEAF => PageKind::Leaf,
             flags => return Err(PageDefect::new("a branch or leaf page", format!("flags {flags:#x}"))),
         };
         let page = Self { kind, count: usize::from(header.count), bytes };
         if HEADER + page.count * ELEMENT > page.bytes.len() {
             return Err(PageDefect::new("elements inside the page", format!("{} elements", page.count)));
         }
-        if kind == Kind::Branch && page.count == 0 {
+        if kind == PageKind::Branch && page.count == 0 {
             return Err(PageDefect::new("a branch page with children", "none"));
         }
         for index in 0..page.count {
@@ -125,13 +125,13 @@ impl Page {
         let element = HEADER + index * ELEMENT;
         let word = |n: usize| u32_at(&self.bytes, element + n * 4);
         match self.kind {
-            Kind::Leaf => ElementPosition {
+            PageKind::Leaf => ElementPosition {
                 flags: word(0),
                 key_at: element + word(1) as usize,
                 key_size: word(2),
                 value_size: word(3),
             },
-            Kind::Branch => {
+            PageKind::Branch => {
                 ElementPosition { flags: 0, key_at: element + word(0) as usize, key_size: word(1), value_size: 0 }
             }
         }
@@ -148,7 +148,7 @@ impl Page {
     }
 
     pub(super) fn is_bucket(&self, index: usize) -> bool {
-        self.kind == Kind::Leaf && self.position(index).flags & BUCKET != 0
+        self.kind == PageKind::Leaf && self.position(index).flags & BUCKET != 0
     }
 
     pub(super) fn value_bytes(&self, index: usize) -> Bytes {
@@ -158,7 +158,7 @@ impl Page {
 
     /// The child page of a branch element.
     pub(super) fn child(&self, index: usize) -> u64 {
-        debug_assert_eq!(self.kind, Kind::Branch);
+        debug_assert_eq!(self.kind, PageKind::Branch);
         u64_at(&self.bytes, HEADER + index * ELEMENT + 8)
     }
 
@@ -223,7 +223,7 @@ impl BucketValue {
             return Ok(Self { root, sequence, inline: None });
         }
         let page = Page::parse(value.slice(BUCKET_HEADER..))?;
-        if page.kind != Kind::Leaf {
+        if page.kind != PageKind::Leaf {
             return Err(PageDefect::new("an inline leaf page", "a branch page"));
         }
         if (0..page.count()).any(|index| page.is_bucket(index)) {

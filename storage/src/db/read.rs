@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     error::{Error, PageDefect, Result},
     meta::Meta,
-    page::{self, BucketValue, Kind, Page},
+    page::{self, BucketValue, Page, PageKind},
     store::{DEPTH_LIMIT, Pages, Store},
     tree::{lookup, too_deep},
 };
@@ -150,8 +150,8 @@ impl<'t> Bucket<'t> {
 
     /// Walks the bucket from its last entry to its first.
     #[must_use]
-    pub fn backward(&self) -> Backward<'t> {
-        Backward { pages: self.pages(), root: self.root.clone(), path: Vec::new(), leaf: None, left: 0 }
+    pub fn backward(&self) -> ReverseCursor<'t> {
+        ReverseCursor { pages: self.pages(), root: self.root.clone(), path: Vec::new(), leaf: None, left: 0 }
     }
 
     /// Calls `f` with the key and value of every entry, in order. A nested bucket has an empty value.
@@ -173,8 +173,8 @@ impl<'t> Bucket<'t> {
         for _ in 0..DEPTH_LIMIT {
             let Some(last) = page.count().checked_sub(1) else { return Ok(None) };
             match page.kind {
-                Kind::Branch => page = pages.get(page.child(last))?,
-                Kind::Leaf => {
+                PageKind::Branch => page = pages.get(page.child(last))?,
+                PageKind::Leaf => {
                     let (key, value) = page.key_and_value(last);
                     return Ok(Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))));
                 }
@@ -254,7 +254,7 @@ impl Cursor<'_> {
 
     /// Descends from `page` to the leaf where `key` belongs, or to the first leaf if there is no key.
     fn descend(&mut self, mut page: Page, key: Option<&[u8]>) -> Result<()> {
-        while page.kind == Kind::Branch {
+        while page.kind == PageKind::Branch {
             if self.path.len() > DEPTH_LIMIT {
                 return Err(too_deep(&self.pages, 0));
             }
@@ -291,7 +291,7 @@ impl Cursor<'_> {
 
 /// Reads a bucket in descending order.
 #[derive(Debug)]
-pub struct Backward<'t> {
+pub struct ReverseCursor<'t> {
     pages: Pages<'t>,
     root: Root,
     /// The branch pages from the root down, each with the index of the child that was followed.
@@ -302,7 +302,7 @@ pub struct Backward<'t> {
     left: usize,
 }
 
-impl Backward<'_> {
+impl ReverseCursor<'_> {
     /// Returns the next entry in descending order, beginning with the last one of the bucket.
     pub fn next_entry(&mut self) -> Result<Option<Entry<'_>>> {
         if self.leaf.is_none() {
@@ -325,7 +325,7 @@ impl Backward<'_> {
     }
 
     fn descend(&mut self, mut page: Page) -> Result<()> {
-        while page.kind == Kind::Branch {
+        while page.kind == PageKind::Branch {
             if self.path.len() > DEPTH_LIMIT {
                 return Err(too_deep(&self.pages, 0));
             }

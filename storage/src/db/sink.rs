@@ -35,7 +35,7 @@ impl StagedPages {
 }
 
 #[derive(Debug)]
-pub(super) struct Sink<'w> {
+pub(super) struct PageSink<'w> {
     writer: &'w mut Writer,
     pub(super) staged: &'w mut StagedPages,
     buffer: Vec<u8>,
@@ -43,7 +43,7 @@ pub(super) struct Sink<'w> {
     rows: Vec<PageRun>,
 }
 
-impl<'w> Sink<'w> {
+impl<'w> PageSink<'w> {
     pub(super) fn new(writer: &'w mut Writer, staged: &'w mut StagedPages) -> Self {
         Self { writer, staged, buffer: Vec::new(), rows: Vec::new() }
     }

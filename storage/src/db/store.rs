@@ -13,7 +13,7 @@ use crate::disk::DiskFile;
 
 use super::{
     error::{Error, PageDefect, Result},
-    freelist::Pins,
+    freelist::OpenReaders,
     meta::Meta,
     page::{self, Header, Page},
 };
@@ -46,7 +46,7 @@ pub(super) struct Store {
 pub(super) struct CommittedState {
     pub(super) meta: Meta,
     pub(super) free_pages: u64,
-    pub(super) pins: Pins,
+    pub(super) pins: OpenReaders,
     /// The number of readers closed so far; see [`Freelist::release`](super::freelist::Freelist::release).
     pub(super) closed: u64,
 }

@@ -11,8 +11,8 @@ use super::{
     error::{Error, PageDefect, Result},
     freelist::PageRun,
     node::{Branch, Child, Leaf, Node, Value},
-    page::{self, Kind, Page},
-    sink::Sink,
+    page::{self, Page, PageKind},
+    sink::PageSink,
     store::{DEPTH_LIMIT, Pages},
 };
 
@@ -105,7 +105,7 @@ impl Tree {
     }
 
     /// Writes the changed nodes to new pages and returns the root page.
-    pub(super) fn spill(&mut self, sink: &mut Sink<'_>, fill: f64) -> Result<u64> {
+    pub(super) fn spill(&mut self, sink: &mut PageSink<'_>, fill: f64) -> Result<u64> {
         let root = std::mem::replace(&mut self.root, Child::Page(0));
         let mut placed = match spill(root, sink, fill)? {
             SpillOutcome::Kept(page) => vec![WrittenPage { key: Vec::new(), page }],
@@ -136,8 +136,8 @@ pub(super) fn lookup(pages: &mut Pages<'_>, root: u64, key: &[u8]) -> Result<Opt
     for _ in 0..DEPTH_LIMIT {
         let page = pages.get(id)?;
         match page.kind {
-            Kind::Branch => id = page.child(page.child_index(key)),
-            Kind::Leaf => {
+            PageKind::Branch => id = page.child(page.child_index(key)),
+            PageKind::Leaf => {
                 return Ok(page.search(key).ok().map(|index| (page.value_bytes(index), page.position(index).flags)));
             }
         }
@@ -243,7 +243,7 @@ enum SpillOutcome {
     Moved(Vec<WrittenPage>),
 }
 
-fn spill(child: Child, sink: &mut Sink<'_>, fill: f64) -> Result<SpillOutcome> {
+fn spill(child: Child, sink: &mut PageSink<'_>, fill: f64) -> Result<SpillOutcome> {
     let node = match child {
         Child::Page(id) => return Ok(SpillOutcome::Kept(id)),
         Child::Node(node) => *node,
@@ -280,7 +280,7 @@ fn spill(child: Child, sink: &mut Sink<'_>, fill: f64) -> Result<SpillOutcome> {
     }
 }
 
-fn write_leaf(leaf: &Leaf, sink: &mut Sink<'_>, fill: f64) -> Result<Vec<WrittenPage>> {
+fn write_leaf(leaf: &Leaf, sink: &mut PageSink<'_>, fill: f64) -> Result<Vec<WrittenPage>> {
     let mut placed = Vec::new();
     for range in leaf.split(sink.page_size(), fill) {
         let key = if range.is_empty() { Vec::new() } else { leaf.item(range.start).0.to_vec() };
@@ -293,7 +293,7 @@ fn write_leaf(leaf: &Leaf, sink: &mut Sink<'_>, fill: f64) -> Result<Vec<Written
     Ok(placed)
 }
 
-fn write_branch(branch: &Branch, sink: &mut Sink<'_>, fill: f64) -> Result<Vec<WrittenPage>> {
+fn write_branch(branch: &Branch, sink: &mut PageSink<'_>, fill: f64) -> Result<Vec<WrittenPage>> {
     let mut placed = Vec::new();
     for range in branch.split(sink.page_size(), fill) {
         let key = branch.key(range.start).to_vec();

@@ -14,7 +14,7 @@ use super::{
     freelist::{Freelist, PageRun},
     meta::{META_LENGTH, Meta, NO_FREELIST},
     page::Header,
-    sink::{Sink, StagedPages},
+    sink::{PageSink, StagedPages},
     store::{Pages, Store},
     tree::Tree,
 };
@@ -114,7 +114,7 @@ impl<'db> WriteTxn<'db> {
 
     fn write_pages(&mut self, store: &Store) -> Result<u64> {
         let mut pages = Pages::new(store, self.staged.high_water);
-        let mut sink = Sink::new(&mut self.writer, &mut self.staged);
+        let mut sink = PageSink::new(&mut self.writer, &mut self.staged);
         self.root.write_nested(&mut pages, &mut sink)?;
         let root = self.root.write_tree(&mut pages, &mut sink, DEFAULT_FILL)?;
         sink.flush()?;

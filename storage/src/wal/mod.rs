@@ -8,21 +8,21 @@
 //!
 //! [`Wal::append`] is the only call on the path of a write. It encodes a whole batch into one buffer, writes it with
 //! one call and syncs it with another. Slow work, such as preallocating the next segment and removing old ones, is done
-//! in the background ([`helper`]).
+//! in the background ([`segment_worker`]).
 //!
 //! **A failed write or sync is final.** After it, the content of the disk is unknown. A second sync may report success
 //! for bytes that the kernel has dropped. So the log is poisoned: every later call fails. Only a new [`Wal::open`],
 //! which relies on checksums alone, can continue.
 
 mod error;
-mod first;
-mod helper;
+mod first_entries;
 mod open;
 mod reader;
 mod record;
 mod recover;
 pub mod scan;
 mod segment;
+mod segment_worker;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -44,12 +44,12 @@ use prost::Message as _;
 pub(crate) use self::segment::SegmentName;
 use self::{
     error::Context as _,
-    helper::{PreparedSegment, SegmentWorker},
-    record::{Encoder, Kind},
+    record::{Encoder, RecordKind},
+    segment_worker::{PreparedSegment, SegmentWorker},
 };
 pub use self::{
     error::WalError,
-    first::first_entries,
+    first_entries::first_entries,
     recover::{RecoveredLog, Repair},
 };
 use crate::{
@@ -99,7 +99,7 @@ pub struct Wal {
     retained: VecDeque<Segment>,
     /// Segments that are not needed since a snapshot, oldest first. Up to `segments_max` segments are kept.
     released: VecDeque<SegmentName>,
-    helper: SegmentWorker,
+    segment_worker: SegmentWorker,
     poison: Option<String>,
 }
 
@@ -157,7 +157,7 @@ impl Wal {
             }
             wal.write(&mut written)?;
             reach(Point::WalAppendWritten);
-            wal.settle(sync, &mut written)?;
+            wal.finish_append(sync, &mut written)?;
             reach(Point::WalAppendSynced);
             Ok(written)
         })
@@ -177,10 +177,10 @@ impl Wal {
             reach(Point::WalMark);
             let mut written = WriteStats::default();
             wal.encoder.clear();
-            wal.encoder.record(Kind::Snapshot, &snapshot.encode_to_vec());
+            wal.encoder.record(RecordKind::Snapshot, &snapshot.encode_to_vec());
             wal.last_index = wal.last_index.max(snapshot.index());
             wal.write(&mut written)?;
-            wal.settle(true, &mut written)?;
+            wal.finish_append(true, &mut written)?;
             reach(Point::WalMarked);
             Ok(written)
         })
@@ -197,7 +197,7 @@ impl Wal {
             0 => 0,
             max => self.segments().saturating_sub(max).min(self.released.len()),
         };
-        self.helper.remove(self.released.drain(..beyond).map(|name| name.path(&self.dir)));
+        self.segment_worker.remove(self.released.drain(..beyond).map(|name| name.path(&self.dir)));
     }
 
     /// The number of segments, without those that are being removed.
@@ -224,7 +224,7 @@ impl Wal {
 
     fn encode_hard_state(&mut self, hard_state: &HardState) {
         self.hard_state = *hard_state;
-        self.encoder.record(Kind::State, &hard_state.encode_to_vec());
+        self.encoder.record(RecordKind::State, &hard_state.encode_to_vec());
     }
 
     fn write(&mut self, written: &mut WriteStats) -> Result<(), WalError> {
@@ -238,7 +238,7 @@ impl Wal {
         Ok(())
     }
 
-    fn settle(&mut self, sync: bool, written: &mut WriteStats) -> Result<(), WalError> {
+    fn finish_append(&mut self, sync: bool, written: &mut WriteStats) -> Result<(), WalError> {
         if self.offset >= self.options.segment_bytes {
             return self.cut(written);
         }
@@ -246,7 +246,7 @@ impl Wal {
             self.sync(written)?;
         }
         if self.offset >= self.options.segment_bytes / 2 {
-            self.helper.prepare();
+            self.segment_worker.prepare();
         }
         Ok(())
     }
@@ -273,12 +273,12 @@ impl Wal {
         self.sync(written)?;
         reach(Point::WalCutEnded);
 
-        let PreparedSegment { path, file } = self.helper.take()?;
+        let PreparedSegment { path, file } = self.segment_worker.take()?;
         let name = SegmentName { sequence: self.tail.name.sequence + 1, index: self.last_index + 1 };
         let final_path = name.path(&self.dir);
         self.encoder = Encoder::new(self.encoder.crc());
         self.encoder.chain_start();
-        self.encoder.record(Kind::Metadata, &self.metadata);
+        self.encoder.record(RecordKind::Metadata, &self.metadata);
         if self.hard_state != HardState::default() {
             let hard_state = self.hard_state;
             self.encode_hard_state(&hard_state);

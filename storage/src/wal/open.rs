@@ -13,13 +13,12 @@ use prost::Message as _;
 use super::{
     Options, Segment, Wal,
     error::{Context as _, WalError},
-    exists,
-    helper::{self, SegmentWorker},
-    lock,
-    reader::{Reader, Step},
-    record::{Encoder, Kind},
-    recover::{Collector, RecoveredLog, Repair},
+    exists, lock,
+    reader::{ReadStep, SegmentReader},
+    record::{Encoder, RecordKind},
+    recover::{RecordCollector, RecoveredLog, Repair},
     segment::{self, SegmentName},
+    segment_worker::{self, SegmentWorker},
 };
 use crate::{
     data_dir::LockedDataDir,
@@ -38,15 +37,15 @@ impl Wal {
         if exists(&*disk, dir)? {
             return Err(WalError::Exists { path: dir.to_owned() });
         }
-        let building = dir.join(helper::temporary_name(0));
+        let building = dir.join(segment_worker::temporary_name(0));
         let file = disk.create(&building).context("create", &building)?;
         lock(&*file, &building)?;
         file.preallocate(options.segment_bytes).context("allocate", &building)?;
         let mut encoder = Encoder::new(0);
         encoder.chain_start();
-        encoder.record(Kind::Metadata, &metadata);
+        encoder.record(RecordKind::Metadata, &metadata);
         let first = walpb::Snapshot { index: Some(0), term: Some(0), conf_state: None };
-        encoder.record(Kind::Snapshot, &first.encode_to_vec());
+        encoder.record(RecordKind::Snapshot, &first.encode_to_vec());
         file.write_at(encoder.bytes(), 0).context("write", &building)?;
         file.sync_data().context("sync", &building)?;
         reach(Point::WalCreateBuilt);
@@ -60,7 +59,7 @@ impl Wal {
         disk.sync_dir(parent).context("sync", parent)?;
         let offset = encoder.bytes().len() as u64;
         Ok(Self {
-            helper: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
+            segment_worker: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
             disk,
             dir: dir.to_owned(),
             options,
@@ -93,7 +92,7 @@ impl Wal {
             let first = names.iter().rposition(|name| name.index <= start.index()).unwrap_or(0);
             released.extend(retained.drain(..first).map(|segment| segment.name));
         }
-        for stale in disk.list(dir).context("list", dir)?.iter().filter(|name| helper::is_temporary(name)) {
+        for stale in disk.list(dir).context("list", dir)?.iter().filter(|name| segment_worker::is_temporary(name)) {
             let path = dir.join(stale);
             disk.remove(&path).context("remove", &path)?;
         }
@@ -106,7 +105,7 @@ impl Wal {
         tail.file.sync_data().context("sync", &path)?;
         tail.file.len().and_then(|len| tail.file.forget(len)).context("reread", &path)?;
 
-        let mut collector = Collector::new(retained[0].name.index, start);
+        let mut collector = RecordCollector::new(retained[0].name.index, start);
         let (mut crc, mut offset, mut is_torn) = (None, 0, false);
         for (position, segment) in retained.iter().enumerate() {
             let is_last = position + 1 == retained.len();
@@ -145,7 +144,7 @@ impl Wal {
         let parent = parent(dir);
         disk.sync_dir(parent).context("sync", parent)?;
         let wal = Self {
-            helper: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
+            segment_worker: SegmentWorker::new(disk.clone(), dir.to_owned(), options.segment_bytes),
             disk,
             dir: dir.to_owned(),
             options,
@@ -170,21 +169,21 @@ fn read_segment(
     path: &Path,
     is_last: bool,
     crc: Option<u32>,
-    collector: &mut Collector,
+    collector: &mut RecordCollector,
 ) -> Result<(Option<u32>, u64, bool), WalError> {
-    let mut reader = Reader::new(path, &*segment.file, is_last, crc)?;
+    let mut reader = SegmentReader::new(path, &*segment.file, is_last, crc)?;
     let corrupt = |offset, (expected, found)| WalError::Corrupt { path: path.to_owned(), offset, expected, found };
     for position in 0u64.. {
         let (end, torn) = match reader.next()? {
-            Step::Record { offset, record } => {
-                if position == 1 && record.kind != Kind::Metadata {
+            ReadStep::Record { offset, record } => {
+                if position == 1 && record.kind != RecordKind::Metadata {
                     return Err(corrupt(offset, ("a metadata record".into(), format!("{:?}", record.kind))));
                 }
                 collector.take(record).map_err(|contradiction| corrupt(offset, contradiction))?;
                 continue;
             }
-            Step::End { offset } => (offset, false),
-            Step::Torn { offset } => (offset, true),
+            ReadStep::End { offset } => (offset, false),
+            ReadStep::Torn { offset } => (offset, true),
         };
         if position < 2 {
             let found = format!("{position} records");
@@ -200,12 +199,12 @@ fn read_segment(
 /// A single wrong read must not lead to cutting off acknowledged records.
 fn confirm_end(segment: &Segment, path: &Path, crc: Option<u32>, end: u64, was_torn: bool) -> Result<(), WalError> {
     segment.file.len().and_then(|len| segment.file.forget(len)).context("reread", path)?;
-    let found = match Reader::resume(path, &*segment.file, true, crc, end)?.next()? {
-        Step::End { .. } if !was_torn => return Ok(()),
-        Step::Torn { .. } if was_torn => return Ok(()),
-        Step::End { .. } => "the end",
-        Step::Torn { .. } => "a torn record",
-        Step::Record { .. } => "a record",
+    let found = match SegmentReader::resume(path, &*segment.file, true, crc, end)?.next()? {
+        ReadStep::End { .. } if !was_torn => return Ok(()),
+        ReadStep::Torn { .. } if was_torn => return Ok(()),
+        ReadStep::End { .. } => "the end",
+        ReadStep::Torn { .. } => "a torn record",
+        ReadStep::Record { .. } => "a record",
     };
     let expected = if was_torn { "a torn record" } else { "the end" };
     let twice = format!("the disk returned {expected} at offset {end}, and {found} when it was read again");

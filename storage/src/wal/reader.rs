@@ -13,7 +13,7 @@ use std::{io, path::Path};
 
 use super::{
     error::{Context as _, WalError},
-    record::{Kind, LENGTH_BYTES, Length, Record},
+    record::{LENGTH_BYTES, Length, Record, RecordKind},
 };
 use crate::disk::DiskFile;
 
@@ -22,13 +22,13 @@ const SECTOR_BYTES: u64 = 512;
 
 /// The result of reading at the reader's position.
 #[derive(Debug)]
-pub(super) enum Step<'a> {
+pub(super) enum ReadStep<'a> {
     Record { offset: u64, record: Record<'a> },
     End { offset: u64 },
     Torn { offset: u64 },
 }
 
-pub(super) struct Reader<'f> {
+pub(super) struct SegmentReader<'f> {
     path: &'f Path,
     window: Window<'f>,
     /// Only the last segment can have a torn record. The others were synced before the next one was created.
@@ -38,7 +38,7 @@ pub(super) struct Reader<'f> {
     crc: Option<u32>,
 }
 
-impl<'f> Reader<'f> {
+impl<'f> SegmentReader<'f> {
     pub(super) fn new(
         path: &'f Path,
         file: &'f dyn DiskFile,
@@ -66,11 +66,11 @@ impl<'f> Reader<'f> {
     }
 
     /// Returns the next record. After any other result, do not call this again.
-    pub(super) fn next(&mut self) -> Result<Step<'_>, WalError> {
+    pub(super) fn next(&mut self) -> Result<ReadStep<'_>, WalError> {
         let offset = self.offset;
         let rest = self.window.len - offset;
         if rest == 0 {
-            return Ok(Step::End { offset });
+            return Ok(ReadStep::End { offset });
         }
         if rest < LENGTH_BYTES {
             return self.torn(offset);
@@ -83,7 +83,7 @@ impl<'f> Reader<'f> {
             if !ends_sector && self.is_misframed(offset, 0)? {
                 return Err(self.misframed(offset, field));
             }
-            return Ok(Step::End { offset });
+            return Ok(ReadStep::End { offset });
         }
         let length = match Length::from_field(field) {
             Some(length) if length.record + length.padding <= rest - LENGTH_BYTES => length,
@@ -103,7 +103,7 @@ impl<'f> Reader<'f> {
         // Parse the few bytes again. Keeping the result of the first parse would borrow `self` during the branches
         // above.
         let record = Record::parse(self.fill(offset + LENGTH_BYTES, length.record)?).expect("parsed above");
-        Ok(Step::Record { offset, record })
+        Ok(ReadStep::Record { offset, record })
     }
 
     /// Checks the record at `offset`. If it is valid and continues the checksum, updates the checksum and returns
@@ -111,7 +111,7 @@ impl<'f> Reader<'f> {
     fn checked(&mut self, offset: u64, length: Length) -> Result<Option<()>, WalError> {
         let crc = self.crc;
         let Some(record) = Record::parse(self.fill(offset + LENGTH_BYTES, length.record)?) else { return Ok(None) };
-        let opens = record.kind == Kind::Crc;
+        let opens = record.kind == RecordKind::Crc;
         if opens != (offset == 0) || (opens && !record.data.is_empty()) {
             return Ok(None);
         }
@@ -150,9 +150,9 @@ impl<'f> Reader<'f> {
         Ok(false)
     }
 
-    fn torn(&self, offset: u64) -> Result<Step<'static>, WalError> {
+    fn torn(&self, offset: u64) -> Result<ReadStep<'static>, WalError> {
         if self.is_last {
-            return Ok(Step::Torn { offset });
+            return Ok(ReadStep::Torn { offset });
         }
         Err(self.corrupt(offset, "a whole record, since later segments exist".into(), "a torn one".into()))
     }
@@ -161,7 +161,7 @@ impl<'f> Reader<'f> {
         let crc = self.crc;
         let (expected, found) = match self.fill(offset + LENGTH_BYTES, length.record).map(Record::parse) {
             Ok(Some(record)) => match crc {
-                _ if (record.kind == Kind::Crc) != (offset == 0) => {
+                _ if (record.kind == RecordKind::Crc) != (offset == 0) => {
                     ("a crc record at the start of the segment and only there".to_owned(), format!("{:?}", record.kind))
                 }
                 Some(crc) => (format!("checksum {:08x}", record.chain(crc)), format!("{:08x}", record.crc)),

@@ -19,7 +19,7 @@ pub(super) const LENGTH_BYTES: u64 = 8;
 /// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum RecordKind {
     Metadata = 1,
     Entry = 2,
     State = 3,
@@ -27,7 +27,7 @@ pub(super) enum Kind {
     Snapshot = 5,
 }
 
-impl Kind {
+impl RecordKind {
     fn from_varint(value: u64) -> Option<Self> {
         Some(match value {
             1 => Self::Metadata,
@@ -43,7 +43,7 @@ impl Kind {
 /// A parsed record. Its data is still in the reader's buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Record<'a> {
-    pub(super) kind: Kind,
+    pub(super) kind: RecordKind,
     pub(super) crc: u32,
     pub(super) data: &'a [u8],
 }
@@ -61,7 +61,7 @@ impl<'a> Record<'a> {
     pub(super) fn parse_prefix(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let mut cursor = Cursor { bytes, at: 0 };
         cursor.expect(0x08)?;
-        let kind = Kind::from_varint(cursor.varint()?)?;
+        let kind = RecordKind::from_varint(cursor.varint()?)?;
         cursor.expect(0x10)?;
         let crc = u32::try_from(cursor.varint()?).ok()?;
         let data = match cursor.expect(0x1a) {
@@ -85,7 +85,7 @@ impl<'a> Record<'a> {
 
     /// The checksum after this record, if it was `crc` before.
     pub(super) fn chain(&self, crc: u32) -> u32 {
-        if self.kind == Kind::Crc { crc } else { crc32c::crc32c_append(crc, self.data) }
+        if self.kind == RecordKind::Crc { crc } else { crc32c::crc32c_append(crc, self.data) }
     }
 }
 
@@ -176,10 +176,10 @@ impl Encoder {
     /// Appends the crc record with which a segment begins.
     pub(super) fn chain_start(&mut self) {
         let crc = self.crc;
-        self.frame(Kind::Crc, crc, None);
+        self.frame(RecordKind::Crc, crc, None);
     }
 
-    pub(super) fn record(&mut self, kind: Kind, data: &[u8]) {
+    pub(super) fn record(&mut self, kind: RecordKind, data: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, data);
         self.frame(kind, self.crc, Some((&[], data)));
     }
@@ -198,10 +198,10 @@ impl Encoder {
             body = data;
         }
         self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, head.bytes()), body);
-        self.frame(Kind::Entry, self.crc, Some((head.bytes(), body)));
+        self.frame(RecordKind::Entry, self.crc, Some((head.bytes(), body)));
     }
 
-    fn frame(&mut self, kind: Kind, crc: u32, data: Option<(&[u8], &[u8])>) {
+    fn frame(&mut self, kind: RecordKind, crc: u32, data: Option<(&[u8], &[u8])>) {
         let mut head = Head::default();
         head.varint_field(0x08, kind as u64);
         head.varint_field(0x10, u64::from(crc));
@@ -258,7 +258,7 @@ mod tests {
 
     use super::*;
 
-    fn frames(mut bytes: &[u8]) -> Vec<(Kind, u32, Vec<u8>)> {
+    fn frames(mut bytes: &[u8]) -> Vec<(RecordKind, u32, Vec<u8>)> {
         let mut found = Vec::new();
         while !bytes.is_empty() {
             let length = Length::from_field(u64::from_le_bytes(bytes[..8].try_into().unwrap())).unwrap();
@@ -291,7 +291,7 @@ mod tests {
         }
         for ((kind, found_crc, data), entry) in frames(encoder.bytes()).into_iter().zip(&entries) {
             crc = crc32c::crc32c_append(crc, &data);
-            assert_eq!((kind, found_crc), (Kind::Entry, crc));
+            assert_eq!((kind, found_crc), (RecordKind::Entry, crc));
             assert_eq!(data, entry.encode_to_vec());
         }
         assert_eq!(encoder.crc(), crc);

@@ -7,7 +7,7 @@ use forebay_proto::{
 };
 use prost::Message;
 
-use super::record::{Kind, Record};
+use super::record::{Record, RecordKind};
 
 /// The state that a log contains.
 #[derive(Debug, Clone, PartialEq)]
@@ -39,7 +39,7 @@ pub(super) type Contradiction = (String, String);
 ///
 /// Invariant: `entries` has no gap, its first entry has the index `base + 1`, and terms never decrease.
 #[derive(Debug, Default)]
-pub(super) struct Collector {
+pub(super) struct RecordCollector {
     metadata: Option<Bytes>,
     hard_state: HardState,
     snapshots: Vec<walpb::Snapshot>,
@@ -50,7 +50,7 @@ pub(super) struct Collector {
     wanted: Option<walpb::Snapshot>,
 }
 
-impl Collector {
+impl RecordCollector {
     /// Starts before a segment whose first entry may have the index `first_index`.
     pub(super) fn new(first_index: u64, wanted: Option<walpb::Snapshot>) -> Self {
         let base = wanted.as_ref().map_or(first_index.saturating_sub(1), walpb::Snapshot::index);
@@ -64,11 +64,11 @@ impl Collector {
 
     pub(super) fn take(&mut self, record: Record<'_>) -> Result<(), Contradiction> {
         match record.kind {
-            Kind::Crc => Ok(()),
-            Kind::Metadata => self.take_metadata(record.data),
-            Kind::Entry => self.take_entry(decode_exact(Bytes::copy_from_slice(record.data), "an entry")?),
-            Kind::State => self.take_state(decode_exact(Bytes::copy_from_slice(record.data), "a hard state")?),
-            Kind::Snapshot => self.take_snapshot(record.data),
+            RecordKind::Crc => Ok(()),
+            RecordKind::Metadata => self.take_metadata(record.data),
+            RecordKind::Entry => self.take_entry(decode_exact(Bytes::copy_from_slice(record.data), "an entry")?),
+            RecordKind::State => self.take_state(decode_exact(Bytes::copy_from_slice(record.data), "a hard state")?),
+            RecordKind::Snapshot => self.take_snapshot(record.data),
         }
     }
 

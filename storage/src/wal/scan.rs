@@ -17,8 +17,8 @@ use prost::Message;
 
 use super::{
     error::{Context as _, WalError},
-    reader::{Reader, Step},
-    record::{Kind, Record},
+    reader::{ReadStep, SegmentReader},
+    record::{Record, RecordKind},
     segment::{self, SegmentName},
 };
 use crate::disk::Disk;
@@ -136,18 +136,18 @@ impl Scan {
     ) -> Result<ScanEnd, WalError> {
         let path = name.path(&self.dir);
         let file = self.disk.open_read_only(&path).context("open", &path)?;
-        let mut reader = Reader::resume(&path, &*file, is_last, crc, offset)?;
+        let mut reader = SegmentReader::resume(&path, &*file, is_last, crc, offset)?;
         loop {
             let (offset, is_torn) = match reader.next()? {
-                Step::Record { offset, record } => {
+                ReadStep::Record { offset, record } => {
                     let position = RecordPosition { path: &path, offset };
                     scanned(record).and_then(|record| visit(position, record)).map_err(|(expected, found)| {
                         WalError::Corrupt { path: path.clone(), offset, expected, found }
                     })?;
                     continue;
                 }
-                Step::End { offset } => (offset, false),
-                Step::Torn { offset } => (offset, true),
+                ReadStep::End { offset } => (offset, false),
+                ReadStep::Torn { offset } => (offset, true),
             };
             let position = Position { sequence: name.sequence, offset, crc: reader.crc() };
             return Ok(ScanEnd { position, path, offset, is_torn });
@@ -160,11 +160,11 @@ fn scanned(record: Record<'_>) -> Result<Scanned<'_>, VisitError> {
         M::decode(Bytes::copy_from_slice(data)).map_err(|error| (expected.to_owned(), error.to_string()))
     }
     Ok(match record.kind {
-        Kind::Crc => Scanned::Crc(record.crc),
-        Kind::Metadata => Scanned::Metadata(record.data),
-        Kind::Entry => Scanned::Entry(decoded(record.data, "an entry")?),
-        Kind::State => Scanned::State(decoded(record.data, "a hard state")?),
-        Kind::Snapshot => Scanned::Snapshot(decoded(record.data, "a snapshot")?),
+        RecordKind::Crc => Scanned::Crc(record.crc),
+        RecordKind::Metadata => Scanned::Metadata(record.data),
+        RecordKind::Entry => Scanned::Entry(decoded(record.data, "an entry")?),
+        RecordKind::State => Scanned::State(decoded(record.data, "a hard state")?),
+        RecordKind::Snapshot => Scanned::Snapshot(decoded(record.data, "a snapshot")?),
     })
 }
 

@@ -9,9 +9,9 @@ use forebay_proto::{
 use crate::{Error, Result};
 
 /// The name of an entry type, and a function that recognises it.
-type Named = (&'static str, fn(&Entry, Option<&InternalRaftRequest>) -> bool);
+type EntryMatcher = (&'static str, fn(&Entry, Option<&InternalRaftRequest>) -> bool);
 
-const TYPES: [Named; 12] = [
+const TYPES: [EntryMatcher; 12] = [
     ("ConfigChange", |entry, _| entry.r#type() != EntryType::EntryNormal),
     ("Normal", |entry, _| entry.r#type() == EntryType::EntryNormal),
     ("Request", |entry, request| entry.r#type() == EntryType::EntryNormal && request.is_none()),
@@ -29,7 +29,7 @@ const TYPES: [Named; 12] = [
 /// The selected entry types.
 #[derive(Debug)]
 pub struct Filter {
-    types: Vec<Named>,
+    types: Vec<EntryMatcher>,
 }
 
 impl Filter {

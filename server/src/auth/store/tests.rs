@@ -3,13 +3,13 @@ use forebay_proto::{KeyRange, authpb::permission::Type};
 use super::*;
 use crate::{
     auth::{Caller, Rights},
-    lease::{Lessor, Rules},
+    lease::{LeaseRules, Lessor},
 };
 
 /// A store, with the changes that it wants written to the db file.
 #[derive(Default)]
 struct Fixture {
-    store: Store,
+    store: AuthStore,
     ops: Vec<BackendOp>,
 }
 
@@ -70,10 +70,10 @@ impl Fixture {
         self.authorize(user, |rights| rights.read(&KeyRange::Key(key.into())))
     }
 
-    fn reread(&self) -> Store {
+    fn reread(&self) -> AuthStore {
         let users = self.store.users.values().map(|user| user.record.clone()).collect();
         let roles = self.store.roles.values().map(|role| role.record.clone()).collect();
-        Store::new(schema::Auth { enabled: self.store.enabled, revision: self.store.revision, users, roles })
+        AuthStore::new(schema::Auth { enabled: self.store.enabled, revision: self.store.revision, users, roles })
     }
 }
 
@@ -189,7 +189,9 @@ fn every_key_of_a_txn_is_asked_for_however_deep_it_stands() {
     let failure = |ops| TxnRequest { failure: ops, ..Default::default() };
     let compare = |key: &'static str| Compare { key: key.into(), ..Default::default() };
     let authorize = |txn: &TxnRequest| {
-        fixture.authorize("alice", |rights| rights.txn(txn, &Lessor::new(Rules { min_ttl: 1, ..Rules::default() })))
+        fixture.authorize("alice", |rights| {
+            rights.txn(txn, &Lessor::new(LeaseRules { min_ttl: 1, ..LeaseRules::default() }))
+        })
     };
     assert_eq!(authorize(&success(vec![range("a"), nest(failure(vec![range("b")]))])), Ok(()));
     for txn in [
@@ -209,7 +211,7 @@ fn a_lease_needs_write_permission_for_its_keys() {
     use forebay_proto::etcdserverpb::PutRequest;
     let mut fixture = Fixture::with_people();
     fixture.permit("some", permission(Type::Write, "a", "c")).unwrap();
-    let mut lessor = Lessor::new(Rules { min_ttl: 1, ..Rules::default() });
+    let mut lessor = Lessor::new(LeaseRules { min_ttl: 1, ..LeaseRules::default() });
     let now = std::time::Instant::now();
     for (id, key) in [(1, "a"), (2, "z")] {
         lessor.grant(id, 100, now).unwrap();

@@ -70,11 +70,11 @@ pub struct Jwt {
 #[derive(Debug)]
 enum Key {
     Shared(Box<hmac::Key>),
-    Pair { private: Option<Private>, public: ParsedPublicKey },
+    Pair { private: Option<PrivateKey>, public: ParsedPublicKey },
 }
 
 #[derive(Debug)]
-enum Private {
+enum PrivateKey {
     Rsa(&'static RsaSignatureEncoding, RsaKeyPair),
     Ec(EcdsaKeyPair),
     Ed(Ed25519KeyPair),
@@ -128,7 +128,7 @@ impl Algorithm {
     }
 
     /// Reads a private key from PEM; also returns its public key.
-    fn private(&self, pem: &[u8]) -> Result<(Private, Vec<u8>), String> {
+    fn private(&self, pem: &[u8]) -> Result<(PrivateKey, Vec<u8>), String> {
         let (kind, der) = section(pem, |kind| {
             matches!(kind, SectionKind::PrivateKey | SectionKind::RsaPrivateKey | SectionKind::EcPrivateKey)
         })?;
@@ -139,17 +139,17 @@ impl Algorithm {
                     if kind == SectionKind::RsaPrivateKey { RsaKeyPair::from_der } else { RsaKeyPair::from_pkcs8 };
                 let pair = read(&der).map_err(refused)?;
                 let public = pair.public_key().as_ref().to_vec();
-                (Private::Rsa(encoding, pair), public)
+                (PrivateKey::Rsa(encoding, pair), public)
             }
             Algorithm::Ec(signing, _) => {
                 let pair = EcdsaKeyPair::from_private_key_der(signing, &der).map_err(refused)?;
                 let public = pair.public_key().as_ref().to_vec();
-                (Private::Ec(pair), public)
+                (PrivateKey::Ec(pair), public)
             }
             Algorithm::Ed => {
                 let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).map_err(refused)?;
                 let public = pair.public_key().as_ref().to_vec();
-                (Private::Ed(pair), public)
+                (PrivateKey::Ed(pair), public)
             }
             Algorithm::Hmac(_) => unreachable!("a shared secret is no PEM"),
         })
@@ -167,16 +167,16 @@ fn section(pem: &[u8], is_wanted: impl Fn(SectionKind) -> bool) -> Result<(Secti
     Err("the file has no PEM section of the required type".to_owned())
 }
 
-impl Private {
+impl PrivateKey {
     fn sign(&self, message: &[u8]) -> Vec<u8> {
         let random = SystemRandom::new();
         let signed = match self {
-            Private::Rsa(encoding, pair) => {
+            PrivateKey::Rsa(encoding, pair) => {
                 let mut signed = vec![0; pair.public_modulus_len()];
                 pair.sign(*encoding, &random, message, &mut signed).map(|()| signed)
             }
-            Private::Ec(pair) => pair.sign(&random, message).map(|signed| signed.as_ref().to_vec()),
-            Private::Ed(pair) => Ok(pair.sign(message).as_ref().to_vec()),
+            PrivateKey::Ec(pair) => pair.sign(&random, message).map(|signed| signed.as_ref().to_vec()),
+            PrivateKey::Ed(pair) => Ok(pair.sign(message).as_ref().to_vec()),
         };
         signed.expect("invariant: a key that was read signs")
     }
@@ -260,7 +260,7 @@ impl Jwt {
 /// Combines the private and the public key. Fails if they do not belong together; returns `None` if there is neither.
 fn pair(
     algorithm: &Algorithm,
-    private: Option<(Private, Vec<u8>)>,
+    private: Option<(PrivateKey, Vec<u8>)>,
     public: Option<ParsedPublicKey>,
 ) -> Option<Result<Key, JwtError>> {
     let (private, own) = private.unzip();

@@ -8,7 +8,7 @@ use super::*;
 
 /// Checks that hold at every moment of a run.
 #[derive(Default)]
-struct Judge {
+struct InvariantChecker {
     /// The data applied at each index, by the first member that applied it.
     applied: BTreeMap<u64, Bytes>,
     /// The leader of each term.
@@ -21,7 +21,7 @@ struct Judge {
     reads_answered: usize,
 }
 
-impl Judge {
+impl InvariantChecker {
     fn look(&mut self, cluster: &mut Cluster, seed: u64) {
         for (id, member) in &mut cluster.members {
             for (context, index) in member.reads.drain(..) {
@@ -47,7 +47,7 @@ fn run(seed: u64, steps: usize) -> (usize, u64, usize) {
     let mut rng = StdRng::seed_from_u64(seed);
     let ids: &[u64] = if rng.random_bool(0.5) { &[1, 2, 3] } else { &[1, 2, 3, 4, 5] };
     let mut cluster = Cluster::new(ids, seed);
-    let mut judge = Judge::default();
+    let mut checker = InvariantChecker::default();
     let (loss, repeat) = (rng.random_range(0.0..0.3), rng.random_range(0.0..0.2));
     let compacts = rng.random_bool(0.5);
     let mut cut_off: Option<u64> = None;
@@ -95,7 +95,7 @@ fn run(seed: u64, steps: usize) -> (usize, u64, usize) {
             }
             28..32 => {
                 let acknowledged = cluster.members.values().map(|member| member.applied_index).max().unwrap();
-                judge.reads.insert(step as u64, acknowledged);
+                checker.reads.insert(step as u64, acknowledged);
                 cluster.member(id).node.read_index(step as u64);
                 cluster.work(id);
             }
@@ -109,11 +109,11 @@ fn run(seed: u64, steps: usize) -> (usize, u64, usize) {
                 cluster.work(id);
             }
         }
-        judge.look(&mut cluster, seed);
+        checker.look(&mut cluster, seed);
     }
     // Messages in transit arrive late. From here on, the network works.
     cluster.settle();
-    judge.look(&mut cluster, seed);
+    checker.look(&mut cluster, seed);
     let mut leader = cluster.elect();
     let mut tries = 0;
     // A leadership transfer may still be in progress. It succeeds or fails within an election timeout.
@@ -125,14 +125,14 @@ fn run(seed: u64, steps: usize) -> (usize, u64, usize) {
     for _ in 0..5 * ELECTION_TICKS {
         cluster.tick_all();
     }
-    judge.look(&mut cluster, seed);
+    checker.look(&mut cluster, seed);
     let expected = cluster.members[&leader].applied.clone();
     assert!(expected.iter().any(|(_, data)| data == "healed"), "seed {seed}: no progress");
     for (id, member) in &cluster.members {
         assert!(member.applied == expected, "seed {seed}: member {id} differs from the leader after healing");
-        assert!(member.applied_index >= judge.commit, "seed {seed}: a committed entry was lost");
+        assert!(member.applied_index >= checker.commit, "seed {seed}: a committed entry was lost");
     }
-    (expected.len(), cluster.members[&leader].node.term(), judge.reads_answered)
+    (expected.len(), cluster.members[&leader].node.term(), checker.reads_answered)
 }
 
 #[test]

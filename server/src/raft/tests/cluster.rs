@@ -18,7 +18,7 @@ fn propose_change(cluster: &mut Cluster, leader: u64, kind: ConfChangeType, id: 
 #[test]
 fn a_cluster_of_one_leads_at_once_and_answers_reads_at_once() {
     let mut cluster = Cluster::new(&[1], 0);
-    assert_eq!(cluster.propose(1, "too early"), Err(Rejected::ProposalDropped));
+    assert_eq!(cluster.propose(1, "too early"), Err(StepError::ProposalDropped));
     cluster.member(1).node.campaign();
     cluster.settle();
     cluster.propose(1, "a").unwrap();

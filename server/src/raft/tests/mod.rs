@@ -13,7 +13,7 @@ use prost::Message as _;
 
 use super::{
     log::Log,
-    node::{Node, NodeConfig, Rejected},
+    node::{Node, NodeConfig, StepError},
     translate::{conf_state_to_library, entry_to_library, hard_state_to_library},
 };
 
@@ -180,8 +180,8 @@ impl Cluster {
         let (from, to, is_snapshot) = (message.from(), message.to(), message.r#type() == MessageType::MsgSnap);
         let Some(member) = self.members.get_mut(&to) else { return };
         match member.node.step(message) {
-            Ok(()) | Err(Rejected::ProposalDropped) => {}
-            Err(Rejected::Message(reason)) => {
+            Ok(()) | Err(StepError::ProposalDropped) => {}
+            Err(StepError::Message(reason)) => {
                 // The library itself refuses responses from members that are no longer in the cluster.
                 assert!(reason.contains("peer not found") || reason.contains("is not the leader"), "{reason}");
             }
@@ -223,7 +223,7 @@ impl Cluster {
         panic!("no leader was elected");
     }
 
-    fn propose(&mut self, id: u64, value: &str) -> Result<(), Rejected> {
+    fn propose(&mut self, id: u64, value: &str) -> Result<(), StepError> {
         let result = self.member(id).node.propose([Bytes::copy_from_slice(value.as_bytes())]);
         self.settle();
         result

@@ -20,24 +20,24 @@ use prometheus::Registry;
 
 use super::*;
 use crate::raft::{
-    AppliedPosition, Bootstrap, BoxError, Dropped, Leadership, OpenedLog, Proposal, QueueError, RaftConfig, RaftError,
-    RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
+    AppliedPosition, Bootstrap, BoxError, DropReason, Leadership, OpenedLog, Proposal, QueueError, RaftConfig,
+    RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
 };
 
 /// The calls that the state machine received. The test can read them while the thread runs.
 #[derive(Default)]
-struct Seen {
-    state: Mutex<State>,
+struct SharedCalls {
+    state: Mutex<RecordedCalls>,
     changed: Condvar,
     /// The index up to which the simulated db file survives a crash.
     durable: AtomicU64,
 }
 
 #[derive(Default)]
-struct State {
+struct RecordedCalls {
     /// The entries of each call of `apply`, with their indexes.
     applies: Vec<Vec<(u64, Bytes)>>,
-    dropped: Vec<(u64, Dropped)>,
+    dropped: Vec<(u64, DropReason)>,
     leaderships: Vec<Leadership>,
     /// The applied index when this member first became a settled leader.
     settled_at: Option<u64>,
@@ -49,15 +49,15 @@ struct State {
     fails: bool,
 }
 
-impl Seen {
-    fn wait(&self, what: &str, mut until: impl FnMut(&State) -> bool) {
+impl SharedCalls {
+    fn wait(&self, what: &str, mut until: impl FnMut(&RecordedCalls) -> bool) {
         let state = self.state.lock().unwrap();
         let (_state, timeout) =
             self.changed.wait_timeout_while(state, Duration::from_secs(20), |state| !until(state)).unwrap();
         assert!(!timeout.timed_out(), "waited too long for {what}");
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut RecordedCalls)) {
         change(&mut self.state.lock().unwrap());
         self.changed.notify_all();
     }
@@ -69,7 +69,7 @@ impl Seen {
 }
 
 struct Recorder {
-    seen: Arc<Seen>,
+    seen: Arc<SharedCalls>,
     start: AppliedPosition,
 }
 
@@ -107,7 +107,7 @@ impl StateMachine for Recorder {
         Ok(())
     }
 
-    fn dropped(&mut self, proposal: u64, reason: Dropped) {
+    fn dropped(&mut self, proposal: u64, reason: DropReason) {
         self.seen.change(|state| state.dropped.push((proposal, reason)));
     }
 
@@ -159,11 +159,11 @@ fn member(id: u64) -> MemberRecord {
     MemberRecord { id, name: "m".into(), peer_urls: vec!["http://h:2380".into()], ..MemberRecord::default() }
 }
 
-struct Rig {
+struct Fixture {
     disk: SimDisk,
     config: RaftConfig,
     registry: Registry,
-    seen: Arc<Seen>,
+    seen: Arc<SharedCalls>,
     thread: RaftThread<Recorder>,
 }
 
@@ -201,22 +201,22 @@ fn try_start(
     voters: &[u64],
     applied: AppliedPosition,
     transport: impl Transport,
-) -> Result<Rig, RaftError> {
+) -> Result<Fixture, RaftError> {
     let members = voters.iter().copied().map(member).collect();
     let bootstrap = Bootstrap { member_id: 7, cluster_id: 9, members };
     let opened = OpenedLog::open(config.clone(), &locked(disk), Some(&bootstrap))?;
     assert_eq!((opened.member_id(), opened.cluster_id()), (7, 9));
-    let (seen, registry) = (Arc::new(Seen::default()), Registry::new());
+    let (seen, registry) = (Arc::new(SharedCalls::default()), Registry::new());
     let recorder = Recorder { seen: seen.clone(), start: applied };
     let thread = opened.start(recorder, transport, RaftMetrics::register(&registry).unwrap())?;
-    Ok(Rig { disk: disk.clone(), config, registry, seen, thread })
+    Ok(Fixture { disk: disk.clone(), config, registry, seen, thread })
 }
 
-fn start(disk: &SimDisk, config: RaftConfig, applied: AppliedPosition) -> Rig {
+fn start(disk: &SimDisk, config: RaftConfig, applied: AppliedPosition) -> Fixture {
     try_start(disk, config, &[7], applied, NoPeers).unwrap()
 }
 
-impl Rig {
+impl Fixture {
     fn handle(&self) -> RaftHandle {
         self.thread.handle().clone()
     }
@@ -233,7 +233,7 @@ impl Rig {
         });
     }
 
-    /// Applies one proposal, and blocks the raft thread in `apply` until `let_go`.
+    /// Applies one proposal, and blocks the raft thread in `apply` until `unblock`.
     fn hold(&self, id: u64) {
         let applied = self.seen.state.lock().unwrap().index;
         while self.handle().status().applied < applied {
@@ -245,11 +245,11 @@ impl Rig {
         self.wait_for_values(values + 1);
     }
 
-    fn let_go(&self) {
+    fn unblock(&self) {
         self.seen.change(|state| state.held = false);
     }
 
-    fn stop(self) -> Arc<Seen> {
+    fn stop(self) -> Arc<SharedCalls> {
         self.handle().stop();
         self.thread.join().unwrap().seen
     }
@@ -270,16 +270,16 @@ fn expected(ids: std::ops::Range<u64>, first_index: u64) -> Vec<(u64, Bytes)> {
 
 #[test]
 fn a_new_member_adds_itself_leads_and_applies_in_order() {
-    let rig = start(&disk(), config(), AppliedPosition::default());
-    rig.propose(0..500);
-    rig.wait_for_values(500);
+    let fixture = start(&disk(), config(), AppliedPosition::default());
+    fixture.propose(0..500);
+    fixture.wait_for_values(500);
     // Entry 1 adds the member, and entry 2 is the first of the leader's term.
-    assert_eq!(rig.seen.values(), expected(0..500, 3));
-    let status = rig.handle().status();
+    assert_eq!(fixture.seen.values(), expected(0..500, 3));
+    let status = fixture.handle().status();
     assert_eq!((status.id, status.leader, status.role, status.term), (7, 7, Role::Leader, 2));
-    assert_eq!(rig.metric("etcd_server_has_leader") + rig.metric("etcd_server_is_leader"), 2.0);
-    assert_eq!(rig.metric("etcd_server_leader_changes_seen_total"), 1.0);
-    let seen = rig.stop();
+    assert_eq!(fixture.metric("etcd_server_has_leader") + fixture.metric("etcd_server_is_leader"), 2.0);
+    assert_eq!(fixture.metric("etcd_server_leader_changes_seen_total"), 1.0);
+    let seen = fixture.stop();
     let state = seen.state.lock().unwrap();
     assert_eq!(state.conf_state.as_ref().unwrap().voters, [7]);
     assert_eq!(state.leaderships.last(), Some(&Leadership { term: 2, leader: 7, is_settled: true }));
@@ -287,26 +287,26 @@ fn a_new_member_adds_itself_leads_and_applies_in_order() {
 
 #[test]
 fn everything_that_waits_becomes_one_batch_with_one_sync() {
-    let rig = start(&disk(), config(), AppliedPosition::default());
-    rig.propose(0..1);
-    rig.wait_for_values(1);
-    rig.hold(1);
-    let syncs = rig.metric("etcd_disk_wal_fsync_duration_seconds");
-    rig.propose(2..1002);
-    rig.let_go();
-    rig.wait_for_values(1002);
-    let last = rig.seen.state.lock().unwrap().applies.last().unwrap().len();
+    let fixture = start(&disk(), config(), AppliedPosition::default());
+    fixture.propose(0..1);
+    fixture.wait_for_values(1);
+    fixture.hold(1);
+    let syncs = fixture.metric("etcd_disk_wal_fsync_duration_seconds");
+    fixture.propose(2..1002);
+    fixture.unblock();
+    fixture.wait_for_values(1002);
+    let last = fixture.seen.state.lock().unwrap().applies.last().unwrap().len();
     assert_eq!(last, 1000);
     // One sync for the batch, and at most two for the ends of full segments.
-    assert!(rig.metric("etcd_disk_wal_fsync_duration_seconds") - syncs <= 3.0);
-    rig.stop();
+    assert!(fixture.metric("etcd_disk_wal_fsync_duration_seconds") - syncs <= 3.0);
+    fixture.stop();
 }
 
 #[test]
 fn a_member_whose_ticks_are_advanced_waits_less_for_a_leader() {
     let slow = RaftConfig { tick: Duration::from_secs(3600), ..config() };
-    let rig = try_start(&disk(), slow, &[7, 8, 9], AppliedPosition::default(), NoPeers).unwrap();
-    let handle = rig.handle();
+    let fixture = try_start(&disk(), slow, &[7, 8, 9], AppliedPosition::default(), NoPeers).unwrap();
+    let handle = fixture.handle();
     let role_after = |ticks| {
         handle.advance_ticks(ticks).unwrap();
         // Requests are processed by the end of a turn. So after the second response, all earlier requests are done and
@@ -318,46 +318,46 @@ fn a_member_whose_ticks_are_advanced_waits_less_for_a_leader() {
     };
     assert_eq!(role_after(8), Role::Follower, "less than the shortest timeout");
     assert_ne!(role_after(12), Role::Follower, "the longest timeout");
-    rig.stop();
+    fixture.stop();
 }
 
 #[tokio::test]
 async fn reads_see_what_was_acknowledged_before_them() {
-    let rig = start(&disk(), config(), AppliedPosition::default());
-    let handle = rig.handle();
+    let fixture = start(&disk(), config(), AppliedPosition::default());
+    let handle = fixture.handle();
     // There is no leader yet, so the read waits for one.
     assert!(handle.read_index().await.unwrap() >= 2);
-    rig.propose(0..10);
-    rig.wait_for_values(10);
+    fixture.propose(0..10);
+    fixture.wait_for_values(10);
     // A settled leader without other voters responds without the raft thread. The test blocks the thread to prove this.
     let settled = handle.read_index().await.unwrap();
-    rig.hold(10);
+    fixture.hold(10);
     let index = tokio::time::timeout(Duration::from_secs(5), handle.read_index()).await.unwrap().unwrap();
     assert!(index >= settled);
-    rig.let_go();
-    rig.stop();
+    fixture.unblock();
+    fixture.stop();
 }
 
 #[test]
 fn a_restart_applies_what_the_db_lacks_and_nothing_else() {
     let disk = disk();
-    let rig = start(&disk, config(), AppliedPosition::default());
-    rig.propose(0..300);
-    rig.wait_for_values(300);
-    rig.stop();
+    let fixture = start(&disk, config(), AppliedPosition::default());
+    fixture.propose(0..300);
+    fixture.wait_for_values(300);
+    fixture.stop();
     let conf_state = ConfState { voters: vec![7], auto_leave: Some(false), ..ConfState::default() };
     for (index, conf_state) in
         [(0, None), (1, None), (100, Some(conf_state.clone())), (100, None), (302, Some(conf_state))]
     {
-        let rig = start(&disk, config(), AppliedPosition { index, conf_state });
-        rig.seen.wait("its own entry", |state| {
+        let fixture = start(&disk, config(), AppliedPosition { index, conf_state });
+        fixture.seen.wait("its own entry", |state| {
             state.settled_at.is_some() && state.applies.iter().flatten().any(|(i, data)| *i > 302 && data.is_empty())
         });
-        assert!(rig.seen.state.lock().unwrap().settled_at > Some(302), "it led before it had applied all");
+        assert!(fixture.seen.state.lock().unwrap().settled_at > Some(302), "it led before it had applied all");
         let all = expected(0..300, 3);
         let missing = all.iter().filter(|(i, _)| *i > index).cloned().collect::<Vec<_>>();
-        assert_eq!(rig.seen.values(), missing, "from {index}");
-        rig.stop();
+        assert_eq!(fixture.seen.values(), missing, "from {index}");
+        fixture.stop();
     }
 }
 
@@ -365,25 +365,25 @@ fn a_restart_applies_what_the_db_lacks_and_nothing_else() {
 fn a_power_cut_loses_nothing_that_was_applied() {
     for odds in [false, true] {
         let disk = disk();
-        let rig = start(&disk, config(), AppliedPosition::default());
-        rig.propose(0..200);
-        rig.wait_for_values(200);
-        let crashed = rig.disk.crash(|| odds);
-        rig.stop();
-        let rig = start(&crashed, config(), AppliedPosition::default());
-        rig.wait_for_values(200);
-        assert_eq!(rig.seen.values(), expected(0..200, 3));
-        rig.stop();
+        let fixture = start(&disk, config(), AppliedPosition::default());
+        fixture.propose(0..200);
+        fixture.wait_for_values(200);
+        let crashed = fixture.disk.crash(|| odds);
+        fixture.stop();
+        let fixture = start(&crashed, config(), AppliedPosition::default());
+        fixture.wait_for_values(200);
+        assert_eq!(fixture.seen.values(), expected(0..200, 3));
+        fixture.stop();
     }
 }
 
 #[test]
 fn a_db_that_the_log_does_not_know_is_refused() {
     let disk = disk();
-    let rig = start(&disk, config(), AppliedPosition::default());
-    rig.propose(0..5);
-    rig.wait_for_values(5);
-    rig.stop();
+    let fixture = start(&disk, config(), AppliedPosition::default());
+    fixture.propose(0..5);
+    fixture.wait_for_values(5);
+    fixture.stop();
     let applied = AppliedPosition { index: 99, conf_state: None };
     let Err(error) = try_start(&disk, config(), &[7], applied, NoPeers) else { panic!("not refused") };
     assert!(error.to_string().contains("invariant: the db is at an index the WAL knows"), "{error}");
@@ -393,23 +393,23 @@ fn a_db_that_the_log_does_not_know_is_refused() {
 fn a_snapshot_waits_for_the_db_and_lets_the_log_go() {
     let disk = disk();
     let config = RaftConfig { snapshot_count: 100, ..config() };
-    let rig = start(&disk, config, AppliedPosition::default());
+    let fixture = start(&disk, config, AppliedPosition::default());
     let snap_files = || disk.list(Path::new("/data/member/snap")).unwrap();
     for batch in 0..40 {
-        rig.propose(batch * 10..batch * 10 + 10);
-        rig.wait_for_values(batch as usize * 10 + 10);
+        fixture.propose(batch * 10..batch * 10 + 10);
+        fixture.wait_for_values(batch as usize * 10 + 10);
     }
-    rig.seen.wait("a flush", |state| state.flushes > 0);
+    fixture.seen.wait("a flush", |state| state.flushes > 0);
     assert_eq!(snap_files(), [""; 0], "the db holds nothing yet");
-    rig.seen.durable.store(u64::MAX, Ordering::Relaxed);
+    fixture.seen.durable.store(u64::MAX, Ordering::Relaxed);
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
-    while snap_files().is_empty() || rig.metric("etcd_debugging_snap_save_total_duration_seconds") == 0.0 {
+    while snap_files().is_empty() || fixture.metric("etcd_debugging_snap_save_total_duration_seconds") == 0.0 {
         assert!(std::time::Instant::now() < deadline, "no snapshot was saved");
         std::thread::yield_now();
     }
-    assert_eq!(rig.seen.state.lock().unwrap().conf_state.as_ref().unwrap().voters, [7]);
-    let config = rig.config.clone();
-    rig.stop();
+    assert_eq!(fixture.seen.state.lock().unwrap().conf_state.as_ref().unwrap().voters, [7]);
+    let config = fixture.config.clone();
+    fixture.stop();
 
     let opened = OpenedLog::open(
         config.clone(),
@@ -422,21 +422,21 @@ fn a_snapshot_waits_for_the_db_and_lets_the_log_go() {
         panic!("not refused")
     };
     assert!(error.to_string().contains("the db is at an index the WAL knows"), "{error}");
-    let rig = start(&disk, config, AppliedPosition { index, conf_state: None });
-    rig.wait_for_values((402 - index) as usize);
+    let fixture = start(&disk, config, AppliedPosition { index, conf_state: None });
+    fixture.wait_for_values((402 - index) as usize);
     let rest: Vec<_> = expected(0..400, 3).into_iter().filter(|(i, _)| *i > index).collect();
-    assert_eq!(rig.seen.values(), rest);
-    rig.stop();
+    assert_eq!(fixture.seen.values(), rest);
+    fixture.stop();
 }
 
 #[tokio::test]
 async fn a_failing_disk_stops_the_member_without_acknowledging() {
     for after in 0..4 {
-        let rig = start(&disk(), config(), AppliedPosition::default());
-        rig.propose(0..10);
-        rig.wait_for_values(10);
-        let handle = rig.handle();
-        rig.disk.fail_after(after, io::ErrorKind::StorageFull);
+        let fixture = start(&disk(), config(), AppliedPosition::default());
+        fixture.propose(0..10);
+        fixture.wait_for_values(10);
+        let handle = fixture.handle();
+        fixture.disk.fail_after(after, io::ErrorKind::StorageFull);
         for id in 10..30 {
             if handle.propose(Proposal { id, data: Bytes::from_static(b"x"), term: None }).is_err() {
                 break;
@@ -447,23 +447,23 @@ async fn a_failing_disk_stops_the_member_without_acknowledging() {
         tokio::time::timeout(Duration::from_secs(20), handle.stopped()).await.unwrap();
         assert_eq!(handle.read_index().await, Err(QueueError::Stopped));
         assert_eq!(handle.propose(Proposal { id: 31, data: Bytes::new(), term: None }), Err(QueueError::Stopped));
-        let applied = rig.seen.values();
-        let Err(error) = rig.thread.join() else { panic!("not stopped") };
+        let applied = fixture.seen.values();
+        let Err(error) = fixture.thread.join() else { panic!("not stopped") };
         assert!(matches!(error, RaftError::Wal(_)), "{error}");
         // All applied entries are in the log after a restart.
-        let rig = start(&rig.disk.crash(|| false), config(), AppliedPosition::default());
-        rig.wait_for_values(applied.len());
-        assert_eq!(rig.seen.values()[..applied.len()], applied);
-        rig.stop();
+        let fixture = start(&fixture.disk.crash(|| false), config(), AppliedPosition::default());
+        fixture.wait_for_values(applied.len());
+        assert_eq!(fixture.seen.values()[..applied.len()], applied);
+        fixture.stop();
     }
 }
 
 #[test]
 fn a_state_machine_that_cannot_go_on_stops_the_member() {
-    let rig = start(&disk(), config(), AppliedPosition::default());
-    rig.seen.change(|state| state.fails = true);
-    rig.propose(0..1);
-    let Err(error) = rig.thread.join() else { panic!("not stopped") };
+    let fixture = start(&disk(), config(), AppliedPosition::default());
+    fixture.seen.change(|state| state.fails = true);
+    fixture.propose(0..1);
+    let Err(error) = fixture.thread.join() else { panic!("not stopped") };
     assert_eq!(error.to_string(), "apply: the db is gone");
 }
 
@@ -500,8 +500,8 @@ impl Transport for Outbox {
 #[test]
 fn without_a_leader_proposals_wait_and_are_dropped_when_the_member_stops() {
     let outbox = Outbox::default();
-    let rig = try_start(&disk(), config(), &[7, 8, 9], AppliedPosition::default(), outbox.clone()).unwrap();
-    rig.propose(0..5);
+    let fixture = try_start(&disk(), config(), &[7, 8, 9], AppliedPosition::default(), outbox.clone()).unwrap();
+    fixture.propose(0..5);
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while outbox.0.lock().unwrap().is_empty() {
         assert!(std::time::Instant::now() < deadline, "it never asked for votes");
@@ -510,22 +510,22 @@ fn without_a_leader_proposals_wait_and_are_dropped_when_the_member_stops() {
     let asked = outbox.0.lock().unwrap()[0].clone();
     assert_eq!(asked.r#type(), MessageType::MsgPreVote);
     assert_eq!((asked.from(), asked.index(), asked.log_term()), (7, 3, 1));
-    assert_eq!(rig.seen.values(), []);
-    let seen = rig.stop();
+    assert_eq!(fixture.seen.values(), []);
+    let seen = fixture.stop();
     let state = seen.state.lock().unwrap();
-    assert_eq!(state.dropped, (0..5).map(|id| (id, Dropped::Stopped)).collect::<Vec<_>>());
+    assert_eq!(state.dropped, (0..5).map(|id| (id, DropReason::Stopped)).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_follower_beyond_the_log_is_sent_the_state_of_this_moment() {
     let outbox = Outbox::default();
     let config = RaftConfig { snapshot_catchup_entries: 0, ..config() };
-    let rig = try_start(&disk(), config, &[7], AppliedPosition::default(), outbox.clone()).unwrap();
-    rig.propose(0..50);
-    rig.wait_for_values(50);
+    let fixture = try_start(&disk(), config, &[7], AppliedPosition::default(), outbox.clone()).unwrap();
+    fixture.propose(0..50);
+    fixture.wait_for_values(50);
     let kind = Some(ConfChangeType::ConfChangeAddLearnerNode as i32);
     let change = ConfChange { id: Some(1), r#type: kind, node_id: Some(8), context: None };
-    rig.handle().propose_conf_change(change).unwrap();
+    fixture.handle().propose_conf_change(change).unwrap();
     let sent = |kind: MessageType| {
         let deadline = std::time::Instant::now() + Duration::from_secs(20);
         loop {
@@ -547,34 +547,34 @@ fn a_follower_beyond_the_log_is_sent_the_state_of_this_moment() {
         reject: Some(true),
         ..Message::default()
     };
-    assert!(rig.handle().step(answer));
+    assert!(fixture.handle().step(answer));
     let message = sent(MessageType::MsgSnap);
     let metadata = message.snapshot.as_ref().unwrap().metadata.clone().unwrap();
     assert_eq!((message.to(), metadata.index(), metadata.term()), (8, 53, 2));
     assert_eq!(metadata.conf_state.unwrap().learners, [8]);
     assert!(message.snapshot.unwrap().data.unwrap().starts_with(b"{\"Root\""));
-    rig.stop();
+    fixture.stop();
 }
 
 #[test]
 fn a_change_that_is_not_accepted_changes_nothing_and_removal_ends_the_member() {
-    let rig = start(&disk(), config(), AppliedPosition::default());
+    let fixture = start(&disk(), config(), AppliedPosition::default());
     let propose = |kind: ConfChangeType, id: u64| {
         let change = ConfChange { id: Some(id), r#type: Some(kind as i32), node_id: Some(id), context: None };
-        rig.handle().propose_conf_change(change).unwrap();
+        fixture.handle().propose_conf_change(change).unwrap();
     };
-    rig.propose(0..1);
-    rig.wait_for_values(1);
+    fixture.propose(0..1);
+    fixture.wait_for_values(1);
     propose(ConfChangeType::ConfChangeAddNode, 666);
-    rig.seen.wait("the refused change", |state| state.index == 4);
-    assert_eq!(rig.seen.state.lock().unwrap().conf_state.as_ref().unwrap().voters, [7]);
+    fixture.seen.wait("the refused change", |state| state.index == 4);
+    assert_eq!(fixture.seen.state.lock().unwrap().conf_state.as_ref().unwrap().voters, [7]);
     propose(ConfChangeType::ConfChangeAddLearnerNode, 8);
-    rig.seen.wait("the learner", |state| state.conf_state.as_ref().unwrap().learners == [8]);
+    fixture.seen.wait("the learner", |state| state.conf_state.as_ref().unwrap().learners == [8]);
     // The library refuses to remove the last voter, so there must be two.
     propose(ConfChangeType::ConfChangeRemoveNode, 8);
-    rig.seen.wait("no learner", |state| state.conf_state.as_ref().unwrap().learners.is_empty());
+    fixture.seen.wait("no learner", |state| state.conf_state.as_ref().unwrap().learners.is_empty());
     propose(ConfChangeType::ConfChangeRemoveNode, 7);
-    let Err(error) = rig.thread.join() else { panic!("not stopped") };
+    let Err(error) = fixture.thread.join() else { panic!("not stopped") };
     assert!(matches!(error, RaftError::Removed | RaftError::Invariant(_)), "{error}");
 }
 
@@ -583,8 +583,8 @@ fn a_crash_right_after_the_log_was_created_is_made_up_for() {
     let disk = disk();
     let metadata = forebay_proto::etcdserverpb::Metadata { node_id: Some(7), cluster_id: Some(9) };
     drop(wal::Wal::create(&locked(&disk), config().wal, metadata.encode_to_vec().into()).unwrap());
-    let rig = start(&disk, config(), AppliedPosition::default());
-    rig.propose(0..3);
-    rig.wait_for_values(3);
-    rig.stop();
+    let fixture = start(&disk, config(), AppliedPosition::default());
+    fixture.propose(0..3);
+    fixture.wait_for_values(3);
+    fixture.stop();
 }

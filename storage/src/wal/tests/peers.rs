@@ -19,9 +19,9 @@ pub(crate) fn peer(release: &str, program: &str) -> Option<PathBuf> {
     path
 }
 
-struct Stopped(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Stopped {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -36,7 +36,7 @@ pub(crate) fn run_etcd(etcd: &Path, etcdctl: &Path, data: &Path, keys: usize) {
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     command.args(["--initial-cluster", &format!("m1={peer}")]);
-    let member = Stopped(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let member = KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     let put = |key: usize| {
         let mut command = Command::new(etcdctl);
         command.env("ETCDCTL_API", "3").args(["--endpoints", &client, "--command-timeout", "1s"]);

@@ -97,7 +97,7 @@ const BUSY_MEANWHILE: usize = 100;
 const BUSY_VALUE: usize = 4 << 10;
 
 /// A watcher, and the events that it received.
-struct Watched {
+struct Watcher {
     keys: Range<String>,
     /// The first expected revision. For a watcher without a start revision, it is 0 until the watcher is created.
     from: i64,
@@ -109,14 +109,14 @@ struct Watched {
 
 /// The state that the writers share with the slow client.
 #[derive(Default)]
-struct Slow {
+struct StreamProgress {
     /// The bytes that the client has read so far.
     taken: AtomicUsize,
     /// For each event, the bytes that the client had read when its write was acknowledged.
     written: Mutex<BTreeMap<(i64, String), usize>>,
 }
 
-impl Slow {
+impl StreamProgress {
     async fn write(&self, client: &mut KvClient<Channel>, keys: Vec<String>, value: &str) -> i64 {
         let puts = keys.iter().map(|key| op(Op::RequestPut(put(key, value)))).collect();
         let revision = client.txn(all(puts)).await.unwrap().into_inner().header.unwrap().revision;
@@ -126,10 +126,10 @@ impl Slow {
     }
 
     /// The entries of `written` that this watcher must receive, in order.
-    fn of(&self, watched: &Watched) -> Vec<((i64, String), usize)> {
+    fn expected_events(&self, watcher: &Watcher) -> Vec<((i64, String), usize)> {
         let written = self.written.lock().unwrap();
-        let since = written.range((watched.from, String::new())..);
-        let seen = since.filter(|((_, key), _)| watched.keys.contains(key));
+        let since = written.range((watcher.from, String::new())..);
+        let seen = since.filter(|((_, key), _)| watcher.keys.contains(key));
         seen.map(|(event, taken)| (event.clone(), *taken)).collect()
     }
 }
@@ -143,18 +143,18 @@ fn quiet(key: usize) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_to_catch_up() {
     let node = Node::start().await;
-    let slow = Slow::default();
+    let progress = StreamProgress::default();
     let endpoint = Endpoint::from_shared(node.listen().await).unwrap();
     let mut client = KvClient::new(endpoint.connect().await.unwrap());
     let busy_value = "v".repeat(BUSY_VALUE);
     for _ in 0..5 {
         for keys in (0..QUIET_WATCHES).collect::<Vec<_>>().chunks(100) {
-            slow.write(&mut client, keys.iter().map(|key| quiet(*key)).collect(), "before").await;
+            progress.write(&mut client, keys.iter().map(|key| quiet(*key)).collect(), "before").await;
         }
     }
     let mut before = 0;
     for n in 0..BUSY_BEFORE {
-        before = slow.write(&mut client, vec![format!("busy/{}", n % 10)], &busy_value).await;
+        before = progress.write(&mut client, vec![format!("busy/{}", n % 10)], &busy_value).await;
     }
 
     // Watch one key or ten. Start at the current revision, at the first one, or at a future one.
@@ -163,16 +163,16 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
         (quiet(n)..end, [0, 2, before + n as i64][n % 3])
     });
     let of_busy = std::iter::repeat_n(("busy/".to_owned().."busy0".to_owned(), 2), BUSY_WATCHES);
-    let mut watches: Vec<Watched> = of_quiet
+    let mut watches: Vec<Watcher> = of_quiet
         .chain(of_busy)
-        .map(|(keys, from)| Watched { keys, from, created_after: usize::MAX, arrived: Vec::new() })
+        .map(|(keys, from)| Watcher { keys, from, created_after: usize::MAX, arrived: Vec::new() })
         .collect();
     let creates: Vec<WatchRequest> = watches
         .iter()
         .zip(1..)
-        .map(|(watched, watch_id)| {
-            let Range { start, end } = watched.keys.clone();
-            let (key, range_end, start_revision) = (start.into(), end.into(), watched.from);
+        .map(|(watcher, watch_id)| {
+            let Range { start, end } = watcher.keys.clone();
+            let (key, range_end, start_revision) = (start.into(), end.into(), watcher.from);
             watch_create(WatchCreateRequest { key, range_end, start_revision, watch_id, ..Default::default() })
         })
         .collect();
@@ -187,8 +187,8 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
         let (mut taken, mut arrived, started) = (0, 0, Instant::now());
         let mut expected = None;
         loop {
-            if *is_over.borrow_and_update() && expected.is_none() && watches.iter().all(|watched| watched.from != 0) {
-                expected = Some(watches.iter().map(|watched| slow.of(watched).len()).sum());
+            if *is_over.borrow_and_update() && expected.is_none() && watches.iter().all(|watcher| watcher.from != 0) {
+                expected = Some(watches.iter().map(|watcher| progress.expected_events(watcher).len()).sum());
             }
             if expected == Some(arrived) {
                 break;
@@ -198,20 +198,20 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
                 Ok(()) = is_over.changed() => continue,
             };
             assert!(!response.canceled, "{response:?}");
-            let watched = &mut watches[response.watch_id as usize - 1];
+            let watcher = &mut watches[response.watch_id as usize - 1];
             if response.created {
-                watched.created_after = taken;
+                watcher.created_after = taken;
                 let next = response.header.as_ref().unwrap().revision + 1;
-                watched.from = if watched.from == 0 { next } else { watched.from };
+                watcher.from = if watcher.from == 0 { next } else { watcher.from };
             }
             for event in &response.events {
                 let kv = event.kv.as_ref().unwrap();
                 let key = String::from_utf8(kv.key.to_vec()).unwrap();
-                watched.arrived.push((kv.mod_revision, key, taken));
+                watcher.arrived.push((kv.mod_revision, key, taken));
             }
             arrived += response.events.len();
             taken += response.encoded_len();
-            slow.taken.store(taken, Ordering::SeqCst);
+            progress.taken.store(taken, Ordering::SeqCst);
             let due = started + Duration::from_secs_f64(taken as f64 / PACE as f64);
             tokio::time::sleep_until(due.into()).await;
         }
@@ -221,7 +221,7 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
     let busy = async {
         let mut client = client.clone();
         for n in 0..BUSY_MEANWHILE {
-            slow.write(&mut client, vec![format!("busy/{}", n % 10)], &busy_value).await;
+            progress.write(&mut client, vec![format!("busy/{}", n % 10)], &busy_value).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -231,10 +231,10 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
         // watchers.
         let much = (BUSY_BEFORE + BUSY_MEANWHILE) * BUSY_WATCHES * BUSY_VALUE;
         for n in 0.. {
-            if n > QUIET_WATCHES && slow.taken.load(Ordering::SeqCst) > much {
+            if n > QUIET_WATCHES && progress.taken.load(Ordering::SeqCst) > much {
                 break;
             }
-            slow.write(&mut client, vec![quiet(n * 7 % QUIET_WATCHES)], "meanwhile").await;
+            progress.write(&mut client, vec![quiet(n * 7 % QUIET_WATCHES)], "meanwhile").await;
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
@@ -246,20 +246,20 @@ async fn w4_none_of_hundreds_of_watches_on_one_slow_stream_waits_for_the_others_
     let (watches, took) = tokio::time::timeout(4 * LIMIT, both).await.expect("everything arrives");
 
     let mut waited_most = 0;
-    for watched in &watches {
-        let expected = slow.of(watched);
-        let arrived = watched.arrived.iter().map(|(revision, key, _)| (revision, key));
+    for watcher in &watches {
+        let expected = progress.expected_events(watcher);
+        let arrived = watcher.arrived.iter().map(|(revision, key, _)| (revision, key));
         let is_complete = arrived.eq(expected.iter().map(|((revision, key), _)| (revision, key)));
-        assert!(is_complete, "{:?} from {}", watched.keys, watched.from);
-        let is_busy = watched.keys.start == "busy/";
-        let mut before = watched.created_after;
-        for ((_, written), (.., arrived)) in expected.iter().zip(&watched.arrived) {
+        assert!(is_complete, "{:?} from {}", watcher.keys, watcher.from);
+        let is_busy = watcher.keys.start == "busy/";
+        let mut before = watcher.created_after;
+        for ((_, written), (.., arrived)) in expected.iter().zip(&watcher.arrived) {
             // For a busy watcher, the wait for its own earlier events does not count.
-            let since = if is_busy { before.max(*written) } else { watched.created_after.max(*written) };
+            let since = if is_busy { before.max(*written) } else { watcher.created_after.max(*written) };
             waited_most = waited_most.max(arrived.saturating_sub(since));
             before = *arrived;
         }
     }
-    let taken = slow.taken.load(Ordering::SeqCst);
+    let taken = progress.taken.load(Ordering::SeqCst);
     assert!(waited_most <= WAIT_MAX, "one waited for {waited_most} bytes of others, of {taken} in {took:?}");
 }

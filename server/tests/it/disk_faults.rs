@@ -54,7 +54,7 @@ async fn start(dir: &Arc<TempDir>, disk: &SimDisk) -> Result<Node, StartError> {
 
 /// Puts keys until shortly after the fault, then stops the member. Returns the number of acknowledged puts, and the
 /// reason if the member ended by itself.
-async fn put_until_struck(node: Node, disk: &SimDisk) -> (u64, Option<String>) {
+async fn put_until_fault(node: Node, disk: &SimDisk) -> (u64, Option<String>) {
     let (mut n, mut after) = (0, 0);
     while after < 10 && n < PUTS_MAX && node.put(put(&format!("key {n}"), &value(n))).await.is_ok() {
         n += 1;
@@ -65,7 +65,7 @@ async fn put_until_struck(node: Node, disk: &SimDisk) -> (u64, Option<String>) {
 }
 
 /// Restarts the member. Checks that it has every acknowledged put and at most one more, and that it accepts writes.
-async fn holds(dir: &Arc<TempDir>, disk: &SimDisk, acknowledged: u64, what: &str) {
+async fn assert_recovers(dir: &Arc<TempDir>, disk: &SimDisk, acknowledged: u64, what: &str) {
     let node =
         start(dir, disk).await.unwrap_or_else(|error| panic!("{what}: the member does not start again: {error}"));
     for n in 0..acknowledged + 2 {
@@ -89,15 +89,21 @@ async fn k15_wherever_the_disk_fails_a_member_ends_with_a_reason_or_goes_on_and_
             let disk = new_disk(&dir);
             let node = start(&dir, &disk).await.unwrap_or_else(|error| panic!("{what}: {error}"));
             disk.fail_at(place, call, kind(call));
-            let (acknowledged, reason) = put_until_struck(node, &disk).await;
+            let (acknowledged, reason) = put_until_fault(node, &disk).await;
             assert!(disk.has_failed(), "{what}: {PUTS_MAX} puts do not get there");
             if let Some(reason) = reason {
                 assert!(reason.contains("injected fault") && reason.contains(place), "{what}: {reason}");
                 ended.push(reason);
             }
             let mut rng = StdRng::seed_from_u64(call);
-            holds(&dir, &disk.crash(|| rng.random_bool(0.5)), acknowledged, &format!("{what}, then power loss")).await;
-            holds(&dir, &disk.killed(), acknowledged, &format!("{what}, then a restart")).await;
+            assert_recovers(
+                &dir,
+                &disk.crash(|| rng.random_bool(0.5)),
+                acknowledged,
+                &format!("{what}, then power loss"),
+            )
+            .await;
+            assert_recovers(&dir, &disk.killed(), acknowledged, &format!("{what}, then a restart")).await;
         }
         assert!(!ended.is_empty(), "no call to {place} is needed");
     }
@@ -124,7 +130,7 @@ async fn k15_a_start_that_the_disk_cuts_short_says_where_and_the_next_one_finds_
             }
         }
         disk.fail_never();
-        holds(&dir, &disk.killed(), 12, &format!("{} at call {call} of a start", kind(call))).await;
+        assert_recovers(&dir, &disk.killed(), 12, &format!("{} at call {call} of a start", kind(call))).await;
     }
     assert!(refused > 0, "no call of a start is needed");
 }
@@ -152,5 +158,5 @@ async fn k18_on_a_file_system_that_becomes_read_only_a_member_ends_and_says_so_a
     disk.set_read_only(true);
     let refused = start(&dir, &disk).await.err().expect("nothing can be written").to_string();
     assert!(refused.contains("read-only"), "{refused}");
-    holds(&dir, &disk.killed(), acknowledged, "mounted anew").await;
+    assert_recovers(&dir, &disk.killed(), acknowledged, "mounted anew").await;
 }

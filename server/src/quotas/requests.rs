@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 
 use super::RECORDS;
 use crate::{
-    apply::Applied,
+    apply::ApplyResult,
     auth::Caller,
     member::{Deadline, Member},
     membership::requests::FORWARD_PAUSE,
@@ -55,7 +55,7 @@ impl Member {
         id: u64,
         data: Bytes,
         deadline: Deadline,
-    ) -> Result<Option<Applied>, Status> {
+    ) -> Result<Option<ApplyResult>, Status> {
         loop {
             // The quotas may be removed while the members do not agree on them.
             if !self.0.quotas.applies_to(request) {
@@ -137,7 +137,13 @@ impl Member {
     }
 
     /// Proposes a request that was admitted in this term.
-    async fn propose_in(&self, term: u64, id: u64, data: Bytes, deadline: Deadline) -> Result<Option<Applied>, Status> {
+    async fn propose_in(
+        &self,
+        term: u64,
+        id: u64,
+        data: Bytes,
+        deadline: Deadline,
+    ) -> Result<Option<ApplyResult>, Status> {
         let proposal = Proposal { id, data, term: Some(term) };
         let waited = self.wait_for(id, deadline, |raft| raft.propose(proposal)).await;
         if waited.is_err() {
@@ -158,7 +164,7 @@ impl Member {
         id: u64,
         data: Bytes,
         deadline: Deadline,
-    ) -> Result<Option<Option<Applied>>, Status> {
+    ) -> Result<Option<Option<ApplyResult>>, Status> {
         let mut applied = self.0.waiters.register(id, deadline.at());
         let (body, left) = (Body::full(data.clone()), deadline.left(Instant::now()));
         let headers = self.0.peers.identity().headers();

@@ -8,7 +8,7 @@ use super::{
     freelist::PageSet,
     leaves::Leaf,
     meta::{Meta, NO_FREELIST},
-    page::{self, BucketValue, Header, Kind, Page},
+    page::{self, BucketValue, Header, Page, PageKind},
     store::{DEPTH_LIMIT, Pages, Store},
 };
 
@@ -21,12 +21,12 @@ use super::{
 /// - buckets can be parsed, and the root contains nothing else
 /// - the freelist names no page in use
 pub(super) fn used_pages(store: &Store, meta: &Meta, show: Option<LeafVisitor<'_>>) -> Result<PageSet> {
-    let mut survey = Survey { pages: Pages::eager(store, meta.high_water), used: PageSet::default(), show };
-    survey.tree(meta.root, BucketOfPage::Root, 0)?;
+    let mut tree_check = TreeCheck { pages: Pages::eager(store, meta.high_water), used: PageSet::default(), show };
+    tree_check.tree(meta.root, BucketOfPage::Root, 0)?;
     if meta.freelist != NO_FREELIST {
-        survey.freelist(meta)?;
+        tree_check.freelist(meta)?;
     }
-    Ok(survey.used)
+    Ok(tree_check.used)
 }
 
 /// Receives the leaves of one bucket in order during the walk, so that the caller need not read the file again.
@@ -35,7 +35,7 @@ pub(super) struct LeafVisitor<'v> {
     pub(super) leaf: &'v mut dyn FnMut(Leaf),
 }
 
-struct Survey<'s, 'v> {
+struct TreeCheck<'s, 'v> {
     pages: Pages<'s>,
     used: PageSet,
     show: Option<LeafVisitor<'v>>,
@@ -51,7 +51,7 @@ enum BucketOfPage {
     },
 }
 
-impl Survey<'_, '_> {
+impl TreeCheck<'_, '_> {
     fn tree(&mut self, root: u64, position: BucketOfPage, depth: usize) -> Result<()> {
         let page = self.pages.get(root)?;
         self.subtree(root, &page, (None, None), position, depth)
@@ -74,14 +74,14 @@ impl Survey<'_, '_> {
         self.mark(id, count)?;
         self.check_order(id, page, low, high)?;
         match page.kind {
-            Kind::Branch => {
+            PageKind::Branch => {
                 for index in 0..page.count() {
                     let child = self.pages.get_child(page, index)?;
                     let next = if index + 1 < page.count() { Some(page.key(index + 1)) } else { high };
                     self.subtree(page.child(index), &child, (Some(page.key(index)), next), position, depth + 1)?;
                 }
             }
-            Kind::Leaf => {
+            PageKind::Leaf => {
                 // If damage made a bucket look like a value, its pages would count as free and be overwritten.
                 if position == BucketOfPage::Root && (0..page.count()).any(|index| !page.is_bucket(index)) {
                     return Err(store.corrupt(id, PageDefect::new("nothing but buckets in the root", "a value")));

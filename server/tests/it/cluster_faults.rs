@@ -16,7 +16,7 @@ use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tonic::{Code, Status};
 
 use crate::{
-    auth::{grant as grant_role, log_in, people},
+    auth::{grant as grant_role, log_in, set_up_auth},
     cluster::Cluster,
     support::{LIMIT, Node, error, eventually, get, grant, leased, put, refusal, watch_progress, watching_all},
 };
@@ -39,7 +39,7 @@ async fn renew(node: &Node, id: i64) -> Result<i64, Status> {
 }
 
 /// Retries a put until it succeeds, because an election may be in progress.
-async fn put_at_last(node: &Node, key: &str) {
+async fn put_with_retries(node: &Node, key: &str) {
     eventually("a put", || async { node.put(put(key, "1")).await.is_ok() }).await;
 }
 
@@ -60,7 +60,7 @@ async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
     disks[follower].slow_down(SYNC);
     let began = Instant::now();
     for n in 0..PUTS {
-        put_at_last(&cluster.nodes[(follower + 1 + n % 2) % 3], &format!("beside a follower {n}")).await;
+        put_with_retries(&cluster.nodes[(follower + 1 + n % 2) % 3], &format!("beside a follower {n}")).await;
     }
     let took = began.elapsed();
     assert!(took < SYNC * PUTS as u32 / 2, "{PUTS} puts took {took:?}: they wait for the slow disk");
@@ -72,7 +72,7 @@ async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
     cluster.nodes[leader].grant(grant(7, 5)).await.unwrap();
     disks[leader].slow_down(SYNC);
     for n in 0..10 {
-        put_at_last(&cluster.nodes[(leader + 1) % 3], &format!("beside a leader {n}")).await;
+        put_with_retries(&cluster.nodes[(leader + 1) % 3], &format!("beside a leader {n}")).await;
         let asked = Instant::now();
         match renew(&cluster.nodes[(leader + 2) % 3], 7).await {
             Ok(0) => assert!(renewed.elapsed() >= Duration::from_secs(5), "it ended {:?} early", renewed.elapsed()),
@@ -106,11 +106,11 @@ async fn n7_a_watch_of_the_future_on_a_member_that_lags_begins_there_whoever_lea
             // Restart the leader, so that it becomes a follower.
             let leader = cluster.nodes.iter().position(|node| node.metric("etcd_server_is_leader") > 0.0);
             let stopped = cluster.nodes.remove(leader.unwrap_or(0)).stopped().await;
-            put_at_last(&lagging, "without who led").await;
+            put_with_retries(&lagging, "without who led").await;
             cluster.nodes.push(stopped.start().await);
         }
         watch.send(&watch_progress());
-        put_at_last(&cluster.nodes[n % 2], "k").await;
+        put_with_retries(&cluster.nodes[n % 2], "k").await;
     }
     let mut seen: Vec<i64> = Vec::new();
     while seen.len() < 40 {
@@ -180,7 +180,7 @@ async fn l2_no_renewal_succeeds_once_a_lease_is_revoked_or_has_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a1_rights_change_under_load_and_every_member_judges_alike_those_that_join_too() {
     let mut cluster = Cluster::start(3, small).await;
-    people(&cluster.nodes[0]).await;
+    set_up_auth(&cluster.nodes[0]).await;
     let root = log_in(&cluster.nodes[0], "root").await;
     for round in 0..20 {
         let revoke = AuthUserRevokeRoleRequest { name: "alice".to_owned(), role: "some".to_owned() };

@@ -4,10 +4,10 @@ use super::world::World;
 
 impl World {
     /// Checks that all members have the same data, that it matches the log, and that no watcher has missed an event.
-    pub(super) fn check_rest(&self) {
+    pub(super) fn check_final_state(&self) {
         let leader = self.leader().expect("a healed cluster has a leader");
         let cluster_state = self.machines[&leader].running.as_ref().expect("it leads").cluster.current();
-        let model = &self.judge.model;
+        let model = &self.checker.model;
         let everything = model.range(b"\0", b"\0", i64::MAX);
         let mut hashes = Vec::new();
         for member in &cluster_state.members {
@@ -15,7 +15,7 @@ impl World {
             let running = self.machines[&id].running.as_ref().unwrap_or_else(|| panic!("member {id:x} does not run"));
             let status = running.raft.status();
             assert_eq!(status.leader, leader, "member {id:x} follows another leader");
-            assert_eq!(status.applied, self.judge.log_len(), "member {id:x} has not applied the whole log");
+            assert_eq!(status.applied, self.checker.log_len(), "member {id:x} has not applied the whole log");
             assert_eq!(running.reader.revision(), model.revision, "member {id:x} is at another revision");
             let found: Vec<_> = running.contents();
             assert_eq!(found.len(), everything.len(), "member {id:x} holds another number of keys");
