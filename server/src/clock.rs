@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_simulated_clock_stands_where_it_is_put() {
+    fn a_simulated_clock_shows_the_time_that_was_set() {
         let start = Instant::now();
         let hand = Arc::new(Mutex::new(start));
         let clock = Clock::Simulated(hand.clone());

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_sees_its_thread_and_may_end_what_it_does() {
+    fn a_hook_sees_the_failpoints_of_its_thread_and_may_panic() {
         let seen = Rc::new(Cell::new(0));
         let count = seen.clone();
         watch(move |point| {

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_is_read() {
+    fn stored_values_are_read_back() {
         let (_dir, db) = scratch();
         let conf = ConfState { voters: vec![3, u64::MAX], learners: vec![7], ..Default::default() };
         let grant = leasepb::Lease { id: -5, ttl: 60, remaining_ttl: 0 };
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_another_form_is_named() {
+    fn the_error_for_a_malformed_value_names_it() {
         let (_dir, db) = scratch();
         let mut txn = db.begin_write().unwrap();
         Value::new(META, CONSISTENT_INDEX, [1, 2, 3]).put(&mut txn).unwrap();

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_put_down_to_prefixes_with_its_factors() {
+    fn space_is_attributed_to_prefixes_with_its_factors() {
         let (_dir, db, path) = file(&[("/a/x", 1000, 4), ("/a/y", 10, 1), ("/b/z", 50, 1), ("/b/z", 0, 1)]);
         let space = Space::read(&db, &path, b"").unwrap();
         let rows = space.rows(By::Prefix { depth: 1 });

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_have_etcdutls_shapes() {
+    fn summaries_are_printed_in_etcdutls_formats() {
         let facts = Summary {
             json: "{\"hash\":3636043224,\"revision\":6}".into(),
             head: vec!["hash", "revision"],
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_of_numbers_stand_right() {
+    fn columns_of_numbers_are_right_aligned() {
         let rows = [vec!["a".into(), "7".into()], vec!["bcd".into(), "100".into()]];
         assert_eq!(columns(&["KEY", "N"], &rows), "KEY    N\na      7\nbcd  100\n");
     }

@@ -87,7 +87,7 @@ mod tests {
     use forebay_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
     #[test]
-    fn a_txn_counts_what_it_carried_out_at_every_depth() {
+    fn a_txn_counts_its_executed_operations_at_every_depth() {
         let op = |request| RequestOp { request: Some(request) };
         let put = |key: &'static str| {
             op(Request::RequestPut(PutRequest { key: key.into(), value: "12".into(), ..Default::default() }))

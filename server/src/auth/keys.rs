@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_cover_what_spans_them() {
+    fn adjacent_ranges_cover_a_range_that_spans_them() {
         let keys = keys(&[(b"c", b"e"), (b"a", b"c"), (b"e", b""), (b"x", b"\0")]);
         for (key, end, covered) in [
             ("a", "e", true),

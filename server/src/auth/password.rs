@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_brings_a_hash_or_the_password_of_old() {
+    fn an_entry_has_a_hash_or_a_legacy_plaintext_password() {
         assert_eq!(of_entry("", &to_entry("a hash")), Ok("a hash".into()));
         assert_eq!(of_entry("ignored", "YWJj\nZA=="), Ok("abcd".into()));
         assert_eq!(of_entry("", ""), Ok(Bytes::new()));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_guesses_is_held_back_however_many_try_at_once() {
+    async fn concurrent_password_guesses_are_rate_limited() {
         let (here, elsewhere) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
         let passwords = Passwords::new(CHEAP);
         let kept = user(&hash("right", CHEAP).unwrap());

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn every_entry_is_read_in_its_place_whoever_reads_it() {
+    fn entries_are_loaded_in_order_by_any_thread() {
         let dir = tempfile::tempdir().unwrap();
         let path = file(dir.path(), 1000, |_| {});
         let pieces = load(&path).unwrap();

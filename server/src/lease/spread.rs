@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn no_second_ends_more_than_can_be_revoked_in_it() {
+    fn expiries_per_second_stay_within_the_revoke_rate() {
         let ends: Vec<_> = (0..10_000).map(|n| Duration::from_secs(10 + n / 5000)).collect();
         let mut by_second = [0; 60];
         for (end, delay) in ends.iter().zip(delays(ends.iter().copied())) {

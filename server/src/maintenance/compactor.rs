@@ -250,7 +250,7 @@ mod tests {
     use crate::{backend, metrics::Metrics};
 
     #[test]
-    fn the_end_does_not_wait_for_a_compaction_under_way() {
+    fn stopping_does_not_wait_for_a_running_compaction() {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path().join("db"), db::Options::default()).unwrap();
         let mut txn = db.begin_write().unwrap();

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_are_few() {
+    fn the_number_of_learners_is_limited() {
         let add = change(
             ConfChangeType::ConfChangeAddLearnerNode,
             3,

@@ -52,7 +52,7 @@ mod tests {
     use prometheus::core::Collector as _;
 
     #[test]
-    fn a_client_cannot_make_labels_without_end() {
+    fn the_number_of_client_version_labels_is_limited() {
         let requests = ClientRequests::register(&Registry::new()).unwrap();
         for n in 0..1000 {
             requests.count(false, Some(&format!("3.{n}")));

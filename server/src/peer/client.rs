@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_that_is_bounded_hands_its_bound_to_those_it_accepts() {
+    async fn accepted_sockets_inherit_the_timeouts_of_the_listener() {
         let timeouts = Timeouts { read: IO_TIMEOUT, write: Duration::from_secs(7) };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         timeouts.bound(&listener).unwrap();

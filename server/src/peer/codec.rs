@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_come_back_and_heartbeats_of_the_link_are_nothing() {
+    async fn messages_survive_a_round_trip_and_link_heartbeats_are_skipped() {
         let message = append(3, 2, 10, vec![entry(11, 3, "a")]);
         let mut encoder = Encoder::new(Kind::Message);
         let mut out = BytesMut::new();

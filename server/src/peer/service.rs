@@ -242,7 +242,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn times_are_gos() {
+    fn times_are_formatted_as_in_go() {
         let at = |seconds| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
         assert_eq!(at(0), "1970-01-01T00:00:00.000000000Z");
         assert_eq!(at(951_782_400), "2000-02-29T00:00:00.000000000Z");

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrapped_txn_does_and_answers_what_it_would_alone() {
+    fn wrapping_a_txn_changes_neither_its_effect_nor_its_response() {
         let nested = TxnRequest { success: vec![put("b"), range(0)], ..Default::default() };
         let txn =
             TxnRequest { success: vec![put("a"), op(Request::RequestTxn(nested)), range(1)], ..Default::default() };
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_taken_names_a_key_that_is_written() {
+    fn the_untaken_branch_names_a_written_key() {
         let delete = op(Request::RequestDeleteRange(DeleteRangeRequest { key: "d".into(), ..Default::default() }));
         let nested = op(Request::RequestTxn(TxnRequest { failure: vec![put("p")], ..Default::default() }));
         let of = |success: Vec<RequestOp>| wrap(TxnRequest { success, ..Default::default() }).failure;

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_counterpart_is_refused_by_name() {
+    fn unsupported_messages_are_refused_by_name() {
         let entry = |kind, data: &'static [u8]| raftpb::Entry {
             r#type: Some(kind),
             data: Some(Bytes::from_static(data)),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_that_travels_comes_back_the_same() {
+    fn every_peer_message_survives_a_round_trip() {
         let conf_state = raftpb::ConfState {
             voters: vec![1, 2],
             learners: vec![3],
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_librarys_own_hints_stay_here() {
+    fn hints_of_the_library_are_not_sent_to_peers() {
         let mut vote = eraftpb::Message::default();
         vote.set_msg_type(eraftpb::MessageType::MsgRequestVote);
         (vote.commit, vote.commit_term, vote.priority) = (5, 6, 7);

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_stands_in_its_key_as_go_prints_it_in_hex() {
+    fn the_lease_id_in_a_key_is_formatted_as_hex_like_in_go() {
         for (lease, expected) in [(5, "p/5"), (0x7e, "p/7e"), (-1, "p/-1"), (i64::MIN, "p/-8000000000000000")] {
             assert_eq!(key(&prefix(b"p"), lease), expected);
         }

@@ -81,7 +81,7 @@ async fn a_full_member_refuses_whatever_could_grow() {
 }
 
 #[tokio::test]
-async fn the_quota_is_looked_at_before_the_request() {
+async fn the_quota_is_checked_before_the_request_is_validated() {
     let node = Node::with(|config| config.quota_backend_bytes = Some(100 << 10)).await;
     assert_eq!(refusal(node.put(large("")).await), error(Error::NoSpace));
     assert_eq!(refusal(node.txn(all(vec![op(Op::RequestPut(large("")))])).await), error(Error::NoSpace));
@@ -90,7 +90,7 @@ async fn the_quota_is_looked_at_before_the_request() {
 }
 
 #[tokio::test]
-async fn a_full_member_lets_read_and_give_space_back() {
+async fn a_full_member_serves_reads_and_requests_that_free_space() {
     let node = full().await;
     assert_eq!(node.range(get("small")).await.unwrap().count, 1);
     assert!(node.txn(all(vec![op(Op::RequestRange(get("small")))])).await.unwrap().succeeded);
@@ -180,7 +180,7 @@ async fn alarms_are_raised_once_and_listed_by_type() {
 }
 
 #[tokio::test]
-async fn a_corrupt_member_writes_nothing_and_goes_on_to_answer() {
+async fn a_corrupt_member_refuses_writes_but_still_responds() {
     let node = Node::start().await;
     let corrupt = || error(Error::Corrupt);
     node.grant(grant(7, 600)).await.unwrap();

@@ -105,7 +105,7 @@ async fn users_outlive_a_crash_and_tokens_do_not() {
 }
 
 #[tokio::test]
-async fn a_token_ends_with_its_password() {
+async fn changing_a_password_invalidates_tokens() {
     let node = Node::start().await;
     set_up_auth(&node).await;
     let (root, alice) = (log_in(&node, "root").await, log_in(&node, "alice").await);
@@ -173,7 +173,7 @@ async fn a_watch_of_nobody_ends_when_auth_is_enabled() {
 }
 
 #[tokio::test]
-async fn a_watch_that_may_not_be_is_created_and_cancelled_at_once() {
+async fn an_unauthorized_watch_is_created_and_cancelled_at_once() {
     let node = Node::start().await;
     set_up_auth(&node).await;
     for (who, text) in [
@@ -189,7 +189,7 @@ async fn a_watch_that_may_not_be_is_created_and_cancelled_at_once() {
 }
 
 #[tokio::test]
-async fn a_lease_runs_out_whoever_has_keys_on_it() {
+async fn a_lease_expires_regardless_of_permissions_on_its_keys() {
     let node = Node::start().await;
     set_up_auth(&node).await;
     let root = log_in(&node, "root").await;
@@ -214,7 +214,7 @@ async fn read_over(node: &Node, name: Option<&str>, headers: HeaderMap, key: &st
 }
 
 #[tokio::test]
-async fn a_certificate_names_a_user_where_clients_have_to_show_one() {
+async fn a_certificate_identifies_a_user_with_client_cert_auth() {
     let node = Node::with(|config| config.client_cert_auth = true).await;
     set_up_auth(&node).await;
     let none = HeaderMap::new;

@@ -144,7 +144,7 @@ async fn every_member_writes_and_reads_what_the_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_goes_on_without_its_leader_and_takes_it_back() {
+async fn a_cluster_survives_the_loss_of_its_leader_and_lets_it_rejoin() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
     let stopped = cluster.nodes.remove(leader);
@@ -220,7 +220,7 @@ async fn a_member_that_lags_installs_a_snapshot_and_its_watchers_miss_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_are_renewed_and_looked_up_by_way_of_every_member() {
+async fn leases_can_be_renewed_and_queried_through_every_member() {
     let cluster = Cluster::start(3, |_| {}).await;
     cluster.nodes[0].grant(grant(7, 60)).await.unwrap();
     for node in &cluster.nodes {
@@ -253,7 +253,7 @@ async fn a_lease_that_nobody_renews_ends_after_its_leader_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_where_it_is_asked_to() {
+async fn leadership_is_transferred_to_the_requested_member() {
     let cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;

@@ -101,7 +101,7 @@ async fn a_disconnected_caller_does_not_block_other_callers() {
 }
 
 #[tokio::test]
-async fn a_deadline_ends_the_wait_and_takes_the_key_along() {
+async fn a_deadline_ends_the_wait_and_deletes_the_key() {
     let node = with_leases(2).await;
     node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
     let waited = node.call_with::<LockResponse>(LOCK, metadata("grpc-timeout", b"2S"), &lock(2)).await;
@@ -121,7 +121,7 @@ async fn a_lock_whose_lease_ends_while_it_waits_is_not_taken() {
 }
 
 #[tokio::test]
-async fn errors_of_the_steps_lose_their_codes_and_keep_their_texts() {
+async fn errors_of_internal_calls_keep_their_text_but_not_their_code() {
     let node = Node::start().await;
     let lost = (Code::Unknown, "etcdserver: requested lease not found".to_owned());
     assert_eq!(refusal(node.call::<LockResponse>(LOCK, &lock(404)).await), lost);
@@ -166,7 +166,7 @@ async fn an_observer_hears_when_the_member_stops() {
 }
 
 #[tokio::test]
-async fn a_wait_over_a_compaction_goes_on() {
+async fn a_waiting_call_survives_a_compaction() {
     let node = with_leases(2).await;
     node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
     let mut second = waiting(&node, LOCK, &lock(2)).await;

@@ -111,7 +111,7 @@ async fn k12_a_db_file_that_has_lost_a_bucket_is_refused_and_left_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_of_a_newer_release_are_refused_with_the_way_down() {
+async fn files_of_a_newer_release_are_refused_with_downgrade_instructions() {
     let dir = files().await;
     let write = |value: Value| {
         let db = Db::open(db(&dir), Options::default()).unwrap();

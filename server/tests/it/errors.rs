@@ -287,7 +287,7 @@ async fn states(checks: &mut ErrorChecks) {
 }
 
 #[tokio::test]
-async fn a_range_stream_refuses_what_it_cannot_do_in_its_own_words() {
+async fn a_range_stream_has_its_own_errors_for_unsupported_options() {
     let node = Node::start().await;
     let path = "/etcdserverpb.KV/RangeStream";
     let descending = RangeRequest { sort_order: range_request::SortOrder::Descend as i32, ..get("a") };
@@ -334,7 +334,7 @@ async fn a_watch_refuses_within_its_stream() {
 }
 
 #[tokio::test]
-async fn a_malformed_timeout_is_refused_where_one_is_looked_at() {
+async fn a_malformed_timeout_is_refused_by_methods_that_use_it() {
     let node = Node::start().await;
     for text in ["", "5", "S", "5s", "-1S", "123456789S"] {
         let timeout: HeaderMap = metadata("grpc-timeout", text.as_bytes());

@@ -159,7 +159,7 @@ async fn clean_up(node: &Node) {
 }
 
 #[tokio::test]
-async fn no_value_of_any_field_is_accepted_and_ends_a_member() {
+async fn no_accepted_field_value_crashes_a_member() {
     let node = Node::with(|config| config.max_request_bytes = REQUEST_BYTES_MAX).await;
     let schema = Schema::read();
     let mut sent = 0;

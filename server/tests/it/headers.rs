@@ -94,7 +94,7 @@ async fn a_defragmentation_and_a_snapshot_have_no_header() {
 }
 
 #[tokio::test]
-async fn a_watch_says_the_revision_of_each_event_and_none_where_it_was_compacted() {
+async fn watch_headers_have_the_event_revision_and_none_after_a_compaction() {
     let node = Node::start().await;
     for value in ["1", "2", "3"] {
         node.put(put("a", value)).await.unwrap();

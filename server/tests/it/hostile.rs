@@ -139,7 +139,7 @@ async fn empty_messages_are_answered_by_every_method() {
 }
 
 #[tokio::test]
-async fn fields_that_are_not_known_are_passed_over() {
+async fn unknown_fields_are_ignored() {
     let node = Node::start().await;
     let mut request = put("a", "1").encode_to_vec();
     // Field 99, once as a number and once as bytes.

@@ -47,7 +47,7 @@ fn deleted(events: &[Event], revision: i64) -> Vec<&[u8]> {
 }
 
 #[tokio::test]
-async fn an_expired_lease_takes_its_keys_along_in_one_revision() {
+async fn the_keys_of_an_expired_lease_are_deleted_in_one_revision() {
     let node = Node::start().await;
     let mut watch = node.watcher(watching_all(0)).await;
     let begun = Instant::now();
@@ -105,7 +105,7 @@ async fn a_renewal_of_an_unknown_lease_answers_ttl_0_and_the_stream_goes_on() {
 }
 
 #[tokio::test]
-async fn a_revoked_lease_takes_its_keys_along_ascending() {
+async fn the_keys_of_a_revoked_lease_are_deleted_in_ascending_order() {
     let node = Node::start().await;
     node.grant(grant(7, 60)).await.unwrap();
     for key in ["c", "a", "b"] {

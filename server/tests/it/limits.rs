@@ -12,7 +12,7 @@ use crate::{
 const NAME_MAX: usize = 32_768;
 
 #[tokio::test]
-async fn names_that_are_no_keys_of_the_db_file_are_refused() {
+async fn names_that_are_too_long_for_the_db_file_are_refused() {
     let node = Node::start().await;
     let role = |len| AuthRoleAddRequest { name: "r".repeat(len) };
     let too_long = |kind: &str| {

@@ -21,7 +21,7 @@ async fn snapshot(node: &Node) -> Vec<SnapshotResponse> {
 }
 
 #[tokio::test]
-async fn the_status_is_that_of_a_leader_which_is_its_own_cluster() {
+async fn a_single_member_reports_itself_as_leader() {
     let node = Node::start().await;
     let before = node.status(StatusRequest {}).await.unwrap();
     assert_eq!((before.leader, before.is_learner, before.errors.len()), (node.member.id(), false, 0));
@@ -78,7 +78,7 @@ async fn a_snapshot_is_the_db_file_and_its_hash() {
 }
 
 #[tokio::test]
-async fn the_hash_of_the_keys_is_that_of_a_revision_whatever_came_later() {
+async fn later_writes_do_not_change_the_hash_at_a_revision() {
     let node = Node::start().await;
     let hash_at = async |node: &Node, revision| node.hash_kv(HashKvRequest { revision }).await.unwrap();
     for n in 0..20 {
@@ -143,7 +143,7 @@ async fn space_that_a_compaction_freed_is_given_back_while_serving() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_snapshot_loses_its_place() {
+async fn a_client_that_does_not_read_its_snapshot_loses_its_permit() {
     let node = Node::start().await;
     for n in 0..200 {
         node.put(put(&format!("k{n}"), &"v".repeat(10_000))).await.unwrap();

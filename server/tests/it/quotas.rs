@@ -157,7 +157,7 @@ async fn an_unreadable_record_is_ignored() {
 }
 
 #[tokio::test]
-async fn of_all_records_no_more_quotas_are_held_than_a_member_keeps() {
+async fn the_number_of_quotas_is_limited_across_all_records() {
     let node = Node::start().await;
     for policy in ["a", "b"] {
         let line = |n| format!("  - {{name: {policy}{n}, prefix: /{policy}/{n:03}/, hard: {{objects: 1}}}}\n");

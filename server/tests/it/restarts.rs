@@ -126,7 +126,7 @@ fn lazy_backend(config: &mut Config) {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_stop() {
+async fn the_state_survives_a_stop() {
     let node = Node::start().await;
     make_all_changes(&node).await;
     let before = state(&node).await;
@@ -140,7 +140,7 @@ async fn everything_is_there_after_a_stop() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_crash_that_the_db_file_knows_nothing_of() {
+async fn the_state_survives_a_crash_with_none_of_it_in_the_db_file() {
     let node = Node::with(lazy_backend).await;
     make_all_changes(&node).await;
     let crashed = node.crashed().await;
@@ -157,7 +157,7 @@ async fn everything_is_there_after_a_crash_that_the_db_file_knows_nothing_of() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_crash_with_half_of_it_in_the_db_file() {
+async fn the_state_survives_a_crash_with_half_of_it_in_the_db_file() {
     let node = Node::start().await;
     node.put(put("often", "before")).await.unwrap();
     node.grant(grant(100, 1000)).await.unwrap();
@@ -170,7 +170,7 @@ async fn everything_is_there_after_a_crash_with_half_of_it_in_the_db_file() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_crash_with_all_of_it_in_the_db_file() {
+async fn the_state_survives_a_crash_with_all_of_it_in_the_db_file() {
     let node = Node::start().await;
     make_all_changes(&node).await;
     // Hashing flushes the backend.
@@ -425,7 +425,7 @@ async fn a_stopped_member_unlocks_its_files_even_if_handles_remain() {
 }
 
 #[tokio::test]
-async fn a_member_that_cannot_make_itself_known_leaves_nothing_behind() {
+async fn a_member_that_cannot_publish_itself_releases_its_files() {
     let node = Node::start().await;
     node.put(put("a", "1")).await.unwrap();
     let dir = node.path().to_owned();
@@ -446,7 +446,7 @@ async fn a_member_that_cannot_make_itself_known_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_file_that_has_become_hollow_is_defragmented_at_start_if_that_is_asked_for() {
+async fn a_fragmented_file_is_defragmented_at_start_if_configured() {
     let node = Node::start().await;
     for n in 0..100 {
         node.put(put(&format!("k{n}"), &"v".repeat(10_000))).await.unwrap();

@@ -66,7 +66,7 @@ fn known(status: &Status) -> Option<Error> {
 }
 
 #[tokio::test]
-async fn each_method_lets_in_whom_it_should_and_nobody_else() {
+async fn each_method_admits_exactly_the_authorized_callers() {
     table::check();
     let node = Node::start().await;
     let callers = callers(&node).await;
@@ -103,7 +103,7 @@ async fn a_call_begun_before_auth_was_enabled_is_authorized_when_its_message_arr
 }
 
 #[tokio::test]
-async fn no_alarm_opens_what_auth_has_closed() {
+async fn alarms_do_not_bypass_auth() {
     let node = Node::start().await;
     set_up_auth(&node).await;
     let (root, eve) = (log_in(&node, "root").await, log_in(&node, "eve").await);

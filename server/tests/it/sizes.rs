@@ -132,7 +132,7 @@ async fn a_request_may_come_in_pieces_of_any_size() {
 }
 
 #[tokio::test]
-async fn an_answer_is_as_large_as_it_must_be() {
+async fn a_response_may_exceed_the_request_limit() {
     let node = Node::start().await;
     for n in 0..6 {
         let key = Bytes::from(format!("k{n}"));

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn allocates_the_lowest_row_that_fits() {
+    fn allocates_the_lowest_run_that_fits() {
         let mut free = list(&[4, 7, 200], 300);
         assert_eq!(free.allocate(3), Some(8));
         assert_eq!(free.allocate(1), Some(2));
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_rows_across_word_boundaries_and_what_was_given_back() {
+    fn finds_runs_across_word_boundaries_and_in_returned_pages() {
         let mut free = list(&[], 1000);
         assert_eq!(free.allocate(998), Some(2));
         assert_eq!(free.allocate(2), None);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_written_and_freed_behind_a_readers_back_are_free_at_once() {
+    fn pages_that_no_reader_has_seen_are_free_at_once() {
         let mut free = list(&[2, 3, 4, 5], 6);
         let pins = OpenReaders::from([(9, 1)]);
         free.commit(10, &[run(3, 2)], &[run(2, 1)], true);

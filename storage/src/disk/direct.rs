@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_every_byte_however_it_comes() {
+    fn writes_of_any_size_reach_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let content: Vec<u8> = (0..PIECE * 2 + 777).map(|n| (n / 3) as u8).collect();

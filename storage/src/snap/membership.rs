@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn a_membership_survives_a_round_trip() {
         let learner =
             MemberRecord { id: 2, peer_urls: vec!["http://b:1".into()], is_learner: true, ..Default::default() };
         let membership = Membership { members: vec![learner], removed: vec![7, 0xab], cluster_version: None };

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_whose_padding_does_not_fit_is_no_length() {
+    fn a_length_with_wrong_padding_is_invalid() {
         assert_eq!(Length::from_field(0x84 << 56 | 4), Some(Length { record: 4, padding: 4 }));
         assert_eq!(Length::from_field(16), Some(Length { record: 16, padding: 0 }));
         assert_eq!(Length::from_field(4), None);

@@ -241,7 +241,7 @@ fn buckets_inside_buckets_survive_changes_around_them_and_defragmentation() {
 }
 
 #[test]
-fn a_long_reader_does_not_hold_back_the_churn_behind_it() {
+fn a_long_reader_does_not_block_the_reuse_of_newer_pages() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { sync: false, ..Options::default() };
     let db = Db::open(directory.path().join("db"), options).unwrap();
@@ -376,7 +376,7 @@ fn keys_and_values_out_of_bounds_are_refused() {
 }
 
 #[test]
-fn a_defragmentation_that_is_not_wanted_any_more_leaves_everything_as_it_was() {
+fn a_cancelled_defragmentation_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     let db = Db::open(&path, Options { sync: false, ..Options::default() }).unwrap();

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_told_apart_by_what_they_hold() {
+    fn entries_are_filtered_by_their_content() {
         let put = InternalRaftRequest { put: Some(PutRequest::default()), ..Default::default() };
         let put = normal(put.encode_to_vec());
         let compaction = InternalRaftRequest { compaction: Some(CompactionRequest::default()), ..Default::default() };

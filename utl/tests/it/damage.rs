@@ -39,7 +39,7 @@ fn with(more: &[Value]) -> (&'static str, String) {
 }
 
 #[test]
-fn a_history_that_cannot_have_been_written_is_named() {
+fn an_impossible_history_is_reported() {
     let (what, text) = with(&[version("history", 2, 400, 7)]);
     assert_eq!(what, "keys");
     assert!(text.contains("expected created and version to be (2, 4), found (2, 7)"), "{text}");

@@ -16,7 +16,7 @@ const PAGE: usize = 4096;
 const WAIT: Duration = Duration::from_millis(1);
 
 #[test]
-fn a_damaged_member_makes_way_for_one_that_knows_nothing() {
+fn a_damaged_member_is_replaced_by_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
     let old = restore(&snapshot(dir.path(), &[]));
     let restored = old.run().unwrap();

@@ -158,7 +158,7 @@ fn a_file_in_use_is_refused_and_one_that_is_read_stays_as_it_is() {
 }
 
 #[test]
-fn the_database_of_a_member_is_no_place_for_a_snapshot() {
+fn a_snapshot_must_not_overwrite_the_db_of_a_member() {
     let dir = tempfile::tempdir().unwrap();
     let restore = restore(&snapshot(dir.path(), &[]));
     restore.run().unwrap();

@@ -131,7 +131,7 @@ fn changes_that_lock_out_all_users_are_refused_while_auth_is_enabled() {
 }
 
 #[test]
-fn every_change_counts_once_and_what_changes_nothing_does_not() {
+fn each_change_increments_the_auth_revision_and_a_no_op_does_not() {
     let mut fixture = Fixture::with_people();
     let revision = |fixture: &Fixture| fixture.store.revision();
     let before = revision(&fixture);
@@ -147,7 +147,7 @@ fn every_change_counts_once_and_what_changes_nothing_does_not() {
 }
 
 #[test]
-fn of_permissions_that_begin_alike_the_first_alone_is_changed_in_place() {
+fn only_the_first_permission_with_the_same_start_key_is_updated_in_place() {
     let mut fixture = Fixture::with_people();
     fixture.permit("some", permission(Type::Read, "a", "b")).unwrap();
     fixture.permit("some", permission(Type::Write, "a", "b")).unwrap();
@@ -178,7 +178,7 @@ fn a_caller_of_an_older_revision_may_do_nothing_with_keys() {
 }
 
 #[test]
-fn every_key_of_a_txn_is_asked_for_however_deep_it_stands() {
+fn every_key_of_a_nested_txn_is_authorized() {
     use forebay_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request};
     let fixture = Fixture::with_people();
     let op = |request| RequestOp { request: Some(request) };
@@ -232,7 +232,7 @@ fn a_lease_needs_write_permission_for_its_keys() {
 }
 
 #[test]
-fn everybody_may_ask_about_themselves() {
+fn users_may_read_their_own_user_and_roles() {
     let fixture = Fixture::with_people();
     let about = |user: &'static str, name: &'static str| fixture.authorize(user, |rights| rights.about_user(name));
     assert_eq!((about("alice", "alice"), about("alice", ROOT)), (Ok(()), Err(Error::PermissionDenied)));

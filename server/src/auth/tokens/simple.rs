@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_token_that_was_given_is_one() {
+    fn only_an_issued_token_is_valid() {
         let (tokens, now) = (SimpleTokens::new(TTL), start());
         tokens.assign("alice", "abc", 7, now);
         tokens.assign("eve", "", 8, now);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_of_a_user_go_together() {
+    fn all_tokens_of_a_user_are_invalidated_together() {
         let (tokens, now) = (SimpleTokens::new(TTL), start());
         for (name, prefix) in [("alice", "a"), ("bob", "b"), ("alice", "c")] {
             tokens.assign(name, prefix, 7, now);

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_has_its_own_limit_and_those_around_it() {
+    fn a_cgroup_has_its_own_limit_and_those_of_its_parents() {
         let mount = tempfile::tempdir().unwrap();
         for (file, limit) in [
             ("pods/memory.max", "3000\n"),

@@ -88,7 +88,7 @@ fn a_leader_cut_off_confirms_no_reads_and_steps_down() {
 }
 
 #[test]
-fn nobody_waits_an_election_timeout_for_a_leader_that_is_known_to_be_gone() {
+fn an_election_starts_early_if_the_leader_is_reported_gone() {
     let is_soon = |seed: &u64| {
         let mut cluster = Cluster::new(&[1, 2, 3], *seed);
         let leader = cluster.elect();
@@ -105,7 +105,7 @@ fn nobody_waits_an_election_timeout_for_a_leader_that_is_known_to_be_gone() {
 }
 
 #[test]
-fn a_leader_that_is_taken_for_gone_leads_on() {
+fn a_leader_that_is_wrongly_reported_gone_stays_leader() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(&[1, 2, 3], seed);
         let leader = cluster.elect();
@@ -207,7 +207,7 @@ fn a_restarted_member_applies_what_its_db_lacks_and_nothing_twice() {
 }
 
 #[test]
-fn a_leader_that_removed_itself_bears_the_answers_that_still_come() {
+fn a_leader_that_removed_itself_tolerates_late_responses() {
     let mut cluster = Cluster::new(&[1, 2, 3], 5);
     let leader = cluster.elect();
     cluster.propose(leader, "before").unwrap();

@@ -390,7 +390,7 @@ fn a_db_that_the_log_does_not_know_is_refused() {
 }
 
 #[test]
-fn a_snapshot_waits_for_the_db_and_lets_the_log_go() {
+fn a_snapshot_waits_for_the_db_and_then_releases_the_log() {
     let disk = disk();
     let config = RaftConfig { snapshot_count: 100, ..config() };
     let fixture = start(&disk, config, AppliedPosition::default());
@@ -517,7 +517,7 @@ fn without_a_leader_proposals_wait_and_are_dropped_when_the_member_stops() {
 }
 
 #[test]
-fn a_follower_beyond_the_log_is_sent_the_state_of_this_moment() {
+fn a_follower_behind_the_log_gets_a_current_snapshot() {
     let outbox = Outbox::default();
     let config = RaftConfig { snapshot_catchup_entries: 0, ..config() };
     let fixture = try_start(&disk(), config, &[7], AppliedPosition::default(), outbox.clone()).unwrap();
@@ -579,7 +579,7 @@ fn a_change_that_is_not_accepted_changes_nothing_and_removal_ends_the_member() {
 }
 
 #[test]
-fn a_crash_right_after_the_log_was_created_is_made_up_for() {
+fn a_member_recovers_from_a_crash_right_after_creating_its_log() {
     let disk = disk();
     let metadata = forebay_proto::etcdserverpb::Metadata { node_id: Some(7), cluster_id: Some(9) };
     drop(wal::Wal::create(&locked(&disk), config().wal, metadata.encode_to_vec().into()).unwrap());

@@ -55,7 +55,7 @@ fn indexes(recovered: &RecoveredLog) -> Vec<u64> {
 }
 
 #[test]
-fn what_was_appended_is_read_back_across_many_segments() {
+fn entries_are_read_back_across_many_segments() {
     let (disk, dir) = simulated();
     let mut wal = create(&disk, dir, SMALL);
     let mut expected = Vec::new();

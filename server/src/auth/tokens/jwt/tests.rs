@@ -128,7 +128,7 @@ fn a_token_does_not_choose_its_algorithm() {
 }
 
 #[test]
-fn claims_that_are_missing_or_of_another_kind_make_no_token() {
+fn a_token_with_missing_or_mistyped_claims_is_invalid() {
     let (jwt, now) = (secret("s"), SystemTime::now());
     let signed = |claims: &str| {
         let parts = [r#"{"alg":"HS256"}"#, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part)).join(".");
