@@ -1,5 +1,7 @@
 //! The client side of a connection.
 
+mod upload;
+
 use std::{
     collections::VecDeque,
     io,
@@ -15,18 +17,18 @@ use std::{
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use http::{Request, Response};
-use http_body::{Body, Frame};
+use http_body::Body as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+pub use self::upload::{Upload, UploadAbandoned, UploadSender};
 use crate::{
     Error, IncomingBody, PREFACE, Reason,
     frame::{U31_MAX, setting},
     hpack::Fields,
     incoming_body::Inbox,
     outgoing_body::{OutgoingBody, SendProgress},
-    ready_streams::ReadyStreams,
-    streams::Streams,
+    streams::{ReadyStreams, Streams},
     wire::{Event, Options, Wire},
 };
 
@@ -182,151 +184,6 @@ impl Drop for ResponseFuture {
     fn drop(&mut self) {
         if let Some(inbox) = &self.0 {
             inbox.drop_reader();
-        }
-    }
-}
-
-/// The body of a request.
-pub struct Upload(UploadSource);
-
-enum UploadSource {
-    Whole(Option<Bytes>),
-    Streaming(Arc<Mutex<UploadChannel>>),
-}
-
-/// The state that a connection shares with the sender of a body.
-struct UploadChannel {
-    piece: Option<Bytes>,
-    /// True if there is a window for another piece. It is also true at the start, because the first piece may be stored
-    /// here.
-    is_wanted: bool,
-    /// True if there are no more pieces.
-    is_over: bool,
-    /// True if one of the two sides was dropped.
-    is_left: bool,
-    connection: Option<Waker>,
-    source: Option<Waker>,
-}
-
-impl Upload {
-    /// Creates a body whose data is complete.
-    pub fn whole(data: Bytes) -> Upload {
-        Upload(UploadSource::Whole(Some(data).filter(|data| !data.is_empty())))
-    }
-
-    /// Creates a body that is sent in pieces.
-    pub fn coming() -> (UploadSender, Upload) {
-        let channel = UploadChannel {
-            piece: None,
-            is_wanted: true,
-            is_over: false,
-            is_left: false,
-            connection: None,
-            source: None,
-        };
-        let channel = Arc::new(Mutex::new(channel));
-        (UploadSender(channel.clone()), Upload(UploadSource::Streaming(channel)))
-    }
-}
-
-/// Sends the pieces of an [`Upload`]. If it is dropped before the last piece, the stream is reset.
-pub struct UploadSender(Arc<Mutex<UploadChannel>>);
-
-impl UploadSender {
-    /// Waits until there is a window for the next piece. Returns false if no more pieces are needed.
-    pub fn poll_wanted(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        let mut channel = self.0.lock();
-        if channel.is_left {
-            return Poll::Ready(false);
-        }
-        if channel.is_wanted {
-            return Poll::Ready(true);
-        }
-        channel.source = Some(cx.waker().clone());
-        Poll::Pending
-    }
-
-    /// Sends the next piece.
-    pub fn put(&mut self, piece: Bytes, is_last: bool) {
-        let mut channel = self.0.lock();
-        (channel.piece, channel.is_over, channel.is_wanted) = (Some(piece), is_last, false);
-        let connection = channel.connection.take();
-        drop(channel);
-        if let Some(connection) = connection {
-            connection.wake();
-        }
-    }
-}
-
-impl Drop for UploadSender {
-    fn drop(&mut self) {
-        let mut channel = self.0.lock();
-        channel.is_left = true;
-        let connection = channel.connection.take();
-        drop(channel);
-        if let Some(connection) = connection {
-            connection.wake();
-        }
-    }
-}
-
-impl Drop for Upload {
-    fn drop(&mut self) {
-        if let UploadSource::Streaming(channel) = &self.0 {
-            let mut channel = channel.lock();
-            channel.is_left = true;
-            let source = channel.source.take();
-            drop(channel);
-            if let Some(source) = source {
-                source.wake();
-            }
-        }
-    }
-}
-
-/// The sender of the body was dropped before the last piece.
-#[derive(Debug)]
-pub struct UploadAbandoned;
-
-impl Body for Upload {
-    type Data = Bytes;
-    type Error = UploadAbandoned;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, UploadAbandoned>>> {
-        let channel = match &mut self.0 {
-            UploadSource::Whole(data) => return Poll::Ready(data.take().map(|data| Ok(Frame::data(data)))),
-            UploadSource::Streaming(channel) => channel,
-        };
-        let mut channel = channel.lock();
-        if let Some(piece) = channel.piece.take() {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
-        }
-        if channel.is_over {
-            return Poll::Ready(None);
-        }
-        if channel.is_left {
-            return Poll::Ready(Some(Err(UploadAbandoned)));
-        }
-        channel.connection = Some(cx.waker().clone());
-        channel.is_wanted = true;
-        let source = channel.source.take();
-        drop(channel);
-        if let Some(source) = source {
-            source.wake();
-        }
-        Poll::Pending
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match &self.0 {
-            UploadSource::Whole(data) => data.is_none(),
-            UploadSource::Streaming(channel) => {
-                let channel = channel.lock();
-                channel.is_over && channel.piece.is_none()
-            }
         }
     }
 }
@@ -599,10 +456,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 made_progress = true;
             }
             if !made_progress && !self.wire.is_overfull() {
-                match ready_or(self.wire.poll_read(cx)?) {
-                    Some(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-                    Some(_) => made_progress = true,
-                    None => {}
+                match self.wire.poll_read(cx)? {
+                    Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+                    Poll::Ready(_) => made_progress = true,
+                    Poll::Pending => {}
                 }
             }
             for _ in 0..self.ready_streams.len() {
@@ -624,13 +481,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return Poll::Pending;
             }
         }
-    }
-}
-
-fn ready_or<T>(poll: Poll<T>) -> Option<T> {
-    match poll {
-        Poll::Ready(value) => Some(value),
-        Poll::Pending => None,
     }
 }
 

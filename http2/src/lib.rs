@@ -2,7 +2,7 @@
 //!
 //! A connection is one task. It reads the received bytes, starts every request in them, takes the responses that are
 //! ready, and writes all of them together. A call that gets its response at once needs no task, no channel and no lock.
-//! When a waiting request can continue, it wakes its slot in the connection (`ready_streams`). Requests that are woken
+//! When a waiting request can continue, it wakes its slot in the connection (`streams`). Requests that are woken
 //! together are also written together.
 //!
 //! `wire` has the parts that both sides share: frames, header fields (`hpack`), windows, settings and pings. [`server`]
@@ -15,7 +15,6 @@ mod hpack;
 mod incoming_body;
 mod outgoing_body;
 mod output;
-mod ready_streams;
 pub mod server;
 mod streams;
 mod wire;

@@ -28,8 +28,7 @@ use crate::{
     hpack::Fields,
     incoming_body::Inbox,
     outgoing_body::{OutgoingBody, SendProgress},
-    ready_streams::ReadyStreams,
-    streams::Streams,
+    streams::{ReadyStreams, Streams},
     wire::{ConnectionFault, Event, Options, Wire},
 };
 

@@ -2,6 +2,8 @@
 //!
 //! Frames that concern only the connection (settings, pings, its window, parts of header blocks) are handled here.
 
+mod keepalive;
+
 use std::{
     io,
     pin::Pin,
@@ -45,8 +47,6 @@ const YIELD_BYTES: usize = 100 << 10;
 const LITTLE: usize = 8 << 10;
 /// Maximum time between the first and the last frame of a header block.
 const BLOCK_TIME: Duration = Duration::from_secs(10);
-/// A time that never passes in practice, but can be added to any other time.
-const LONG: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A fault that ends a connection: the error code and a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +54,10 @@ pub(crate) struct ConnectionFault(pub(crate) Reason, pub(crate) &'static str);
 
 const MALFORMED: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "unexpected frame");
 const WRONG_SIZE: ConnectionFault = ConnectionFault(Reason::FRAME_SIZE_ERROR, "invalid frame size");
+const UNREADABLE: ConnectionFault = ConnectionFault(Reason::COMPRESSION_ERROR, "cannot decode the header block");
+const WRONG_SETTING: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "invalid SETTINGS value");
+/// The payload of [`Wire::ping`]. It differs from that of keepalive pings.
+const PING_PAYLOAD: [u8; 8] = *b"forebay!";
 
 /// An event for the streams of a connection.
 #[derive(Debug)]
@@ -270,46 +274,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     pub(crate) fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    /// Checks if the peer is alive. If nothing was received for the interval and `may_ping` is true, a ping is sent. It
-    /// fails if nothing arrives within the timeout after a ping.
-    pub(crate) fn poll_alive(&mut self, may_ping: bool, cx: &mut Context<'_>) -> io::Result<()> {
-        while self.alarm.as_mut().poll(cx).is_ready() {
-            let Options { keepalive_interval: interval, keepalive_timeout: timeout, .. } = self.options;
-            let now = Instant::now();
-            if self.partial_block.as_ref().is_some_and(|partial_block| now >= partial_block.until) {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the end of a header block"));
-            }
-            let silent = now - self.now;
-            let wait = match self.unanswered_ping {
-                Some(sent) if now - sent < timeout => timeout - (now - sent),
-                Some(_) => {
-                    self.check_for_pong(cx)?;
-                    interval
-                }
-                None if silent < interval => interval - silent,
-                None if may_ping => {
-                    self.unanswered_ping = Some(now);
-                    self.write(PING, 0, 0, &KEEPALIVE_PAYLOAD);
-                    timeout
-                }
-                None => interval,
-            };
-            self.alarm.as_mut().reset(now + wait.clamp(Duration::from_millis(1), LONG));
-        }
-        Ok(())
-    }
-
-    /// Reads once more before the peer counts as dead. If this process was stopped or busy, the reply may already be in
-    /// the socket.
-    fn check_for_pong(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let read = if self.is_overfull() { Poll::Pending } else { self.poll_read(cx)? };
-        match read {
-            Poll::Ready(0) => Err(io::ErrorKind::UnexpectedEof.into()),
-            Poll::Ready(_) => Ok(()),
-            Poll::Pending => Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not answer keepalive pings")),
-        }
     }
 
     /// The next event from the input; `None` if more must be read first.
@@ -661,12 +625,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.count(head);
     }
 }
-
-const UNREADABLE: ConnectionFault = ConnectionFault(Reason::COMPRESSION_ERROR, "cannot decode the header block");
-const WRONG_SETTING: ConnectionFault = ConnectionFault(Reason::PROTOCOL_ERROR, "invalid SETTINGS value");
-/// The payload of keepalive pings, and that of other pings.
-const KEEPALIVE_PAYLOAD: [u8; 8] = *b"forebay?";
-const PING_PAYLOAD: [u8; 8] = *b"forebay!";
 
 /// A stream that depends on itself is an error.
 fn self_dependency(stream: u32, on: [u8; 4]) -> Option<Event> {
