@@ -6,11 +6,9 @@ mod connection_limiter;
 mod host;
 mod limits;
 mod memory;
-mod peer;
 mod ping_batcher;
 mod protocol_detection;
 mod request;
-mod response_body;
 
 use std::{
     fmt::Display,
@@ -49,8 +47,7 @@ pub(crate) use self::{
 pub use self::{
     limits::Limits,
     memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount},
-    peer::Peer,
-    request::is_grpc,
+    request::{Peer, is_grpc},
 };
 use crate::{
     Api, Service, http1,

@@ -14,7 +14,10 @@ use http::HeaderValue;
 use http_body::Frame;
 use tonic::Status;
 
-use super::{ENCODING, ReceiveBuffer, field, framed, not_installed};
+use super::{
+    ENCODING, field, framed,
+    messages::{ReceiveBuffer, not_installed},
+};
 use crate::{Body, BoxError, Request};
 
 /// Returns the request with decompressed messages of at most `max` bytes each. Only gzip is supported. With another

@@ -1,6 +1,6 @@
 use tonic::Code;
 
-use super::*;
+use super::{messages::ReceiveBuffer, *};
 use forebay_proto::etcdserverpb::PutRequest;
 use futures::stream;
 

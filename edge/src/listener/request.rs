@@ -1,22 +1,34 @@
 //! Passes one request to the service, and accounts for the memory of its response.
 
-use std::{future::Future, net::SocketAddr};
+use std::{
+    future::Future,
+    net::SocketAddr,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
 
+use bytes::Bytes;
 use forebay_proto::json::Route;
 use futures::{FutureExt as _, future, future::Either};
+use http_body::{Frame, SizeHint};
 
 use super::{
-    connection_limiter::ConnectionPermit,
+    connection_limiter::{ConnectionPermit, RequestGuard},
     host,
     memory::{MemoryExhausted, RequestMemory},
-    peer::Peer,
-    response_body::ResponseBody,
 };
 use crate::{
-    Api, Body, Request, Response,
+    Api, Body, BoxError, Request, Response,
     http::plain_response::{refused, refused_request},
     tls::TlsPeer,
 };
+
+/// Facts about the connection for request handlers, as an extension of the request.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// The address of the client.
+    pub address: SocketAddr,
+}
 
 /// The client of one connection.
 pub(super) struct ConnectionContext<'s> {
@@ -60,7 +72,7 @@ impl ConnectionContext<'_> {
                 // either.
                 Err(_) => response,
             };
-            response.map(|body| ResponseBody::new(body, open, memory))
+            response.map(|body| ResponseBody { body, rest: Bytes::new(), memory, _open: open })
         })
     }
 }
@@ -100,4 +112,48 @@ fn only_reads(is_grpc: bool, method: &http::Method, path: &str) -> bool {
 fn too_many_requests(is_grpc: bool) -> Response {
     let status = MemoryExhausted.into();
     if is_grpc { crate::grpc::refuse(status) } else { refused(&status) }
+}
+
+/// The largest piece that a connection gets at once. It asks for the next piece only if the client reads, so small
+/// pieces show if a client still reads a long response.
+const PIECE: usize = 64 << 10;
+
+/// The body of a response. It keeps the request open until the response was sent or given up, and reports progress.
+pub(super) struct ResponseBody {
+    body: Body,
+    /// The rest of data that was too long for one piece.
+    rest: Bytes,
+    memory: RequestMemory,
+    _open: RequestGuard,
+}
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.rest.is_empty() {
+            let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+            match frame.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => self.rest = data,
+                Some(Ok(Err(other))) => return Poll::Ready(Some(Ok(other))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None => return Poll::Ready(None),
+            }
+        }
+        let len = self.rest.len().min(PIECE);
+        self.memory.moved(len);
+        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(len)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.body.size_hint().exact() {
+            Some(exact) => SizeHint::with_exact(self.rest.len() as u64 + exact),
+            None => SizeHint::default(),
+        }
+    }
 }
