@@ -14,9 +14,11 @@
 
 use std::sync::Arc;
 
+use forebay_proto::Error;
+
 use crate::{
-    cold::ValueError,
-    reader::{PublishedState, SharedKeyspace},
+    cold::{ReadError, ValueError},
+    reader::{PublishedState, Reader, SharedKeyspace},
     record::{REVISION_LEN, Revision, Version},
     tree::Chain,
 };
@@ -54,14 +56,38 @@ enum Keep {
     LiveOnly,
 }
 
-impl RevisionHash {
-    pub(crate) fn of(
-        published: &PublishedState,
-        compacted: i64,
-        revision: i64,
-        shared: &SharedKeyspace,
-    ) -> Result<RevisionHash, ValueError> {
-        hash(published, compacted, revision, Keep::LiveOnly, shared)
+impl Reader {
+    /// HashKV up to `revision`, or up to the current revision if it is 0. Also returns the current revision.
+    ///
+    /// If the hash of a compaction at revision 0 is stored, it is returned for `revision` 0, as in etcd.
+    pub fn hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
+        if let Some(kept) = self.shared.hashes.lock().iter().find(|hash| hash.revision == revision) {
+            return Ok((*kept, self.revision()));
+        }
+        self.fresh_hash(revision)
+    }
+
+    /// Computes the same hash as [`Reader::hash`], but never returns a stored compaction hash.
+    pub fn fresh_hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
+        loop {
+            let (published, compacted) = (self.shared.published(), self.shared.compacted());
+            if revision > 0 && revision < compacted {
+                return Err(Error::Compacted.into());
+            }
+            if revision > published.revision {
+                return Err(Error::FutureRev.into());
+            }
+            let upto = if revision == 0 { published.revision } else { revision };
+            let hash = hash(&published, compacted, upto, Keep::LiveOnly, &self.shared);
+            if self.shared.compacted() == compacted {
+                return Ok((hash?, published.revision));
+            }
+        }
+    }
+
+    /// The stored hashes of the last compactions, ascending by revision.
+    pub fn hashes(&self) -> Vec<RevisionHash> {
+        self.shared.hashes.lock().clone()
     }
 }
 

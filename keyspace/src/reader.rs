@@ -25,7 +25,6 @@ use crate::{
     hash::RevisionHash,
     record::{Batch, RecordForm, Revision, Version},
     tree::{Direction, Leaf, Tree},
-    watch::History,
 };
 
 /// Maximum number of changes that a count at a past revision undoes. The history is locked while they are collected.
@@ -70,6 +69,10 @@ impl SharedKeyspace {
             hashes: Mutex::new(Vec::new()),
             cold: ColdTier::default(),
         }
+    }
+
+    pub(crate) fn published(&self) -> Arc<PublishedState> {
+        self.published.load_full()
     }
 
     pub(crate) fn revision(&self) -> i64 {
@@ -132,7 +135,7 @@ impl SharedKeyspace {
 /// A handle for reading a keyspace. Clones read the same keyspace.
 #[derive(Clone, Debug)]
 pub struct Reader {
-    shared: Arc<SharedKeyspace>,
+    pub(crate) shared: Arc<SharedKeyspace>,
 }
 
 impl Reader {
@@ -152,7 +155,7 @@ impl Reader {
 
     /// A view of the published state, for more than one read. Drop it soon, because it keeps old versions in memory.
     pub fn view(&self) -> View {
-        View { published: self.shared.published.load_full(), shared: self.shared.clone() }
+        View { published: self.shared.published(), shared: self.shared.clone() }
     }
 
     /// Runs an evaluation on the published state. If a compaction removes its revision meanwhile, the evaluation runs
@@ -238,7 +241,7 @@ impl Reader {
     pub(crate) fn for_each_leaf(&self, visit: &mut dyn FnMut(&Leaf)) {
         let mut next = Some(Vec::new());
         while let Some(from) = next {
-            next = self.shared.published.load_full().tree.visit_leaves(&from, LEAVES_PER_STEP, visit);
+            next = self.shared.published().tree.visit_leaves(&from, LEAVES_PER_STEP, visit);
         }
     }
 
@@ -255,66 +258,6 @@ impl Reader {
         if history.get(index).is_some_and(|batch| Arc::ptr_eq(batch, old)) {
             history[index] = new;
         }
-    }
-
-    /// HashKV up to `revision`, or up to the current revision if it is 0. Also returns the current revision.
-    ///
-    /// If the hash of a compaction at revision 0 is stored, it is returned for `revision` 0, as in etcd.
-    pub fn hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
-        if let Some(kept) = self.shared.hashes.lock().iter().find(|hash| hash.revision == revision) {
-            return Ok((*kept, self.revision()));
-        }
-        self.fresh_hash(revision)
-    }
-
-    /// Computes the same hash as [`Reader::hash`], but never returns a stored compaction hash.
-    pub fn fresh_hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
-        loop {
-            let (published, compacted) = (self.shared.published.load_full(), self.shared.compacted());
-            if revision > 0 && revision < compacted {
-                return Err(Error::Compacted.into());
-            }
-            if revision > published.revision {
-                return Err(Error::FutureRev.into());
-            }
-            let upto = if revision == 0 { published.revision } else { revision };
-            let hash = RevisionHash::of(&published, compacted, upto, &self.shared);
-            if self.shared.compacted() == compacted {
-                return Ok((hash?, published.revision));
-            }
-        }
-    }
-
-    /// The stored hashes of the last compactions, ascending by revision.
-    pub fn hashes(&self) -> Vec<RevisionHash> {
-        self.shared.hashes.lock().clone()
-    }
-}
-
-impl History for Reader {
-    fn revision(&self) -> i64 {
-        self.revision()
-    }
-
-    fn compacted(&self) -> i64 {
-        self.compacted_revision()
-    }
-
-    fn changes(&self, from: i64, max_revisions: usize) -> Vec<Arc<Batch>> {
-        self.history(from, max_revisions)
-    }
-
-    fn changes_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
-        self.history_of(range, from)
-    }
-
-    fn slice_bytes_max(&self) -> usize {
-        // As JSON, a message takes three times its size.
-        self.shared.cold.load_max.get() / 3
-    }
-
-    fn cold_values(&self) -> Option<ColdValues> {
-        self.shared.cold.values()
     }
 }
 

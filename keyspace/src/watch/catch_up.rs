@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     encode::Event,
-    hub::History,
+    history::History,
     interval::Span,
     outbox::{event_of, is_watched},
 };

@@ -20,55 +20,12 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::{
+    history::History,
     interval::{GroupId, IntervalIndex, Span},
-    mailbox::{Item, Mailbox, PostOutcome, Scope, Waker},
+    mailbox::{Item, Mailbox, PostOutcome, Scope},
     slab::Slab,
-    stream::WatchStream,
 };
-use crate::{
-    cold::ColdValues,
-    record::{Batch, Change, Version},
-};
-
-/// The revisions that watches can read: all since the last compaction, or a window of them.
-///
-/// Implementations must not call the hub.
-pub trait History: Send + Sync + 'static {
-    /// The newest revision that readers can see. It goes down only in [`Hub::purge`]. A batch must be visible here
-    /// before it is published.
-    fn revision(&self) -> i64;
-
-    /// The revision of the last compaction. It is raised before the compaction removes anything from
-    /// [`History::changes`]. Above this revision no change is missing. At this revision some changes may be missing.
-    fn compacted(&self) -> i64;
-
-    /// The lowest revision at which [`History::changes`] can begin. It differs from [`History::compacted`] if a window
-    /// drops more than compaction does. It is also raised before anything is removed.
-    fn retained(&self) -> i64 {
-        self.compacted()
-    }
-
-    /// The batches that contain every change from revision `from` to the end of the last returned batch. The result is
-    /// empty only if there is no such change. It ends with the batch that completes `max_revisions`. So the first batch
-    /// may begin before `from`, and the last one may contain more revisions.
-    fn changes(&self, from: i64, max_revisions: usize) -> Vec<Arc<Batch>>;
-
-    /// All changes to the keys of a range from revision `from` to the current one. Returns `None` if reading
-    /// [`History::changes`] is faster. The result contains no other keys.
-    fn changes_of(&self, _range: &KeyRange, _from: i64) -> Option<Vec<Arc<Batch>>> {
-        None
-    }
-
-    /// The size from which a slice of the history gets no further revision, so that its message fits into memory.
-    fn slice_bytes_max(&self) -> usize {
-        usize::MAX
-    }
-
-    /// Access to the values of cold versions, if there may be any.
-    fn cold_values(&self) -> Option<ColdValues> {
-        None
-    }
-}
+use crate::record::{Batch, Change, Version};
 
 /// Bits for the kinds of events that a watcher wants, and for the kind of a change.
 pub(super) mod kind {
@@ -86,7 +43,7 @@ const UNSYNCED: i64 = i64::MAX;
 /// A handle for a hub. Clones share the same hub.
 #[derive(Clone)]
 pub struct Hub {
-    shared: Arc<SharedHub>,
+    pub(super) shared: Arc<SharedHub>,
 }
 
 pub(super) struct SharedHub {
@@ -205,13 +162,6 @@ impl Hub {
             state: Mutex::new(state),
         };
         Hub { shared: Arc::new(shared) }
-    }
-
-    /// Opens a stream. When an idle stream has something to send, `waker` is called. No lock is held during this call.
-    pub fn open(&self, waker: Waker) -> WatchStream {
-        let mut state = self.shared.state.lock();
-        state.streams += 1;
-        WatchStream::new(self.shared.clone(), waker, self.shared.epoch())
     }
 
     /// Delivers a batch to the watchers, with one response for each revision. Readers must already see the batch. There
@@ -508,6 +458,10 @@ impl HubState {
     /// Records that the client has cancelled a watcher that compaction had ended.
     pub(super) fn forget_ended(&mut self) {
         self.ended -= 1;
+    }
+
+    pub(super) fn open_stream(&mut self) {
+        self.streams += 1;
     }
 
     pub(super) fn close_stream(&mut self) {

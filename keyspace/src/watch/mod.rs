@@ -11,6 +11,7 @@
 mod catch_up;
 mod encode;
 mod feed;
+mod history;
 mod hub;
 mod interval;
 mod mailbox;
@@ -23,7 +24,8 @@ mod values;
 
 pub use encode::HeaderBase;
 pub use feed::{BadEvent, Events, FeedCommand, FeedItem, FeedRequest, Ticket};
-pub use hub::{History, Hub, HubStats};
+pub use history::History;
+pub use hub::{Hub, HubStats};
 pub use mailbox::Waker;
 pub use stream::{HistoryAccess, StreamPoll, WatchStream};
 pub use values::{FinishedLoad, PendingLoad};

@@ -6,6 +6,8 @@
 //! history.
 
 mod delivery;
+mod long_message;
+mod watcher;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,17 +18,15 @@ use forebay_proto::etcdserverpb::WatchCreateRequest;
 use forebay_proto::etcdserverpb::watch_create_request::FilterType;
 use forebay_proto::{Error, KeyRange};
 
+use self::watcher::{Periodic, Sync, Watcher};
 use super::{
     encode::HeaderBase,
     feed::{FeedCommand, FeedItem, Feeds, Ticket},
-    hub::{SharedHub, Start, kind, kind_of},
-    interval::Span,
+    hub::{Hub, SharedHub, Start, kind},
     mailbox::{Item, Mailbox, Scope, Waker, deliveries, purge},
     outbox::{ContinueOutcome, Outbox, Target, WatcherReply},
     slab::Slab,
-    values::{FinishedLoad, LoadFailure, PendingLoad},
 };
-use crate::{cold::ValueError, record::Version};
 
 /// The watch ID of messages that belong to no single watcher.
 pub(super) const NO_WATCHER: i64 = -1;
@@ -101,49 +101,22 @@ pub struct WatchStream {
     outbox: Outbox,
     /// See [`WatchStream::know`].
     known: i64,
-    /// See [`super::Hub::purge`].
+    /// See [`Hub::purge`].
     epoch: u64,
     is_over: bool,
 }
 
-struct Watcher {
-    target: Target,
-    span: Span,
-    wants: u8,
-    sync: Sync,
-    /// There is no progress notice below this revision. It is the start revision of the request, or 0.
-    start_revision: i64,
-    /// The store's revision when the watcher was created. Revisions up to it count as the past.
-    created_at: i64,
-    periodic_progress: Periodic,
-}
-
-/// The source of a watcher's events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sync {
-    /// The hub delivers them. Contains the watcher's handle in the hub.
-    Synced(u32),
-    /// The stream reads them from the history, starting at `next`. `entry` is the handle in the hub.
-    Unsynced { entry: u32, next: i64 },
-    /// A feed delivers them, starting at `next`. If `lasting` is false, this ends when the history contains `next`.
-    Fed { entry: u32, next: i64, lasting: bool },
-    /// Compaction has ended the watcher. Its watch ID stays in use until the client cancels it.
-    Ended,
-}
-
-/// The state of a watcher's periodic progress notices.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Periodic {
-    Off,
-    /// The watcher got events since the last tick.
-    Busy,
-    Quiet,
-    /// A notice is in the mailbox.
-    Due,
+impl Hub {
+    /// Opens a stream. When an idle stream has something to send, `waker` is called. No lock is held during this call.
+    pub fn open(&self, waker: Waker) -> WatchStream {
+        let mut state = self.shared.state.lock();
+        state.open_stream();
+        WatchStream::new(self.shared.clone(), waker, self.shared.epoch())
+    }
 }
 
 impl WatchStream {
-    pub(super) fn new(shared: Arc<SharedHub>, waker: Waker, epoch: u64) -> WatchStream {
+    fn new(shared: Arc<SharedHub>, waker: Waker, epoch: u64) -> WatchStream {
         let outbox = Outbox::new(shared.fragment_bytes);
         WatchStream {
             shared,
@@ -347,62 +320,6 @@ impl WatchStream {
         self.watchers.len()
     }
 
-    /// The feed that delivered the long message which [`StreamPoll::Long`] has announced.
-    pub fn long_fed(&self) -> Option<Ticket> {
-        self.outbox.long_fed()
-    }
-
-    /// Call it when memory is reserved for the long message that [`StreamPoll::Long`] has announced.
-    ///
-    /// If the message has cold values, run the result and pass it to [`WatchStream::finish_load`] before the next poll.
-    #[must_use = "a message with cold values waits for them"]
-    pub fn allow_long(&mut self) -> Option<PendingLoad> {
-        let events = self.outbox.allow_long()?;
-        Some(PendingLoad { shared: self.shared.clone(), epoch: self.epoch, events })
-    }
-
-    /// Takes the values of the long message. If they cannot be loaded, its watcher ends.
-    pub fn finish_load(&mut self, load: FinishedLoad) {
-        match load.0 {
-            Ok(events) => self.outbox.set_loaded(events),
-            Err(failure) => self.drop_long(failure),
-        }
-    }
-
-    /// Does the same as [`WatchStream::allow_long`], and loads cold values on this thread.
-    pub fn allow_long_blocking(&mut self) {
-        if let Some(load) = self.allow_long() {
-            self.finish_load(load.run());
-        }
-    }
-
-    /// Call it when the long message that [`StreamPoll::Long`] has announced cannot be written. Its watcher is cancelled.
-    pub fn refuse_long(&mut self, error: ValueError) {
-        self.drop_long(LoadFailure::Value(error));
-    }
-
-    /// Drops the long message. Its watcher ends, unless it can get the same events in another way.
-    fn drop_long(&mut self, failure: LoadFailure) {
-        let Some((id, from)) = self.outbox.drop_long() else { return };
-        self.note_purge();
-        // The client may have cancelled the watcher meanwhile, and given its ID to a new one.
-        let is_cancel = |reply: &WatcherReply| matches!(reply, WatcherReply::Canceled { id: gone, .. } if *gone == id);
-        let Some(&handle) = self.ids.get(&id).filter(|_| !self.answers.iter().any(is_cancel)) else { return };
-        self.reading.retain(|reading| *reading != handle);
-        self.resting.retain(|resting| *resting != handle);
-        if let Sync::Unsynced { next, .. } = &mut self.watchers[handle].sync
-            && let Some(from) = from.filter(|from| *from < self.shared.history.retained())
-        {
-            // The window has moved on. The next read finds that out, and starts a feed.
-            *next = from;
-            return self.reading.push_back(handle);
-        }
-        match failure {
-            LoadFailure::Compacted(compact_revision) => self.end(handle, compact_revision),
-            LoadFailure::Value(error) => self.fail(handle, &error),
-        }
-    }
-
     /// Adds gRPC messages to `out`, until it has grown by `max_bytes` or there are no more messages. Messages are never
     /// cut, so the last one may exceed the limit.
     pub fn poll(&mut self, base: &HeaderBase, out: &mut BytesMut, max_bytes: usize) -> StreamPoll {
@@ -468,17 +385,6 @@ impl WatchStream {
         self.end_with(handle, |id| WatcherReply::Compacted { id, compact_revision });
     }
 
-    /// Ends a watcher because the value of an event cannot be read.
-    fn fail(&mut self, handle: u32, error: &ValueError) {
-        if matches!(error, ValueError::Compacted(_) | ValueError::Unavailable(_)) {
-            // The value may exist elsewhere. Clients resume a stream that ends, but not a watcher that is cancelled.
-            self.is_over = true;
-            return;
-        }
-        let revision = self.current();
-        self.end_with(handle, |id| WatcherReply::Failed { id, revision, reason: error.to_string().into() });
-    }
-
     fn end_with(&mut self, handle: u32, reply: impl FnOnce(i64) -> WatcherReply) {
         let watcher = &mut self.watchers[handle];
         let Some(entry) = std::mem::replace(&mut watcher.sync, Sync::Ended).entry() else { return };
@@ -523,65 +429,6 @@ impl Drop for WatchStream {
         }
         let dropped = self.mailbox.close() + deliveries(&self.taken);
         self.shared.pending.fetch_sub(dropped as i64, Ordering::Relaxed);
-    }
-}
-
-impl Sync {
-    /// The watcher's handle in the hub; `None` after it has ended.
-    fn entry(self) -> Option<u32> {
-        match self {
-            Sync::Synced(entry) | Sync::Unsynced { entry, .. } | Sync::Fed { entry, .. } => Some(entry),
-            Sync::Ended => None,
-        }
-    }
-}
-
-impl Watcher {
-    fn watches(&self, version: &Version) -> bool {
-        kind_of(version) & self.wants != 0 && self.span.contains(version.key())
-    }
-
-    /// The request for the upstream watch of a feed.
-    fn feed_request(&self, next: i64) -> WatchCreateRequest {
-        let (key, range_end) = match self.span.range() {
-            KeyRange::Key(key) => (key, Bytes::new()),
-            KeyRange::Range(start, end) => (start, end),
-            KeyRange::From(start) => (start, Bytes::from_static(b"\0")),
-        };
-        let filters = [(kind::PUT, FilterType::Noput), (kind::DELETE, FilterType::Nodelete)];
-        let filters = filters.into_iter().filter(|(kind, _)| self.wants & kind == 0);
-        WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: next,
-            filters: filters.map(|(_, filter)| filter.into()).collect(),
-            prev_kv: self.target.prev_kv,
-            ..WatchCreateRequest::default()
-        }
-    }
-
-    /// Returns true if a progress notice at `revision` may be requested. A watcher with a lasting feed counts as
-    /// synced. When the notice is written, `is_complete_to` checks if the feed has reached the revision.
-    fn is_synced_at(&self, revision: i64) -> bool {
-        let synced = matches!(self.sync, Sync::Synced(_) | Sync::Fed { lasting: true, .. });
-        synced && self.start_revision <= revision
-    }
-
-    fn got_events(&mut self) {
-        if self.periodic_progress == Periodic::Quiet {
-            self.periodic_progress = Periodic::Busy;
-        }
-    }
-
-    /// Returns true if all events up to the published `revision` are written, provided that all items taken from the
-    /// mailbox so far are written.
-    fn is_complete_to(&self, revision: i64) -> bool {
-        let complete = match self.sync {
-            Sync::Synced(_) => true,
-            Sync::Unsynced { next, .. } | Sync::Fed { next, .. } => next > revision,
-            Sync::Ended => false,
-        };
-        complete && self.start_revision <= revision
     }
 }
 

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{
-    encode::Event,
-    hub::{History, SharedHub},
-};
+use super::{encode::Event, history::History, hub::SharedHub};
 use crate::{cold::ValueError, record::Version};
 
 /// An event that holds its own references to its versions.

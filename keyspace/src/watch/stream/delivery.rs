@@ -4,7 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
-use super::{HistoryAccess, NO_WATCHER, Periodic, Sync, WatchStream};
+use super::{
+    HistoryAccess, NO_WATCHER, WatchStream,
+    watcher::{Periodic, Sync},
+};
 use crate::watch::{
     catch_up::{Read, bytes_max, read},
     encode::{Event, HeaderBase},

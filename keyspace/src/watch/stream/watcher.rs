@@ -1,0 +1,111 @@
+//! One watcher of a stream: the events that it wants, where they come from, and how far it has got.
+
+use bytes::Bytes;
+use forebay_proto::{
+    KeyRange,
+    etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType},
+};
+
+use crate::{
+    record::Version,
+    watch::{
+        hub::{kind, kind_of},
+        interval::Span,
+        outbox::Target,
+    },
+};
+
+pub(super) struct Watcher {
+    pub(super) target: Target,
+    pub(super) span: Span,
+    pub(super) wants: u8,
+    pub(super) sync: Sync,
+    /// There is no progress notice below this revision. It is the start revision of the request, or 0.
+    pub(super) start_revision: i64,
+    /// The store's revision when the watcher was created. Revisions up to it count as the past.
+    pub(super) created_at: i64,
+    pub(super) periodic_progress: Periodic,
+}
+
+/// The source of a watcher's events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sync {
+    /// The hub delivers them. Contains the watcher's handle in the hub.
+    Synced(u32),
+    /// The stream reads them from the history, starting at `next`. `entry` is the handle in the hub.
+    Unsynced { entry: u32, next: i64 },
+    /// A feed delivers them, starting at `next`. If `lasting` is false, this ends when the history contains `next`.
+    Fed { entry: u32, next: i64, lasting: bool },
+    /// Compaction has ended the watcher. Its watch ID stays in use until the client cancels it.
+    Ended,
+}
+
+/// The state of a watcher's periodic progress notices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Periodic {
+    Off,
+    /// The watcher got events since the last tick.
+    Busy,
+    Quiet,
+    /// A notice is in the mailbox.
+    Due,
+}
+
+impl Sync {
+    /// The watcher's handle in the hub; `None` after it has ended.
+    pub(super) fn entry(self) -> Option<u32> {
+        match self {
+            Sync::Synced(entry) | Sync::Unsynced { entry, .. } | Sync::Fed { entry, .. } => Some(entry),
+            Sync::Ended => None,
+        }
+    }
+}
+
+impl Watcher {
+    pub(super) fn watches(&self, version: &Version) -> bool {
+        kind_of(version) & self.wants != 0 && self.span.contains(version.key())
+    }
+
+    /// The request for the upstream watch of a feed.
+    pub(super) fn feed_request(&self, next: i64) -> WatchCreateRequest {
+        let (key, range_end) = match self.span.range() {
+            KeyRange::Key(key) => (key, Bytes::new()),
+            KeyRange::Range(start, end) => (start, end),
+            KeyRange::From(start) => (start, Bytes::from_static(b"\0")),
+        };
+        let filters = [(kind::PUT, FilterType::Noput), (kind::DELETE, FilterType::Nodelete)];
+        let filters = filters.into_iter().filter(|(kind, _)| self.wants & kind == 0);
+        WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: next,
+            filters: filters.map(|(_, filter)| filter.into()).collect(),
+            prev_kv: self.target.prev_kv,
+            ..WatchCreateRequest::default()
+        }
+    }
+
+    /// Returns true if a progress notice at `revision` may be requested. A watcher with a lasting feed counts as
+    /// synced. When the notice is written, `is_complete_to` checks if the feed has reached the revision.
+    pub(super) fn is_synced_at(&self, revision: i64) -> bool {
+        let synced = matches!(self.sync, Sync::Synced(_) | Sync::Fed { lasting: true, .. });
+        synced && self.start_revision <= revision
+    }
+
+    pub(super) fn got_events(&mut self) {
+        if self.periodic_progress == Periodic::Quiet {
+            self.periodic_progress = Periodic::Busy;
+        }
+    }
+
+    /// Returns true if all events up to the published `revision` are written, provided that all items taken from the
+    /// mailbox so far are written.
+    pub(super) fn is_complete_to(&self, revision: i64) -> bool {
+        let complete = match self.sync {
+            Sync::Synced(_) => true,
+            Sync::Unsynced { next, .. } | Sync::Fed { next, .. } => next > revision,
+            Sync::Ended => false,
+        };
+        complete && self.start_revision <= revision
+    }
+}
