@@ -63,29 +63,17 @@ impl Keyspace {
     /// for it. Drop the job if no hash is needed. While an earlier compaction is unfinished, no job is returned, as in
     /// etcd.
     pub fn compact(&mut self, revision: i64) -> Result<Option<HashJob>, Error> {
-        let is_first = self.compactions.is_empty();
-        let from = self.compacted;
-        let hash_guard = self.accept(revision)?;
-        Ok(is_first.then(|| HashJob::new(self.published(), from, revision, self.shared.clone(), hash_guard)))
-    }
-
-    /// Accepts a compaction again after a restart interrupted it. There is no hash job, because some of the versions
-    /// may already be removed.
-    pub fn resume_compaction(&mut self, revision: i64) -> Result<(), Error> {
-        self.accept(revision).map(drop)
-    }
-
-    fn accept(&mut self, revision: i64) -> Result<Arc<()>, Error> {
         if revision <= self.compacted {
             return Err(Error::Compacted);
         }
         if revision > self.revision {
             return Err(Error::FutureRev);
         }
+        let is_first = self.compactions.is_empty();
         let from = std::mem::replace(&mut self.compacted, revision);
         let (cursor, hash_guard) = (Revision { main: from, sub: 0 }, Arc::new(()));
         self.compactions.push_back(Compaction { from, revision, cursor, hash_guard: hash_guard.clone() });
-        Ok(hash_guard)
+        Ok(is_first.then(|| HashJob::new(self.published(), from, revision, self.shared.clone(), hash_guard)))
     }
 
     /// Continues the pending compactions. A step processes `limit` changes of the history, at least one. It removes at

@@ -91,7 +91,8 @@ pub struct Restore {
 
 impl Restore {
     /// Starts a restore. `compacted` is the revision of the last *finished* compaction. If another compaction was
-    /// scheduled, call [`Keyspace::resume_compaction`] after the restore.
+    /// scheduled, call [`Keyspace::compact`] after the restore. Drop its hash job, because some of the versions may
+    /// already be removed.
     pub fn new(compacted: Option<i64>) -> Restore {
         Restore { compacted: compacted.unwrap_or(NEVER_COMPACTED), entries: Piece::default() }
     }
@@ -317,7 +318,7 @@ mod tests {
         restore.record(at(11), true, b"\x0a\x01c").unwrap();
         let mut keyspace = restore.finish(9);
         assert_eq!(keyspace.compact_step(1), CompactStep::Idle);
-        keyspace.resume_compaction(11).unwrap();
+        drop(keyspace.compact(11).unwrap());
         keyspace.publish();
         let mut removed = Vec::new();
         loop {

@@ -354,6 +354,15 @@ mod tests {
         keyspace
     }
 
+    fn mirror_of(keyspace: &Keyspace) -> Mirror {
+        let mut load = MirrorLoader::new(Ranges::all(), 2);
+        let all = keyspace.reader().evaluate(|snapshot| eval::range(snapshot, &everything())).unwrap();
+        let mut whole = BytesMut::new();
+        all.encode(&BASE, &mut whole);
+        RangeResponse::decode(whole).unwrap().kvs.iter().for_each(|kv| load.add(kv).unwrap());
+        Mirror::new(load, Limits { bytes: 0, revisions: 0 }, 0).unwrap()
+    }
+
     fn everything() -> RangeRequest {
         RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
     }
@@ -435,12 +444,7 @@ mod tests {
     async fn a_stream_that_holds_its_keys_has_room_for_its_chunks_and_waits_for_nothing() {
         const CHUNK: usize = 100 << 10;
         let keyspace = keyspace(3000, 1000);
-        let mut load = MirrorLoader::new(Ranges::all(), 2);
-        let all = keyspace.reader().evaluate(|snapshot| eval::range(snapshot, &everything())).unwrap();
-        let mut whole = BytesMut::new();
-        all.encode(&BASE, &mut whole);
-        RangeResponse::decode(whole).unwrap().kvs.iter().for_each(|kv| load.add(kv).unwrap());
-        let mirror = Mirror::new(load, Limits { bytes: 0, revisions: 0 }, 0).unwrap();
+        let mirror = mirror_of(&keyspace);
         let memory = RequestMemory::with_budget(4 << 20);
         let mut bodies = Vec::new();
         loop {
@@ -481,12 +485,7 @@ mod tests {
     #[tokio::test]
     async fn a_mirror_streams_a_range_in_the_chunks_of_a_member() {
         let keyspace = keyspace(700, 100);
-        let mut load = MirrorLoader::new(Ranges::all(), 2);
-        let all = keyspace.reader().evaluate(|snapshot| eval::range(snapshot, &everything())).unwrap();
-        let mut whole = BytesMut::new();
-        all.encode(&BASE, &mut whole);
-        RangeResponse::decode(whole).unwrap().kvs.iter().for_each(|kv| load.add(kv).unwrap());
-        let mirror = Mirror::new(load, Limits { bytes: 0, revisions: 0 }, 0).unwrap();
+        let mirror = mirror_of(&keyspace);
         for request in [
             everything(),
             RangeRequest { limit: 250, ..everything() },

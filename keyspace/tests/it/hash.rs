@@ -109,7 +109,7 @@ fn a_snapshot_restored_with_a_bumped_revision_hashes_as_in_a_real_etcd() {
     restore.record(at(4), true, Version::tombstone(at(4), b"a", &mut Vec::new()).record()).unwrap();
     restore.record(at(104), false, b"").unwrap();
     let mut keyspace = restore.finish(104);
-    keyspace.resume_compaction(104).unwrap();
+    drop(keyspace.compact(104).unwrap());
     keyspace.publish();
     let step = keyspace.compact_step(1000);
     assert_eq!(step, CompactStep::Finished(104, vec![(at(2), false), (at(4), true)]), "104 itself stays");

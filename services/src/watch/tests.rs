@@ -81,6 +81,13 @@ fn mirror() -> Mirror {
     Mirror::new(load, Limits { bytes: 1 << 20, revisions: 100 }, 0).unwrap()
 }
 
+/// A client with an open stream to a new mirror.
+fn open_stream() -> (Mirror, Arc<Scripted>, Client) {
+    let (mirror, source) = (mirror(), Arc::new(Scripted::default()));
+    let client = Client::with(&mirror, &source, RequestMemory::default());
+    (mirror, source, client)
+}
+
 fn put(key: &'static str, create_revision: i64, version: i64, mod_revision: i64) -> Event {
     let kv = KeyValue { key: key.into(), create_revision, version, mod_revision, ..Default::default() };
     Event { kv: Some(kv), ..Default::default() }
@@ -94,14 +101,6 @@ struct Client {
 }
 
 impl Client {
-    fn open(mirror: &Mirror, source: &Arc<Scripted>) -> Client {
-        Client::with_memory(mirror, source, RequestMemory::default())
-    }
-
-    fn with_memory(mirror: &Mirror, source: &Arc<Scripted>, memory: RequestMemory) -> Client {
-        Client::with(mirror, source, memory)
-    }
-
     /// Opens a stream with an extension in its request.
     fn with<T: Clone + Send + Sync + 'static>(mirror: &Mirror, source: &Arc<Scripted>, extension: T) -> Client {
         let progress_interval = Duration::from_secs(600);
@@ -169,8 +168,7 @@ fn show(response: &WatchResponse) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn b03_every_message_has_the_term_of_its_moment() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, source, mut client) = open_stream();
     client.create("a", 0).await;
     assert_eq!(client.next().await, "0@9/0 created");
     source.term.store(7, Ordering::Relaxed);
@@ -180,8 +178,7 @@ async fn b03_every_message_has_the_term_of_its_moment() {
 
 #[tokio::test(start_paused = true)]
 async fn b14_creates_are_answered_in_order_when_they_are_admitted_and_events_do_not_wait() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, source, mut client) = open_stream();
     client.create("a", 0).await;
     assert_eq!(client.next().await, "0@9/0 created");
     let (first, second) = (source.admission(), source.admission());
@@ -202,8 +199,7 @@ async fn b14_creates_are_answered_in_order_when_they_are_admitted_and_events_do_
 
 #[tokio::test(start_paused = true)]
 async fn b12_progress_is_told_when_the_mirror_is_as_fresh_as_the_request() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, source, mut client) = open_stream();
     client.create("a", 0).await;
     client.next().await;
     let (fresh, is_fresh) = oneshot::channel();
@@ -217,8 +213,7 @@ async fn b12_progress_is_told_when_the_mirror_is_as_fresh_as_the_request() {
 
 #[tokio::test(start_paused = true)]
 async fn b24_a_client_that_half_closes_goes_on_to_be_told() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, _source, mut client) = open_stream();
     client.create("a", 0).await;
     client.requests = None;
     assert_eq!(client.next().await, "0@9/0 created");
@@ -229,8 +224,7 @@ async fn b24_a_client_that_half_closes_goes_on_to_be_told() {
 
 #[tokio::test(start_paused = true)]
 async fn b24_what_was_asked_before_the_half_close_is_answered_after_it() {
-    let (mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (_mirror, source, mut client) = open_stream();
     let admission = source.admission();
     client.create("a", 0).await;
     client.requests = None;
@@ -241,8 +235,7 @@ async fn b24_what_was_asked_before_the_half_close_is_answered_after_it() {
 
 #[tokio::test(start_paused = true)]
 async fn b21_a_start_before_the_window_is_fed_until_the_mirror_goes_on() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, source, mut client) = open_stream();
     let feed = source.feed();
     client.create("a", 3).await;
     assert_eq!(client.next().await, "0@9/0 created");
@@ -260,8 +253,7 @@ async fn b21_a_start_before_the_window_is_fed_until_the_mirror_goes_on() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_watcher_drops_its_feed_though_that_is_silent() {
-    let (mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (_mirror, source, mut client) = open_stream();
     let feed = source.feed();
     client.create("a", 3).await;
     assert_eq!(client.next().await, "0@9/0 created");
@@ -275,8 +267,7 @@ async fn a_cancelled_watcher_drops_its_feed_though_that_is_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn b22_a_feed_that_gives_up_ends_the_call_so_that_the_client_resumes() {
-    let (mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (_mirror, source, mut client) = open_stream();
     drop(source.feed());
     client.create("a", 3).await;
     assert_eq!(client.next().await, "0@9/0 created");
@@ -286,8 +277,7 @@ async fn b22_a_feed_that_gives_up_ends_the_call_so_that_the_client_resumes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_range_that_is_not_mirrored_is_fed_on_the_stream_of_those_that_are() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, source, mut client) = open_stream();
     let (feed, admission) = (source.feed(), source.admission());
     admission.send(CreateDecision::Feed).unwrap();
     client.create("elsewhere", 0).await;
@@ -314,7 +304,7 @@ async fn a_long_message_takes_its_memory_until_its_last_byte_is_gone() {
     const LEN: usize = 100 << 10;
     let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
     let memory = RequestMemory::with_budget(1 << 20);
-    let mut client = Client::with_memory(&mirror, &source, memory.clone());
+    let mut client = Client::with(&mirror, &source, memory.clone());
     client.create("a", 0).await;
     assert_eq!(client.next().await, "0@9/0 created");
     mirror.apply(&[long("a", 10, LEN)]).unwrap();
@@ -333,7 +323,7 @@ async fn a_long_message_has_the_memory_that_its_own_feed_brought_and_no_others()
     let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
     let memory = RequestMemory::with_budget(4 << 20);
     *source.memory.lock() = memory.clone();
-    let mut client = Client::with_memory(&mirror, &source, memory.clone());
+    let mut client = Client::with(&mirror, &source, memory.clone());
     let (feed, admission) = (source.feed(), source.admission());
     admission.send(CreateDecision::Feed).unwrap();
     client.create("elsewhere", 0).await;
@@ -360,7 +350,7 @@ async fn a_revision_that_is_written_in_fragments_has_its_memory_until_the_last()
     let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
     let memory = RequestMemory::with_budget(4 << 20);
     *source.memory.lock() = memory.clone();
-    let mut client = Client::with_memory(&mirror, &source, memory.clone());
+    let mut client = Client::with(&mirror, &source, memory.clone());
     let (feed, admission) = (source.feed(), source.admission());
     admission.send(CreateDecision::Feed).unwrap();
     let create = WatchCreateRequest { key: "a".into(), range_end: "z".into(), fragment: true, ..Default::default() };
@@ -379,8 +369,7 @@ async fn a_revision_that_is_written_in_fragments_has_its_memory_until_the_last()
 
 #[tokio::test(start_paused = true)]
 async fn b40_a_mirror_that_begins_anew_ends_the_watches_and_the_call() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
-    let mut client = Client::open(&mirror, &source);
+    let (mut mirror, _source, mut client) = open_stream();
     client.create("a", 0).await;
     assert_eq!(client.next().await, "0@9/0 created");
     mirror.restart(MirrorLoader::new(Ranges::all(), 4)).unwrap();
