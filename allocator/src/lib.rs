@@ -56,7 +56,7 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's promises are passed on, here and below.
-        if packed::takes(layout) { packed::alloc(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } }
+        if packed::should_pack(layout) { packed::alloc(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } }
     }
 
     #[inline]

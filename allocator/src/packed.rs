@@ -51,7 +51,7 @@ pub fn with_packing(work: &mut dyn FnMut()) {
 
 /// Returns true if a new block must come from [`alloc`].
 #[inline]
-pub(super) fn takes(layout: Layout) -> bool {
+pub(super) fn should_pack(layout: Layout) -> bool {
     SIZES.contains(&layout.size()) && layout.align() <= POINTER && IS_PACKING.get()
 }
 
@@ -78,7 +78,7 @@ pub(super) fn alloc(size: usize) -> *mut u8 {
             let next = next.cast::<Holders>();
             next.write(Holders::new(1));
             if !chunk.is_null() {
-                let_go(chunk);
+                release_chunk(chunk);
             }
             (chunk, used) = (next, STRIDE);
         }
@@ -97,7 +97,7 @@ pub(super) fn alloc(size: usize) -> *mut u8 {
 #[cold]
 pub(super) unsafe fn free(block: *mut u8) {
     // SAFETY: `alloc` wrote the pointer, and counted the block as a holder.
-    unsafe { let_go(block.sub(POINTER).cast::<*mut Holders>().read()) }
+    unsafe { release_chunk(block.sub(POINTER).cast::<*mut Holders>().read()) }
 }
 
 /// Moves a block to one of mimalloc with another size. Returns null, and leaves the block, if there is no memory.
@@ -121,7 +121,7 @@ pub(super) unsafe fn unpack(block: *mut u8, layout: Layout, size: usize) -> *mut
 ///
 /// # Safety
 /// The caller is counted as a holder, and does not use the chunk afterwards.
-unsafe fn let_go(chunk: *mut Holders) {
+unsafe fn release_chunk(chunk: *mut Holders) {
     // SAFETY: the chunk lives while it has holders. The ordering puts all their accesses before the end of the chunk.
     unsafe {
         if (*chunk).fetch_sub(1, Ordering::AcqRel) == 1 {

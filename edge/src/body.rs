@@ -52,7 +52,7 @@ pub struct Body {
     /// True if the data that is ready has its own memory permit.
     is_counted: bool,
     /// For a gRPC request from the network: the incomplete message, which the reader has to buffer.
-    coming: Option<Box<PartialMessage>>,
+    partial_message: Option<Box<PartialMessage>>,
 }
 
 /// A message of which only a part has arrived.
@@ -95,17 +95,18 @@ impl Trailers {
 
 impl Body {
     fn of(kind: BodyKind) -> Body {
-        Body { kind, meter: None, permit: MemoryPermit::default(), is_counted: false, coming: None }
+        Body { kind, meter: None, permit: MemoryPermit::default(), is_counted: false, partial_message: None }
     }
 
     /// Marks the body of a gRPC request from the network. The received part of an incomplete message counts towards the
     /// memory limit, because its reader must keep it until the client sends the rest.
-    pub(crate) fn of_messages(self, memory: RequestMemory) -> Body {
+    pub(crate) fn counting_partial_messages(self, memory: RequestMemory) -> Body {
         if let BodyKind::Ready { .. } = self.kind {
             return self;
         }
-        let coming = PartialMessage { message: MessageScanner::default(), collected: RequestBuffer::new(memory) };
-        Body { coming: Some(Box::new(coming)), ..self }
+        let partial_message =
+            PartialMessage { message: MessageScanner::default(), collected: RequestBuffer::new(memory) };
+        Body { partial_message: Some(Box::new(partial_message)), ..self }
     }
 
     /// The length of the data that is ready and has no memory permit.
@@ -249,13 +250,13 @@ impl http_body::Body for Body {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Body { kind, meter, coming, .. } = &mut *self;
+        let Body { kind, meter, partial_message, .. } = &mut *self;
         let frame = std::task::ready!(kind.poll_frame(cx));
-        if let (Some(PartialMessage { message, collected }), Some(Ok(frame))) = (coming.as_deref_mut(), &frame)
+        if let (Some(PartialMessage { message, collected }), Some(Ok(frame))) = (partial_message.as_deref_mut(), &frame)
             && let Some(data) = frame.data_ref()
             && collected.set(message.read(data, |_| {})).is_err()
         {
-            *coming = None;
+            *partial_message = None;
             return Poll::Ready(Some(Err(Status::from(forebay_proto::Error::TooManyRequests).into())));
         }
         if let (Some(meter), Some(Ok(frame))) = (meter, &frame) {

@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use self::{
-    head::{Head, InvalidHead},
+    head::{Head, InvalidRequestHead},
     input::{Input, NoHead},
     output::Output,
 };
@@ -103,7 +103,7 @@ where
         };
         let Head { mut request, length, is_lasting, is_expecting } = match head {
             Ok(head) => head,
-            Err(InvalidHead(status, reason)) => {
+            Err(InvalidRequestHead(status, reason)) => {
                 output.refuse(status, reason).await?;
                 linger(&mut input).await;
                 return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
@@ -298,7 +298,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ResponseWait<'_, S> {
                 biased;
                 part = &mut part => return Ok(part),
                 event = std::future::poll_fn(|cx| self.exchange.poll_event(cx)), if until.is_none() => match event? {
-                    ExchangeEvent::Continue => self.output.go_on().await?,
+                    ExchangeEvent::Continue => self.output.send_continue().await?,
                     ExchangeEvent::HalfClosed => self.half_closed_until = Some(Instant::now() + HALF_CLOSED),
                 },
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {

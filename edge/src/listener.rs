@@ -37,12 +37,12 @@ use tokio_rustls::server::TlsStream;
 use self::{
     connection_limiter::{ConnectionLimiter, ConnectionPermit},
     ping_batcher::{BatchedSocket, PingBatcher, SLOT},
-    protocol_detection::{DetectedProtocol, begin},
+    protocol_detection::{DetectedProtocol, detect_protocol},
     request::{ConnectionContext, content_type_is_grpc},
 };
 pub(crate) use self::{
     host::without_default_port,
-    memory::{RequestBuffer, keeping},
+    memory::{RequestBuffer, with_guard},
 };
 pub use self::{
     limits::Limits,
@@ -164,7 +164,7 @@ pub fn serve(
 async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Drain, grace: Duration) {
     let Port { listener, tls } = port;
     let server =
-        ListenerContext { service, http2: http2_of(&limits), header_timeout: limits.header_timeout, tls, drain };
+        ListenerContext { service, http2: http2_settings(&limits), header_timeout: limits.header_timeout, tls, drain };
     let server = Arc::new(server);
     let limiter = ConnectionLimiter::new(limits);
     let ping_batcher = PingBatcher::new();
@@ -189,7 +189,7 @@ async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Dra
         match accepted {
             Ok((stream, address)) => {
                 if let Some(permit) = limiter.take(address.ip()) {
-                    connections.spawn(Arc::clone(&server).connection(stream, address, permit));
+                    connections.spawn(Arc::clone(&server).serve_connection(stream, address, permit));
                 }
             }
             Err(error) => {
@@ -221,7 +221,7 @@ async fn accept(
     listener.accept(ping_batcher).await
 }
 
-fn http2_of(limits: &Limits) -> ServerSettings {
+fn http2_settings(limits: &Limits) -> ServerSettings {
     ServerSettings {
         max_concurrent_streams: limits.max_concurrent_streams,
         max_header_bytes: limits.max_header_bytes,
@@ -249,10 +249,10 @@ struct ListenerContext {
 }
 
 impl ListenerContext {
-    async fn connection(self: Arc<Self>, stream: Stream, address: SocketAddr, permit: ConnectionPermit) {
+    async fn serve_connection(self: Arc<Self>, stream: Stream, address: SocketAddr, permit: ConnectionPermit) {
         // Without TLS, a client that sends nothing is idle and has no deadline. A TLS handshake has one, because it
         // costs work.
-        let Some(tls) = &self.tls else { return self.http(stream, None, address, None, permit).await };
+        let Some(tls) = &self.tls else { return self.serve_http(stream, None, address, None, permit).await };
         let deadline = Instant::now() + self.header_timeout;
         let handshake = tokio::select! {
             handshake = tokio::time::timeout_at(deadline, accept_tls(tls, stream, address)) => handshake,
@@ -260,7 +260,7 @@ impl ListenerContext {
             _ = self.drain.started() => return,
         };
         match handshake {
-            Ok(Ok((stream, tls))) => self.http(stream, Some(deadline), address, Some(tls), permit).await,
+            Ok(Ok((stream, tls))) => self.serve_http(stream, Some(deadline), address, Some(tls), permit).await,
             // Health checks of load balancers connect and close without a byte.
             Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof && REJECTION_LINES.check().is_ok() => {
                 tracing::warn!(%error, peer = %address, "rejected connection");
@@ -270,7 +270,7 @@ impl ListenerContext {
         }
     }
 
-    async fn http<T>(
+    async fn serve_http<T>(
         &self,
         stream: T,
         deadline: Option<Instant>,
@@ -281,7 +281,7 @@ impl ListenerContext {
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let detected = tokio::select! {
-            detected = begin(stream, deadline, self.header_timeout) => detected,
+            detected = detect_protocol(stream, deadline, self.header_timeout) => detected,
             _ = permit.close_requested() => return,
             _ = self.drain.started() => return,
         };

@@ -156,7 +156,7 @@ struct CountedRequestBody {
 impl Meter for CountedRequestBody {
     fn data(&mut self, data: &Bytes) {
         self.method.received_bytes.inc_by(data.len() as u64);
-        self.method.received.inc_by(self.messages.begun_in(data));
+        self.method.received.inc_by(self.messages.count_prefixes(data));
     }
 
     fn trailers(&mut self, _: &HeaderMap) {}
@@ -174,7 +174,7 @@ struct CountedResponseBody {
 impl Meter for CountedResponseBody {
     fn data(&mut self, data: &Bytes) {
         self.method.sent_bytes.inc_by(data.len() as u64);
-        self.method.sent.inc_by(self.messages.begun_in(data));
+        self.method.sent.inc_by(self.messages.count_prefixes(data));
     }
 
     fn trailers(&mut self, trailers: &HeaderMap) {
@@ -201,7 +201,7 @@ struct MessageCounter {
 
 impl MessageCounter {
     /// The number of messages whose prefix is completed by this piece.
-    fn begun_in(&mut self, data: &Bytes) -> u64 {
+    fn count_prefixes(&mut self, data: &Bytes) -> u64 {
         let mut data = &data[..];
         let mut begun = 0;
         loop {
@@ -231,9 +231,9 @@ mod tests {
     use forebay_proto::etcdserverpb::{PutRequest, PutResponse};
     use http_body_util::BodyExt as _;
 
-    struct Fixed(fn() -> Response);
+    struct FixedResponse(fn() -> Response);
 
-    impl Service for Fixed {
+    impl Service for FixedResponse {
         fn call(&self, request: Request) -> BoxFuture<'static, Response> {
             let answer = self.0;
             async move {
@@ -250,7 +250,7 @@ mod tests {
 
     async fn call_with(value: Vec<u8>, answer: fn() -> Response, path: &str) -> Registry {
         let registry = Registry::new();
-        let measured = MeteredApi::new(Api::new(Fixed(answer)), &registry).unwrap();
+        let measured = MeteredApi::new(Api::new(FixedResponse(answer)), &registry).unwrap();
         let put = grpc::encode(&PutRequest { key: "k".into(), value: value.into(), ..Default::default() });
         let request = http::Request::builder().uri(path).body(Body::full(put)).unwrap();
         measured.call(request).await.into_body().collect().await.unwrap();
@@ -299,7 +299,7 @@ mod tests {
         }
         for size in 1..wire.len() {
             let mut counter = MessageCounter::default();
-            let begun: u64 = wire.chunks(size).map(|part| counter.begun_in(&Bytes::copy_from_slice(part))).sum();
+            let begun: u64 = wire.chunks(size).map(|part| counter.count_prefixes(&Bytes::copy_from_slice(part))).sum();
             assert_eq!(begun, 5, "pieces of {size}");
         }
     }

@@ -33,11 +33,11 @@ pub fn resident() -> Option<u64> {
 pub(crate) struct ResidentGate {
     limit: u64,
     measure: fn() -> Option<u64>,
-    credit: Mutex<Credit>,
+    credit: Mutex<ByteAllowance>,
 }
 
 /// The bytes that may pass without another measurement.
-struct Credit {
+struct ByteAllowance {
     bytes: u64,
     granted_at: Instant,
     /// The earliest time for the next measurement.
@@ -48,7 +48,11 @@ impl ResidentGate {
     /// `measure` returns the resident memory.
     pub(crate) fn new(limit: u64, measure: fn() -> Option<u64>) -> ResidentGate {
         let now = Instant::now();
-        ResidentGate { limit, measure, credit: Mutex::new(Credit { bytes: 0, granted_at: now, measure_at: now }) }
+        ResidentGate {
+            limit,
+            measure,
+            credit: Mutex::new(ByteAllowance { bytes: 0, granted_at: now, measure_at: now }),
+        }
     }
 
     /// Waits until a message of this size may be written.

@@ -65,7 +65,7 @@ pub fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Adds advice to the TLS library's error for a failed handshake.
-fn explained(error: io::Error) -> io::Error {
+fn with_advice(error: io::Error) -> io::Error {
     use rustls::Error as E;
     let advice = match error.get_ref().and_then(|reason| reason.downcast_ref()) {
         Some(E::InvalidCertificate(CertificateError::UnknownIssuer)) => {

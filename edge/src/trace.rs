@@ -51,7 +51,7 @@ pub struct Span(TraceContext);
 
 impl Span {
     /// Writes the trace context to metadata, so that the called process continues this span.
-    fn tell(&self, metadata: &mut HeaderMap) {
+    fn inject_context(&self, metadata: &mut HeaderMap) {
         TraceContextPropagator::new().inject_context(&self.0.context, &mut Metadata(metadata));
     }
 
@@ -92,7 +92,7 @@ pub fn part(name: &'static str) -> Option<Span> {
 pub fn outbound(name: &'static str, metadata: &mut HeaderMap) -> Option<Span> {
     let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Client);
     let span = PRESENT.try_with(|parent_context| parent_context.begin(builder)).ok()?;
-    span.tell(metadata);
+    span.inject_context(metadata);
     Some(span)
 }
 
@@ -121,7 +121,7 @@ impl TracedApi {
         let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Server).with_attributes(attributes);
         let span = TraceContext { tracer: self.tracer.clone(), context }.begin(builder);
         // The trace context is also written if the call is not traced, so that the next process does not decide again.
-        span.tell(request.headers_mut());
+        span.inject_context(request.headers_mut());
         span
     }
 }
@@ -233,17 +233,17 @@ mod tests {
 
     /// The spans that have ended, in order.
     #[derive(Clone, Debug, Default)]
-    struct Ended(Arc<Mutex<Vec<SpanData>>>);
+    struct SpanRecorder(Arc<Mutex<Vec<SpanData>>>);
 
-    impl SpanExporter for Ended {
+    impl SpanExporter for SpanRecorder {
         async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
             self.0.lock().extend(batch);
             Ok(())
         }
     }
 
-    fn tracer(fraction: f64) -> (SdkTracer, Ended) {
-        let ended = Ended::default();
+    fn tracer(fraction: f64) -> (SdkTracer, SpanRecorder) {
+        let ended = SpanRecorder::default();
         let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(fraction)));
         let provider = SdkTracerProvider::builder().with_simple_exporter(ended.clone()).with_sampler(sampler).build();
         (provider.tracer("test"), ended)
@@ -251,9 +251,9 @@ mod tests {
 
     /// An API with one part, which records the metadata that it gets.
     #[derive(Clone, Default)]
-    struct Parted(Arc<Mutex<HeaderMap>>);
+    struct ServiceWithChildSpans(Arc<Mutex<HeaderMap>>);
 
-    impl Service for Parted {
+    impl Service for ServiceWithChildSpans {
         fn call(&self, request: Request) -> BoxFuture<'static, Response> {
             let seen = self.0.clone();
             async move {
@@ -275,7 +275,7 @@ mod tests {
     /// Makes a call. Returns the spans that have ended, and the metadata that the API got.
     async fn call(fraction: f64, traceparent: Option<&str>) -> (Vec<SpanData>, HeaderMap) {
         let (tracer, ended) = tracer(fraction);
-        let inner = Parted::default();
+        let inner = ServiceWithChildSpans::default();
         let api = Api::new(TracedApi::new(Api::new(inner.clone()), tracer));
         let mut request = ::http::Request::post("/etcdserverpb.KV/Put");
         if let Some(value) = traceparent {
@@ -334,7 +334,7 @@ mod tests {
     #[tokio::test]
     async fn whoever_goes_away_leaves_a_span_that_was_cancelled() {
         let (tracer, ended) = tracer(1.0);
-        let api = Api::new(TracedApi::new(Api::new(Parted::default()), tracer));
+        let api = Api::new(TracedApi::new(Api::new(ServiceWithChildSpans::default()), tracer));
         let request = ::http::Request::post("/etcdserverpb.KV/Put").body(Body::empty()).unwrap();
         drop(api.call(request).await);
         let spans = ended.0.lock().clone();

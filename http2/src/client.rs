@@ -25,11 +25,11 @@ pub use self::upload::{Upload, UploadAbandoned, UploadSender};
 use crate::{
     Error, IncomingBody, PREFACE, Reason,
     frame::{U31_MAX, setting},
-    hpack::Fields,
+    hpack::HeaderFields,
     incoming_body::Inbox,
     outgoing_body::{OutgoingBody, SendProgress},
     streams::{ReadyStreams, Streams},
-    wire::{Event, Options, Wire},
+    wire::{Wire, WireEvent, WireOptions},
 };
 
 /// The slot in which the connection starts new requests.
@@ -132,10 +132,10 @@ impl Sender {
     }
 
     /// Only one task at a time can wait.
-    async fn wait_for(&self, has_come: impl Fn() -> bool) {
+    async fn wait_for(&self, condition: impl Fn() -> bool) {
         std::future::poll_fn(|cx| {
             self.0.on_change.register(cx.waker());
-            if has_come() { Poll::Ready(()) } else { Poll::Pending }
+            if condition() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
@@ -175,7 +175,7 @@ impl Future for ResponseFuture {
         let head = ready!(inbox.poll_head(cx));
         let inbox = self.0.take().expect("checked above");
         // Take the inbox also if the response has failed, so that it is dropped as a body.
-        let body = IncomingBody::coming(inbox);
+        let body = IncomingBody::streaming(inbox);
         Poll::Ready(head.map(|head| Response::from_parts(head, body)))
     }
 }
@@ -192,26 +192,26 @@ impl Drop for ResponseFuture {
 pub struct Connection<S> {
     wire: Wire<S>,
     callers: Arc<CallQueue>,
-    streams: Streams<Stream>,
+    streams: Streams<ClientStream>,
     ready_streams: ReadyStreams,
     next: u32,
     /// True if new requests are accepted.
     is_open: bool,
 }
 
-struct Stream {
+struct ClientStream {
     id: u32,
     upload: Option<OutgoingBody<Upload>>,
     window: i64,
     receive_window: i64,
-    has_answered: bool,
+    has_response_head: bool,
     is_receiving: bool,
     inbox: Arc<Inbox>,
 }
 
 /// Starts a connection to a server.
 pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSettings) -> (Sender, Connection<S>) {
-    let options = Options {
+    let options = WireOptions {
         stream_window: settings.stream_window,
         connection_window: settings.connection_window,
         max_header_bytes: settings.max_header_bytes as usize,
@@ -223,7 +223,7 @@ pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSe
     let callers = Arc::new(CallQueue {
         waiting: Mutex::new(QueuedCalls { calls: VecDeque::new(), is_closed: false }),
         slot: ready_streams.waker(CALLERS),
-        read: wire.read().clone(),
+        read: wire.unacknowledged().clone(),
         steps: (wire.stream_step(), wire.connection_step()),
         streams_max: AtomicUsize::new(wire.streams_max()),
         is_full: AtomicBool::new(false),
@@ -237,7 +237,7 @@ pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSe
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Starts waiting requests, up to the server's limit.
-    fn take_callers(&mut self) {
+    fn start_queued_calls(&mut self) {
         self.callers.streams_max.store(self.wire.streams_max(), Ordering::Relaxed);
         while self.streams.len() < self.wire.streams_max() {
             if self.wire.is_full() {
@@ -265,13 +265,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let is_last = upload.is_end_stream();
             self.wire.write_request(id, &head, is_last);
             let upload = (!is_last).then(|| OutgoingBody::new(upload));
-            let (window, receive_window) = (self.wire.first_window(), 2 * self.wire.stream_step() as i64);
-            let (has_answered, is_receiving) = (false, true);
-            let stream =
-                Stream { id, upload, window, receive_window, has_answered, is_receiving, inbox: inbox.clone() };
+            let (window, receive_window) = (self.wire.initial_window(), 2 * self.wire.stream_step() as i64);
+            let (has_response_head, is_receiving) = (false, true);
+            let stream = ClientStream {
+                id,
+                upload,
+                window,
+                receive_window,
+                has_response_head,
+                is_receiving,
+                inbox: inbox.clone(),
+            };
             let slot = self.streams.insert(id, stream);
-            inbox.belongs_to(self.ready_streams.waker(slot));
-            self.work(slot);
+            inbox.set_stream_waker(self.ready_streams.waker(slot));
+            self.poll_stream(slot);
         }
         self.callers.set_full(true);
     }
@@ -295,21 +302,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.remove(id, Err(Error::Reset(reason)));
     }
 
-    fn event(&mut self, event: Event) {
+    fn on_event(&mut self, event: WireEvent) {
         match event {
-            Event::Head { stream, fields, is_last } => self.head(stream, fields, is_last),
-            Event::Data { stream, data, len, is_last } => self.data(stream, data, len, is_last),
-            Event::Reset { stream, reason } => {
+            WireEvent::Headers { stream, fields, is_last } => self.on_headers(stream, fields, is_last),
+            WireEvent::Data { stream, data, len, is_last } => self.on_data(stream, data, len, is_last),
+            WireEvent::Reset { stream, reason } => {
                 let end = match (self.stream(stream), reason) {
                     (_, Reason::REFUSED_STREAM) => Error::Refused,
                     // A server that has sent its response may stop an upload in this way.
-                    (Some(open), Reason::NO_ERROR) if open.has_answered => return self.remove(stream, Ok(())),
+                    (Some(open), Reason::NO_ERROR) if open.has_response_head => return self.remove(stream, Ok(())),
                     _ => Error::Reset(reason),
                 };
                 self.remove(stream, Err(end));
             }
-            Event::Broken { stream, reason } => self.reset(stream, reason),
-            Event::Window { stream, by } => {
+            WireEvent::StreamError { stream, reason } => self.reset(stream, reason),
+            WireEvent::StreamWindowOpened { stream, by } => {
                 let Some(open) = self.stream(stream) else { return };
                 open.window += i64::from(by);
                 if open.window > i64::from(U31_MAX) {
@@ -318,7 +325,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     self.ready_streams.waker(slot).wake();
                 }
             }
-            Event::Windows { by } => {
+            WireEvent::InitialWindowChanged { by } => {
                 self.callers.has_begun.store(true, Ordering::Release);
                 self.callers.on_change.wake();
                 for (slot, stream) in self.streams.iter_mut() {
@@ -327,8 +334,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 self.ready_streams.waker(CALLERS).wake();
             }
-            Event::Room => self.ready_streams.wake_window_waiters(),
-            Event::GoAway { last } => {
+            WireEvent::ConnectionWindowOpened => self.ready_streams.wake_window_waiters(),
+            WireEvent::GoAway { last } => {
                 self.close();
                 self.streams
                     .ids()
@@ -336,22 +343,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     .filter(|id| *id > last)
                     .for_each(|id| self.remove(id, Err(Error::Refused)));
             }
-            Event::Pong => {}
+            WireEvent::Pong => {}
         }
     }
 
-    fn stream(&mut self, id: u32) -> Option<&mut Stream> {
+    fn stream(&mut self, id: u32) -> Option<&mut ClientStream> {
         let slot = self.streams.slot(id)?;
         self.streams.get(slot)
     }
 
-    fn head(&mut self, id: u32, fields: Fields, is_last: bool) {
+    fn on_headers(&mut self, id: u32, fields: HeaderFields, is_last: bool) {
         // A response may still arrive for a stream that we have reset.
         let Some(stream) = self.stream(id) else { return };
         if fields.is_too_long() || !stream.is_receiving {
             return self.reset(id, Reason::PROTOCOL_ERROR);
         }
-        if stream.has_answered {
+        if stream.has_response_head {
             return match fields.trailers() {
                 Ok(trailers) if is_last => {
                     stream.is_receiving = false;
@@ -367,7 +374,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let mut head = Response::new(()).into_parts().0;
         (head.status, head.version, head.headers) = (status, http::Version::HTTP_2, headers);
-        stream.has_answered = true;
+        stream.has_response_head = true;
         stream.inbox.put_head(head, is_last);
         if is_last {
             stream.is_receiving = false;
@@ -375,14 +382,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    fn data(&mut self, id: u32, data: Bytes, len: usize, is_last: bool) {
+    fn on_data(&mut self, id: u32, data: Bytes, len: usize, is_last: bool) {
         let Some(stream) = self.stream(id) else {
-            self.wire.read().add(data.len());
+            self.wire.unacknowledged().add(data.len());
             return;
         };
         stream.receive_window -= len as i64;
-        if !stream.has_answered || !stream.is_receiving || stream.receive_window < 0 {
-            self.wire.read().add(data.len());
+        if !stream.has_response_head || !stream.is_receiving || stream.receive_window < 0 {
+            self.wire.unacknowledged().add(data.len());
             return self.reset(id, Reason::PROTOCOL_ERROR);
         }
         stream.is_receiving = !is_last;
@@ -409,9 +416,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Does the pending work of a slot.
-    fn work(&mut self, slot: usize) {
+    fn poll_stream(&mut self, slot: usize) {
         if slot == CALLERS {
-            return self.take_callers();
+            return self.start_queued_calls();
         }
         let waker = self.ready_streams.waker(slot);
         let cx = &mut Context::from_waker(&waker);
@@ -421,16 +428,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if stream.inbox.is_reader_gone() {
             return self.reset(id, Reason::CANCEL);
         }
-        if let Some(by) = stream.inbox.take_read() {
+        if let Some(by) = stream.inbox.take_window_increment() {
             stream.receive_window += by as i64;
             wire.open_window(id, by);
         }
         let Some(upload) = &mut stream.upload else { return };
         match upload.poll(id, &mut stream.window, wire, cx) {
-            SendProgress::Waits => {}
+            SendProgress::Pending => {}
             SendProgress::WindowExhausted => self.ready_streams.wait_for_window(slot),
             SendProgress::Yield => waker.wake(),
-            SendProgress::Over => stream.upload = None,
+            SendProgress::Finished => stream.upload = None,
             SendProgress::Failed(UploadAbandoned) => self.reset(id, Reason::CANCEL),
         }
     }
@@ -452,7 +459,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             let mut made_progress = false;
             while let Some(event) = self.wire.next().map_err(|fault| io::Error::other(fault.1))? {
-                self.event(event);
+                self.on_event(event);
                 made_progress = true;
             }
             if !made_progress && !self.wire.is_overfull() {
@@ -467,7 +474,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     break;
                 }
                 if let Some(slot) = self.ready_streams.next() {
-                    self.work(slot);
+                    self.poll_stream(slot);
                     made_progress = true;
                 }
             }
@@ -477,7 +484,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return Poll::Pending;
             }
             if !made_progress && (!is_written || self.wire.has_written_all()) {
-                self.wire.rest(cx);
+                self.wire.enter_idle(cx);
                 return Poll::Pending;
             }
         }

@@ -14,14 +14,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::{
-    frame::{ACK, DATA, HEADER, HEADERS, Head, PING, Reason},
+    frame::{ACK, DATA, FrameHead, HEADER, HEADERS, PING, Reason},
     wire::ConnectionFault,
 };
 
 /// The size of the bucket in bytes, enough for about twenty thousand frames at once.
 const BUCKET: u64 = 256 << 10;
 /// The number of bytes by which the bucket empties each second. It is enough for a few hundred frames.
-const FORGIVEN_PER_SECOND: u64 = 4 << 10;
+const DRAINED_PER_SECOND: u64 = 4 << 10;
 /// Number of response bytes that remove one byte from the bucket.
 const SENT_PER_BYTE: u64 = 2;
 /// The length of a RST_STREAM frame.
@@ -40,8 +40,8 @@ const STRIKES: u8 = 2;
 /// The state of the checks for one connection.
 #[derive(Debug)]
 pub(crate) struct FloodGuard {
-    unanswered: u64,
-    forgiven_at: Instant,
+    bucket_bytes: u64,
+    drained_at: Instant,
     /// Minimum time between two pings.
     pings_apart: Duration,
     last_ping: Option<Instant>,
@@ -50,11 +50,11 @@ pub(crate) struct FloodGuard {
 
 impl FloodGuard {
     pub(crate) fn new(now: Instant, pings_apart: Duration) -> FloodGuard {
-        FloodGuard { unanswered: 0, forgiven_at: now, pings_apart, last_ping: None, strikes: 0 }
+        FloodGuard { bucket_bytes: 0, drained_at: now, pings_apart, last_ping: None, strikes: 0 }
     }
 
     /// Checks a received frame. It fails if the frame is part of a flood.
-    pub(crate) fn received(&mut self, head: Head, now: Instant) -> Result<(), ConnectionFault> {
+    pub(crate) fn received(&mut self, head: FrameHead, now: Instant) -> Result<(), ConnectionFault> {
         let has_content = head.kind == HEADERS || (head.kind == DATA && head.len > 0);
         if !has_content {
             self.charge((HEADER + head.len) as u64, now)?;
@@ -81,28 +81,27 @@ impl FloodGuard {
         if after < RAPID_RESET_WINDOW {
             return self.charge(RAPID_RESET_COST, now);
         }
-        self.unanswered = self.unanswered.saturating_sub(RESET);
+        self.bucket_bytes = self.bucket_bytes.saturating_sub(RESET);
         Ok(())
     }
 
     fn charge(&mut self, bytes: u64, now: Instant) -> Result<(), ConnectionFault> {
-        self.unanswered += bytes;
-        if self.unanswered > BUCKET {
-            let forgiven =
-                now.saturating_duration_since(self.forgiven_at).as_millis() * u128::from(FORGIVEN_PER_SECOND);
-            self.unanswered = self.unanswered.saturating_sub(u64::try_from(forgiven / 1000).unwrap_or(u64::MAX));
-            self.forgiven_at = now;
+        self.bucket_bytes += bytes;
+        if self.bucket_bytes > BUCKET {
+            let drained = now.saturating_duration_since(self.drained_at).as_millis() * u128::from(DRAINED_PER_SECOND);
+            self.bucket_bytes = self.bucket_bytes.saturating_sub(u64::try_from(drained / 1000).unwrap_or(u64::MAX));
+            self.drained_at = now;
         }
-        if self.unanswered > BUCKET {
+        if self.bucket_bytes > BUCKET {
             return Err(ConnectionFault(Reason::ENHANCE_YOUR_CALM, "too many control frames or empty frames"));
         }
         Ok(())
     }
 
     /// Counts a frame that we have sent.
-    pub(crate) fn sent(&mut self, head: Head) {
+    pub(crate) fn sent(&mut self, head: FrameHead) {
         if matches!(head.kind, HEADERS | DATA) {
-            self.unanswered = self.unanswered.saturating_sub((HEADER + head.len) as u64 / SENT_PER_BYTE);
+            self.bucket_bytes = self.bucket_bytes.saturating_sub((HEADER + head.len) as u64 / SENT_PER_BYTE);
             self.strikes = 0;
         }
     }
@@ -114,8 +113,8 @@ mod tests {
 
     const NEVER_TOO_OFTEN: Duration = Duration::ZERO;
 
-    fn head(kind: u8, flags: u8, len: usize) -> Head {
-        Head { len, kind, flags, stream: 1 }
+    fn head(kind: u8, flags: u8, len: usize) -> FrameHead {
+        FrameHead { len, kind, flags, stream: 1 }
     }
 
     /// The number of such frames that are accepted at once.
@@ -146,7 +145,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_for_answers_may_give_them_up() {
-        for (after, is_borne) in [(Duration::ZERO, false), (RAPID_RESET_WINDOW, true)] {
+        for (after, is_accepted) in [(Duration::ZERO, false), (RAPID_RESET_WINDOW, true)] {
             let now = Instant::now();
             let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
             let goes_on = (0..100_000).all(|_| {
@@ -154,7 +153,7 @@ mod tests {
                 flood_guard.sent(head(HEADERS, 0, 12));
                 flood_guard.received(head(3, 0, 4), now).is_ok() && flood_guard.client_reset(after, now).is_ok()
             });
-            assert_eq!(goes_on, is_borne, "after {after:?}");
+            assert_eq!(goes_on, is_accepted, "after {after:?}");
         }
     }
 
@@ -188,18 +187,20 @@ mod tests {
     async fn pings_that_come_too_early_are_borne_twice_and_forgotten_with_an_answer() {
         let start = Instant::now();
         let mut flood_guard = FloodGuard::new(start, Duration::from_secs(5));
-        let mut is_borne = |second: u64, flags: u8, answer: Option<u8>| {
-            let is_borne = flood_guard.received(head(PING, flags, 8), start + Duration::from_secs(second)).is_ok();
+        let mut is_accepted = |second: u64, flags: u8, answer: Option<u8>| {
+            let is_accepted = flood_guard.received(head(PING, flags, 8), start + Duration::from_secs(second)).is_ok();
             answer.into_iter().for_each(|kind| flood_guard.sent(head(kind, 0, 20)));
-            is_borne
+            is_accepted
         };
         // The first ping, two that are too early, and one that is not.
-        assert!(is_borne(0, 0, None) && is_borne(4, 0, None) && is_borne(8, 0, None) && is_borne(13, 0, None));
+        assert!(
+            is_accepted(0, 0, None) && is_accepted(4, 0, None) && is_accepted(8, 0, None) && is_accepted(13, 0, None)
+        );
         // Replies to our own pings do not count, and our replies to the client's pings do not reset the count.
-        assert!(is_borne(14, ACK, None) && is_borne(14, ACK, None) && is_borne(14, ACK, Some(PING)));
-        assert!(!is_borne(15, 0, None));
-        assert!(is_borne(16, ACK, Some(HEADERS)));
-        assert!(is_borne(17, 0, None) && is_borne(18, 0, Some(DATA)));
-        assert!(is_borne(19, 0, None) && is_borne(20, 0, None) && !is_borne(21, 0, None));
+        assert!(is_accepted(14, ACK, None) && is_accepted(14, ACK, None) && is_accepted(14, ACK, Some(PING)));
+        assert!(!is_accepted(15, 0, None));
+        assert!(is_accepted(16, ACK, Some(HEADERS)));
+        assert!(is_accepted(17, 0, None) && is_accepted(18, 0, Some(DATA)));
+        assert!(is_accepted(19, 0, None) && is_accepted(20, 0, None) && !is_accepted(21, 0, None));
     }
 }

@@ -11,7 +11,7 @@ pub(crate) const PAYLOAD_MAX: usize = 16 << 10;
 /// The largest window, and the highest stream ID.
 pub(crate) const U31_MAX: u32 = (1 << 31) - 1;
 /// The initial window of a connection and its streams.
-pub(crate) const FIRST_WINDOW: u32 = (64 << 10) - 1;
+pub(crate) const INITIAL_WINDOW: u32 = (64 << 10) - 1;
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
@@ -100,23 +100,23 @@ impl fmt::Display for Reason {
 
 /// The head of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct FrameHead {
     pub(crate) len: usize,
     pub(crate) kind: u8,
     pub(crate) flags: u8,
     pub(crate) stream: u32,
 }
 
-impl Head {
+impl FrameHead {
     /// Reads the head at the start of these bytes; `None` if it is incomplete.
-    pub(crate) fn read(bytes: &[u8]) -> Option<Head> {
+    pub(crate) fn read(bytes: &[u8]) -> Option<FrameHead> {
         let [a, b, c, kind, flags, d, e, f, g] = *bytes.first_chunk::<HEADER>()?;
         let stream = u32::from_be_bytes([d, e, f, g]) & U31_MAX;
-        Some(Head { len: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream })
+        Some(FrameHead { len: u32::from_be_bytes([0, a, b, c]) as usize, kind, flags, stream })
     }
 
     pub(crate) fn write(self, out: &mut BytesMut) {
-        let Head { len, kind, flags, stream } = self;
+        let FrameHead { len, kind, flags, stream } = self;
         let [_, a, b, c] = u32::try_from(len).expect("a payload length fits in 32 bits").to_be_bytes();
         let [d, e, f, g] = stream.to_be_bytes();
         out.put_slice(&[a, b, c, kind, flags, d, e, f, g]);
@@ -129,6 +129,6 @@ impl Head {
 
 /// Writes a complete frame.
 pub(crate) fn write(out: &mut BytesMut, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-    Head { len: payload.len(), kind, flags, stream }.write(out);
+    FrameHead { len: payload.len(), kind, flags, stream }.write(out);
     out.put_slice(payload);
 }

@@ -3,13 +3,13 @@
 //! Each side stores recently sent fields in a table, and refers to them by number. Here the table contains parsed
 //! fields. So a repeated field is neither parsed nor copied.
 
+mod decoder;
+mod encoder;
 mod field;
 mod huffman;
-mod read;
-mod write;
 
 pub use self::field::path_and_query;
-pub(crate) use self::{field::Fields, read::Decoder, write::Encoder};
+pub(crate) use self::{decoder::Decoder, encoder::Encoder, field::HeaderFields};
 
 /// A block of header fields that cannot be decoded. No later block of the connection can be decoded either.
 #[derive(Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ mod tests {
             }
             let mut block = Vec::new();
             encoder.response(StatusCode::OK, &headers, &mut block);
-            let mut fields = Fields::new(1 << 20);
+            let mut fields = HeaderFields::new(1 << 20);
             decoder.decode(&block, &mut fields).unwrap();
             let (status, read) = fields.response().unwrap();
             assert_eq!((status, &read), (StatusCode::OK, &headers), "round {round}");
@@ -104,7 +104,7 @@ mod tests {
             ),
         ];
         for (block, uri, cache_control) in requests {
-            let mut fields = Fields::new(1 << 10);
+            let mut fields = HeaderFields::new(1 << 10);
             decoder.decode(block, &mut fields).unwrap();
             let request = fields.request(|_| false).unwrap();
             assert_eq!(request.uri(), uri);
@@ -124,7 +124,7 @@ mod tests {
             &[0x00, 0x01],                               // cut off
         ] {
             assert_eq!(
-                Decoder::default().decode(block, &mut Fields::new(1 << 10)),
+                Decoder::default().decode(block, &mut HeaderFields::new(1 << 10)),
                 Err(MalformedHeaderBlock),
                 "{block:x?}"
             );
@@ -133,7 +133,7 @@ mod tests {
             let block: Vec<u8> = (0..rand::random_range(0..60)).map(|_| rand::random()).collect();
             let mut decoder = Decoder::default();
             for _ in 0..3 {
-                let _ = decoder.decode(&block, &mut Fields::new(1 << 10));
+                let _ = decoder.decode(&block, &mut HeaderFields::new(1 << 10));
             }
         }
     }
@@ -144,7 +144,7 @@ mod tests {
         let mut block = vec![0x82, 0x86, 0x84, 0x40, 1, b'x', 0x7f, 0x81, 0x17];
         block.extend([b'y'; 127 + 0x81 - 0x80 + (0x17 << 7)]);
         block.extend([0xbe; 1000]);
-        let mut fields = Fields::new(16 << 10);
+        let mut fields = HeaderFields::new(16 << 10);
         decoder.decode(&block, &mut fields).unwrap();
         assert!(fields.is_too_long());
         assert!(fields.request(|_| false).unwrap().headers().len() <= 6);

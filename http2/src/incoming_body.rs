@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::{Error, Reason};
 
 /// Pieces are joined up to this length, because many tiny ones would need far more memory than their content.
-const JOINED: usize = 4 << 10;
+const JOINED_BYTES_MAX: usize = 4 << 10;
 
 /// The body of a request or a response. Dropping it means that the rest is not needed.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl IncomingBody {
         IncomingBody(if data.is_empty() { BodyKind::Empty } else { BodyKind::Whole(data) })
     }
 
-    pub(crate) fn coming(inbox: Arc<Inbox>) -> IncomingBody {
+    pub(crate) fn streaming(inbox: Arc<Inbox>) -> IncomingBody {
         IncomingBody(BodyKind::Streaming(inbox))
     }
 
@@ -184,7 +184,7 @@ impl Inbox {
     }
 
     /// Sets the waker of the stream's slot in its connection.
-    pub(crate) fn belongs_to(&self, stream: Waker) {
+    pub(crate) fn set_stream_waker(&self, stream: Waker) {
         self.state.lock().stream = Some(stream);
     }
 
@@ -255,7 +255,7 @@ impl Inbox {
     }
 
     /// The number of bytes by which the stream's window must be opened, if it is due.
-    pub(crate) fn take_read(&self) -> Option<usize> {
+    pub(crate) fn take_window_increment(&self) -> Option<usize> {
         let mut state = self.state.lock();
         (state.read >= self.stream_step).then(|| std::mem::take(&mut state.read))
     }
@@ -286,7 +286,9 @@ impl Inbox {
             } else if !data.is_empty() {
                 state.unread += data.len();
                 match state.pieces.back_mut() {
-                    Some(last) if last.len() + data.len() <= JOINED => *last = [&last[..], &data].concat().into(),
+                    Some(last) if last.len() + data.len() <= JOINED_BYTES_MAX => {
+                        *last = [&last[..], &data].concat().into()
+                    }
                     _ => state.pieces.push_back(data),
                 }
             }

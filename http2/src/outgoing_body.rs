@@ -20,13 +20,13 @@ pub(crate) struct OutgoingBody<B> {
 /// The result of sending a part of a body.
 pub(crate) enum SendProgress<E> {
     /// The body must produce more data, or the peer must open the stream's window.
-    Waits,
+    Pending,
     /// The peer must open the connection's window.
     WindowExhausted,
     /// There is more data to write. Call again when this stream has its next turn.
     Yield,
     /// The whole body is written.
-    Over,
+    Finished,
     /// The body has failed.
     Failed(E),
 }
@@ -52,7 +52,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
             if self.rest.is_empty() {
                 // Take one piece even if the window is closed, because the end of the body needs no window.
                 let frame = match Pin::new(&mut self.body).poll_frame(cx) {
-                    Poll::Pending => return SendProgress::Waits,
+                    Poll::Pending => return SendProgress::Pending,
                     Poll::Ready(frame) => frame.map(|frame| frame.map(http_body::Frame::into_data)),
                 };
                 match frame {
@@ -60,25 +60,25 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
                     Some(Ok(Ok(data))) => self.rest = data,
                     Some(Ok(Err(frame))) => {
                         wire.write_trailers(stream, &frame.into_trailers().unwrap_or_default());
-                        return SendProgress::Over;
+                        return SendProgress::Finished;
                     }
                     Some(Err(error)) => return SendProgress::Failed(error),
                     None => {
                         wire.write_data(stream, Bytes::new(), true);
-                        return SendProgress::Over;
+                        return SendProgress::Finished;
                     }
                 }
             }
             let room = wire.room(*window);
             if room == 0 {
-                return if wire.is_starved() { SendProgress::WindowExhausted } else { SendProgress::Waits };
+                return if wire.is_window_exhausted() { SendProgress::WindowExhausted } else { SendProgress::Pending };
             }
             let piece = self.rest.split_to(room.min(self.rest.len()));
             let is_last = self.rest.is_empty() && self.body.is_end_stream();
             *window -= piece.len() as i64;
             wire.write_data(stream, piece, is_last);
             if is_last {
-                return SendProgress::Over;
+                return SendProgress::Finished;
             }
         }
     }

@@ -13,7 +13,7 @@ use tokio::io::AsyncWrite;
 use crate::frame::PAYLOAD_MAX;
 
 /// Maximum length of data that is copied to the end of the buffer. Longer data is sent without copying.
-const COPIED: usize = 2 << 10;
+const COPIED_BYTES_MAX: usize = 2 << 10;
 /// When this number of bytes waits, no more data is added until it is written. So it is also the amount that a stream
 /// can write in its turn. A large value saves system calls. A small value limits the uncounted memory of a slow client.
 ///
@@ -22,12 +22,12 @@ const COPIED: usize = 2 << 10;
 const FULL: usize = 7 * PAYLOAD_MAX;
 /// When this number of bytes waits, nothing more is read. Replies to frames and response heads can cause this, because
 /// they are always added.
-const STUFFED: usize = 1 << 20;
+const OVERFULL: usize = 1 << 20;
 /// Maximum number of pieces in one write.
-const AT_ONCE: usize = 64;
+const PIECES_PER_WRITE: usize = 64;
 
 #[derive(Debug, Default)]
-pub(crate) struct Output {
+pub(crate) struct OutputBuffer {
     pieces: VecDeque<Bytes>,
     /// The length of all pieces together.
     len: usize,
@@ -35,14 +35,14 @@ pub(crate) struct Output {
     last: BytesMut,
 }
 
-impl Output {
+impl OutputBuffer {
     /// The buffer for short frames.
     pub(crate) fn buffer(&mut self) -> &mut BytesMut {
         &mut self.last
     }
 
     pub(crate) fn push(&mut self, data: Bytes) {
-        if data.len() <= COPIED {
+        if data.len() <= COPIED_BYTES_MAX {
             self.last.extend_from_slice(&data);
             return;
         }
@@ -64,7 +64,7 @@ impl Output {
     }
 
     pub(crate) fn is_overfull(&self) -> bool {
-        self.len() >= STUFFED
+        self.len() >= OVERFULL
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -81,7 +81,7 @@ impl Output {
             let written = if self.pieces.is_empty() {
                 ready!(stream.as_mut().poll_write(cx, &self.last))?
             } else {
-                let mut slices = [IoSlice::new(&[]); AT_ONCE];
+                let mut slices = [IoSlice::new(&[]); PIECES_PER_WRITE];
                 let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([&self.last[..]]);
                 let count = slices.iter_mut().zip(pieces).map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
                 ready!(stream.as_mut().poll_write_vectored(cx, &slices[..count]))?
@@ -109,9 +109,9 @@ impl Output {
     }
 
     /// Frees the memory if no bytes wait.
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn free_if_empty(&mut self) {
         if self.is_empty() {
-            *self = Output::default();
+            *self = OutputBuffer::default();
         }
     }
 }

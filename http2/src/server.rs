@@ -25,11 +25,11 @@ use crate::{
     Error, IncomingBody, Reason,
     flood_guard::FloodGuard,
     frame::{U31_MAX, setting},
-    hpack::Fields,
+    hpack::HeaderFields,
     incoming_body::Inbox,
     outgoing_body::{OutgoingBody, SendProgress},
     streams::{ReadyStreams, Streams},
-    wire::{ConnectionFault, Event, Options, Wire},
+    wire::{ConnectionFault, Wire, WireEvent, WireOptions},
 };
 
 /// Maximum number of frames that are processed before the output is written.
@@ -38,7 +38,7 @@ const FRAMES_AT_ONCE: usize = 128;
 const RECENTLY_RESET_MAX: usize = 256;
 /// Maximum number of streams of which only the head has arrived. Further streams are refused. Normal calls send their
 /// first message together with the head, but a client can open streams without a message at almost no cost.
-const HEADS_MAX: usize = 1000;
+const HEAD_ONLY_STREAMS_MAX: usize = 1000;
 /// The time that a client has to receive the reason for the end of its connection.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -72,19 +72,19 @@ pub struct Connection<S, H, F, B> {
     handler: H,
     may_be_irregular: fn(&HeaderMap) -> bool,
     streams_max: usize,
-    streams: Streams<Stream<F, B>>,
+    streams: Streams<ServerStream<F, B>>,
     ready_streams: ReadyStreams,
     /// Slots whose request has arrived since the last frames were processed, and may be incomplete. See
-    /// [`ResponseState::Due`].
-    due: VecDeque<usize>,
+    /// [`ResponseState::Deferred`].
+    deferred: VecDeque<usize>,
     /// Number of responses that are being created.
-    making: usize,
-    /// Number of streams of which only the head has arrived, see [`Stream::is_head_only`].
-    heads: usize,
+    running_handlers: usize,
+    /// Number of streams of which only the head has arrived, see [`ServerStream::is_head_only`].
+    head_only_streams: usize,
     /// True if the output has already waited for other responses.
-    has_gathered: bool,
+    has_delayed_write: bool,
     /// The highest stream that was started.
-    latest: u32,
+    last_stream_id: u32,
     /// Streams that we have reset before the client ended them. Frames that still arrive for them are not an error.
     recently_reset: VecDeque<u32>,
     state: ConnectionState,
@@ -104,9 +104,9 @@ enum ConnectionState {
     Failed(Pin<Box<Sleep>>, &'static str),
 }
 
-struct Stream<F, B> {
+struct ServerStream<F, B> {
     id: u32,
-    began: Instant,
+    opened_at: Instant,
     /// True for a HEAD request, which gets a response without a body.
     is_head: bool,
     response: ResponseState<F, B>,
@@ -115,29 +115,29 @@ struct Stream<F, B> {
     /// Number of bytes that the client may still send.
     receive_window: i64,
     /// The missing part of the request's content length.
-    due: Option<u64>,
+    content_remaining: Option<u64>,
     /// True until the request has completely arrived.
     is_receiving: bool,
     /// True while only the head of the request has arrived, and more may follow.
     is_head_only: bool,
     /// True if the client waits for a first response before it sends the body (`Expect: 100-continue`).
-    is_expecting: bool,
+    expects_continue: bool,
     inbox: Option<Arc<Inbox>>,
 }
 
 enum ResponseState<F, B> {
     /// The handler was not called yet. It is called when the whole request has arrived, or when the frames that were
     /// read with its head are processed. These frames usually contain the rest of the request.
-    Due(Box<UnansweredRequest>),
+    Deferred(Box<DeferredRequest>),
     /// The handler is running. The flag is true after its first poll. It may then hold resources that other requests
     /// need, so it continues in any case.
-    Making(Pin<Box<F>>, bool),
+    Running(Pin<Box<F>>, bool),
     Sending(OutgoingBody<B>),
     Sent,
 }
 
 /// A request that was not passed to the handler yet.
-struct UnansweredRequest {
+struct DeferredRequest {
     request: Request<()>,
     /// The first piece of the body. An inbox is needed only if more pieces arrive, or if the handler is called before
     /// the end of the body.
@@ -153,7 +153,7 @@ where
 {
     /// Serves a client. `ahead` contains the bytes that were already read after [the preface](crate::PREFACE).
     pub fn new(stream: S, ahead: &[u8], settings: &ServerSettings, handler: H) -> Self {
-        let options = Options {
+        let options = WireOptions {
             stream_window: settings.stream_window,
             connection_window: settings.connection_window,
             max_header_bytes: settings.max_header_bytes as usize,
@@ -169,11 +169,11 @@ where
             streams_max: settings.max_concurrent_streams as usize,
             streams: Streams::new(0),
             ready_streams: ReadyStreams::default(),
-            due: VecDeque::new(),
-            making: 0,
-            heads: 0,
-            has_gathered: false,
-            latest: 0,
+            deferred: VecDeque::new(),
+            running_handlers: 0,
+            head_only_streams: 0,
+            has_delayed_write: false,
+            last_stream_id: 0,
             recently_reset: VecDeque::new(),
             state: ConnectionState::Open,
         }
@@ -192,7 +192,7 @@ where
 
     fn fail(&mut self, fault: ConnectionFault) {
         if !matches!(self.state, ConnectionState::Failed(..)) {
-            self.wire.go_away(self.latest, fault);
+            self.wire.go_away(self.last_stream_id, fault);
             self.end_streams(fault.1);
             self.state = ConnectionState::Failed(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)), fault.1);
         }
@@ -207,13 +207,13 @@ where
     /// Removes a stream. If its request has not completely arrived, the body ends with the error.
     fn remove(&mut self, id: u32, error: Error) {
         let Some(stream) = self.streams.remove(id) else { return };
-        self.making -= usize::from(matches!(stream.response, ResponseState::Making(..)));
-        self.heads -= usize::from(stream.is_head_only);
+        self.running_handlers -= usize::from(matches!(stream.response, ResponseState::Running(..)));
+        self.head_only_streams -= usize::from(stream.is_head_only);
         match (stream.inbox, stream.response) {
             // The handler was not called, so the body has no reader.
-            (Some(inbox), ResponseState::Due(_)) => inbox.drop_reader(),
+            (Some(inbox), ResponseState::Deferred(_)) => inbox.drop_reader(),
             (Some(inbox), _) => inbox.put_end(Err(error)),
-            (None, ResponseState::Due(due)) => drop(self.wire.read().add(due.data.len())),
+            (None, ResponseState::Deferred(deferred)) => drop(self.wire.unacknowledged().add(deferred.data.len())),
             (None, _) => {}
         }
     }
@@ -232,26 +232,26 @@ where
         self.recently_reset.push_back(id);
     }
 
-    fn event(&mut self, event: Event) -> Result<(), ConnectionFault> {
+    fn on_event(&mut self, event: WireEvent) -> Result<(), ConnectionFault> {
         match event {
-            Event::Head { stream, fields, is_last } => self.head(stream, fields, is_last)?,
-            Event::Data { stream, data, len, is_last } => self.data(stream, data, len, is_last)?,
-            Event::Reset { stream, reason } => {
-                self.is_known(stream)?;
+            WireEvent::Headers { stream, fields, is_last } => self.on_headers(stream, fields, is_last)?,
+            WireEvent::Data { stream, data, len, is_last } => self.on_data(stream, data, len, is_last)?,
+            WireEvent::Reset { stream, reason } => {
+                self.check_not_idle(stream)?;
                 let (now, slot) = (self.wire.now(), self.streams.slot(stream));
                 if let Some(open) = slot.and_then(|slot| self.streams.get(slot))
                     && let Some(flood_guard) = self.wire.flood_guard()
                 {
-                    flood_guard.client_reset(now - open.began, now)?;
+                    flood_guard.client_reset(now - open.opened_at, now)?;
                 }
                 self.remove(stream, Error::Reset(reason));
             }
-            Event::Broken { stream, reason } => {
-                self.latest = self.latest.max(stream);
+            WireEvent::StreamError { stream, reason } => {
+                self.last_stream_id = self.last_stream_id.max(stream);
                 self.reset(stream, reason);
             }
-            Event::Window { stream, by } => {
-                self.is_known(stream)?;
+            WireEvent::StreamWindowOpened { stream, by } => {
+                self.check_not_idle(stream)?;
                 let Some(slot) = self.streams.slot(stream) else { return Ok(()) };
                 let open = self.streams.get(slot).expect("the slot has a stream");
                 open.window += i64::from(by);
@@ -261,8 +261,8 @@ where
                     self.ready_streams.waker(slot).wake();
                 }
             }
-            Event::Windows { by: 0 } => {}
-            Event::Windows { by } => {
+            WireEvent::InitialWindowChanged { by: 0 } => {}
+            WireEvent::InitialWindowChanged { by } => {
                 for (slot, stream) in self.streams.iter_mut() {
                     stream.window += by;
                     if stream.window > i64::from(U31_MAX) {
@@ -271,13 +271,13 @@ where
                     self.ready_streams.waker(slot).wake();
                 }
             }
-            Event::Room => self.ready_streams.wake_window_waiters(),
+            WireEvent::ConnectionWindowOpened => self.ready_streams.wake_window_waiters(),
             // This concerns only streams that a server starts. The client ends the connection when it has its
             // responses.
-            Event::GoAway { .. } => {}
-            Event::Pong => {
+            WireEvent::GoAway { .. } => {}
+            WireEvent::Pong => {
                 if let ConnectionState::GoingAway = self.state {
-                    self.wire.go_away(self.latest, ConnectionFault(Reason::NO_ERROR, ""));
+                    self.wire.go_away(self.last_stream_id, ConnectionFault(Reason::NO_ERROR, ""));
                     self.state = ConnectionState::Draining;
                 }
             }
@@ -286,26 +286,28 @@ where
     }
 
     /// A frame for a stream that was never started is an error, unless we accept no more streams.
-    fn is_known(&self, id: u32) -> Result<(), ConnectionFault> {
-        match id > self.latest && !matches!(self.state, ConnectionState::Draining) || id.is_multiple_of(2) {
+    fn check_not_idle(&self, id: u32) -> Result<(), ConnectionFault> {
+        match id > self.last_stream_id && !matches!(self.state, ConnectionState::Draining) || id.is_multiple_of(2) {
             true => Err(ConnectionFault(Reason::PROTOCOL_ERROR, "frame on an idle stream")),
             false => Ok(()),
         }
     }
 
-    fn head(&mut self, id: u32, fields: Fields, is_last: bool) -> Result<(), ConnectionFault> {
+    fn on_headers(&mut self, id: u32, fields: HeaderFields, is_last: bool) -> Result<(), ConnectionFault> {
         if let Some(slot) = self.streams.slot(id) {
             let stream = self.streams.get(slot).expect("the slot has a stream");
             if !stream.is_receiving {
                 return Err(ConnectionFault(Reason::STREAM_CLOSED, "HEADERS frame after END_STREAM"));
             }
             match fields.trailers() {
-                Ok(trailers) if is_last && stream.due.is_none_or(|due| due == 0) => {
+                Ok(trailers)
+                    if is_last && stream.content_remaining.is_none_or(|content_remaining| content_remaining == 0) =>
+                {
                     stream.is_receiving = false;
-                    self.heads -= usize::from(std::mem::take(&mut stream.is_head_only));
+                    self.head_only_streams -= usize::from(std::mem::take(&mut stream.is_head_only));
                     self.inbox(slot).put_trailers(trailers);
                     self.call_handler(slot);
-                    self.work_soon(slot);
+                    self.poll_or_wake(slot);
                 }
                 _ => self.reset(id, Reason::PROTOCOL_ERROR),
             }
@@ -317,14 +319,14 @@ where
         if id.is_multiple_of(2) {
             return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "client opened a stream with an even ID"));
         }
-        if id <= self.latest {
+        if id <= self.last_stream_id {
             return Err(ConnectionFault(Reason::STREAM_CLOSED, "HEADERS frame on a closed stream"));
         }
         if let ConnectionState::Draining = self.state {
             return Ok(());
         }
-        self.latest = id;
-        if self.streams.len() >= self.streams_max || self.heads >= HEADS_MAX {
+        self.last_stream_id = id;
+        if self.streams.len() >= self.streams_max || self.head_only_streams >= HEAD_ONLY_STREAMS_MAX {
             let now = self.wire.now();
             self.reset(id, Reason::REFUSED_STREAM);
             return self.wire.flood_guard().map_or(Ok(()), |flood_guard| flood_guard.refused(now));
@@ -337,64 +339,70 @@ where
             return Ok(());
         }
         let request = fields.request(self.may_be_irregular).ok();
-        let due = request.as_ref().map(|request| match request.headers().get(CONTENT_LENGTH) {
+        let content_remaining = request.as_ref().map(|request| match request.headers().get(CONTENT_LENGTH) {
             None => Ok(None),
             Some(_) if (self.may_be_irregular)(request.headers()) => Ok(None),
             Some(len) => len.to_str().ok().and_then(|len| len.parse::<u64>().ok()).map(Some).ok_or(()),
         });
-        let (Some(request), Some(Ok(due))) = (request, due) else {
+        let (Some(request), Some(Ok(content_remaining))) = (request, content_remaining) else {
             self.reset(id, Reason::PROTOCOL_ERROR);
             return Ok(());
         };
-        self.begin(id, request, due, is_last)
+        self.open_stream(id, request, content_remaining, is_last)
     }
 
-    fn begin(&mut self, id: u32, request: Request<()>, due: Option<u64>, is_last: bool) -> Result<(), ConnectionFault> {
+    fn open_stream(
+        &mut self,
+        id: u32,
+        request: Request<()>,
+        content_remaining: Option<u64>,
+        is_last: bool,
+    ) -> Result<(), ConnectionFault> {
         let whole = if is_last { Some(Bytes::new()) } else { self.wire.take_whole(id)? };
-        if let (Some(whole), Some(due)) = (&whole, due)
-            && whole.len() as u64 != due
+        if let (Some(whole), Some(content_remaining)) = (&whole, content_remaining)
+            && whole.len() as u64 != content_remaining
         {
             self.reset(id, Reason::PROTOCOL_ERROR);
             return Ok(());
         }
         let is_receiving = whole.is_none();
-        let (began, is_head) = (self.wire.now(), request.method() == Method::HEAD);
+        let (opened_at, is_head) = (self.wire.now(), request.method() == Method::HEAD);
         let expects = |headers: &HeaderMap| {
             headers.get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
         };
-        let is_expecting = is_receiving && expects(request.headers());
+        let expects_continue = is_receiving && expects(request.headers());
         let response = match whole {
-            Some(data) => self.make(request.map(|()| IncomingBody::whole(data))),
-            None => ResponseState::Due(Box::new(UnansweredRequest { request, data: Bytes::new() })),
+            Some(data) => self.start_handler(request.map(|()| IncomingBody::whole(data))),
+            None => ResponseState::Deferred(Box::new(DeferredRequest { request, data: Bytes::new() })),
         };
-        let (window, receive_window) = (self.wire.first_window(), 2 * self.wire.stream_step() as i64);
-        let stream = Stream {
+        let (window, receive_window) = (self.wire.initial_window(), 2 * self.wire.stream_step() as i64);
+        let stream = ServerStream {
             id,
-            began,
+            opened_at,
             is_head,
             response,
             window,
             receive_window,
-            due,
+            content_remaining,
             is_receiving,
             is_head_only: is_receiving,
-            is_expecting,
+            expects_continue,
             inbox: None,
         };
         let slot = self.streams.insert(id, stream);
-        self.heads += usize::from(is_receiving);
+        self.head_only_streams += usize::from(is_receiving);
         match is_receiving {
-            true => self.due.push_back(slot),
-            false => self.work_soon(slot),
+            true => self.deferred.push_back(slot),
+            false => self.poll_or_wake(slot),
         }
         Ok(())
     }
 
-    fn data(&mut self, id: u32, data: Bytes, len: usize, is_last: bool) -> Result<(), ConnectionFault> {
-        self.is_known(id)?;
+    fn on_data(&mut self, id: u32, data: Bytes, len: usize, is_last: bool) -> Result<(), ConnectionFault> {
+        self.check_not_idle(id)?;
         let Some(slot) = self.streams.slot(id) else {
             // The data is not read, so count it for the connection's window.
-            self.wire.read().add(data.len());
+            self.wire.unacknowledged().add(data.len());
             if !self.recently_reset.contains(&id) {
                 self.wire.reset(id, Reason::STREAM_CLOSED);
             }
@@ -402,24 +410,28 @@ where
         };
         let stream = self.streams.get(slot).expect("the slot has a stream");
         stream.receive_window -= len as i64;
-        stream.due = stream.due.map(|due| due.wrapping_sub(data.len() as u64));
+        stream.content_remaining =
+            stream.content_remaining.map(|content_remaining| content_remaining.wrapping_sub(data.len() as u64));
         let broken = if !stream.is_receiving {
             Some(Reason::STREAM_CLOSED)
         } else if stream.receive_window < 0 {
             Some(Reason::FLOW_CONTROL_ERROR)
-        } else if stream.due.is_some_and(|due| due > u64::MAX / 2 || is_last && due > 0) {
+        } else if stream
+            .content_remaining
+            .is_some_and(|content_remaining| content_remaining > u64::MAX / 2 || is_last && content_remaining > 0)
+        {
             Some(Reason::PROTOCOL_ERROR)
         } else {
             None
         };
         if let Some(reason) = broken {
-            self.wire.read().add(data.len());
+            self.wire.unacknowledged().add(data.len());
             self.reset(id, reason);
             return Ok(());
         }
         stream.is_receiving = !is_last;
         if is_last || !data.is_empty() {
-            self.heads -= usize::from(std::mem::take(&mut stream.is_head_only));
+            self.head_only_streams -= usize::from(std::mem::take(&mut stream.is_head_only));
         }
         if len > data.len() && !is_last {
             // Padding is not read, so open the window for it at once.
@@ -427,9 +439,11 @@ where
             self.wire.open_window(id, len - data.len());
         }
         match &mut stream.response {
-            ResponseState::Due(due) if stream.inbox.is_none() && (due.data.is_empty() || data.is_empty()) => {
+            ResponseState::Deferred(deferred)
+                if stream.inbox.is_none() && (deferred.data.is_empty() || data.is_empty()) =>
+            {
                 if !data.is_empty() {
-                    due.data = data;
+                    deferred.data = data;
                 }
             }
             _ => self.inbox(slot).put_data(data, is_last),
@@ -437,7 +451,7 @@ where
         if is_last {
             // The handler may have waited only for this.
             self.call_handler(slot);
-            self.work_soon(slot);
+            self.poll_or_wake(slot);
         }
         Ok(())
     }
@@ -445,23 +459,23 @@ where
     /// Calls the handler, if this was not done yet. Returns false otherwise.
     fn call_handler(&mut self, slot: usize) -> bool {
         let Some(stream) = self.streams.get(slot) else { return false };
-        let ResponseState::Due(due) = &mut stream.response else { return false };
-        let request = std::mem::take(&mut due.request);
+        let ResponseState::Deferred(deferred) = &mut stream.response else { return false };
+        let request = std::mem::take(&mut deferred.request);
         let body = if stream.inbox.is_none() && !stream.is_receiving {
-            let data = std::mem::take(&mut due.data);
-            self.wire.read().add(data.len());
+            let data = std::mem::take(&mut deferred.data);
+            self.wire.unacknowledged().add(data.len());
             IncomingBody::whole(data)
         } else {
-            IncomingBody::coming(self.inbox(slot).clone())
+            IncomingBody::streaming(self.inbox(slot).clone())
         };
-        let response = self.make(request.map(|()| body));
+        let response = self.start_handler(request.map(|()| body));
         self.streams.get(slot).expect("the slot has a stream").response = response;
         true
     }
 
-    fn make(&mut self, request: Request<IncomingBody>) -> ResponseState<F, B> {
-        self.making += 1;
-        ResponseState::Making(Box::pin((self.handler)(request)), false)
+    fn start_handler(&mut self, request: Request<IncomingBody>) -> ResponseState<F, B> {
+        self.running_handlers += 1;
+        ResponseState::Running(Box::pin((self.handler)(request)), false)
     }
 
     /// The inbox of a request that arrives in more than one piece.
@@ -469,10 +483,10 @@ where
         let Connection { wire, streams, ready_streams, .. } = self;
         let stream = streams.get(slot).expect("the slot has a stream");
         stream.inbox.get_or_insert_with(|| {
-            let inbox = Inbox::new(wire.read().clone(), wire.stream_step(), wire.connection_step());
-            inbox.belongs_to(ready_streams.waker(slot));
-            if let ResponseState::Due(due) = &mut stream.response {
-                inbox.put_data(std::mem::take(&mut due.data), false);
+            let inbox = Inbox::new(wire.unacknowledged().clone(), wire.stream_step(), wire.connection_step());
+            inbox.set_stream_waker(ready_streams.waker(slot));
+            if let ResponseState::Deferred(deferred) = &mut stream.response {
+                inbox.put_data(std::mem::take(&mut deferred.data), false);
             }
             Arc::new(inbox)
         })
@@ -480,21 +494,21 @@ where
 
     /// Does the pending work of a slot at once. If the output buffer is full, or if the slot waits for space, the work
     /// is done in the slot's turn.
-    fn work_soon(&mut self, slot: usize) {
+    fn poll_or_wake(&mut self, slot: usize) {
         match self.wire.is_full() || self.ready_streams.waits_for_output(slot) {
             true => self.ready_streams.waker(slot).wake(),
-            false => self.work(slot),
+            false => self.poll_stream(slot),
         }
     }
 
     /// Does the pending work of a slot.
-    fn work(&mut self, slot: usize) {
+    fn poll_stream(&mut self, slot: usize) {
         let waker = self.ready_streams.waker(slot);
         let cx = &mut Context::from_waker(&waker);
-        let Connection { wire, streams, making: count, .. } = self;
+        let Connection { wire, streams, running_handlers: count, .. } = self;
         let Some(stream) = streams.get(slot) else { return };
         if stream.is_receiving
-            && let Some(by) = stream.inbox.as_ref().and_then(|inbox| inbox.take_read())
+            && let Some(by) = stream.inbox.as_ref().and_then(|inbox| inbox.take_window_increment())
         {
             stream.receive_window += by as i64;
             wire.open_window(stream.id, by);
@@ -502,13 +516,13 @@ where
         loop {
             let id = stream.id;
             match &mut stream.response {
-                ResponseState::Due(_) => return,
-                ResponseState::Making(making, has_begun) => {
+                ResponseState::Deferred(_) => return,
+                ResponseState::Running(handler, has_begun) => {
                     *has_begun = true;
                     // A panic ends only its own stream.
-                    let answered = match catch_unwind(AssertUnwindSafe(|| making.as_mut().poll(cx))) {
+                    let answered = match catch_unwind(AssertUnwindSafe(|| handler.as_mut().poll(cx))) {
                         Ok(Poll::Pending) => {
-                            if std::mem::take(&mut stream.is_expecting) && stream.is_receiving {
+                            if std::mem::take(&mut stream.expects_continue) && stream.is_receiving {
                                 wire.write_response(id, StatusCode::CONTINUE, &HeaderMap::new(), false);
                             }
                             return;
@@ -530,10 +544,10 @@ where
                 ResponseState::Sending(sending) => {
                     let sent = catch_unwind(AssertUnwindSafe(|| sending.poll(id, &mut stream.window, wire, cx)));
                     match sent {
-                        Ok(SendProgress::Waits) => return,
+                        Ok(SendProgress::Pending) => return,
                         Ok(SendProgress::WindowExhausted) => return self.ready_streams.wait_for_window(slot),
                         Ok(SendProgress::Yield) => return waker.wake(),
-                        Ok(SendProgress::Over) => stream.response = ResponseState::Sent,
+                        Ok(SendProgress::Finished) => stream.response = ResponseState::Sent,
                         Ok(SendProgress::Failed(_)) | Err(_) => return self.reset(id, Reason::INTERNAL_ERROR),
                     }
                 }
@@ -559,11 +573,12 @@ where
         let count = if self.wire.is_full() { self.ready_streams.woken() } else { self.ready_streams.len() };
         for _ in 0..count {
             let Connection { wire, streams, ready_streams, .. } = self;
-            let has_begun =
-                |slot| matches!(streams.get(slot), Some(Stream { response: ResponseState::Making(_, true), .. }));
+            let has_begun = |slot| {
+                matches!(streams.get(slot), Some(ServerStream { response: ResponseState::Running(_, true), .. }))
+            };
             let next = if wire.is_full() { ready_streams.next_without_room(has_begun) } else { ready_streams.next() };
             if let Some(slot) = next {
-                self.work(slot);
+                self.poll_stream(slot);
                 made_progress = true;
             }
         }
@@ -577,7 +592,7 @@ where
                 return count > 0;
             }
             let event = match self.wire.next() {
-                Ok(Some(event)) => self.event(event),
+                Ok(Some(event)) => self.on_event(event),
                 Ok(None) => return count > 0,
                 Err(fault) => Err(fault),
             };
@@ -602,19 +617,19 @@ where
         let this = &mut *self;
         this.ready_streams.register(cx);
         this.wire.poll_alive(true, cx)?;
-        let mut has_gathered = std::mem::take(&mut this.has_gathered);
-        if has_gathered {
+        let mut has_delayed_write = std::mem::take(&mut this.has_delayed_write);
+        if has_delayed_write {
             this.poll_ready_streams();
         }
         loop {
-            if !has_gathered && this.making > 0 && this.wire.has_little_to_write() {
+            if !has_delayed_write && this.running_handlers > 0 && this.wire.has_little_to_write() {
                 // Let other tasks run first. More responses may then be ready, and can be written together with this
                 // one.
-                this.has_gathered = true;
+                this.has_delayed_write = true;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            has_gathered = false;
+            has_delayed_write = false;
             let is_written = this.wire.poll_write(cx)?.is_ready();
             match &mut this.state {
                 ConnectionState::Failed(goaway_timer, text) => {
@@ -631,9 +646,9 @@ where
                 _ => {}
             }
             let mut made_progress = this.process_frames();
-            while let Some(slot) = this.due.pop_front() {
+            while let Some(slot) = this.deferred.pop_front() {
                 if this.call_handler(slot) {
-                    this.work_soon(slot);
+                    this.poll_or_wake(slot);
                 }
             }
             if !made_progress && !this.wire.is_overfull() {
@@ -651,7 +666,7 @@ where
                 return Poll::Pending;
             }
             if !made_progress && (!is_written || this.wire.has_written_all()) {
-                this.wire.rest(cx);
+                this.wire.enter_idle(cx);
                 return Poll::Pending;
             }
         }

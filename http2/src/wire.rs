@@ -23,19 +23,19 @@ use tokio::{
 use crate::{
     flood_guard::FloodGuard,
     frame::{
-        self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FIRST_WINDOW, GOAWAY, HEADER, HEADERS, Head, PADDED,
-        PAYLOAD_MAX, PING, PRIORITY, PUSH_PROMISE, RST_STREAM, Reason, SETTINGS, U31_MAX, WINDOW_UPDATE, WITH_PRIORITY,
-        setting,
+        self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FrameHead, GOAWAY, HEADER, HEADERS, INITIAL_WINDOW,
+        PADDED, PAYLOAD_MAX, PING, PRIORITY, PUSH_PROMISE, RST_STREAM, Reason, SETTINGS, U31_MAX, WINDOW_UPDATE,
+        WITH_PRIORITY, setting,
     },
-    hpack::{Decoder, Encoder, Fields},
+    hpack::{Decoder, Encoder, HeaderFields},
     incoming_body::UnacknowledgedBytes,
-    output::Output,
+    output::OutputBuffer,
 };
 
 /// Number of bytes to read at once.
-const READ: usize = 32 << 10;
+const READ_BYTES: usize = 32 << 10;
 /// Data up to this length is copied, so that it does not keep the whole input buffer in memory.
-const COPIED: usize = 4 << 10;
+const COPIED_BYTES_MAX: usize = 4 << 10;
 /// Maximum payload that we send, if the peer accepts it.
 const SENT_MAX: usize = 64 << 10;
 
@@ -44,9 +44,9 @@ const SENT_MAX: usize = 64 << 10;
 const YIELD_BYTES: usize = 100 << 10;
 
 /// Output below this size waits briefly for more, because a system call costs as much as copying this number of bytes.
-const LITTLE: usize = 8 << 10;
+const SMALL_WRITE: usize = 8 << 10;
 /// Maximum time between the first and the last frame of a header block.
-const BLOCK_TIME: Duration = Duration::from_secs(10);
+const HEADER_BLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A fault that ends a connection: the error code and a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,21 +61,21 @@ const PING_PAYLOAD: [u8; 8] = *b"forebay!";
 
 /// An event for the streams of a connection.
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum WireEvent {
     /// Header fields have arrived: a request, a response, or trailers.
-    Head { stream: u32, fields: Fields, is_last: bool },
+    Headers { stream: u32, fields: HeaderFields, is_last: bool },
     /// Data has arrived. `len` is the length that counts for the windows.
     Data { stream: u32, data: Bytes, len: usize, is_last: bool },
     /// The peer has reset the stream.
     Reset { stream: u32, reason: Reason },
     /// The peer has broken a rule about this stream, so it must be reset.
-    Broken { stream: u32, reason: Reason },
+    StreamError { stream: u32, reason: Reason },
     /// The peer has opened the window of a stream.
-    Window { stream: u32, by: u32 },
+    StreamWindowOpened { stream: u32, by: u32 },
     /// The windows of all streams have changed.
-    Windows { by: i64 },
+    InitialWindowChanged { by: i64 },
     /// The peer has opened the connection's window.
-    Room,
+    ConnectionWindowOpened,
     /// The peer does not process any stream above this one.
     GoAway { last: u32 },
     /// The reply to [`Wire::ping`] has arrived.
@@ -84,7 +84,7 @@ pub(crate) enum Event {
 
 /// The settings that clients and servers share.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Options {
+pub(crate) struct WireOptions {
     pub(crate) stream_window: u32,
     pub(crate) connection_window: u32,
     pub(crate) max_header_bytes: usize,
@@ -113,9 +113,9 @@ struct PartialHeaderBlock {
 
 pub(crate) struct Wire<S> {
     stream: S,
-    options: Options,
+    options: WireOptions,
     input: BytesMut,
-    output: Output,
+    output: OutputBuffer,
     decoder: Decoder,
     encoder: Encoder,
     /// A reused buffer for encoding header blocks.
@@ -127,24 +127,24 @@ pub(crate) struct Wire<S> {
     window: i64,
     /// Number of bytes that the peer may still send.
     receive_window: i64,
-    read: Arc<UnacknowledgedBytes>,
+    unacknowledged: Arc<UnacknowledgedBytes>,
     /// Only set for untrusted peers.
     flood_guard: Option<FloodGuard>,
     now: Instant,
     /// Number of bytes read and written in this turn.
-    moved: usize,
-    alarm: Pin<Box<Sleep>>,
+    turn_bytes: usize,
+    timer: Pin<Box<Sleep>>,
     /// The time at which a keepalive ping was sent. It is cleared when anything is received.
     unanswered_ping: Option<Instant>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
-    /// Sends `greeting` and our settings. `ahead` contains bytes that were already read.
+    /// Sends `preface` and our settings. `ahead` contains bytes that were already read.
     pub(crate) fn new(
         stream: S,
-        greeting: &[u8],
+        preface: &[u8],
         ahead: &[u8],
-        options: Options,
+        options: WireOptions,
         settings: &[(u16, u32)],
         flood_guard: Option<FloodGuard>,
     ) -> Wire<S> {
@@ -153,23 +153,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             stream,
             options,
             input: BytesMut::from(ahead),
-            output: Output::default(),
+            output: OutputBuffer::default(),
             decoder: Decoder::default(),
             encoder: Encoder::default(),
             block: Vec::new(),
             partial_block: None,
-            peer: PeerSettings { window: FIRST_WINDOW, payload_max: PAYLOAD_MAX, streams_max: u32::MAX },
+            peer: PeerSettings { window: INITIAL_WINDOW, payload_max: PAYLOAD_MAX, streams_max: u32::MAX },
             has_settings: false,
-            window: i64::from(FIRST_WINDOW),
-            receive_window: i64::from(FIRST_WINDOW),
-            read: Arc::default(),
+            window: i64::from(INITIAL_WINDOW),
+            receive_window: i64::from(INITIAL_WINDOW),
+            unacknowledged: Arc::default(),
             flood_guard,
             now,
-            moved: 0,
-            alarm: Box::pin(tokio::time::sleep(options.keepalive_interval)),
+            turn_bytes: 0,
+            timer: Box::pin(tokio::time::sleep(options.keepalive_interval)),
             unanswered_ping: None,
         };
-        wire.output.buffer().extend_from_slice(greeting);
+        wire.output.buffer().extend_from_slice(preface);
         let mut payload = Vec::new();
         let common = [
             (setting::INITIAL_WINDOW_SIZE, options.stream_window),
@@ -180,12 +180,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             payload.extend(value.to_be_bytes());
         }
         wire.write(SETTINGS, 0, 0, &payload);
-        wire.open_window(0, options.connection_window.saturating_sub(FIRST_WINDOW) as usize);
+        wire.open_window(0, options.connection_window.saturating_sub(INITIAL_WINDOW) as usize);
         wire
     }
 
     /// The initial send window of a new stream.
-    pub(crate) fn first_window(&self) -> i64 {
+    pub(crate) fn initial_window(&self) -> i64 {
         i64::from(self.peer.window)
     }
 
@@ -195,8 +195,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// The count of read bytes on all streams.
-    pub(crate) fn read(&self) -> &Arc<UnacknowledgedBytes> {
-        &self.read
+    pub(crate) fn unacknowledged(&self) -> &Arc<UnacknowledgedBytes> {
+        &self.unacknowledged
     }
 
     pub(crate) fn now(&self) -> Instant {
@@ -224,21 +224,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Returns true if there is output, but so little that it is not worth a system call.
     pub(crate) fn has_little_to_write(&self) -> bool {
-        (1..LITTLE).contains(&self.output.len())
+        (1..SMALL_WRITE).contains(&self.output.len())
     }
 
-    /// Frees memory while the connection is idle, and sets the alarm for an incomplete header block.
-    pub(crate) fn rest(&mut self, cx: &mut Context<'_>) {
-        self.output.rest();
-        self.moved = 0;
+    /// Frees memory while the connection is idle, and sets the timer for an incomplete header block.
+    pub(crate) fn enter_idle(&mut self, cx: &mut Context<'_>) {
+        self.output.free_if_empty();
+        self.turn_bytes = 0;
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
         if let Some(partial_block) = &self.partial_block
-            && partial_block.until < self.alarm.deadline()
+            && partial_block.until < self.timer.deadline()
         {
-            self.alarm.as_mut().reset(partial_block.until);
-            if self.alarm.as_mut().poll(cx).is_ready() {
+            self.timer.as_mut().reset(partial_block.until);
+            if self.timer.as_mut().poll(cx).is_ready() {
                 cx.waker().wake_by_ref();
             }
         }
@@ -246,12 +246,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Reads once. Returns the number of bytes, which is 0 at the end of the stream.
     pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let wanted = Head::read(&self.input).map_or(0, |head| HEADER + head.len);
-        self.input.reserve(READ.max(wanted).saturating_sub(self.input.len()));
+        let wanted = FrameHead::read(&self.input).map_or(0, |head| HEADER + head.len);
+        self.input.reserve(READ_BYTES.max(wanted).saturating_sub(self.input.len()));
         let len = ready!(tokio_util::io::poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.input))?;
         self.now = Instant::now();
         self.unanswered_ping = None;
-        self.moved += len;
+        self.turn_bytes += len;
         Poll::Ready(Ok(len))
     }
 
@@ -259,15 +259,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let waited = self.output.len();
         let written = self.output.poll_write(Pin::new(&mut self.stream), cx);
-        self.moved += waited - self.output.len();
+        self.turn_bytes += waited - self.output.len();
         written
     }
 
     /// Returns true if other tasks should run now. Then the count for the next turn starts at 0.
     pub(crate) fn should_yield(&mut self) -> bool {
-        let should_yield = self.moved >= YIELD_BYTES || !coop::has_budget_remaining();
+        let should_yield = self.turn_bytes >= YIELD_BYTES || !coop::has_budget_remaining();
         if should_yield {
-            self.moved = 0;
+            self.turn_bytes = 0;
         }
         should_yield
     }
@@ -277,8 +277,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// The next event from the input; `None` if more must be read first.
-    pub(crate) fn next(&mut self) -> Result<Option<Event>, ConnectionFault> {
-        while let Some(head) = Head::read(&self.input) {
+    pub(crate) fn next(&mut self) -> Result<Option<WireEvent>, ConnectionFault> {
+        while let Some(head) = FrameHead::read(&self.input) {
             if head.len > PAYLOAD_MAX {
                 return Err(WRONG_SIZE);
             }
@@ -297,52 +297,54 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 return Err(MALFORMED);
             }
             self.input.advance(HEADER);
-            if let Some(event) = self.event(head)? {
+            if let Some(event) = self.read_frame(head)? {
                 return Ok(Some(event));
             }
         }
         Ok(None)
     }
 
-    fn event(&mut self, head: Head) -> Result<Option<Event>, ConnectionFault> {
-        let Head { len, kind, stream, .. } = head;
+    fn read_frame(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
+        let FrameHead { len, kind, stream, .. } = head;
         let is_about_streams = matches!(kind, DATA | HEADERS | PRIORITY | RST_STREAM | CONTINUATION);
         let is_about_all = matches!(kind, SETTINGS | PING | GOAWAY);
         if is_about_streams && stream == 0 || is_about_all && stream != 0 {
             return Err(MALFORMED);
         }
         Ok(match kind {
-            DATA => return self.data(head).map(Some),
-            HEADERS => return self.head(head),
-            CONTINUATION => return self.continuation(head),
+            DATA => return self.read_data(head).map(Some),
+            HEADERS => return self.read_headers(head),
+            CONTINUATION => return self.read_continuation(head),
             PUSH_PROMISE => return Err(MALFORMED),
-            SETTINGS => return self.settings(head),
+            SETTINGS => return self.read_settings(head),
             PRIORITY => {
                 let payload = self.input.split_to(len);
                 match payload.first_chunk::<4>().filter(|_| len == 5) {
-                    None => Some(Event::Broken { stream, reason: Reason::FRAME_SIZE_ERROR }),
+                    None => Some(WireEvent::StreamError { stream, reason: Reason::FRAME_SIZE_ERROR }),
                     Some(on) => self_dependency(stream, *on),
                 }
             }
-            RST_STREAM => Some(Event::Reset { stream, reason: Reason(u32::from_be_bytes(self.exactly(head)?)) }),
+            RST_STREAM => {
+                Some(WireEvent::Reset { stream, reason: Reason(u32::from_be_bytes(self.fixed_payload(head)?)) })
+            }
             PING => {
-                let payload: [u8; 8] = self.exactly(head)?;
+                let payload: [u8; 8] = self.fixed_payload(head)?;
                 match (head.has(ACK), payload) {
                     (false, payload) => {
                         self.write(PING, ACK, 0, &payload);
                         None
                     }
-                    (true, PING_PAYLOAD) => Some(Event::Pong),
+                    (true, PING_PAYLOAD) => Some(WireEvent::Pong),
                     (true, _) => None,
                 }
             }
             GOAWAY => {
                 let payload = self.input.split_to(len);
                 let last = u32::from_be_bytes(*payload.first_chunk().filter(|_| len >= 8).ok_or(WRONG_SIZE)?) & U31_MAX;
-                Some(Event::GoAway { last })
+                Some(WireEvent::GoAway { last })
             }
             WINDOW_UPDATE => {
-                let by = u32::from_be_bytes(self.exactly(head)?) & U31_MAX;
+                let by = u32::from_be_bytes(self.fixed_payload(head)?) & U31_MAX;
                 match stream {
                     0 if by == 0 => {
                         return Err(ConnectionFault(Reason::PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0"));
@@ -352,10 +354,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                         if self.window > i64::from(U31_MAX) {
                             return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "flow-control window overflow"));
                         }
-                        Some(Event::Room)
+                        Some(WireEvent::ConnectionWindowOpened)
                     }
-                    _ if by == 0 => Some(Event::Broken { stream, reason: Reason::PROTOCOL_ERROR }),
-                    _ => Some(Event::Window { stream, by }),
+                    _ if by == 0 => Some(WireEvent::StreamError { stream, reason: Reason::PROTOCOL_ERROR }),
+                    _ => Some(WireEvent::StreamWindowOpened { stream, by }),
                 }
             }
             _ => {
@@ -366,20 +368,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// The payload of a frame type with a fixed length.
-    fn exactly<const LEN: usize>(&mut self, head: Head) -> Result<[u8; LEN], ConnectionFault> {
+    fn fixed_payload<const LEN: usize>(&mut self, head: FrameHead) -> Result<[u8; LEN], ConnectionFault> {
         let payload = *self.input.first_chunk::<LEN>().filter(|_| head.len == LEN).ok_or(WRONG_SIZE)?;
         self.input.advance(LEN);
         Ok(payload)
     }
 
-    fn data(&mut self, head: Head) -> Result<Event, ConnectionFault> {
+    fn read_data(&mut self, head: FrameHead) -> Result<WireEvent, ConnectionFault> {
         self.receive_window -= head.len as i64;
         if self.receive_window < 0 {
             return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "DATA frame exceeds the flow-control window"));
         }
         let len = self.unpad(head)?;
         let data = match len {
-            0..=COPIED => {
+            0..=COPIED_BYTES_MAX => {
                 let data = Bytes::copy_from_slice(&self.input[..len]);
                 self.input.advance(len);
                 data
@@ -388,26 +390,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         };
         self.skip_padding(head, len);
         // Padding is not read by a stream, so count it here.
-        self.read.add(head.len - len);
-        Ok(Event::Data { stream: head.stream, data, len: head.len, is_last: head.has(END_STREAM) })
+        self.unacknowledged.add(head.len - len);
+        Ok(WireEvent::Data { stream: head.stream, data, len: head.len, is_last: head.has(END_STREAM) })
     }
 
     /// Takes the whole data of a stream, if it has arrived and comes next.
     pub(crate) fn take_whole(&mut self, stream: u32) -> Result<Option<Bytes>, ConnectionFault> {
-        let is_its = |head: &Head| head.kind == DATA && head.stream == stream && !head.has(PADDED);
-        let Some(first) = Head::read(&self.input).filter(|head| is_its(head) && head.len <= PAYLOAD_MAX) else {
+        let is_stream_data = |head: &FrameHead| head.kind == DATA && head.stream == stream && !head.has(PADDED);
+        let Some(first) = FrameHead::read(&self.input).filter(|head| is_stream_data(head) && head.len <= PAYLOAD_MAX)
+        else {
             return Ok(None);
         };
         let is_whole = first.has(END_STREAM) || {
             // Some peers send the end of the stream in a separate, empty frame.
-            let second = self.input.get(HEADER + first.len..).and_then(Head::read);
-            second.is_some_and(|head| is_its(&head) && head.len == 0 && head.has(END_STREAM))
+            let second = self.input.get(HEADER + first.len..).and_then(FrameHead::read);
+            second.is_some_and(|head| is_stream_data(&head) && head.len == 0 && head.has(END_STREAM))
         };
         if !is_whole || self.input.len() < HEADER + first.len {
             return Ok(None);
         }
-        let Some(Event::Data { data, is_last, .. }) = self.next()? else { return Ok(None) };
-        self.read.add(data.len());
+        let Some(WireEvent::Data { data, is_last, .. }) = self.next()? else { return Ok(None) };
+        self.unacknowledged.add(data.len());
         if !is_last {
             self.next()?;
         }
@@ -415,7 +418,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Reads the length of the padding. Returns the length of the payload without it.
-    fn unpad(&mut self, head: Head) -> Result<usize, ConnectionFault> {
+    fn unpad(&mut self, head: FrameHead) -> Result<usize, ConnectionFault> {
         if !head.has(PADDED) {
             return Ok(head.len);
         }
@@ -426,13 +429,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             .ok_or(ConnectionFault(Reason::PROTOCOL_ERROR, "padding exceeds the frame payload"))
     }
 
-    fn skip_padding(&mut self, head: Head, len: usize) {
+    fn skip_padding(&mut self, head: FrameHead, len: usize) {
         if head.has(PADDED) {
             self.input.advance(head.len - 1 - len);
         }
     }
 
-    fn head(&mut self, head: Head) -> Result<Option<Event>, ConnectionFault> {
+    fn read_headers(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
         let (stream, is_last) = (head.stream, head.has(END_STREAM));
         // The length of the input after this frame.
         let after = self.input.len() - head.len;
@@ -445,23 +448,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             len -= 5;
         }
         if head.has(END_HEADERS) {
-            let mut fields = Fields::new(self.options.max_header_bytes);
+            let mut fields = HeaderFields::new(self.options.max_header_bytes);
             let read = self.decoder.decode(&self.input[..len], &mut fields);
             self.input.advance(self.input.len() - after);
             read.map_err(|_| UNREADABLE)?;
-            return Ok(broken.or(Some(Event::Head { stream, fields, is_last })));
+            return Ok(broken.or(Some(WireEvent::Headers { stream, fields, is_last })));
         }
         self.partial_block = Some(PartialHeaderBlock {
             stream,
             is_last,
             block: self.input[..len].to_vec(),
-            until: self.now + BLOCK_TIME,
+            until: self.now + HEADER_BLOCK_TIMEOUT,
         });
         self.input.advance(self.input.len() - after);
         Ok(None)
     }
 
-    fn continuation(&mut self, head: Head) -> Result<Option<Event>, ConnectionFault> {
+    fn read_continuation(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
         let mut partial_block = self.partial_block.take().ok_or(MALFORMED)?;
         partial_block.block.extend_from_slice(&self.input.split_to(head.len));
         if partial_block.block.len() > 2 * self.options.max_header_bytes {
@@ -472,12 +475,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             return Ok(None);
         }
         let PartialHeaderBlock { stream, is_last, block, .. } = partial_block;
-        let mut fields = Fields::new(self.options.max_header_bytes);
+        let mut fields = HeaderFields::new(self.options.max_header_bytes);
         self.decoder.decode(&block, &mut fields).map_err(|_| UNREADABLE)?;
-        Ok(Some(Event::Head { stream, fields, is_last }))
+        Ok(Some(WireEvent::Headers { stream, fields, is_last }))
     }
 
-    fn settings(&mut self, head: Head) -> Result<Option<Event>, ConnectionFault> {
+    fn read_settings(&mut self, head: FrameHead) -> Result<Option<WireEvent>, ConnectionFault> {
         let payload = self.input.split_to(head.len);
         if !head.len.is_multiple_of(6) || head.has(ACK) && head.len > 0 {
             return Err(WRONG_SIZE);
@@ -505,16 +508,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             }
         }
         self.write(SETTINGS, ACK, 0, &[]);
-        Ok(Some(Event::Windows { by: i64::from(self.peer.window) - i64::from(before) }))
+        Ok(Some(WireEvent::InitialWindowChanged { by: i64::from(self.peer.window) - i64::from(before) }))
     }
 
     /// Writes a short frame.
     fn write(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
         frame::write(self.output.buffer(), kind, flags, stream, payload);
-        self.count(Head { len: payload.len(), kind, flags, stream });
+        self.count(FrameHead { len: payload.len(), kind, flags, stream });
     }
 
-    fn count(&mut self, head: Head) {
+    fn count(&mut self, head: FrameHead) {
         if let Some(flood_guard) = &mut self.flood_guard {
             flood_guard.sent(head);
         }
@@ -552,12 +555,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Opens the connection's window by the number of bytes read, if it is due.
     pub(crate) fn open_windows(&mut self) {
-        if let Some(by) = self.read.take(self.connection_step()) {
+        if let Some(by) = self.unacknowledged.take(self.connection_step()) {
             self.open_window(0, by);
         }
     }
 
-    /// Sends a ping. The reply, an [`Event::Pong`], arrives after the replies to everything that the peer has read
+    /// Sends a ping. The reply, an [`WireEvent::Pong`], arrives after the replies to everything that the peer has read
     /// before.
     pub(crate) fn ping(&mut self) {
         self.write(PING, 0, 0, &PING_PAYLOAD);
@@ -612,13 +615,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Returns true if the connection's window is used up.
-    pub(crate) fn is_starved(&self) -> bool {
+    pub(crate) fn is_window_exhausted(&self) -> bool {
         self.window <= 0
     }
 
     /// Writes data. Its length must be at most [`Wire::room`].
     pub(crate) fn write_data(&mut self, stream: u32, data: Bytes, is_last: bool) {
-        let head = Head { len: data.len(), kind: DATA, flags: if is_last { END_STREAM } else { 0 }, stream };
+        let head = FrameHead { len: data.len(), kind: DATA, flags: if is_last { END_STREAM } else { 0 }, stream };
         self.window -= data.len() as i64;
         head.write(self.output.buffer());
         self.output.push(data);
@@ -627,7 +630,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 }
 
 /// A stream that depends on itself is an error.
-fn self_dependency(stream: u32, on: [u8; 4]) -> Option<Event> {
+fn self_dependency(stream: u32, on: [u8; 4]) -> Option<WireEvent> {
     let reason = Reason::PROTOCOL_ERROR;
-    (u32::from_be_bytes(on) & U31_MAX == stream).then_some(Event::Broken { stream, reason })
+    (u32::from_be_bytes(on) & U31_MAX == stream).then_some(WireEvent::StreamError { stream, reason })
 }

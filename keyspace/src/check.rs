@@ -79,14 +79,14 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     operations(request, max_ops)?;
     WrittenKeys::by(&request.success)?;
     WrittenKeys::by(&request.failure)?;
-    keeps(&request.success, &mut None)?;
-    keeps(&request.failure, &mut None)
+    check_ignore_after_delete(&request.success, &mut None)?;
+    check_ignore_after_delete(&request.failure, &mut None)
 }
 
 /// Refuses a put with `ignore_value` or `ignore_lease` if the branch has deleted the key before. etcd crashes when it
 /// applies such a txn. Only deletions with the range_end `\0` need this check: [`WrittenKeys`] refuses a put inside any
 /// other deleted range.
-fn keeps<'t>(ops: &'t [RequestOp], deleted_from: &mut Option<&'t Bytes>) -> Result<(), Error> {
+fn check_ignore_after_delete<'t>(ops: &'t [RequestOp], deleted_from: &mut Option<&'t Bytes>) -> Result<(), Error> {
     for op in ops {
         match &op.request {
             Some(Request::RequestDeleteRange(delete)) if &delete.range_end[..] == b"\0" => {
@@ -98,8 +98,8 @@ fn keeps<'t>(ops: &'t [RequestOp], deleted_from: &mut Option<&'t Bytes>) -> Resu
                 return Err(Error::KeyNotFound);
             }
             Some(Request::RequestTxn(nested)) => {
-                keeps(&nested.success, deleted_from)?;
-                keeps(&nested.failure, deleted_from)?;
+                check_ignore_after_delete(&nested.success, deleted_from)?;
+                check_ignore_after_delete(&nested.failure, deleted_from)?;
             }
             _ => {}
         }
@@ -177,10 +177,10 @@ impl<'t> WrittenKeys<'t> {
 /// A set of keys, stored as disjoint spans. Each span maps its start to its end. So a txn with a hundred thousand
 /// deletions costs no more than sorting them.
 #[derive(Debug, Default)]
-struct Spans<'t>(BTreeMap<&'t [u8], End<'t>>);
+struct Spans<'t>(BTreeMap<&'t [u8], SpanEnd<'t>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum End<'t> {
+enum SpanEnd<'t> {
     /// The span includes this key.
     Through(&'t [u8]),
     /// The span ends before this key. (If two spans meet at this key, they stay separate.)
@@ -190,9 +190,9 @@ enum End<'t> {
 impl<'t> Spans<'t> {
     fn insert(&mut self, range: KeyRange, delete: &'t DeleteRangeRequest) {
         match range {
-            KeyRange::Key(_) => self.add(&delete.key, End::Through(&delete.key)),
+            KeyRange::Key(_) => self.add(&delete.key, SpanEnd::Through(&delete.key)),
             KeyRange::Range(..) if range.is_empty() => {}
-            KeyRange::Range(..) => self.add(&delete.key, End::Before(&delete.range_end)),
+            KeyRange::Range(..) => self.add(&delete.key, SpanEnd::Before(&delete.range_end)),
             KeyRange::From(_) => {}
         }
     }
@@ -203,7 +203,7 @@ impl<'t> Spans<'t> {
         }
     }
 
-    fn add(&mut self, start: &'t [u8], end: End<'t>) {
+    fn add(&mut self, start: &'t [u8], end: SpanEnd<'t>) {
         let (mut start, mut end) = (start, end);
         if let Some((before, its_end)) = self.0.range(..=start).next_back().map(|(start, end)| (*start, *end))
             && its_end.covers(start)
@@ -226,22 +226,22 @@ impl<'t> Spans<'t> {
     }
 }
 
-impl<'t> End<'t> {
+impl<'t> SpanEnd<'t> {
     /// Returns true if the span contains `key`, which must not be before the span's start.
     fn covers(self, key: &[u8]) -> bool {
         match self {
-            End::Through(last) => key <= last,
-            End::Before(end) => key < end,
+            SpanEnd::Through(last) => key <= last,
+            SpanEnd::Before(end) => key < end,
         }
     }
 
-    fn max_with(self, other: End<'t>) -> End<'t> {
-        let (End::Through(mine) | End::Before(mine)) = self;
-        let (End::Through(theirs) | End::Before(theirs)) = other;
+    fn max_with(self, other: SpanEnd<'t>) -> SpanEnd<'t> {
+        let (SpanEnd::Through(mine) | SpanEnd::Before(mine)) = self;
+        let (SpanEnd::Through(theirs) | SpanEnd::Before(theirs)) = other;
         match mine.cmp(theirs) {
             std::cmp::Ordering::Less => other,
             std::cmp::Ordering::Greater => self,
-            std::cmp::Ordering::Equal if matches!(self, End::Through(_)) => self,
+            std::cmp::Ordering::Equal if matches!(self, SpanEnd::Through(_)) => self,
             std::cmp::Ordering::Equal => other,
         }
     }

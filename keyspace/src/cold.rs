@@ -170,10 +170,10 @@ impl ColdTier {
 
 /// Reads the values of the cold versions in a result. Clones share the pinned state of the db file.
 #[derive(Clone, Debug)]
-pub struct ColdValues(Arc<Pin>);
+pub struct ColdValues(Arc<StorePin>);
 
 #[derive(Debug)]
-struct Pin {
+struct StorePin {
     store: Arc<dyn ValueStore>,
     /// `None` after [`ColdValues::unpin`], until the next load.
     records: Mutex<Option<Arc<dyn PinnedRecords>>>,
@@ -182,7 +182,7 @@ struct Pin {
 
 impl ColdValues {
     fn new(store: &Arc<dyn ValueStore>, load_max: LoadLimit) -> ColdValues {
-        ColdValues(Arc::new(Pin { store: store.clone(), records: Mutex::new(Some(store.pin())), load_max }))
+        ColdValues(Arc::new(StorePin { store: store.clone(), records: Mutex::new(Some(store.pin())), load_max }))
     }
 
     /// Lets the db file reuse the space of removed records. Later loads read its state at that time, in which records may

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::{
     reader::Reader,
     record::{AGE_MAX, Batch, Change, Version},
-    tree::Visited,
+    tree::KeySelection,
 };
 
 /// Shorter values usually stay in memory, because a cold version needs almost as much.
@@ -123,8 +123,8 @@ impl Evictor {
             }
             Some(version.evict())
         };
-        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(Visited::Evictable, &mut evict));
-        self.cool_history(revisions);
+        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(KeySelection::Evictable, &mut evict));
+        self.evict_from_history(revisions);
         self.last_began_at = began_at;
         self.memory.values = values;
         evicted
@@ -174,7 +174,7 @@ impl Evictor {
             left = left.saturating_sub(version.memory());
             may_copy.then(|| copy(version)).flatten()
         };
-        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(Visited::All, &mut copy));
+        self.reader.for_each_leaf(&mut |leaf| leaf.rewrite(KeySelection::All, &mut copy));
     }
 
     /// Measures the memory, and calls `visit` for each version that may be evicted.
@@ -197,7 +197,7 @@ impl Evictor {
     ///
     /// All changes since the last eviction began are searched, because one that was not published then may hold a
     /// version that it evicted. Of the older ones, only `revisions` are: those that wrote or replaced an evicted version.
-    fn cool_history(&self, mut revisions: Vec<i64>) {
+    fn evict_from_history(&self, mut revisions: Vec<i64>) {
         let cool = |version: &Version| {
             self.reader.copy_in_tree(version).filter(Version::is_cold).unwrap_or_else(|| version.without_value())
         };
@@ -273,22 +273,22 @@ mod tests {
 
     /// A file from which nothing is read.
     #[derive(Debug)]
-    struct Unread;
+    struct UnusedStore;
 
-    impl ValueStore for Unread {
+    impl ValueStore for UnusedStore {
         fn pin(&self) -> Arc<dyn PinnedRecords> {
-            Arc::new(Unread)
+            Arc::new(UnusedStore)
         }
     }
 
-    impl PinnedRecords for Unread {
+    impl PinnedRecords for UnusedStore {
         fn read(&self, _: &[Revision], _: &mut OnRecord<'_>) -> Result<(), ValueError> {
             unreachable!("an eviction reads nothing")
         }
     }
 
     fn evictor(keyspace: &Keyspace) -> Evictor {
-        keyspace.set_store(Arc::new(Unread));
+        keyspace.set_store(Arc::new(UnusedStore));
         Evictor::new(keyspace.reader(), KeptValues { shorter_than: 1, of_keys: |key| key.starts_with(b"kept") })
     }
 
@@ -342,7 +342,7 @@ mod tests {
             keys += usize::from(next.is_none());
             None
         };
-        keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(Visited::Evictable, &mut count));
+        keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(KeySelection::Evictable, &mut count));
         keys
     }
 
@@ -387,7 +387,7 @@ mod tests {
                 expected.keys += version.memory() - evictor.kept.evictable(version);
                 None
             };
-            keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(Visited::All, &mut add));
+            keyspace.reader().for_each_leaf(&mut |leaf| leaf.rewrite(KeySelection::All, &mut add));
             assert_eq!(evictor.measure(), expected, "round {round}");
             assert_eq!(evicted_in_history(&keyspace), 0, "round {round}");
         }

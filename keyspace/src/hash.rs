@@ -49,7 +49,7 @@ pub struct RevisionHash {
 
 /// Selects if a tombstone exactly at the hashed revision counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Keep {
+enum TombstoneRule {
     /// The tombstone counts. Used for the hash of a compaction.
     Tombstones,
     /// The tombstone does not count. Used for all other hashes.
@@ -78,7 +78,7 @@ impl Reader {
                 return Err(Error::FutureRev.into());
             }
             let upto = if revision == 0 { published.revision } else { revision };
-            let hash = hash(&published, compacted, upto, Keep::LiveOnly, &self.shared);
+            let hash = hash(&published, compacted, upto, TombstoneRule::LiveOnly, &self.shared);
             if self.shared.compacted() == compacted {
                 return Ok((hash?, published.revision));
             }
@@ -118,7 +118,7 @@ impl HashJob {
     /// for a million versions, so do not call it on the apply thread. It fails if a value cannot be read from the db
     /// file.
     pub fn run(self) -> Result<RevisionHash, ValueError> {
-        let hash = hash(&self.published, self.compacted, self.revision, Keep::Tombstones, &self.shared)?;
+        let hash = hash(&self.published, self.compacted, self.revision, TombstoneRule::Tombstones, &self.shared)?;
         let mut hashes = self.shared.hashes.lock();
         let index = hashes.partition_point(|kept| kept.revision < hash.revision);
         hashes.insert(index, hash);
@@ -132,7 +132,7 @@ fn hash(
     published: &PublishedState,
     compacted: i64,
     revision: i64,
-    keep: Keep,
+    keep: TombstoneRule,
     shared: &SharedKeyspace,
 ) -> Result<RevisionHash, ValueError> {
     let scope = HashScope { published, compacted, revision, keep };
@@ -155,7 +155,7 @@ struct HashScope<'p> {
     published: &'p PublishedState,
     compacted: i64,
     revision: i64,
-    keep: Keep,
+    keep: TombstoneRule,
 }
 
 impl HashScope<'_> {
@@ -240,11 +240,11 @@ fn append(mut crc: u32, mut entries: Vec<Entry>, shared: &SharedKeyspace) -> Res
 }
 
 /// The version of a key that a compaction at `revision` keeps, by the rules of etcd's hash.
-fn kept(chain: &Chain, revision: i64, keep: Keep) -> Option<Revision> {
+fn kept(chain: &Chain, revision: i64, keep: TombstoneRule) -> Option<Revision> {
     // A key may be deleted and put again within one revision. Then etcd uses the tombstone.
     let deleted = chain.versions().find(|version| version.is_tombstone() && version.mod_revision() == revision);
     match deleted.or_else(|| chain.live_at(revision)) {
-        Some(version) if version.is_tombstone() && keep == Keep::LiveOnly => None,
+        Some(version) if version.is_tombstone() && keep == TombstoneRule::LiveOnly => None,
         version => version.map(Version::revision),
     }
 }

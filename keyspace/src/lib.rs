@@ -11,12 +11,12 @@ pub mod eval;
 pub mod evict;
 pub mod hash;
 pub mod mirror;
+mod protobuf;
 pub mod reader;
 pub mod record;
 pub mod restore;
 pub mod store;
 mod tree;
-mod varint;
 pub mod watch;
 
 pub use compact::CompactStep;

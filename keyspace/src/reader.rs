@@ -167,7 +167,7 @@ impl Reader {
             let published = self.shared.published.load();
             let snapshot = snapshot(&published, &self.shared);
             let result = evaluation(&snapshot);
-            if !snapshot.is_overtaken(self.shared.compacted()) {
+            if !snapshot.has_read_below(self.shared.compacted()) {
                 return result;
             }
         }
@@ -279,7 +279,7 @@ impl View {
     pub fn evaluate<T>(&self, evaluation: impl FnOnce(&Snapshot<'_>) -> Result<T, Error>) -> Result<T, Error> {
         let snapshot = snapshot(&self.published, &self.shared);
         let result = evaluation(&snapshot);
-        if snapshot.is_overtaken(self.shared.compacted()) { Err(Error::Compacted) } else { result }
+        if snapshot.has_read_below(self.shared.compacted()) { Err(Error::Compacted) } else { result }
     }
 }
 
@@ -376,20 +376,20 @@ impl<'s> Snapshot<'s> {
 
     /// The version of a key that was live at revision `at`.
     pub fn get(&self, key: &[u8], at: i64) -> Option<Version> {
-        self.note(at);
+        self.record_read_at(at);
         self.tree.get(key, at)
     }
 
     /// Calls `visit` for each key that was live at revision `at`, ascending, until `visit` breaks. A lock is held
     /// during the calls, so `visit` should only clone the version and return.
     pub fn scan(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
-        self.note(at);
+        self.record_read_at(at);
         self.tree.scan(range, at, Direction::Ascending, visit);
     }
 
     /// Does the same as [`Snapshot::scan`] in descending order.
     pub fn scan_back(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
-        self.note(at);
+        self.record_read_at(at);
         self.tree.scan(range, at, Direction::Descending, visit);
     }
 
@@ -398,7 +398,7 @@ impl<'s> Snapshot<'s> {
     /// At a past revision, it either undoes the later changes in the current count, or scans the range. It chooses the
     /// way that touches less.
     pub fn count(&self, range: &KeyRange, at: i64) -> usize {
-        self.note(at);
+        self.record_read_at(at);
         let now = self.tree.count(range, self.revision);
         if at == self.revision {
             return now;
@@ -436,11 +436,11 @@ impl<'s> Snapshot<'s> {
         })
     }
 
-    fn note(&self, at: i64) {
+    fn record_read_at(&self, at: i64) {
         self.lowest.set(self.lowest.get().min(at));
     }
 
-    fn is_overtaken(&self, compacted: i64) -> bool {
+    fn has_read_below(&self, compacted: i64) -> bool {
         self.lowest.get() < compacted
     }
 }

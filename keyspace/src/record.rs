@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 use triomphe::ThinArc;
 
 pub use self::parse::RecordError;
-use crate::varint::{
+use crate::protobuf::{
     bytes_field_len, int_field_len, message_field_len, put_bytes_field, put_int_field, put_message_head, take_varint,
     varint_tag,
 };
@@ -66,7 +66,7 @@ impl Revision {
 /// The fields that evaluations read of every version, stored next to the record. Other numbers are parsed on demand,
 /// because each byte here is spent for every version.
 #[derive(Debug)]
-struct Header {
+struct RecordHeader {
     main: i64,
     sub: u32,
     key_len: u32,
@@ -80,9 +80,9 @@ struct Header {
     age: AtomicU8,
 }
 
-impl Header {
-    fn new(revision: Revision, key_len: usize, numbers_len: usize, value_len: usize) -> Header {
-        Header {
+impl RecordHeader {
+    fn new(revision: Revision, key_len: usize, numbers_len: usize, value_len: usize) -> RecordHeader {
+        RecordHeader {
             main: revision.main,
             sub: narrow(revision.sub),
             key_len: narrow(key_len),
@@ -99,13 +99,13 @@ impl Header {
     }
 
     /// The end of field 4.
-    fn facts_len(&self) -> usize {
+    fn numbers_end(&self) -> usize {
         self.key_end() + usize::from(self.numbers_len)
     }
 
     /// The end of field 5 in the whole record.
     fn value_end(&self) -> usize {
-        self.facts_len() + bytes_field_len(self.value_len as usize)
+        self.numbers_end() + bytes_field_len(self.value_len as usize)
     }
 }
 
@@ -118,11 +118,11 @@ const EVICTED: u8 = u8::MAX;
 
 /// The memory for a version beside its record: reference count, length and header, its entries in a leaf and in the
 /// history, and what the allocator rounds up.
-const VERSION_OVERHEAD: usize = 2 * size_of::<usize>() + size_of::<Header>() + 56;
+const VERSION_OVERHEAD: usize = 2 * size_of::<usize>() + size_of::<RecordHeader>() + 56;
 
 /// A version of a key, or a tombstone. A clone copies one pointer.
 #[derive(Clone)]
-pub struct Version(ThinArc<Header, u8>);
+pub struct Version(ThinArc<RecordHeader, u8>);
 
 /// The content of a new version.
 #[derive(Clone, Copy, Debug)]
@@ -164,7 +164,7 @@ impl Version {
         put_int_field(2, put.create_revision, scratch);
         put_int_field(3, put.revision.main, scratch);
         put_int_field(4, put.version, scratch);
-        let header = Header::new(put.revision, put.key.len(), scratch.len() - key_end, put.value.len());
+        let header = RecordHeader::new(put.revision, put.key.len(), scratch.len() - key_end, put.value.len());
         put_bytes_field(5, put.value, scratch);
         put_int_field(6, put.lease, scratch);
         Version(ThinArc::from_header_and_slice(header, scratch))
@@ -188,13 +188,13 @@ impl Version {
         assert!(!key.is_empty(), "a tombstone has a key");
         scratch.clear();
         put_bytes_field(1, key, scratch);
-        Version(ThinArc::from_header_and_slice(Header::new(revision, key.len(), 0, 0), scratch))
+        Version(ThinArc::from_header_and_slice(RecordHeader::new(revision, key.len(), 0, 0), scratch))
     }
 
-    fn cold(header: &Header, record: &[u8]) -> Version {
-        let mut rest = SmallVec::<[u8; 256]>::from_slice(&record[..header.facts_len()]);
+    fn cold(header: &RecordHeader, record: &[u8]) -> Version {
+        let mut rest = SmallVec::<[u8; 256]>::from_slice(&record[..header.numbers_end()]);
         rest.extend_from_slice(&record[header.value_end()..]);
-        Version(ThinArc::from_header_and_slice(Header { is_cold: true, age: AtomicU8::new(0), ..*header }, &rest))
+        Version(ThinArc::from_header_and_slice(RecordHeader { is_cold: true, age: AtomicU8::new(0), ..*header }, &rest))
     }
 
     /// A cold copy of a version that is not cold.
@@ -232,7 +232,7 @@ impl Version {
     }
 
     fn copy(&self) -> Version {
-        let header = Header { age: AtomicU8::new(self.age()), ..*self.header() };
+        let header = RecordHeader { age: AtomicU8::new(self.age()), ..*self.header() };
         Version(ThinArc::from_header_and_slice(header, &self.0.slice))
     }
 
@@ -301,7 +301,7 @@ impl Version {
 
     /// Parses one of the fields 2 to 4. A tombstone has none of them.
     fn number(&self, field: u8) -> i64 {
-        let mut rest = &self.facts()[self.header().key_end()..];
+        let mut rest = &self.key_and_numbers()[self.header().key_end()..];
         while let [tag, after @ ..] = rest {
             rest = after;
             let number = take_varint(&mut rest).expect("the record was checked when it was made");
@@ -353,8 +353,8 @@ impl Version {
     pub fn len(&self, form: RecordForm) -> usize {
         match form {
             RecordForm::Full => self.record_len(),
-            RecordForm::WithoutValue => self.facts().len() + self.lease_field().len(),
-            RecordForm::KeyOnly => self.facts().len(),
+            RecordForm::WithoutValue => self.key_and_numbers().len() + self.lease_field().len(),
+            RecordForm::KeyOnly => self.key_and_numbers().len(),
         }
     }
 
@@ -366,9 +366,9 @@ impl Version {
                 self.update_age(|age| (age != 0 && age != EVICTED).then_some(0));
                 out.put_slice(self.record());
             }
-            RecordForm::KeyOnly => out.put_slice(self.facts()),
+            RecordForm::KeyOnly => out.put_slice(self.key_and_numbers()),
             RecordForm::WithoutValue => {
-                out.put_slice(self.facts());
+                out.put_slice(self.key_and_numbers());
                 out.put_slice(self.lease_field());
             }
         }
@@ -405,18 +405,18 @@ impl Version {
     }
 
     #[inline]
-    fn header(&self) -> &Header {
+    fn header(&self) -> &RecordHeader {
         &self.0.header.header
     }
 
     /// The fields key, create_revision, mod_revision and version.
     #[inline]
-    fn facts(&self) -> &[u8] {
-        &self.0.slice[..self.header().facts_len()]
+    fn key_and_numbers(&self) -> &[u8] {
+        &self.0.slice[..self.header().numbers_end()]
     }
 
     fn lease_field(&self) -> &[u8] {
-        let start = if self.is_cold() { self.header().facts_len() } else { self.header().value_end() };
+        let start = if self.is_cold() { self.header().numbers_end() } else { self.header().value_end() };
         &self.0.slice[start..]
     }
 }

@@ -54,7 +54,7 @@ impl Piece {
             self.placeholders.push(revision);
         } else {
             let is_cold = |key: &[u8], value_len| self.kept.is_some_and(|kept| kept.allows_cold(key, value_len));
-            let version = Version::restore_or_cool(revision, tombstone, record, is_cold)?;
+            let version = Version::restore_maybe_cold(revision, tombstone, record, is_cold)?;
             self.has_cold |= version.is_cold();
             self.versions.push(version);
         }

@@ -76,7 +76,7 @@ impl Keyspace {
     }
 
     /// Creates a keyspace from the loaded state of another store. Its history begins at `revision`.
-    pub(crate) fn begun(tree: Tree, revision: i64) -> Keyspace {
+    pub(crate) fn from_tree(tree: Tree, revision: i64) -> Keyspace {
         let placeholders: Arc<[Revision]> = Arc::default();
         let published = PublishedState { tree: tree.clone(), revision, placeholders: placeholders.clone() };
         let shared = Arc::new(SharedKeyspace::new(published, revision, VecDeque::new()));
@@ -177,11 +177,11 @@ impl Keyspace {
     /// If the new revision is lower than the published one.
     pub fn replace(&mut self, restored: Keyspace) {
         assert!(restored.revision >= self.shared.revision(), "the revision of a store never goes back");
-        self.begin_anew(restored);
+        self.reset_to(restored);
     }
 
     /// Does the same as [`Keyspace::replace`] for a store with another history, so the revision may go back.
-    pub(crate) fn begin_anew(&mut self, restored: Keyspace) {
+    pub(crate) fn reset_to(&mut self, restored: Keyspace) {
         assert!(restored.is_published(), "a restored keyspace has nothing unpublished");
         self.shared.take_over(&restored.shared);
         *self = Keyspace { shared: self.shared.clone(), ..restored };

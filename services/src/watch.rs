@@ -269,7 +269,7 @@ impl WatchBody {
                 }
                 StreamPoll::Long(bytes) => {
                     // An item from a feed already has a memory permit.
-                    let fed = stream.long_fed().filter(|_| self.reserving.is_none());
+                    let fed = stream.long_message_feed().filter(|_| self.reserving.is_none());
                     let feed_permit = fed.map(|ticket| self.feeds.memory(ticket)).unwrap_or_default();
                     self.long_message_permit = if feed_permit.is_counted() {
                         feed_permit
@@ -301,7 +301,7 @@ impl WatchBody {
                 }
                 // The feed's item may have had no event for the client. Then the loop continues and requests the next
                 // item.
-                _ if stream.has_orders() => {}
+                _ if stream.has_feed_commands() => {}
                 StreamPoll::Yield => {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;

@@ -175,36 +175,36 @@ impl ResponseMessages {
 pub struct MessageScanner {
     prefix: [u8; PREFIX],
     /// Received bytes of the current message, including its prefix.
-    came: usize,
+    received: usize,
 }
 
 impl MessageScanner {
     /// Reads the next piece. Returns the received length of the last message if it is incomplete, including its prefix.
-    /// `begins` is called with the length of each message as soon as its prefix is complete.
-    pub fn read(&mut self, mut piece: &[u8], mut begins: impl FnMut(usize)) -> usize {
+    /// `on_message` is called with the length of each message as soon as its prefix is complete.
+    pub fn read(&mut self, mut piece: &[u8], mut on_message: impl FnMut(usize)) -> usize {
         while !piece.is_empty() {
-            let is_prefix = self.came < PREFIX;
+            let is_prefix = self.received < PREFIX;
             if is_prefix {
-                let taken = piece.len().min(PREFIX - self.came);
-                self.prefix[self.came..][..taken].copy_from_slice(&piece[..taken]);
-                self.came += taken;
+                let taken = piece.len().min(PREFIX - self.received);
+                self.prefix[self.received..][..taken].copy_from_slice(&piece[..taken]);
+                self.received += taken;
                 piece = &piece[taken..];
             }
-            if self.came >= PREFIX {
+            if self.received >= PREFIX {
                 let [_, a, b, c, d] = self.prefix;
                 let len = u32::from_be_bytes([a, b, c, d]) as usize;
                 if is_prefix {
-                    begins(len);
+                    on_message(len);
                 }
-                let taken = piece.len().min(PREFIX + len - self.came);
-                self.came += taken;
+                let taken = piece.len().min(PREFIX + len - self.received);
+                self.received += taken;
                 piece = &piece[taken..];
-                if self.came == PREFIX + len {
-                    self.came = 0;
+                if self.received == PREFIX + len {
+                    self.received = 0;
                 }
             }
         }
-        self.came
+        self.received
     }
 }
 

@@ -19,7 +19,7 @@ use super::{ErrorShape, HttpState, metadata::Metadata, plain_response::with_type
 use crate::{
     Body, BoxError, Request, Response,
     grpc::{PREFIX, ResponseMessages},
-    listener::{RequestBuffer, RequestMemory, SHORT, keeping},
+    listener::{RequestBuffer, RequestMemory, SHORT, with_guard},
     tls::TlsPeer,
 };
 
@@ -434,7 +434,7 @@ impl http_body::Body for JsonLinesBody {
             }
         }
         let (lines, messages) = (std::mem::take(&mut self.ready), std::mem::take(&mut self.messages));
-        let lines = if lines.len() > SHORT { keeping(lines, messages) } else { Bytes::from(lines) };
+        let lines = if lines.len() > SHORT { with_guard(lines, messages) } else { Bytes::from(lines) };
         Poll::Ready((!lines.is_empty()).then(|| Ok(Frame::data(lines))))
     }
 }

@@ -125,7 +125,7 @@ fn watch(request: Request) -> Response {
 
 /// The state that a test member reports.
 #[derive(Clone)]
-pub(super) struct State {
+pub(super) struct FakeProbes {
     alarms: Vec<AlarmType>,
     leader: bool,
     learner: bool,
@@ -134,7 +134,7 @@ pub(super) struct State {
     registry: Registry,
 }
 
-impl Probes for State {
+impl Probes for FakeProbes {
     fn alarms(&self) -> Vec<AlarmType> {
         self.alarms.clone()
     }
@@ -169,9 +169,9 @@ impl Probes for State {
     }
 }
 
-impl Default for State {
-    fn default() -> State {
-        State {
+impl Default for FakeProbes {
+    fn default() -> FakeProbes {
+        FakeProbes {
             alarms: Vec::new(),
             leader: true,
             learner: false,
@@ -183,10 +183,10 @@ impl Default for State {
 }
 
 fn front() -> (HttpHandler, Echo) {
-    front_with(HttpOptions::default(), State::default())
+    front_with(HttpOptions::default(), FakeProbes::default())
 }
 
-fn front_with(options: HttpOptions, state: State) -> (HttpHandler, Echo) {
+fn front_with(options: HttpOptions, state: FakeProbes) -> (HttpHandler, Echo) {
     let echo = Echo::default();
     let registry = state.registry.clone();
     let front =
@@ -208,24 +208,24 @@ fn with_header(mut request: Request, name: &'static str, value: &str) -> Request
 }
 
 /// A response that was read completely.
-struct Answer {
+struct CollectedResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: String,
 }
 
-impl Answer {
+impl CollectedResponse {
     fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 }
 
-async fn ask(front: &HttpHandler, request: Request) -> Answer {
+async fn ask(front: &HttpHandler, request: Request) -> CollectedResponse {
     collect(front.client(request).await).await
 }
 
-async fn collect(response: Response) -> Answer {
+async fn collect(response: Response) -> CollectedResponse {
     let (parts, body) = response.into_parts();
     let body = body.collect().await.expect("bodies do not fail").to_bytes();
-    Answer { status: parts.status, headers: parts.headers, body: String::from_utf8(body.to_vec()).unwrap() }
+    CollectedResponse { status: parts.status, headers: parts.headers, body: String::from_utf8(body.to_vec()).unwrap() }
 }

@@ -14,19 +14,21 @@ use http::{
 
 /// The reason why a request is refused before a handler sees it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct InvalidHead(pub(super) StatusCode, pub(super) &'static str);
+pub(super) struct InvalidRequestHead(pub(super) StatusCode, pub(super) &'static str);
 
-const fn bad(reason: &'static str) -> InvalidHead {
-    InvalidHead(StatusCode::BAD_REQUEST, reason)
+const fn bad(reason: &'static str) -> InvalidRequestHead {
+    InvalidRequestHead(StatusCode::BAD_REQUEST, reason)
 }
 
 /// The head has too many bytes or too many fields.
-pub(super) const TOO_LONG: InvalidHead = InvalidHead(
+pub(super) const TOO_LONG: InvalidRequestHead = InvalidRequestHead(
     StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
     "the header fields are too long; send fewer or shorter ones",
 );
-const NO_HTTP: InvalidHead = bad("malformed HTTP request; expected a request line such as \"GET /health HTTP/1.1\"");
-const TLS: InvalidHead = bad("this port speaks plain HTTP, not TLS; use http://, or enable TLS with --cert-file");
+const NO_HTTP: InvalidRequestHead =
+    bad("malformed HTTP request; expected a request line such as \"GET /health HTTP/1.1\"");
+const TLS: InvalidRequestHead =
+    bad("this port speaks plain HTTP, not TLS; use http://, or enable TLS with --cert-file");
 /// The longest path and query that fit in a URI.
 const TARGET_MAX: usize = u16::MAX as usize - 1;
 /// A limit that is longer than every method.
@@ -58,7 +60,7 @@ impl HeadFinder {
 }
 
 /// Returns an error if these bytes cannot become a request, whatever follows.
-pub(super) fn check_beginning(bytes: &[u8]) -> Result<(), InvalidHead> {
+pub(super) fn check_beginning(bytes: &[u8]) -> Result<(), InvalidRequestHead> {
     let is_of_method = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
     let len = bytes.iter().position(|byte| !is_of_method(byte)).unwrap_or(bytes.len());
     match bytes.get(len) {
@@ -89,7 +91,7 @@ pub(super) struct Head {
 
 impl Head {
     /// Parses a complete head.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Head, InvalidHead> {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Head, InvalidRequestHead> {
         let mut lines = bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
         let (method, uri, version) = request_line(lines.next().unwrap_or_default())?;
         let headers = fields(lines)?;
@@ -108,7 +110,7 @@ impl Head {
     }
 }
 
-fn request_line(line: &[u8]) -> Result<(Method, Uri, Version), InvalidHead> {
+fn request_line(line: &[u8]) -> Result<(Method, Uri, Version), InvalidRequestHead> {
     let mut words = line.split(|byte| *byte == b' ');
     let (Some(method), Some(target), Some(version), None) = (words.next(), words.next(), words.next(), words.next())
     else {
@@ -118,7 +120,7 @@ fn request_line(line: &[u8]) -> Result<(Method, Uri, Version), InvalidHead> {
         b"HTTP/1.0" => Version::HTTP_10,
         [b'H', b'T', b'T', b'P', b'/', b'1', b'.', b'1'..=b'9'] => Version::HTTP_11,
         [b'H', b'T', b'T', b'P', b'/', ..] => {
-            return Err(InvalidHead(
+            return Err(InvalidRequestHead(
                 StatusCode::HTTP_VERSION_NOT_SUPPORTED,
                 "unsupported HTTP version; use HTTP/1.1, or HTTP/2 with prior knowledge",
             ));
@@ -127,7 +129,7 @@ fn request_line(line: &[u8]) -> Result<(Method, Uri, Version), InvalidHead> {
     };
     let method = Method::from_bytes(method).map_err(|_| NO_HTTP)?;
     if target.len() > TARGET_MAX {
-        return Err(InvalidHead(
+        return Err(InvalidRequestHead(
             StatusCode::URI_TOO_LONG,
             "the path and query are too long; send the parameters in the body",
         ));
@@ -158,8 +160,8 @@ fn uri(method: &Method, target: &[u8]) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
-fn fields<'l>(lines: impl Iterator<Item = &'l [u8]>) -> Result<HeaderMap, InvalidHead> {
-    const MALFORMED: InvalidHead = bad("malformed header field");
+fn fields<'l>(lines: impl Iterator<Item = &'l [u8]>) -> Result<HeaderMap, InvalidRequestHead> {
+    const MALFORMED: InvalidRequestHead = bad("malformed header field");
     let mut headers = HeaderMap::new();
     let mut add = |(name, value): (HeaderName, Cow<'_, [u8]>)| {
         let value = HeaderValue::from_bytes(&value).map_err(|_| bad("invalid header value"))?;
@@ -190,7 +192,7 @@ fn trimmed(text: &[u8]) -> &[u8] {
 }
 
 /// The length of the body, and true if it is unambiguous.
-fn length(version: Version, headers: &HeaderMap) -> Result<(BodyLength, bool), InvalidHead> {
+fn length(version: Version, headers: &HeaderMap) -> Result<(BodyLength, bool), InvalidRequestHead> {
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let stated = lengths.next();
     if lengths.any(|other| Some(other) != stated) {
@@ -212,9 +214,10 @@ fn length(version: Version, headers: &HeaderMap) -> Result<(BodyLength, bool), I
         Some(coding) if coding.as_bytes().eq_ignore_ascii_case(b"chunked") && codings.next().is_none() => {
             Ok((BodyLength::Chunked, stated.is_none()))
         }
-        Some(_) => {
-            Err(InvalidHead(StatusCode::NOT_IMPLEMENTED, "unsupported Transfer-Encoding; only chunked is supported"))
-        }
+        Some(_) => Err(InvalidRequestHead(
+            StatusCode::NOT_IMPLEMENTED,
+            "unsupported Transfer-Encoding; only chunked is supported",
+        )),
     }
 }
 
@@ -222,7 +225,7 @@ fn length(version: Version, headers: &HeaderMap) -> Result<(BodyLength, bool), I
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Head, InvalidHead> {
+    fn parse(text: &str) -> Result<Head, InvalidRequestHead> {
         Head::parse(text.as_bytes())
     }
 
@@ -302,7 +305,7 @@ mod tests {
                 StatusCode::NOT_IMPLEMENTED,
             ),
         ] {
-            let InvalidHead(refused, reason) = parse(&format!("{text}\r\n\r\n")).unwrap_err();
+            let InvalidRequestHead(refused, reason) = parse(&format!("{text}\r\n\r\n")).unwrap_err();
             assert!(refused == status && !reason.is_empty(), "{text}: {refused} {reason}");
         }
     }

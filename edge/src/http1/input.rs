@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::head::{BodyLength, HeadFinder, InvalidHead, TOO_LONG, check_beginning};
+use super::head::{BodyLength, HeadFinder, InvalidRequestHead, TOO_LONG, check_beginning};
 
 /// The longest head that is accepted.
 const HEAD_MAX: usize = 400 << 10;
@@ -53,7 +53,7 @@ enum RemainingBody {
 /// The reason why there is no head.
 #[derive(Debug)]
 pub(super) enum NoHead {
-    Refused(InvalidHead),
+    Refused(InvalidRequestHead),
     Failed(io::Error),
 }
 

@@ -68,7 +68,7 @@ impl<S: AsyncWrite> Output<S> {
     }
 
     /// Sends `100 Continue`, so that the client sends its body.
-    pub(super) async fn go_on(&mut self) -> io::Result<()> {
+    pub(super) async fn send_continue(&mut self) -> io::Result<()> {
         self.buffer.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
         self.flush().await
     }

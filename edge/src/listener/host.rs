@@ -23,7 +23,7 @@ pub(super) fn fault<B>(request: &Request<B>) -> Option<&'static str> {
     if fields.next().is_some() {
         return Some("too many Host headers");
     }
-    if !host.as_bytes().iter().all(|byte| is_of_host(*byte)) {
+    if !host.as_bytes().iter().all(|byte| is_host_byte(*byte)) {
         return Some("malformed Host header");
     }
     let authority = request.uri().authority().filter(|_| request.version() == Version::HTTP_2)?;
@@ -35,7 +35,7 @@ pub(super) fn fault<B>(request: &Request<B>) -> Option<&'static str> {
 }
 
 /// Returns true if Go's HTTP server accepts a byte in a host.
-fn is_of_host(byte: u8) -> bool {
+fn is_host_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!$%&'()*+,-.:;=[]_~".contains(&byte)
 }
 

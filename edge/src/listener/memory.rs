@@ -70,7 +70,7 @@ struct OpenExchanges {
 struct ExchangeMemory {
     connection: ConnectionPermit,
     /// Bytes that the client has read or sent.
-    moved: AtomicU64,
+    transferred_bytes: AtomicU64,
     /// The units that are reserved.
     reserved_units: AtomicUsize,
     /// Two earlier samples of the progress, the older one first. They are at least the stall timeout apart.
@@ -83,7 +83,7 @@ struct ExchangeMemory {
 #[derive(Clone, Copy)]
 struct ProgressSample {
     at_ms: u64,
-    moved: u64,
+    transferred_bytes: u64,
     reserved_units: usize,
 }
 
@@ -96,8 +96,11 @@ impl ExchangeMemory {
     /// samples.
     fn is_slow(&self) -> bool {
         let reserved_units = self.reserved_units.load(Ordering::Relaxed);
-        let now =
-            ProgressSample { at_ms: self.budget().now_ms(), moved: self.moved.load(Ordering::Relaxed), reserved_units };
+        let now = ProgressSample {
+            at_ms: self.budget().now_ms(),
+            transferred_bytes: self.transferred_bytes.load(Ordering::Relaxed),
+            reserved_units,
+        };
         let mut samples = self.samples.lock();
         if self.making.load(Ordering::Relaxed) > 0 {
             *samples = None;
@@ -112,7 +115,7 @@ impl ExchangeMemory {
         // Only memory that was held during the whole time counts.
         let bytes = (now.reserved_units.min(older.reserved_units) * UNIT) as u64;
         let due = bytes.saturating_mul(took_ms) / stall_timeout_ms.saturating_mul(TRANSFER_TIMEOUT_FACTOR).max(1);
-        took_ms >= stall_timeout_ms && now.moved - older.moved < due.max(1)
+        took_ms >= stall_timeout_ms && now.transferred_bytes - older.transferred_bytes < due.max(1)
     }
 }
 
@@ -200,7 +203,7 @@ impl RequestMemory {
     pub(super) fn new(connection: ConnectionPermit) -> RequestMemory {
         let exchange = ExchangeMemory {
             connection,
-            moved: AtomicU64::new(0),
+            transferred_bytes: AtomicU64::new(0),
             reserved_units: AtomicUsize::new(0),
             samples: Mutex::new(None),
             making: AtomicUsize::new(0),
@@ -245,9 +248,9 @@ impl RequestMemory {
     }
 
     /// Records that the client has read or sent this many bytes.
-    pub(crate) fn moved(&self, bytes: usize) {
+    pub(crate) fn record_transfer(&self, bytes: usize) {
         if let Some(exchange) = &self.exchange {
-            exchange.moved.fetch_add(bytes as u64, Ordering::Relaxed);
+            exchange.transferred_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
@@ -380,7 +383,7 @@ impl MemoryPermit {
 
     /// Attaches the permit to these bytes, so that the memory is freed with them.
     pub fn with(self, bytes: Bytes) -> Bytes {
-        if self.is_counted() { keeping(bytes, self) } else { bytes }
+        if self.is_counted() { with_guard(bytes, self) } else { bytes }
     }
 
     /// Does the same as [`RequestMemory::making`] for the request that holds this permit.
@@ -396,14 +399,14 @@ impl MemoryPermit {
 }
 
 /// Returns the same bytes, which also keep `kept` until they are freed.
-pub(crate) fn keeping(bytes: impl AsRef<[u8]> + Send + 'static, kept: impl Send + 'static) -> Bytes {
-    struct Keeping<B, K>(B, K);
-    impl<B: AsRef<[u8]>, K> AsRef<[u8]> for Keeping<B, K> {
+pub(crate) fn with_guard(bytes: impl AsRef<[u8]> + Send + 'static, kept: impl Send + 'static) -> Bytes {
+    struct GuardedBytes<B, K>(B, K);
+    impl<B: AsRef<[u8]>, K> AsRef<[u8]> for GuardedBytes<B, K> {
         fn as_ref(&self) -> &[u8] {
             self.0.as_ref()
         }
     }
-    Bytes::from_owner(Keeping(bytes, kept))
+    Bytes::from_owner(GuardedBytes(bytes, kept))
 }
 
 impl Drop for ReservedUnits {
@@ -434,7 +437,7 @@ impl RequestBuffer {
     pub(crate) fn set(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
         let steps = bytes.saturating_sub(STEP).div_ceil(STEP);
         self.permits.truncate(steps);
-        self.memory.moved(bytes.saturating_sub(self.bytes));
+        self.memory.record_transfer(bytes.saturating_sub(self.bytes));
         self.bytes = bytes;
         while self.permits.len() < steps {
             self.permits.push(self.memory.try_hold(STEP)?);
@@ -527,7 +530,7 @@ mod tests {
             let memory = RequestMemory::with_budget(1 << 20);
             let held = memory.try_hold(HELD).unwrap();
             for _ in 0..HELD / step {
-                memory.moved(step);
+                memory.record_transfer(step);
                 tokio::time::advance(Duration::from_millis(500)).await;
                 assert!(memory.try_hold(HELD).is_err());
                 memory.budget().close_slow_connections();

@@ -25,7 +25,7 @@ pub(super) enum DetectedProtocol<S> {
 
 /// Reads until the client has shown its protocol. The client has until `deadline`. Without a deadline, it has
 /// `timeout` from its first byte on.
-pub(super) async fn begin<S: AsyncRead + Unpin>(
+pub(super) async fn detect_protocol<S: AsyncRead + Unpin>(
     mut stream: S,
     deadline: Option<Instant>,
     timeout: Duration,
@@ -68,7 +68,7 @@ mod tests {
         for sent in [0, 1, PREFACE.len() - 1] {
             let (mut client, server) = duplex(1024);
             client.write_all(&PREFACE[..sent]).await.unwrap();
-            let error = begin(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap_err();
+            let error = detect_protocol(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::TimedOut, "after {sent} bytes");
         }
     }
@@ -76,11 +76,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn without_a_deadline_a_client_may_be_silent_and_then_has_to_hurry() {
         let (mut client, server) = duplex(1024);
-        let begun = tokio::spawn(begin(server, None, TIMEOUT));
+        let detected = tokio::spawn(detect_protocol(server, None, TIMEOUT));
         tokio::time::sleep(100 * TIMEOUT).await;
-        assert!(!begun.is_finished());
+        assert!(!detected.is_finished());
         client.write_all(&PREFACE[..3]).await.unwrap();
-        assert_eq!(begun.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(detected.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test(start_paused = true)]
@@ -88,8 +88,8 @@ mod tests {
         for begins in [b"PUT / HTTP/1.1\r\n".as_slice(), b"G", b"PRI * HTTP/1.1\r\n\r\n"] {
             let (mut client, server) = duplex(1024);
             client.write_all(begins).await.unwrap();
-            let begun = begin(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
-            let DetectedProtocol::Http1(_, ahead) = begun else { panic!("{} is HTTP/1", begins.escape_ascii()) };
+            let detected = detect_protocol(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
+            let DetectedProtocol::Http1(_, ahead) = detected else { panic!("{} is HTTP/1", begins.escape_ascii()) };
             assert_eq!(ahead, begins);
         }
         let (mut client, server) = duplex(1024);
@@ -101,8 +101,8 @@ mod tests {
             client.write_all(b"after").await.unwrap();
             client
         });
-        let begun = begin(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
-        let DetectedProtocol::Http2(mut stream, read) = begun else { panic!("it is HTTP/2") };
+        let detected = detect_protocol(server, Some(Instant::now() + TIMEOUT), TIMEOUT).await.unwrap();
+        let DetectedProtocol::Http2(mut stream, read) = detected else { panic!("it is HTTP/2") };
         let _client = slowly.await.unwrap();
         let mut got = read.to_vec();
         while got != b"after" {

@@ -54,7 +54,8 @@ impl ConnectionContext<'_> {
         let open = self.permit.open();
         let is_grpc = content_type_is_grpc(request.headers());
         let only_reads = only_reads(is_grpc, request.method(), request.uri().path());
-        let request = if is_grpc { request.map(|body| body.of_messages(memory.clone())) } else { request };
+        let request =
+            if is_grpc { request.map(|body| body.counting_partial_messages(memory.clone())) } else { request };
         let fault = if is_grpc { None } else { host::fault(&request) };
         let response_future = match fault {
             None => Either::Left(self.service.call(request)),
@@ -142,7 +143,7 @@ impl http_body::Body for ResponseBody {
             }
         }
         let len = self.rest.len().min(PIECE);
-        self.memory.moved(len);
+        self.memory.record_transfer(len);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(len)))))
     }
 

@@ -23,7 +23,7 @@ impl HandshakeFailure {
     /// Reads the reason from a connection's error; `None` if the error has another cause.
     pub fn of(error: &io::Error) -> Option<HandshakeFailure> {
         use AlertDescription as Alert;
-        let error = error.get_ref()?.downcast_ref::<ExplainedError>().map_or(error, |explained| &explained.error);
+        let error = error.get_ref()?.downcast_ref::<ExplainedError>().map_or(error, |with_advice| &with_advice.error);
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some(HandshakeFailure::NoTls),
             Error::InvalidCertificate(error) => Some(HandshakeFailure::NotBelieved(error.to_string())),

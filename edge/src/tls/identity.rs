@@ -26,7 +26,7 @@ impl AllowedCertificates {
             AllowedCertificates::CommonNames(names) => {
                 common_name(certificate).is_some_and(|name| names.contains(&name))
             }
-            AllowedCertificates::Hostnames(names) => names.iter().any(|name| is_good_for(certificate, name)),
+            AllowedCertificates::Hostnames(names) => names.iter().any(|name| is_valid_for_name(certificate, name)),
         }
     }
 }
@@ -36,7 +36,7 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Certificate::read(certificate)?.common_name()
 }
 
-fn is_good_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
+fn is_valid_for_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     let Ok(name) = ServerName::try_from(name) else { return false };
     EndEntityCert::try_from(certificate)
         .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&name).is_ok())
@@ -44,13 +44,13 @@ fn is_good_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
 
 /// Returns true if a certificate is valid for an address, by the rule that etcd's members use for each other. A
 /// certificate without names is valid for every address.
-pub(super) async fn is_good_for_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
+pub(super) async fn is_valid_for_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
     if Certificate::read(certificate).is_some_and(|read| !read.has_names()) {
         return true;
     }
     // An IPv4 client can appear with an IPv6 address that contains its IPv4 address.
     let address = address.to_canonical();
-    if is_good_for(certificate, &address.to_string()) {
+    if is_valid_for_name(certificate, &address.to_string()) {
         return true;
     }
     let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };

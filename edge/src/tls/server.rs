@@ -116,11 +116,11 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = TlsAcceptor::from(self.config.get()).accept(stream).await.map_err(super::explained)?;
+        let stream = TlsAcceptor::from(self.config.get()).accept(stream).await.map_err(super::with_advice)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
         if let Some(certificate) = &certificate
             && self.check_address
-            && !identity::is_good_for_address(certificate, from.ip()).await
+            && !identity::is_valid_for_address(certificate, from.ip()).await
         {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,

@@ -23,7 +23,7 @@ struct Authority {
 }
 
 /// The content of a certificate to be signed.
-struct Wanted<'a> {
+struct CertificateSpec<'a> {
     common_name: &'a str,
     names: &'a [&'a str],
     usage: ExtendedKeyUsagePurpose,
@@ -32,15 +32,15 @@ struct Wanted<'a> {
     serial: u64,
 }
 
-impl<'a> Wanted<'a> {
-    fn server(names: &'a [&'a str]) -> Wanted<'a> {
+impl<'a> CertificateSpec<'a> {
+    fn server(names: &'a [&'a str]) -> CertificateSpec<'a> {
         let usage = ExtendedKeyUsagePurpose::ServerAuth;
-        Wanted { common_name: "", names, usage, expired: false, is_authority: false, serial: 1 }
+        CertificateSpec { common_name: "", names, usage, expired: false, is_authority: false, serial: 1 }
     }
 
-    fn client(common_name: &'a str) -> Wanted<'a> {
+    fn client(common_name: &'a str) -> CertificateSpec<'a> {
         let usage = ExtendedKeyUsagePurpose::ClientAuth;
-        Wanted { common_name, names: &[], usage, expired: false, is_authority: false, serial: 2 }
+        CertificateSpec { common_name, names: &[], usage, expired: false, is_authority: false, serial: 2 }
     }
 }
 
@@ -77,7 +77,7 @@ impl Authority {
         self.path("ca.pem")
     }
 
-    fn sign(&self, file: &str, wanted: &Wanted<'_>) -> KeyPair {
+    fn sign(&self, file: &str, wanted: &CertificateSpec<'_>) -> KeyPair {
         let names: Vec<String> = wanted.names.iter().map(|&name| name.to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params.distinguished_name.remove(DnType::CommonName);
@@ -192,7 +192,7 @@ fn connector(options: ClientOptions) -> Connector {
 
 /// Settings for a port that requires certificates of `authority`.
 fn asking(authority: &Authority) -> ServerOptions {
-    let identity = authority.sign("server", &Wanted::server(&["localhost", "127.0.0.1"]));
+    let identity = authority.sign("server", &CertificateSpec::server(&["localhost", "127.0.0.1"]));
     ServerOptions { client_authorities: Some(authority.ca()), ..ServerOptions::new(identity) }
 }
 
@@ -202,15 +202,23 @@ async fn who_shows_which_certificate_is_let_in_as_whom() {
     fs::write(ours.path("crl"), ours.revoke(&[66])).unwrap();
     let asks = ServerOptions { revoked: Some(ours.path("crl")), ..asking(&ours) };
     let asks_nothing = ServerOptions { client_authorities: None, revoked: None, ..asks.clone() };
-    let expired = Wanted { expired: true, ..Wanted::client("late") };
-    let wrong_use = Wanted { usage: ExtendedKeyUsagePurpose::ServerAuth, ..Wanted::client("server") };
+    let expired = CertificateSpec { expired: true, ..CertificateSpec::client("late") };
+    let wrong_use = CertificateSpec { usage: ExtendedKeyUsagePurpose::ServerAuth, ..CertificateSpec::client("server") };
     let shown = [
         ("no certificate", None, Err("server: peer sent no certificates")),
-        ("a good one", Some(ours.sign("good", &Wanted::client("alice"))), Ok(Some("alice"))),
-        ("one without a common name", Some(ours.sign("nobody", &Wanted::client(""))), Ok(None)),
-        ("one of another authority", Some(theirs.sign("other", &Wanted::client("alice"))), Err("UnknownIssuer")),
+        ("a good one", Some(ours.sign("good", &CertificateSpec::client("alice"))), Ok(Some("alice"))),
+        ("one without a common name", Some(ours.sign("nobody", &CertificateSpec::client(""))), Ok(None)),
+        (
+            "one of another authority",
+            Some(theirs.sign("other", &CertificateSpec::client("alice"))),
+            Err("UnknownIssuer"),
+        ),
         ("an expired one", Some(ours.sign("late", &expired)), Err("certificate expired")),
-        ("a revoked one", Some(ours.sign("bad", &Wanted { serial: 66, ..Wanted::client("eve") })), Err("Revoked")),
+        (
+            "a revoked one",
+            Some(ours.sign("bad", &CertificateSpec { serial: 66, ..CertificateSpec::client("eve") })),
+            Err("Revoked"),
+        ),
         ("a server's", Some(ours.sign("use", &wrong_use)), Err("certificate does not allow extended key usage")),
     ];
     for (what, identity, expected) in shown {
@@ -228,7 +236,7 @@ async fn who_shows_which_certificate_is_let_in_as_whom() {
 #[tokio::test]
 async fn of_those_that_are_signed_only_the_allowed_are_let_in() {
     let ours = Authority::new("ours");
-    let named = Wanted { names: &["m1.example", "10.0.0.1"], ..Wanted::client("m1") };
+    let named = CertificateSpec { names: &["m1.example", "10.0.0.1"], ..CertificateSpec::client("m1") };
     let connector = connector(client(ServerVerification::Authorities(ours.ca()), Some(ours.sign("m1", &named))));
     let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
     for (allowed, is_let_in) in [
@@ -256,7 +264,7 @@ async fn a_certificate_that_names_addresses_comes_from_one_of_them_where_that_is
         (&["localhost"], "10.0.0.9:1", false),
         (&["10.0.0.1", "localhost"], "127.0.0.1:1", true),
     ] {
-        let identity = ours.sign("m", &Wanted { names, ..Wanted::client("m") });
+        let identity = ours.sign("m", &CertificateSpec { names, ..CertificateSpec::client("m") });
         let connector = connector(client(ServerVerification::Authorities(ours.ca()), Some(identity)));
         let found = handshake_from(from, &acceptor, &connector, "localhost").await;
         assert_eq!(found.is_ok(), is_let_in, "{names:?} from {from}: {found:?}");
@@ -266,7 +274,8 @@ async fn a_certificate_that_names_addresses_comes_from_one_of_them_where_that_is
 #[tokio::test]
 async fn a_server_is_verified_by_authority_and_name_unless_that_is_switched_off_by_name() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
-    let acceptor = acceptor(ServerOptions::new(ours.sign("s", &Wanted::server(&["etcd.example", "10.0.0.1", "::1"]))));
+    let acceptor =
+        acceptor(ServerOptions::new(ours.sign("s", &CertificateSpec::server(&["etcd.example", "10.0.0.1", "::1"]))));
     let named = |verify: ServerVerification, name: Option<&str>| {
         connector(ClientOptions { server_name: name.map(str::to_owned), ..client(verify, None) })
     };
@@ -323,7 +332,7 @@ async fn an_authority_that_serves_itself_is_believed_where_it_is_trusted_by_its_
 #[tokio::test]
 async fn versions_and_suites_are_those_of_the_flags() {
     let ours = Authority::new("ours");
-    let identity = ours.sign("server", &Wanted::server(&["localhost"]));
+    let identity = ours.sign("server", &CertificateSpec::server(&["localhost"]));
     let protocol = |min, max, suites: &[&str]| Protocol {
         min,
         max,
@@ -369,7 +378,7 @@ async fn versions_and_suites_are_those_of_the_flags() {
 #[tokio::test]
 async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
-    let good = ours.sign("client", &Wanted { serial: 7, ..Wanted::client("alice") });
+    let good = ours.sign("client", &CertificateSpec { serial: 7, ..CertificateSpec::client("alice") });
     fs::write(ours.path("crl"), ours.revoke(&[])).unwrap();
     let options = ServerOptions { revoked: Some(ours.path("crl")), ..asking(&ours) };
     let identity = options.identity.clone();
@@ -379,7 +388,7 @@ async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() 
     let (trusts_ours, trusts_theirs) = (trusting(&ours), trusting(&theirs));
     assert!(handshake(&acceptor, &trusts_ours).await.is_ok());
 
-    let renewed = theirs.sign("server", &Wanted::server(&["localhost"]));
+    let renewed = theirs.sign("server", &CertificateSpec::server(&["localhost"]));
     fs::write(&identity.certificate, "half a certificate").unwrap();
     assert!(handshake(&acceptor, &trusts_ours).await.is_ok(), "what was there before stays");
     fs::rename(&renewed.certificate, &identity.certificate).unwrap();
@@ -421,7 +430,7 @@ async fn a_certificate_of_our_own_making_is_made_once_and_can_be_trusted_by_its_
 #[test]
 fn files_that_cannot_be_used_are_named() {
     let ours = Authority::new("ours");
-    let pair = ours.sign("server", &Wanted::server(&["localhost"]));
+    let pair = ours.sign("server", &CertificateSpec::server(&["localhost"]));
     fs::write(ours.path("empty"), "").unwrap();
     let text = |options: ServerOptions| match Acceptor::new(options) {
         Ok(_) => panic!("accepted"),
@@ -442,7 +451,7 @@ fn files_that_cannot_be_used_are_named() {
         text(with("server.key", "server.pem")),
         "the certificate and key files are swapped: DIR/server.key holds the key, and DIR/server.pem the certificate"
     );
-    ours.sign("other", &Wanted::server(&["localhost"]));
+    ours.sign("other", &CertificateSpec::server(&["localhost"]));
     assert_eq!(
         text(with("server.pem", "other.key")),
         "the key DIR/other.key does not belong to the certificate DIR/server.pem; use a matching certificate and key"

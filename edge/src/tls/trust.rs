@@ -69,7 +69,7 @@ impl TrustedCertificates {
     }
 
     /// Verifies a certificate that the TLS library refused. Returns the error if Go would refuse it as well.
-    pub(super) fn reconsider(
+    pub(super) fn verify_as_go(
         &self,
         refused: rustls::Error,
         leaf: &CertificateDer<'_>,

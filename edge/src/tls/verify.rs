@@ -76,7 +76,7 @@ impl ClientCertVerifier for ClientVerifier {
             Some(signed) => signed.verify_client_cert(leaf, intermediates, now).map(drop),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        verified.or_else(|refused| self.trusted.reconsider(refused, leaf, intermediates, Usage::Client, now))?;
+        verified.or_else(|refused| self.trusted.verify_as_go(refused, leaf, intermediates, Usage::Client, now))?;
         intermediates.iter().chain([leaf]).try_for_each(|certificate| self.revoked.check(certificate))?;
         if self.allowed.allows(leaf) {
             Ok(ClientCertVerified::assertion())
@@ -110,7 +110,7 @@ impl ServerCertVerifier for ServerVerifier {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         verified.or_else(|refused| {
-            self.trusted.reconsider(refused, leaf, intermediates, Usage::Server, now)?;
+            self.trusted.verify_as_go(refused, leaf, intermediates, Usage::Server, now)?;
             // If the library cannot read the certificate, its version has no subject alternative names.
             let read = EndEntityCert::try_from(leaf).map_err(|_| CertificateError::NotValidForName)?;
             read.verify_is_valid_for_subject_name(server_name).map_err(|_| CertificateError::NotValidForName)?;

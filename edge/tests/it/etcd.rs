@@ -51,19 +51,19 @@ impl Etcd {
 
 /// Hands every call to etcd as it is, but for its deadline: that is the caller's to keep, and a reset
 /// by etcd must not race it.
-pub struct Forward {
+pub struct ForwardingService {
     pub to: Authority,
     pub client: Client<HttpConnector, Body>,
 }
 
-impl Forward {
-    pub fn to(etcd: &Etcd) -> Forward {
+impl ForwardingService {
+    pub fn to(etcd: &Etcd) -> ForwardingService {
         let client = Client::builder(TokioExecutor::new()).http2_only(true).build_http();
-        Forward { to: etcd.client.clone(), client }
+        ForwardingService { to: etcd.client.clone(), client }
     }
 }
 
-impl Service for Forward {
+impl Service for ForwardingService {
     fn call(&self, mut request: Request) -> BoxFuture<'static, Response> {
         let path = request.uri().path_and_query().cloned().expect("calls have a path");
         let uri = Uri::builder().scheme("http").authority(self.to.clone()).path_and_query(path).build();

@@ -31,7 +31,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use crate::json::Healthy;
+use crate::json::HealthyProbes;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -39,7 +39,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const LONG: usize = 4 << 20;
 /// What a normal client waits for an answer at most. An answer takes a millisecond; the rest is for a machine that has
 /// other tests to run.
-const BEARABLE: Duration = Duration::from_secs(3);
+const LATENCY_MAX: Duration = Duration::from_secs(3);
 
 async fn answer(request: Request) -> Response {
     let mut trailers = grpc::trailers(&Status::ok(""));
@@ -57,10 +57,10 @@ async fn listen(limits: Limits, tls: Option<Acceptor>) -> SocketAddr {
 }
 
 /// A client that does what clients do.
-struct Normal(SendRequest<Empty<Bytes>>);
+struct NormalClient(SendRequest<Empty<Bytes>>);
 
-impl Normal {
-    async fn connect(address: SocketAddr) -> Normal {
+impl NormalClient {
+    async fn connect(address: SocketAddr) -> NormalClient {
         let stream = TcpStream::connect(address).await.unwrap();
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -70,7 +70,7 @@ impl Normal {
             .await
             .unwrap();
         tokio::spawn(connection);
-        Normal(sender)
+        NormalClient(sender)
     }
 
     /// The status of a call.
@@ -85,7 +85,7 @@ impl Normal {
         Code::from_bytes(trailers["grpc-status"].as_bytes())
     }
 
-    /// Its limit is longer than `BEARABLE`: it is asked beside floods, which take the machine too.
+    /// Its limit is longer than `LATENCY_MAX`: it is asked beside floods, which take the machine too.
     async fn is_served(&mut self) {
         let code = tokio::time::timeout(Duration::from_secs(10), self.call(PUT)).await.expect("in bearable time");
         assert_eq!(code, Code::Ok);
@@ -182,7 +182,7 @@ async fn connections_that_stop_within_their_beginning_are_gone_after_the_deadlin
             silent.spawn(async move { ends_within(Duration::from_secs(10), &mut stream).await });
         }
         if tls.is_none() {
-            Normal::connect(address).await.is_served().await;
+            NormalClient::connect(address).await.is_served().await;
         }
         assert!(silent.join_all().await.into_iter().all(|ended| ended), "TLS: {}", tls.is_some());
     }
@@ -195,7 +195,7 @@ async fn idle_connections_stay_open_and_make_room_for_others() {
     let mut used = TcpStream::connect(address).await.unwrap();
     let ask = async |stream: &mut TcpStream| {
         stream.write_all(b"GET / HTTP/1.1\r\nHost: edge\r\n\r\n").await.unwrap();
-        answer_within(BEARABLE, stream).await.expect("it is answered")
+        answer_within(LATENCY_MAX, stream).await.expect("it is answered")
     };
     ask(&mut used).await;
     let mut silent = TcpStream::connect(address).await.unwrap();
@@ -204,7 +204,7 @@ async fn idle_connections_stay_open_and_make_room_for_others() {
     ask(&mut used).await;
     // One that never had a request goes first.
     let mut newcomer = TcpStream::connect(address).await.unwrap();
-    assert!(ends_within(BEARABLE, &mut silent).await);
+    assert!(ends_within(LATENCY_MAX, &mut silent).await);
     ask(&mut newcomer).await;
     ask(&mut used).await;
 }
@@ -232,7 +232,7 @@ async fn a_client_that_shakes_hands_and_then_stays_silent_is_gone_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn floods_of_frames_end_their_own_connection_and_nobody_elses() {
     let address = listen(Limits::default(), None).await;
-    let mut normal = Normal::connect(address).await;
+    let mut normal = NormalClient::connect(address).await;
     let long_field = [vec![0x00, 0x01, b'x', 0x7f, 0x81, 0x07], vec![b'y'; 1024]].concat();
     type Make = Box<dyn Fn(u32) -> Vec<u8> + Send>;
     let floods: Vec<(&str, Vec<u8>, Make)> = vec![
@@ -298,17 +298,17 @@ async fn who_pings_too_often_is_told_so_in_the_words_of_grpc_go() {
     for _ in 0..4 {
         eager.write_all(&frame(6, 0, 0, &[7; 8])).await.unwrap();
     }
-    tokio::time::timeout(BEARABLE, eager.read_to_end(&mut said)).await.expect("it is ended").unwrap();
+    tokio::time::timeout(LATENCY_MAX, eager.read_to_end(&mut said)).await.expect("it is ended").unwrap();
     // GOAWAY, whose code is 11; clients of grpc-go look for the text.
     assert!(said.ends_with(b"\0\0\0\x0btoo_many_pings"), "{}", said.escape_ascii());
-    Normal::connect(address).await.is_served().await;
+    NormalClient::connect(address).await.is_served().await;
 }
 
 /// Puts that come as JSON, each answered when it is there.
 #[derive(Clone)]
-struct Puts;
+struct JsonPutService;
 
-impl Service for Puts {
+impl Service for JsonPutService {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         async move {
             let whole = request.into_body().collect().await;
@@ -340,7 +340,7 @@ async fn a_full_house_makes_room_for_whoever_comes_and_never_at_the_cost_of_a_ca
     let mut idle = Vec::new();
     for _ in 0..40 {
         idle.push(by_hand(address, &[]).await);
-        let mut newcomer = Normal::connect(address).await;
+        let mut newcomer = NormalClient::connect(address).await;
         newcomer.is_served().await;
     }
     // A window for all of it.
@@ -349,7 +349,7 @@ async fn a_full_house_makes_room_for_whoever_comes_and_never_at_the_cost_of_a_ca
     let mut got = 0;
     let mut buffer = vec![0; 64 << 10];
     while got < LONG {
-        let len = tokio::time::timeout(BEARABLE, busy.read(&mut buffer)).await.expect("it goes on").unwrap();
+        let len = tokio::time::timeout(LATENCY_MAX, busy.read(&mut buffer)).await.expect("it goes on").unwrap();
         assert!(len > 0, "the busy connection was ended after {got} bytes");
         got += len;
     }
@@ -367,7 +367,7 @@ async fn a_source_has_no_more_connections_than_its_bound() {
         busy.push(stream);
     }
     let mut fourth = by_hand(address, &[]).await;
-    assert!(ends_within(BEARABLE, &mut fourth).await);
+    assert!(ends_within(LATENCY_MAX, &mut fourth).await);
     drop(busy.pop());
     // The server learns in its own time that one has gone.
     let served = async {
@@ -381,7 +381,7 @@ async fn a_source_has_no_more_connections_than_its_bound() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(BEARABLE, served).await.expect("the place of a connection that has gone is another's");
+    tokio::time::timeout(LATENCY_MAX, served).await.expect("the place of a connection that has gone is another's");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -390,8 +390,8 @@ async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
     static OPEN: AtomicUsize = AtomicUsize::new(0);
     static MOST: AtomicUsize = AtomicUsize::new(0);
     /// A call that is under way.
-    struct Counted;
-    impl Drop for Counted {
+    struct OpenCallGuard;
+    impl Drop for OpenCallGuard {
         fn drop(&mut self) {
             OPEN.fetch_sub(1, Ordering::SeqCst);
         }
@@ -399,7 +399,7 @@ async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
     let handler = |request: Request| async move {
         if request.uri().path() == RANGE {
             MOST.fetch_max(OPEN.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-            let _counted = Counted;
+            let _counted = OpenCallGuard;
             std::future::pending::<()>().await;
         }
         answer(request).await
@@ -408,7 +408,7 @@ async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
     let address = listener.local_addr().unwrap();
     let limits = Limits { max_concurrent_streams: BOUND as u32, ..Limits::default() };
     tokio::spawn(serve(listener, handler, limits, Drain::default(), Duration::from_secs(1)));
-    let mut normal = Normal::connect(address).await;
+    let mut normal = NormalClient::connect(address).await;
     let (mut reader, mut writer) = by_hand(address, &[]).await.into_split();
     let drain = tokio::spawn(async move {
         let mut buffer = vec![0; 64 << 10];
@@ -453,14 +453,14 @@ async fn heads_that_come_slowly_are_given_up() {
         assert!(started.elapsed() < Duration::from_secs(20), "a slow head is waited for for ever");
     }
     assert!(started.elapsed() >= Duration::from_secs(1), "after {:?}", started.elapsed());
-    Normal::connect(address).await.is_served().await;
+    NormalClient::connect(address).await.is_served().await;
 }
 
 #[tokio::test]
 async fn a_request_that_names_two_hosts_is_refused_and_the_host_that_counts_is_one() {
     let hosts = vec!["good".to_owned()];
     let options = HttpOptions { hosts, ..HttpOptions::default() };
-    let front = HttpHandler::new(Api::new(Puts), Arc::new(Healthy), options, &Registry::new()).unwrap();
+    let front = HttpHandler::new(Api::new(JsonPutService), Arc::new(HealthyProbes), options, &Registry::new()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let serving = move |request| {
@@ -486,11 +486,11 @@ async fn a_request_that_names_two_hosts_is_refused_and_the_host_that_counts_is_o
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {target} HTTP/1.1\r\n{fields}Connection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let answer = answer_within(BEARABLE, &mut stream).await.unwrap();
+        let answer = answer_within(LATENCY_MAX, &mut stream).await.unwrap();
         assert_eq!(answer, format!("HTTP/1.1 {status}"), "{request}");
     }
     // Under HTTP/2 the field may say again what `:authority` says, and nothing else.
-    let mut normal = Normal::connect(address).await.0;
+    let mut normal = NormalClient::connect(address).await.0;
     for (host, status) in [("good", 200), ("bad", 400)] {
         let request = http::Request::get("http://good/version").header("host", host).body(Empty::new()).unwrap();
         assert_eq!(normal.send_request(request).await.unwrap().status(), status, "{host}");
@@ -512,7 +512,7 @@ async fn a_call_is_served_whatever_host_it_names() {
             block.extend(value.as_bytes());
         }
         stream.write_all(&frame(1, END_STREAM | END_HEADERS, 1, &block)).await.unwrap();
-        let answer = tokio::time::timeout(BEARABLE, try_answer_begins(&mut stream)).await;
+        let answer = tokio::time::timeout(LATENCY_MAX, try_answer_begins(&mut stream)).await;
         // The status 200 is one byte.
         assert_eq!(answer.expect("an answer begins").unwrap()[0], 0x88, "{authority}, {host}");
     }
@@ -521,7 +521,7 @@ async fn a_call_is_served_whatever_host_it_names() {
 #[tokio::test]
 async fn heads_that_are_too_long_are_refused_and_the_next_is_answered() {
     let address = listen(Limits::default(), None).await;
-    let mut normal = Normal::connect(address).await;
+    let mut normal = NormalClient::connect(address).await;
     let huge = http::Request::post(format!("http://edge{PUT}"))
         .header("content-type", "application/grpc")
         .header("x-huge", "y".repeat(100 << 10))
@@ -531,7 +531,7 @@ async fn heads_that_are_too_long_are_refused_and_the_next_is_answered() {
         Ok(response) => assert_eq!(response.status(), http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE),
         Err(error) => assert!(!error.is_timeout(), "{error}"),
     }
-    Normal::connect(address).await.is_served().await;
+    NormalClient::connect(address).await.is_served().await;
 
     let mut many = TcpStream::connect(address).await.unwrap();
     many.write_all(b"GET / HTTP/1.1\r\nHost: edge\r\n").await.unwrap();
@@ -541,7 +541,7 @@ async fn heads_that_are_too_long_are_refused_and_the_next_is_answered() {
         }
     }
     let mut said = Vec::new();
-    let _ = tokio::time::timeout(BEARABLE, many.read_to_end(&mut said)).await.expect("it is refused at once");
+    let _ = tokio::time::timeout(LATENCY_MAX, many.read_to_end(&mut said)).await.expect("it is refused at once");
     assert!(said.is_empty() || said.starts_with(b"HTTP/1.1 431 "), "{}", String::from_utf8_lossy(&said));
 }
 
@@ -554,6 +554,6 @@ async fn a_plain_request_on_a_tls_port_is_told_so() {
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: edge\r\n\r\n").await.unwrap();
     stream.shutdown().await.unwrap();
     let mut said = String::new();
-    tokio::time::timeout(BEARABLE, stream.read_to_string(&mut said)).await.unwrap().unwrap();
+    tokio::time::timeout(LATENCY_MAX, stream.read_to_string(&mut said)).await.unwrap().unwrap();
     assert!(said.starts_with("HTTP/1.0 400 Bad Request\r\n") && said.contains("https://"), "{said}");
 }

@@ -22,12 +22,12 @@ use serde_json::Value;
 use tokio_tungstenite::tungstenite::Message;
 use tonic::Status;
 
-use crate::etcd::{Etcd, Forward};
+use crate::etcd::{Etcd, ForwardingService};
 
 /// A member in good health.
-pub(crate) struct Healthy;
+pub(crate) struct HealthyProbes;
 
-impl Probes for Healthy {
+impl Probes for HealthyProbes {
     fn alarms(&self) -> Vec<AlarmType> {
         Vec::new()
     }
@@ -100,7 +100,7 @@ impl Case {
 
 /// What is compared of an answer.
 #[derive(Debug, PartialEq)]
-struct Answer {
+struct ComparableResponse {
     status: u16,
     fields: BTreeMap<String, String>,
     /// Line by line, parsed if it is JSON.
@@ -123,13 +123,17 @@ const NAMES_OF_NO_INTEREST: [&str; 11] = [
     "raft_term",
 ];
 
-async fn answer(response: Response) -> Answer {
+async fn answer(response: Response) -> ComparableResponse {
     let (head, body) = response.into_parts();
     let fields = head.headers.iter().filter(|(name, _)| !FIELDS_OF_NO_INTEREST.contains(&name.as_str()));
     let fields = fields.map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned()));
     let bytes = body.collect().await.expect("a body").to_bytes();
     let text = String::from_utf8_lossy(&bytes).into_owned();
-    Answer { status: head.status.as_u16(), fields: fields.collect(), body: text.split('\n').map(parsed).collect() }
+    ComparableResponse {
+        status: head.status.as_u16(),
+        fields: fields.collect(),
+        body: text.split('\n').map(parsed).collect(),
+    }
 }
 
 fn parsed(line: &str) -> Value {
@@ -168,31 +172,31 @@ fn blot_out(value: &mut Value) {
 }
 
 /// etcd directly, and our front with its own etcd behind it.
-struct Both {
+struct ServerPair {
     theirs: Etcd,
     client: Client<HttpConnector, Body>,
     ours: HttpHandler,
     _behind_ours: Etcd,
 }
 
-impl Both {
+impl ServerPair {
     /// `None`, having said so, if etcd is not installed.
-    async fn start(test: &str) -> Option<Both> {
+    async fn start(test: &str) -> Option<ServerPair> {
         let (Some(theirs), Some(behind_ours)) = tokio::join!(Etcd::start(), Etcd::start()) else {
             let text = "etcd 3.7 is not installed; run conformance/install-peers.sh";
             assert!(std::env::var("CONFORMANCE_REQUIRE").as_deref() != Ok("1"), "CONFORMANCE_REQUIRE=1, but {text}");
             eprintln!("skipped {test}: {text}");
             return None;
         };
-        let api = Api::new(Forward::to(&behind_ours));
-        let ours = HttpHandler::new(api, Arc::new(Healthy), HttpOptions::default(), &prometheus::Registry::new())
+        let api = Api::new(ForwardingService::to(&behind_ours));
+        let ours = HttpHandler::new(api, Arc::new(HealthyProbes), HttpOptions::default(), &prometheus::Registry::new())
             .expect("metrics");
         let client = Client::builder(TokioExecutor::new()).build_http();
-        Some(Both { theirs, client, ours, _behind_ours: behind_ours })
+        Some(ServerPair { theirs, client, ours, _behind_ours: behind_ours })
     }
 
     /// Asks etcd one thing and ours the same.
-    async fn ask(&self, of_theirs: &Case, of_ours: &Case) -> (Answer, Answer) {
+    async fn ask(&self, of_theirs: &Case, of_ours: &Case) -> (ComparableResponse, ComparableResponse) {
         let theirs = async {
             let uri = format!("http://{}{}", self.theirs.client, of_theirs.path).parse().expect("a URI");
             let response = self.client.request(of_theirs.request(uri)).await.expect("etcd answers");
@@ -276,7 +280,7 @@ fn recorded_cases() -> Vec<Case> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_recorded_requests_are_answered_alike() {
-    let Some(both) = Both::start("the_recorded_requests_are_answered_alike").await else { return };
+    let Some(both) = ServerPair::start("the_recorded_requests_are_answered_alike").await else { return };
     let cases = recorded_cases();
     assert!(cases.len() > 250, "{}", cases.len());
     both.compare(cases).await;
@@ -284,7 +288,7 @@ async fn the_recorded_requests_are_answered_alike() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn methods_paths_and_header_fields_are_answered_alike() {
-    let Some(both) = Both::start("methods_paths_and_header_fields_are_answered_alike").await else { return };
+    let Some(both) = ServerPair::start("methods_paths_and_header_fields_are_answered_alike").await else { return };
     let range = || post("/v3/kv/range", r#"{"key":"YQ=="}"#);
     let mut cases = Vec::new();
     for path in [
@@ -352,7 +356,7 @@ async fn methods_paths_and_header_fields_are_answered_alike() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_method_is_answered_alike() {
-    let Some(both) = Both::start("every_method_is_answered_alike").await else { return };
+    let Some(both) = ServerPair::start("every_method_is_answered_alike").await else { return };
     let value = "A".repeat(60_000);
     let big = |bytes: usize| format!(r#"{{"key":"YmlnCg==","value":"{}"}}"#, "A".repeat(bytes / 3 * 4));
     let cases = [
@@ -439,7 +443,7 @@ async fn every_method_is_answered_alike() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_and_strangers_are_answered_alike() {
-    let Some(both) = Both::start("users_and_strangers_are_answered_alike").await else { return };
+    let Some(both) = ServerPair::start("users_and_strangers_are_answered_alike").await else { return };
     let cases = [
         ("/v3/auth/user/add", r#"{"name":"root","password":"p"}"#),
         ("/v3/auth/user/add", r#"{"name":"root","password":"p"}"#),
@@ -523,7 +527,7 @@ where
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn websockets_are_answered_alike() {
-    let Some(both) = Both::start("websockets_are_answered_alike").await else { return };
+    let Some(both) = ServerPair::start("websockets_are_answered_alike").await else { return };
     let put = post("/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#);
     both.compare(vec![put.clone(), put]).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");

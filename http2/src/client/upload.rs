@@ -27,7 +27,7 @@ struct UploadChannel {
     /// True if there are no more pieces.
     is_over: bool,
     /// True if one of the two sides was dropped.
-    is_left: bool,
+    is_abandoned: bool,
     connection: Option<Waker>,
     source: Option<Waker>,
 }
@@ -44,7 +44,7 @@ impl Upload {
             piece: None,
             is_wanted: true,
             is_over: false,
-            is_left: false,
+            is_abandoned: false,
             connection: None,
             source: None,
         };
@@ -60,7 +60,7 @@ impl UploadSender {
     /// Waits until there is a window for the next piece. Returns false if no more pieces are needed.
     pub fn poll_wanted(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut channel = self.0.lock();
-        if channel.is_left {
+        if channel.is_abandoned {
             return Poll::Ready(false);
         }
         if channel.is_wanted {
@@ -85,7 +85,7 @@ impl UploadSender {
 impl Drop for UploadSender {
     fn drop(&mut self) {
         let mut channel = self.0.lock();
-        channel.is_left = true;
+        channel.is_abandoned = true;
         let connection = channel.connection.take();
         drop(channel);
         if let Some(connection) = connection {
@@ -98,7 +98,7 @@ impl Drop for Upload {
     fn drop(&mut self) {
         if let UploadSource::Streaming(channel) = &self.0 {
             let mut channel = channel.lock();
-            channel.is_left = true;
+            channel.is_abandoned = true;
             let source = channel.source.take();
             drop(channel);
             if let Some(source) = source {
@@ -131,7 +131,7 @@ impl Body for Upload {
         if channel.is_over {
             return Poll::Ready(None);
         }
-        if channel.is_left {
+        if channel.is_abandoned {
             return Poll::Ready(Some(Err(UploadAbandoned)));
         }
         channel.connection = Some(cx.waker().clone());

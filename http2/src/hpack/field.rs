@@ -82,7 +82,7 @@ impl Field {
             },
             Name::Path => path_and_query(value).map(Value::Path),
             Name::Status => StatusCode::from_bytes(&value).ok().map(Value::Status),
-            Name::Other(name) if is_of_a_connection(name) || *name == TE && value != "trailers" => {
+            Name::Other(name) if is_connection_specific(name) || *name == TE && value != "trailers" => {
                 Some(Value::Irregular(Name::Other(name.clone())))
             }
             Name::Other(name) => {
@@ -125,14 +125,14 @@ pub fn path_and_query(text: Bytes) -> Option<PathAndQuery> {
 }
 
 /// Returns true if a field describes an HTTP/1.1 connection. Such fields have no meaning in HTTP/2.
-pub(super) fn is_of_a_connection(name: &HeaderName) -> bool {
+pub(super) fn is_connection_specific(name: &HeaderName) -> bool {
     [CONNECTION, TRANSFER_ENCODING, UPGRADE].contains(name)
         || ["keep-alive", "proxy-connection"].contains(&name.as_str())
 }
 
 /// A list of received fields.
 #[derive(Debug)]
-pub(crate) struct Fields {
+pub(crate) struct HeaderFields {
     method: Option<Method>,
     scheme: Option<Scheme>,
     authority: Option<Authority>,
@@ -147,10 +147,10 @@ pub(crate) struct Fields {
     size_max: usize,
 }
 
-impl Fields {
+impl HeaderFields {
     /// Creates an empty list for fields with this total size.
-    pub(crate) fn new(size_max: usize) -> Fields {
-        Fields {
+    pub(crate) fn new(size_max: usize) -> HeaderFields {
+        HeaderFields {
             method: None,
             scheme: None,
             authority: None,
@@ -203,7 +203,8 @@ impl Fields {
         self,
         is_tolerated: impl Fn(&HeaderMap) -> bool,
     ) -> Result<Request<()>, MalformedHeaderBlock> {
-        let Fields { method: Some(method), scheme, authority, host, path, status: None, mut others, .. } = self else {
+        let HeaderFields { method: Some(method), scheme, authority, host, path, status: None, mut others, .. } = self
+        else {
             return Err(MalformedHeaderBlock);
         };
         let is_connect = method == Method::CONNECT;
@@ -237,20 +238,20 @@ impl Fields {
 
     /// The head of a response.
     pub(crate) fn response(self) -> Result<(StatusCode, HeaderMap), MalformedHeaderBlock> {
-        let (status, others) = self.answer()?;
+        let (status, others) = self.status_and_headers()?;
         Ok((status.ok_or(MalformedHeaderBlock)?, others))
     }
 
     /// The trailers after a body.
     pub(crate) fn trailers(self) -> Result<HeaderMap, MalformedHeaderBlock> {
-        let (status, others) = self.answer()?;
+        let (status, others) = self.status_and_headers()?;
         if status.is_some() { Err(MalformedHeaderBlock) } else { Ok(others) }
     }
 
     /// The status and the other fields. Fails if there are fields of a request's head.
-    fn answer(self) -> Result<(Option<StatusCode>, HeaderMap), MalformedHeaderBlock> {
+    fn status_and_headers(self) -> Result<(Option<StatusCode>, HeaderMap), MalformedHeaderBlock> {
         match self {
-            Fields {
+            HeaderFields {
                 method: None,
                 scheme: None,
                 authority: None,
@@ -271,8 +272,8 @@ impl Fields {
 mod tests {
     use super::*;
 
-    fn fields(list: &[(&str, &'static str)]) -> Fields {
-        let mut fields = Fields::new(1 << 10);
+    fn fields(list: &[(&str, &'static str)]) -> HeaderFields {
+        let mut fields = HeaderFields::new(1 << 10);
         for (name, value) in list {
             fields.add(&Field::new(Name::parse(name.as_bytes()), Bytes::from_static(value.as_bytes())));
         }

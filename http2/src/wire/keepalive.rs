@@ -11,19 +11,19 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Options, Wire};
+use super::{Wire, WireOptions};
 use crate::frame::PING;
 
 const KEEPALIVE_PAYLOAD: [u8; 8] = *b"forebay?";
 /// A time that never passes in practice, but can be added to any other time.
-const LONG: Duration = Duration::from_secs(365 * 24 * 3600);
+const WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     /// Checks if the peer is alive. If nothing was received for the interval and `may_ping` is true, a ping is sent. It
     /// fails if nothing arrives within the timeout after a ping.
     pub(crate) fn poll_alive(&mut self, may_ping: bool, cx: &mut Context<'_>) -> io::Result<()> {
-        while self.alarm.as_mut().poll(cx).is_ready() {
-            let Options { keepalive_interval: interval, keepalive_timeout: timeout, .. } = self.options;
+        while self.timer.as_mut().poll(cx).is_ready() {
+            let WireOptions { keepalive_interval: interval, keepalive_timeout: timeout, .. } = self.options;
             let now = Instant::now();
             if self.partial_block.as_ref().is_some_and(|partial_block| now >= partial_block.until) {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the end of a header block"));
@@ -43,7 +43,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 }
                 None => interval,
             };
-            self.alarm.as_mut().reset(now + wait.clamp(Duration::from_millis(1), LONG));
+            self.timer.as_mut().reset(now + wait.clamp(Duration::from_millis(1), WAIT_MAX));
         }
         Ok(())
     }

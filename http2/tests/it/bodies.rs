@@ -59,9 +59,9 @@ async fn a_long_answer_does_not_keep_others_from_the_window_of_the_connection() 
 }
 
 /// Says the same without end.
-struct Endless(Bytes);
+struct EndlessBody(Bytes);
 
-impl Body for Endless {
+impl Body for EndlessBody {
     type Data = Bytes;
     type Error = Error;
 
@@ -77,7 +77,7 @@ async fn long_answers_share_a_connection_evenly() {
     let (near, mut far) = duplex(16 * MIB);
     tokio::spawn(async move {
         far.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
-        let answer = async |_| Response::new(Endless(vec![7; 100_000].into()));
+        let answer = async |_| Response::new(EndlessBody(vec![7; 100_000].into()));
         let _ = server::Connection::new(far, &[], &server_settings(), |request| Box::pin(answer(request))).await;
     });
     let settings = client::ClientSettings { stream_window: 1 << 30, connection_window: 1 << 30, ..client_settings() };
@@ -126,7 +126,7 @@ async fn an_answer_that_has_begun_is_made_though_its_client_takes_nothing() {
                 if first.is_some() {
                     goes.notified().await;
                 }
-                Response::new(Endless(vec![7; 10_000].into()))
+                Response::new(EndlessBody(vec![7; 10_000].into()))
             })
         };
         let _ = server::Connection::new(far, &[], &server_settings(), answer).await;
@@ -156,7 +156,7 @@ async fn an_answer_that_begins_where_another_waited_for_room_is_made() {
                     let _held = holds.acquire().await;
                     goes.notified().await;
                 }
-                Response::new(Endless(vec![7; 10_000].into()))
+                Response::new(EndlessBody(vec![7; 10_000].into()))
             })
         };
         let _ = server::Connection::new(far, &[], &server_settings(), answer).await;

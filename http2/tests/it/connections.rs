@@ -86,15 +86,15 @@ async fn pings_that_are_answered_at_once_keep_a_connection_open() {
 }
 
 /// A stream that wakes nobody when something comes, as when this process was stopped while it came.
-struct Unnoticed(DuplexStream);
+struct NonWakingStream(DuplexStream);
 
-impl AsyncRead for Unnoticed {
+impl AsyncRead for NonWakingStream {
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(&mut Context::from_waker(Waker::noop()), buf)
     }
 }
 
-impl AsyncWrite for Unnoticed {
+impl AsyncWrite for NonWakingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, data)
     }
@@ -112,7 +112,7 @@ impl AsyncWrite for Unnoticed {
 async fn a_ping_whose_answer_waits_in_the_socket_is_answered() {
     let (mut near, far) = duplex(1 << 16);
     near.write_all(SETTINGS).await.unwrap();
-    tokio::spawn(async move { server::Connection::new(Unnoticed(far), &[], &server_settings(), echo).await });
+    tokio::spawn(async move { server::Connection::new(NonWakingStream(far), &[], &server_settings(), echo).await });
     for _ in 0..3 {
         let mut said = Vec::new();
         while !said.ends_with(b"forebay?") {

@@ -16,9 +16,9 @@ use super::{
 };
 use crate::{
     cold::{ColdValues, ReadError, ValueError},
+    protobuf::{message_field_len, put_message_head},
     reader::{Reader, View},
     record::{RecordForm, Version},
-    varint::{message_field_len, put_message_head},
 };
 
 /// Maximum number of keys in the first chunk.
@@ -167,7 +167,7 @@ impl RangeChunks {
             cold.load(&mut selection.kvs)?;
         }
         let sent = sent + selection.kvs.len();
-        let rest = selection.kvs.last().filter(|_| selection.more).map(|last| behind(last.key(), rest));
+        let rest = selection.kvs.last().filter(|_| selection.more).map(|last| range_after(last.key(), rest));
         sort_without_order(&self.request, &mut selection.kvs);
         let Some(rest) = rest else { return Ok(self.end(&view, selection.kvs, cold, false, sent)) };
         if selection.kvs.len() == left {
@@ -186,7 +186,7 @@ impl RangeChunks {
 }
 
 /// The part of a range after a key.
-fn behind(key: &[u8], range: KeyRange) -> KeyRange {
+fn range_after(key: &[u8], range: KeyRange) -> KeyRange {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);

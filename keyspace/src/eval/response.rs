@@ -8,8 +8,8 @@ use super::{DeleteRangeResult, OpResult, PutResult, RangeResult, TxnResult};
 use crate::{
     cold::ValueError,
     evict::COLD_LEN_MIN,
+    protobuf::{int_field_len, message_field_len, put_int_field, put_message_head},
     record::{RecordForm, Version},
-    varint::{int_field_len, message_field_len, put_int_field, put_message_head},
 };
 
 /// The field numbers of `ResponseHeader`, `RangeResponse`, `PutResponse`, `DeleteRangeResponse`, `TxnResponse` and

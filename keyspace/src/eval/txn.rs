@@ -72,7 +72,7 @@ pub fn compares_value_ranges(request: &TxnRequest) -> bool {
 
 /// Evaluates the compares and checks of a Txn, and runs no operation. This reads the values on which its effect depends.
 pub fn dry_run(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<(), Error> {
-    Plan::checked(snapshot, &|_| true, request).map(drop)
+    TxnPlan::checked(snapshot, &|_| true, request).map(drop)
 }
 
 /// The ranges of both branches, without those of nested txns.
@@ -89,29 +89,29 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 
 /// Evaluates a Txn that may write. After an error, nothing was written.
 pub fn txn(txn: &mut WriteTxn<'_>, leases: &impl Leases, request: &TxnRequest) -> Result<TxnResult, Error> {
-    let plan = Plan::checked(&txn.snapshot(), leases, request)?;
+    let plan = TxnPlan::checked(&txn.snapshot(), leases, request)?;
     let result = plan.execute(&mut TxnAccess::Write(txn))?;
     Ok(TxnResult { revision: txn.revision(), ..result })
 }
 
 /// Evaluates a read-only Txn, see [`is_read_only`].
 pub fn txn_read(snapshot: &Snapshot<'_>, request: &TxnRequest) -> Result<TxnResult, Error> {
-    let result = Plan::checked(snapshot, &|_| true, request)?.execute(&mut TxnAccess::Read(snapshot))?;
+    let result = TxnPlan::checked(snapshot, &|_| true, request)?.execute(&mut TxnAccess::Read(snapshot))?;
     Ok(TxnResult { revision: snapshot.revision(), ..result })
 }
 
 /// The branches to run, also of nested txns. They are chosen by the state before the txn.
-struct Plan<'t> {
+struct TxnPlan<'t> {
     succeeded: bool,
-    steps: Vec<Step<'t>>,
+    steps: Vec<TxnStep<'t>>,
 }
 
-enum Step<'t> {
+enum TxnStep<'t> {
     Range(&'t RangeRequest),
     /// A put, with the version that `ignore_value` or `ignore_lease` refers to.
     Put(&'t PutRequest, Option<Version>),
     DeleteRange(&'t DeleteRangeRequest),
-    Txn(Plan<'t>),
+    Txn(TxnPlan<'t>),
     Nothing,
 }
 
@@ -121,27 +121,27 @@ enum TxnAccess<'s, 'k> {
     Write(&'s mut WriteTxn<'k>),
 }
 
-impl<'t> Plan<'t> {
+impl<'t> TxnPlan<'t> {
     /// Chooses the branches, and then checks them.
-    fn checked(snapshot: &Snapshot<'_>, leases: &impl Leases, request: &'t TxnRequest) -> Result<Plan<'t>, Error> {
-        let mut plan = Plan::of(snapshot, request)?;
+    fn checked(snapshot: &Snapshot<'_>, leases: &impl Leases, request: &'t TxnRequest) -> Result<TxnPlan<'t>, Error> {
+        let mut plan = TxnPlan::of(snapshot, request)?;
         plan.check(snapshot, leases)?;
         Ok(plan)
     }
 
-    fn of(snapshot: &Snapshot<'_>, request: &'t TxnRequest) -> Result<Plan<'t>, Error> {
+    fn of(snapshot: &Snapshot<'_>, request: &'t TxnRequest) -> Result<TxnPlan<'t>, Error> {
         let succeeded = compare::all_hold(snapshot, &request.compare)?;
         let taken = if succeeded { &request.success } else { &request.failure };
         let step = |op: &'t RequestOp| {
             Ok(match &op.request {
-                Some(Request::RequestRange(request)) => Step::Range(request),
-                Some(Request::RequestPut(request)) => Step::Put(request, None),
-                Some(Request::RequestDeleteRange(request)) => Step::DeleteRange(request),
-                Some(Request::RequestTxn(request)) => Step::Txn(Plan::of(snapshot, request)?),
-                None => Step::Nothing,
+                Some(Request::RequestRange(request)) => TxnStep::Range(request),
+                Some(Request::RequestPut(request)) => TxnStep::Put(request, None),
+                Some(Request::RequestDeleteRange(request)) => TxnStep::DeleteRange(request),
+                Some(Request::RequestTxn(request)) => TxnStep::Txn(TxnPlan::of(snapshot, request)?),
+                None => TxnStep::Nothing,
             })
         };
-        Ok(Plan { succeeded, steps: taken.iter().map(step).collect::<Result<_, Error>>()? })
+        Ok(TxnPlan { succeeded, steps: taken.iter().map(step).collect::<Result<_, Error>>()? })
     }
 
     /// Checks everything that can fail, on the state before the txn. So `ignore_value` fails for a key that the txn
@@ -149,31 +149,31 @@ impl<'t> Plan<'t> {
     fn check(&mut self, snapshot: &Snapshot<'_>, leases: &impl Leases) -> Result<(), Error> {
         for step in &mut self.steps {
             match step {
-                Step::Range(request) => check_revision(snapshot, request.revision)?,
-                Step::Put(request, referred) => *referred = put::check(snapshot, leases, request)?,
-                Step::Txn(plan) => plan.check(snapshot, leases)?,
-                Step::DeleteRange(_) | Step::Nothing => {}
+                TxnStep::Range(request) => check_revision(snapshot, request.revision)?,
+                TxnStep::Put(request, referred) => *referred = put::check(snapshot, leases, request)?,
+                TxnStep::Txn(plan) => plan.check(snapshot, leases)?,
+                TxnStep::DeleteRange(_) | TxnStep::Nothing => {}
             }
         }
         Ok(())
     }
 
-    /// Runs the steps. It cannot fail for a write txn that has passed [`Plan::check`].
+    /// Runs the steps. It cannot fail for a write txn that has passed [`TxnPlan::check`].
     fn execute(&self, state: &mut TxnAccess<'_, '_>) -> Result<TxnResult, Error> {
         let mut responses = Vec::with_capacity(self.steps.len());
         for step in &self.steps {
             responses.push(match (step, &mut *state) {
-                (Step::Range(request), TxnAccess::Read(snapshot)) => OpResult::Range(range(snapshot, request)?),
-                (Step::Range(request), TxnAccess::Write(txn)) => OpResult::Range(range(&txn.snapshot(), request)?),
-                (Step::Put(request, referred), TxnAccess::Write(txn)) => {
+                (TxnStep::Range(request), TxnAccess::Read(snapshot)) => OpResult::Range(range(snapshot, request)?),
+                (TxnStep::Range(request), TxnAccess::Write(txn)) => OpResult::Range(range(&txn.snapshot(), request)?),
+                (TxnStep::Put(request, referred), TxnAccess::Write(txn)) => {
                     OpResult::Put(put::write(txn, request, referred.as_ref()))
                 }
-                (Step::DeleteRange(request), TxnAccess::Write(txn)) => {
+                (TxnStep::DeleteRange(request), TxnAccess::Write(txn)) => {
                     OpResult::DeleteRange(delete_range(txn, request))
                 }
-                (Step::Txn(plan), _) => OpResult::Txn(plan.execute(state)?),
-                (Step::Nothing, _) => OpResult::Nothing,
-                (Step::Put(..) | Step::DeleteRange(_), TxnAccess::Read(_)) => {
+                (TxnStep::Txn(plan), _) => OpResult::Txn(plan.execute(state)?),
+                (TxnStep::Nothing, _) => OpResult::Nothing,
+                (TxnStep::Put(..) | TxnStep::DeleteRange(_), TxnAccess::Read(_)) => {
                     unreachable!("a txn that is read only has nothing but ranges")
                 }
             });

@@ -131,7 +131,7 @@ impl MirrorLoader {
         }
         let has_cold = versions.iter().any(Version::is_cold);
         let chains = versions.into_iter().map(|version| Chain::of([version].into_iter())).collect();
-        let keyspace = Keyspace::begun(Tree::build(chains), revision);
+        let keyspace = Keyspace::from_tree(Tree::build(chains), revision);
         if let Some(file) = file {
             keyspace.set_store(file.store);
         }

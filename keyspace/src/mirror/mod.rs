@@ -41,7 +41,7 @@ pub use self::{
     trim::Limits,
     window::{MirrorReader, Unanswered},
 };
-use self::{trim::Trim, window::Window};
+use self::{trim::WindowTrimmer, window::Window};
 use crate::{
     record::{Revision, Version},
     store::Keyspace,
@@ -55,7 +55,7 @@ pub struct Mirror {
     keyspace: Keyspace,
     window: Arc<Window>,
     hub: Hub,
-    trim: Trim,
+    trim: WindowTrimmer,
     /// Approximate memory use of the live records.
     live_bytes: u64,
     /// Set after a contradiction. The mirror then accepts no changes until it is filled again.
@@ -90,7 +90,7 @@ impl Mirror {
 
     fn over(keyspace: Keyspace, ranges: Ranges, limits: Limits, max_request_bytes: usize) -> Mirror {
         let window = Arc::new(Window::new(keyspace.reader(), ranges));
-        let (hub, trim) = (Hub::new(window.clone(), max_request_bytes), Trim::new(limits));
+        let (hub, trim) = (Hub::new(window.clone(), max_request_bytes), WindowTrimmer::new(limits));
         Mirror { keyspace, window, hub, trim, live_bytes: 0, desync: None, scratch: Vec::new(), journal: None }
     }
 
@@ -197,7 +197,7 @@ impl Mirror {
         let Mirror { keyspace: current, window, hub, .. } = self;
         hub.purge(|| {
             window.forget_compacted();
-            current.begin_anew(keyspace);
+            current.reset_to(keyspace);
         });
         Ok(())
     }
@@ -207,7 +207,7 @@ impl Mirror {
         let journal = load.has_file().then(Journal::default);
         let (ranges, live_bytes, keyspace) = load.finish()?;
         assert_eq!(ranges, *self.window.ranges(), "a mirror is reloaded with the same ranges");
-        self.trim = Trim::new(self.trim.limits());
+        self.trim = WindowTrimmer::new(self.trim.limits());
         (self.live_bytes, self.desync, self.journal) = (live_bytes, None, journal);
         Ok(keyspace)
     }

@@ -31,7 +31,7 @@ pub struct Limits {
 
 /// Tracks the size of the window.
 #[derive(Debug)]
-pub(super) struct Trim {
+pub(super) struct WindowTrimmer {
     limits: Limits,
     /// The batches above the floor, oldest first.
     stretches: VecDeque<RevisionSpan>,
@@ -47,9 +47,9 @@ struct RevisionSpan {
     revisions: u64,
 }
 
-impl Trim {
-    pub(super) fn new(limits: Limits) -> Trim {
-        Trim { limits, stretches: VecDeque::new(), bytes: 0, revisions: 0 }
+impl WindowTrimmer {
+    pub(super) fn new(limits: Limits) -> WindowTrimmer {
+        WindowTrimmer { limits, stretches: VecDeque::new(), bytes: 0, revisions: 0 }
     }
 
     pub(super) fn limits(&self) -> Limits {

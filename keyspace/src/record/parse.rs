@@ -2,8 +2,8 @@
 
 use triomphe::ThinArc;
 
-use super::{Header, Revision, Version};
-use crate::varint::{bytes_tag, take_varint, varint_len, varint_tag};
+use super::{RecordHeader, Revision, Version};
+use crate::protobuf::{bytes_tag, take_varint, varint_len, varint_tag};
 
 /// The reason why an entry of a db file is not a valid version of a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,12 +31,12 @@ pub enum RecordError {
 impl Version {
     /// Checks a record of bucket `key` and makes a version from it.
     pub fn restore(revision: Revision, tombstone: bool, record: &[u8]) -> Result<Version, RecordError> {
-        Version::restore_or_cool(revision, tombstone, record, |_, _| false)
+        Version::restore_maybe_cold(revision, tombstone, record, |_, _| false)
     }
 
     /// Does the same as [`Version::restore`]. The version is cold if `is_cold` returns true for its key and the length
     /// of its value.
-    pub(crate) fn restore_or_cool(
+    pub(crate) fn restore_maybe_cold(
         revision: Revision,
         tombstone: bool,
         record: &[u8],
@@ -45,7 +45,7 @@ impl Version {
         let too_large = || RecordError::TooLarge(revision);
         u32::try_from(record.len()).map_err(|_| too_large())?;
         u32::try_from(revision.sub).map_err(|_| too_large())?;
-        let fields = Fields::parse(record).ok_or(RecordError::Malformed(revision))?;
+        let fields = RecordFields::parse(record).ok_or(RecordError::Malformed(revision))?;
         if fields.key_len == 0 {
             return Err(RecordError::NoKey(revision));
         }
@@ -62,7 +62,7 @@ impl Version {
             let [create_revision, mod_revision, version] = mentions;
             return Err(RecordError::Contradicts(revision, mod_revision, version, create_revision));
         }
-        let header = Header::new(revision, fields.key_len, fields.numbers_len, fields.value_len);
+        let header = RecordHeader::new(revision, fields.key_len, fields.numbers_len, fields.value_len);
         Ok(match is_cold(&record[header.key_start.into()..header.key_end()], fields.value_len) {
             true => Version::cold(&header, record),
             false => Version(ThinArc::from_header_and_slice(header, record)),
@@ -71,7 +71,7 @@ impl Version {
 }
 
 /// The fields of an encoded `KeyValue`, or their lengths.
-struct Fields {
+struct RecordFields {
     create_revision: i64,
     mod_revision: i64,
     version: i64,
@@ -80,10 +80,10 @@ struct Fields {
     value_len: usize,
 }
 
-impl Fields {
+impl RecordFields {
     /// Parses the canonical encoding: ascending fields, each at most once, without zero values, and with the shortest
     /// varints. Any other encoding would break the slices above, and members would compute different hashes.
-    fn parse(record: &[u8]) -> Option<Fields> {
+    fn parse(record: &[u8]) -> Option<RecordFields> {
         let mut rest = record;
         let key_len = take_bytes(1, &mut rest)?.len();
         let key_end = record.len() - rest.len();
@@ -93,7 +93,7 @@ impl Fields {
         let numbers_len = record.len() - rest.len() - key_end;
         let value_len = take_bytes(5, &mut rest)?.len();
         take_int(6, &mut rest)?;
-        let fields = Fields { create_revision, mod_revision, version, key_len, numbers_len, value_len };
+        let fields = RecordFields { create_revision, mod_revision, version, key_len, numbers_len, value_len };
         rest.is_empty().then_some(fields)
     }
 }

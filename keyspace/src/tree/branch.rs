@@ -6,7 +6,7 @@ use triomphe::Arc;
 
 use super::{
     NODE_LEN,
-    heads::Heads,
+    heads::KeyHeads,
     leaf::{Entries, Leaf, Split},
 };
 
@@ -31,13 +31,13 @@ pub(super) enum Children {
 /// For each child except the first: the lowest key that belongs below it.
 #[derive(Clone, Debug, Default)]
 struct Separators {
-    heads: Heads,
+    heads: KeyHeads,
     keys: Vec<StdArc<[u8]>>,
 }
 
 impl Separators {
     fn of(keys: Vec<StdArc<[u8]>>) -> Arc<Separators> {
-        Arc::new(Separators { heads: Heads::of(keys.iter().map(|key| &key[..])), keys })
+        Arc::new(Separators { heads: KeyHeads::of(keys.iter().map(|key| &key[..])), keys })
     }
 }
 
@@ -171,10 +171,10 @@ impl Branch {
     }
 
     /// Returns true if no leaf below has a key, not even a deleted one.
-    fn is_hollow(&self) -> bool {
+    fn has_no_keys(&self) -> bool {
         match &self.children {
             Children::Leaves(leaves) => leaves.iter().all(|leaf| leaf.read().len() == 0),
-            Children::Branches(branches) => branches.len() == 1 && branches[0].is_hollow(),
+            Children::Branches(branches) => branches.len() == 1 && branches[0].has_no_keys(),
         }
     }
 }
@@ -184,7 +184,7 @@ impl Children {
     fn size(&self, index: usize) -> usize {
         match self {
             Children::Leaves(leaves) => leaves[index].read().len(),
-            Children::Branches(branches) if branches[index].len() == 1 && branches[index].is_hollow() => 0,
+            Children::Branches(branches) if branches[index].len() == 1 && branches[index].has_no_keys() => 0,
             Children::Branches(branches) => branches[index].len(),
         }
     }

@@ -13,7 +13,7 @@ const PREFIX_INLINE: usize = 40;
 
 /// The heads of a node's keys, in the order of the keys. The keys themselves are stored elsewhere.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Heads {
+pub(super) struct KeyHeads {
     /// Invariant: every key starts with this prefix.
     prefix: SmallVec<[u8; PREFIX_INLINE]>,
     /// For each key, the eight bytes after the prefix, in big-endian order and padded with zeros. Invariant: ascending,
@@ -21,15 +21,15 @@ pub(super) struct Heads {
     heads: SmallVec<[u64; NODE_LEN]>,
 }
 
-impl Heads {
+impl KeyHeads {
     /// Creates the heads of ascending keys.
-    pub(super) fn of<'k>(keys: impl DoubleEndedIterator<Item = &'k [u8]> + Clone) -> Heads {
+    pub(super) fn of<'k>(keys: impl DoubleEndedIterator<Item = &'k [u8]> + Clone) -> KeyHeads {
         let mut ends = keys.clone();
         let first = ends.next().unwrap_or_default();
         let last = ends.next_back().unwrap_or(first);
         // The keys are sorted, so a prefix shared by the first and the last key is shared by all.
         let prefix = &first[..shared_len(first, last)];
-        Heads { prefix: prefix.into(), heads: keys.map(|key| head(&key[prefix.len()..])).collect() }
+        KeyHeads { prefix: prefix.into(), heads: keys.map(|key| head(&key[prefix.len()..])).collect() }
     }
 
     /// The index of `key`, or the index where it would be inserted. `full` returns the key at an index.
@@ -108,13 +108,13 @@ mod tests {
             let mut keys: Vec<_> = (0..40).map(|_| random_key()).collect();
             keys.sort();
             keys.dedup();
-            let (mut heads, mut held) = (Heads::of([].into_iter()), Vec::<Vec<u8>>::new());
+            let (mut heads, mut held) = (KeyHeads::of([].into_iter()), Vec::<Vec<u8>>::new());
             let probes: Vec<_> = (0..40).map(|_| random_key()).chain(keys.clone()).collect();
             for key in keys {
                 let index = held.binary_search(&key).unwrap_err();
                 held.insert(index, key);
                 if !heads.insert(index, &held[index]) {
-                    heads = Heads::of(held.iter().map(Vec::as_slice));
+                    heads = KeyHeads::of(held.iter().map(Vec::as_slice));
                 }
                 for probe in &probes {
                     assert_eq!(

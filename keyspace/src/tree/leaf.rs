@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use super::{
     NODE_LEN,
     chain::{Chain, RemovedVersion},
-    heads::Heads,
+    heads::KeyHeads,
     skipped::SkippedKeys,
 };
 use crate::record::{Revision, Version};
@@ -19,7 +19,7 @@ pub(crate) struct Leaf(RwLock<Entries>);
 /// The keys of a leaf with their versions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Entries {
-    heads: Heads,
+    heads: KeyHeads,
     /// Invariant: ascending by key, with one chain for each head.
     chains: SmallVec<[Chain; NODE_LEN]>,
     skipped: SkippedKeys,
@@ -27,7 +27,7 @@ pub(super) struct Entries {
 
 /// The keys that [`Leaf::rewrite`] visits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Visited {
+pub(crate) enum KeySelection {
     All,
     /// All except those that [`Leaf::survey`] has marked as skipped.
     Evictable,
@@ -88,7 +88,7 @@ impl Leaf {
     pub(crate) fn survey(&self, visit: &mut dyn FnMut(&Version, Option<&Version>) -> bool) -> u64 {
         let entries = self.0.upgradable_read();
         let (mut skipped, mut others) = (entries.skipped, 0);
-        for (index, chain) in entries.visited(Visited::Evictable) {
+        for (index, chain) in entries.visited(KeySelection::Evictable) {
             let (mut memory, mut is_evictable) = (0, false);
             for (version, next) in chain.versions_with_next() {
                 memory += version.memory();
@@ -108,7 +108,11 @@ impl Leaf {
     /// Replaces the versions for which `copy` returns a copy. It gets each version and the one that replaced it.
     ///
     /// It may run beside the writer. Versions that the writer moves to a new leaf at the same time stay as they are.
-    pub(crate) fn rewrite(&self, keys: Visited, copy: &mut dyn FnMut(&Version, Option<&Version>) -> Option<Version>) {
+    pub(crate) fn rewrite(
+        &self,
+        keys: KeySelection,
+        copy: &mut dyn FnMut(&Version, Option<&Version>) -> Option<Version>,
+    ) {
         let entries = self.read();
         let versions = entries.visited(keys).flat_map(|(_, chain)| chain.versions_with_next());
         let copies: Vec<Version> = versions.filter_map(|(version, next)| copy(version, next)).collect();
@@ -173,7 +177,7 @@ pub(super) struct Split {
 
 impl Entries {
     pub(super) fn of(chains: SmallVec<[Chain; NODE_LEN]>) -> Entries {
-        Entries { heads: Heads::of(chains.iter().map(Chain::key)), chains, skipped: SkippedKeys::default() }
+        Entries { heads: KeyHeads::of(chains.iter().map(Chain::key)), chains, skipped: SkippedKeys::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -205,8 +209,11 @@ impl Entries {
         self.chains[index].key()
     }
 
-    fn visited(&self, keys: Visited) -> impl Iterator<Item = (usize, &Chain)> {
-        self.chains.iter().enumerate().filter(move |(index, _)| keys == Visited::All || !self.skipped.contains(*index))
+    fn visited(&self, keys: KeySelection) -> impl Iterator<Item = (usize, &Chain)> {
+        self.chains
+            .iter()
+            .enumerate()
+            .filter(move |(index, _)| keys == KeySelection::All || !self.skipped.contains(*index))
     }
 
     /// Every change of a chain goes through this function, which keeps `skipped` right.
@@ -220,7 +227,7 @@ impl Entries {
         self.skipped.make_room(index);
         self.chains.insert(index, Chain::new(version));
         if !self.heads.insert(index, self.chains[index].key()) {
-            self.heads = Heads::of(self.chains.iter().map(Chain::key));
+            self.heads = KeyHeads::of(self.chains.iter().map(Chain::key));
         }
     }
 }

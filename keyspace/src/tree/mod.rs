@@ -38,7 +38,7 @@ use self::{
 };
 pub(crate) use self::{
     chain::Chain,
-    leaf::{Leaf, Visited},
+    leaf::{KeySelection, Leaf},
 };
 use crate::record::{Change, Revision, Version};
 

@@ -25,8 +25,8 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 const PACED_BYTES_MAX: usize = 256 << 10;
 
 /// The result of reading the history for one watcher.
-pub(super) enum Read {
-    Slice(Slice),
+pub(super) enum HistoryRead {
+    Slice(HistorySlice),
     /// The watcher's next revision is compacted. Contains the compacted revision.
     Compacted(i64),
     /// The watcher's next revision is before the window.
@@ -34,7 +34,7 @@ pub(super) enum Read {
 }
 
 /// The part of the history that one watcher has read.
-pub(super) struct Slice {
+pub(super) struct HistorySlice {
     /// The store's revision at the time of the read.
     pub(super) current: i64,
     /// The revision at which the next read continues.
@@ -47,7 +47,7 @@ pub(super) struct Slice {
     compacted: i64,
 }
 
-impl Slice {
+impl HistorySlice {
     /// The approximate length of the events.
     pub(super) fn bytes(&self, prev_kv: bool) -> usize {
         self.events(prev_kv).map(|event| event.len()).sum()
@@ -69,7 +69,14 @@ pub(super) fn bytes_max(readers: usize, is_paced: bool) -> usize {
 }
 
 /// Reads the history from revision `next` on, at most `bytes_max`.
-pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, prev_kv: bool, bytes_max: usize) -> Read {
+pub(super) fn read(
+    history: &dyn History,
+    next: i64,
+    span: &Span,
+    wants: u8,
+    prev_kv: bool,
+    bytes_max: usize,
+) -> HistoryRead {
     // Read the current revision before the changes. If there are no changes, the watcher has read everything up to it.
     // Changes that become visible in between are left for the next slice, so that a header is never older than its
     // events.
@@ -81,15 +88,15 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
     // Check the limits after reading the changes. They are raised before changes are removed, so no gap is missed.
     let compacted = history.compacted();
     if next < compacted {
-        return Read::Compacted(compacted);
+        return HistoryRead::Compacted(compacted);
     }
     if next < history.retained() {
-        return Read::Outside;
+        return HistoryRead::Outside;
     }
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
     let mut slice =
-        Slice { current, next: next.max(current + 1), revisions: 0, batches, watched: Vec::new(), compacted };
+        HistorySlice { current, next: next.max(current + 1), revisions: 0, batches, watched: Vec::new(), compacted };
     let (mut last, mut bytes) = (0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();
@@ -110,5 +117,5 @@ pub(super) fn read(history: &dyn History, next: i64, span: &Span, wants: u8, pre
             }
         }
     }
-    Read::Slice(slice)
+    HistoryRead::Slice(slice)
 }

@@ -9,8 +9,8 @@ use std::mem;
 use bytes::{BufMut, BytesMut};
 
 use crate::{
+    protobuf::{int_field_len, message_field_len, put_int_field, put_message_head},
     record::{RecordForm, Version},
-    varint::{int_field_len, message_field_len, put_int_field, put_message_head},
 };
 
 /// The fields of a response header that describe the cluster and the member. The hub provides the revision.
@@ -40,7 +40,7 @@ impl HeaderBase {
 
 /// All fields of a `WatchResponse` except its events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Head<'a> {
+pub(super) struct ResponseHead<'a> {
     pub(super) revision: i64,
     pub(super) watch_id: i64,
     pub(super) created: bool,
@@ -57,7 +57,7 @@ pub(super) const FRAME_HEAD: usize = 5;
 /// revision (11) and two flags (4).
 const FIXED_MAX: usize = FRAME_HEAD + 46 + 11 + 11 + 4;
 
-impl Head<'_> {
+impl ResponseHead<'_> {
     pub(super) fn len(&self, base: &HeaderBase) -> usize {
         message_field_len(base.len(self.revision))
             + int_field_len(self.watch_id)
@@ -89,15 +89,15 @@ impl Head<'_> {
 }
 
 /// A gRPC message that is being written. After adding the events, call `finish` or `take_back`.
-pub(super) struct Frame {
+pub(super) struct MessageFrame {
     start: usize,
 }
 
-impl Frame {
-    pub(super) fn begin(head: &Head<'_>, base: &HeaderBase, out: &mut BytesMut) -> Frame {
+impl MessageFrame {
+    pub(super) fn begin(head: &ResponseHead<'_>, base: &HeaderBase, out: &mut BytesMut) -> MessageFrame {
         let start = out.len();
         head.write(base, out);
-        Frame { start }
+        MessageFrame { start }
     }
 
     /// The length of the message so far.
@@ -217,7 +217,7 @@ mod tests {
         for base in bases {
             for watch_id in [0, -1, 1, i64::MAX, i64::MIN] {
                 for bits in 0..16 {
-                    let head = Head {
+                    let head = ResponseHead {
                         revision: [0, i64::MAX][bits & 1],
                         watch_id,
                         created: bits & 2 != 0,
@@ -228,7 +228,7 @@ mod tests {
                     };
                     let events = &all[..bits % 5];
                     let mut out = BytesMut::from(&b"before"[..]);
-                    let frame = Frame::begin(&head, &base, &mut out);
+                    let frame = MessageFrame::begin(&head, &base, &mut out);
                     assert_eq!(frame.message_len(&out), head.len(&base));
                     for event in events {
                         let before = out.len();
@@ -263,7 +263,11 @@ mod tests {
     #[test]
     fn a_frame_taken_back_leaves_nothing() {
         let mut out = BytesMut::from(&b"before"[..]);
-        let frame = Frame::begin(&Head { watch_id: 5, ..Head::default() }, &HeaderBase::default(), &mut out);
+        let frame = MessageFrame::begin(
+            &ResponseHead { watch_id: 5, ..ResponseHead::default() },
+            &HeaderBase::default(),
+            &mut out,
+        );
         frame.take_back(&mut out);
         assert_eq!(&out[..], b"before");
     }

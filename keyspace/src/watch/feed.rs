@@ -139,7 +139,7 @@ pub(super) struct Feeds {
     waiting: VecDeque<FeedRequest>,
     /// Number of open feeds, not counting lasting ones.
     open: usize,
-    orders: VecDeque<FeedCommand>,
+    commands: VecDeque<FeedCommand>,
     fed: VecDeque<(Ticket, FeedItem)>,
 }
 
@@ -166,17 +166,17 @@ impl Feeds {
     pub(super) fn end(&mut self, watcher: u32) {
         let Some(Feed { serial, lasting, is_open, .. }) = self.of.remove(&watcher) else { return };
         let ticket = Ticket { watcher, serial };
-        self.orders.retain(|order| *order != FeedCommand::More(ticket));
+        self.commands.retain(|order| *order != FeedCommand::More(ticket));
         self.fed.retain(|(of, _)| *of != ticket);
         if !is_open {
             self.waiting.retain(|waiting| waiting.ticket != ticket);
             return;
         }
         let unopened =
-            self.orders.iter().position(|order| matches!(order, FeedCommand::Open(of) if of.ticket == ticket));
+            self.commands.iter().position(|order| matches!(order, FeedCommand::Open(of) if of.ticket == ticket));
         match unopened {
-            Some(unopened) => drop(self.orders.remove(unopened)),
-            None => self.orders.push_back(FeedCommand::Close(ticket)),
+            Some(unopened) => drop(self.commands.remove(unopened)),
+            None => self.commands.push_back(FeedCommand::Close(ticket)),
         }
         self.open -= usize::from(!lasting);
         self.open_next();
@@ -188,7 +188,7 @@ impl Feeds {
             let feed = self.of.get_mut(&next.ticket.watcher).expect("who waits for a feed has one");
             feed.is_open = true;
             self.open += usize::from(!feed.lasting);
-            self.orders.push_back(FeedCommand::Open(next));
+            self.commands.push_back(FeedCommand::Open(next));
         }
     }
 
@@ -216,15 +216,15 @@ impl Feeds {
         self.fed.extend(feed.deferred.take().map(|fed| (ticket, fed)));
     }
 
-    pub(super) fn go_on(&mut self, ticket: Ticket) {
-        self.orders.push_back(FeedCommand::More(ticket));
+    pub(super) fn request_more(&mut self, ticket: Ticket) {
+        self.commands.push_back(FeedCommand::More(ticket));
     }
 
-    pub(super) fn has_orders(&self) -> bool {
-        !self.orders.is_empty()
+    pub(super) fn has_feed_commands(&self) -> bool {
+        !self.commands.is_empty()
     }
 
     pub(super) fn take_feed_command(&mut self) -> Option<FeedCommand> {
-        self.orders.pop_front()
+        self.commands.pop_front()
     }
 }

@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 use super::{
     history::History,
     interval::{GroupId, IntervalIndex, Span},
-    mailbox::{Item, Mailbox, PostOutcome, Scope},
+    mailbox::{Mailbox, MailboxItem, PostOutcome, ProgressScope},
     slab::Slab,
 };
 use crate::record::{Batch, Change, Version};
@@ -116,7 +116,7 @@ struct WatcherEntry {
 struct ProgressNotice {
     revision: i64,
     mailbox: Arc<Mailbox>,
-    scope: Scope,
+    scope: ProgressScope,
 }
 
 /// Values for metrics.
@@ -239,7 +239,7 @@ impl Hub {
             let HubState { entries, unsynced, .. } = &mut *state;
             for (_, entry) in entries.iter_mut() {
                 entry.live_from = UNSYNCED;
-                if entry.mailbox.rouse() == PostOutcome::Wake {
+                if entry.mailbox.mark_awake() == PostOutcome::Wake {
                     wakes.push(entry.mailbox.clone());
                 }
             }
@@ -267,7 +267,7 @@ impl Hub {
 }
 
 /// The requested start of a new watcher.
-pub(super) struct Start {
+pub(super) struct RequestedStart {
     /// The first revision that the client asked for; 0 means new changes only.
     pub(super) revision: i64,
     /// A revision that the store has reached, even if the history does not show it yet.
@@ -296,7 +296,7 @@ impl SharedHub {
     pub(super) fn join(
         &self,
         range: &KeyRange,
-        start: &Start,
+        start: &RequestedStart,
         wants: u8,
         mailbox: &Arc<Mailbox>,
         watcher: u32,
@@ -320,10 +320,10 @@ impl SharedHub {
 
     /// Requests a progress notice at the current revision, or at `known` if this is higher. The notice is sent when
     /// this revision is published. Returns false if `allowed` refuses the revision.
-    pub(super) fn ask_progress(
+    pub(super) fn request_progress(
         &self,
         mailbox: &Arc<Mailbox>,
-        scope: Scope,
+        scope: ProgressScope,
         known: i64,
         allowed: impl FnOnce(i64) -> bool,
     ) -> bool {
@@ -337,7 +337,7 @@ impl SharedHub {
     }
 
     /// Requests a notice for the time when a revision is published.
-    pub(super) fn ask_reached(&self, revision: i64, mailbox: &Arc<Mailbox>, scope: Scope) {
+    pub(super) fn notify_at(&self, revision: i64, mailbox: &Arc<Mailbox>, scope: ProgressScope) {
         self.state.lock().notify(revision, mailbox, scope);
     }
 }
@@ -379,7 +379,7 @@ impl HubState {
                         continue;
                     }
                 }
-                let item = Item::Changes { watcher: entry.watcher, start, end, bytes, batch: batch.clone() };
+                let item = MailboxItem::Changes { watcher: entry.watcher, start, end, bytes, batch: batch.clone() };
                 match entry.mailbox.post(item) {
                     PostOutcome::Queued => delivered += 1,
                     PostOutcome::Wake => {
@@ -397,7 +397,7 @@ impl HubState {
     }
 
     /// Sends a notice when a revision is published.
-    fn notify(&mut self, revision: i64, mailbox: &Arc<Mailbox>, scope: Scope) {
+    fn notify(&mut self, revision: i64, mailbox: &Arc<Mailbox>, scope: ProgressScope) {
         if revision <= self.published {
             // No wake-up is needed, because the owner of the stream calls this and will poll next.
             mailbox.post_progress(scope, revision);

@@ -19,15 +19,15 @@ use super::slab::Slab;
 
 /// The start and end of a range in one allocation, which the index and the watchers share.
 #[derive(Clone)]
-pub(super) struct Span(ThinArc<Shape, u8>);
+pub(super) struct Span(ThinArc<SpanHeader, u8>);
 
-struct Shape {
+struct SpanHeader {
     start_len: u32,
-    kind: Kind,
+    kind: SpanKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum SpanKind {
     Key,
     Range,
     From,
@@ -36,25 +36,25 @@ enum Kind {
 impl Span {
     pub(super) fn new(range: &KeyRange) -> Span {
         let (start, end, kind): (_, &[u8], _) = match range {
-            KeyRange::Key(key) => (key, &[], Kind::Key),
-            KeyRange::Range(start, end) => (start, end, Kind::Range),
-            KeyRange::From(start) => (start, &[], Kind::From),
+            KeyRange::Key(key) => (key, &[], SpanKind::Key),
+            KeyRange::Range(start, end) => (start, end, SpanKind::Range),
+            KeyRange::From(start) => (start, &[], SpanKind::From),
         };
         let start_len = u32::try_from(start.len()).expect("a key is shorter than 4 GiB");
         let bytes: Vec<u8> = [start, end].concat();
-        Span(ThinArc::from_header_and_slice(Shape { start_len, kind }, &bytes))
+        Span(ThinArc::from_header_and_slice(SpanHeader { start_len, kind }, &bytes))
     }
 
     pub(super) fn range(&self) -> KeyRange {
         let (start, end) = (Bytes::copy_from_slice(self.start()), Bytes::copy_from_slice(self.end()));
         match self.kind() {
-            Kind::Key => KeyRange::Key(start),
-            Kind::Range => KeyRange::Range(start, end),
-            Kind::From => KeyRange::From(start),
+            SpanKind::Key => KeyRange::Key(start),
+            SpanKind::Range => KeyRange::Range(start, end),
+            SpanKind::From => KeyRange::From(start),
         }
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> SpanKind {
         self.0.header.header.kind
     }
 
@@ -68,21 +68,21 @@ impl Span {
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self.kind() {
-            Kind::Key => self.start() == key,
-            Kind::Range | Kind::From => self.start() <= key && self.ends_after(key),
+            SpanKind::Key => self.start() == key,
+            SpanKind::Range | SpanKind::From => self.start() <= key && self.ends_after(key),
         }
     }
 
     fn ends_after(&self, key: &[u8]) -> bool {
-        self.kind() == Kind::From || key < self.end()
+        self.kind() == SpanKind::From || key < self.end()
     }
 
     /// Compares only the ends. A range without an end is the highest.
     fn cmp_end(&self, other: &Span) -> Ordering {
         match (self.kind(), other.kind()) {
-            (Kind::From, Kind::From) => Ordering::Equal,
-            (Kind::From, _) => Ordering::Greater,
-            (_, Kind::From) => Ordering::Less,
+            (SpanKind::From, SpanKind::From) => Ordering::Equal,
+            (SpanKind::From, _) => Ordering::Greater,
+            (_, SpanKind::From) => Ordering::Less,
             _ => self.end().cmp(other.end()),
         }
     }
@@ -150,8 +150,8 @@ impl<G: Default> IntervalIndex<G> {
     pub(super) fn group(&mut self, range: &KeyRange) -> GroupId {
         let span = Span::new(range);
         let known = match span.kind() {
-            Kind::Key => self.keys.get(span.start()).copied(),
-            Kind::Range | Kind::From => self.find(&span),
+            SpanKind::Key => self.keys.get(span.start()).copied(),
+            SpanKind::Range | SpanKind::From => self.find(&span),
         };
         known.unwrap_or_else(|| self.insert(span))
     }
@@ -172,7 +172,7 @@ impl<G: Default> IntervalIndex<G> {
     fn insert(&mut self, span: Span) -> GroupId {
         let (widest, group) = (span.clone(), G::default());
         let id = self.nodes.insert(Node { span: span.clone(), group, left: NIL, right: NIL, widest, height: 1 });
-        if span.kind() == Kind::Key {
+        if span.kind() == SpanKind::Key {
             self.keys.insert(SingleKey(span), id);
         } else {
             self.root = self.link(self.root, id);
@@ -183,7 +183,7 @@ impl<G: Default> IntervalIndex<G> {
     /// Removes a group. Its handle becomes invalid.
     pub(super) fn remove(&mut self, id: GroupId) -> G {
         let span = self.nodes[id].span.clone();
-        if span.kind() == Kind::Key {
+        if span.kind() == SpanKind::Key {
             self.keys.remove(span.start());
         } else {
             self.root = self.unlink(self.root, id);

@@ -25,7 +25,7 @@ pub type Waker = Arc<dyn Fn() + Send + Sync>;
 
 /// The recipient of a notice that a revision is published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum ProgressScope {
     /// Every watcher of the stream. This is the response to a progress request.
     Stream,
     /// One watcher, by its handle in the stream.
@@ -36,26 +36,26 @@ pub(super) enum Scope {
 
 /// An item of the queue. The stream must send the items in order.
 #[derive(Debug)]
-pub(super) enum Item {
+pub(super) enum MailboxItem {
     /// The changes `start..end` of the batch, which go into one response. The range may contain changes that the
     /// watcher does not watch. They are left out when the response is written.
     Changes { watcher: u32, start: u32, end: u32, bytes: u32, batch: Arc<Batch> },
     /// All events up to this revision are in the queue before this item.
-    Progress { scope: Scope, revision: i64 },
+    Progress { scope: ProgressScope, revision: i64 },
 }
 
-impl Item {
+impl MailboxItem {
     fn bytes(&self) -> usize {
         match self {
-            Item::Changes { bytes, .. } => *bytes as usize,
-            Item::Progress { .. } => 0,
+            MailboxItem::Changes { bytes, .. } => *bytes as usize,
+            MailboxItem::Progress { .. } => 0,
         }
     }
 }
 
 /// A watcher that does not fit into the queue any more, and the first revision that it did not get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Lagging {
+pub(super) struct LaggingWatcher {
     pub(super) watcher: u32,
     pub(super) next: i64,
 }
@@ -69,8 +69,8 @@ pub(super) struct Mailbox {
 
 #[derive(Default)]
 struct Queue {
-    items: VecDeque<Item>,
-    lagging: Vec<Lagging>,
+    items: VecDeque<MailboxItem>,
+    lagging: Vec<LaggingWatcher>,
     bytes: usize,
     watchers: usize,
     /// True from the first item after the stream was idle until it is idle again. No further wake-up is needed
@@ -101,7 +101,7 @@ impl Mailbox {
     }
 
     /// Adds changes for a watcher, unless the queue is full.
-    pub(super) fn post(&self, item: Item) -> PostOutcome {
+    pub(super) fn post(&self, item: MailboxItem) -> PostOutcome {
         let mut queue = self.queue.lock();
         let items_max = PENDING_ITEMS_MAX.max(queue.watchers * PENDING_ITEMS_PER_WATCHER);
         let bytes = queue.bytes + item.bytes();
@@ -110,29 +110,29 @@ impl Mailbox {
         }
         queue.bytes = bytes;
         queue.items.push_back(item);
-        queue.rouse()
+        queue.mark_awake()
     }
 
     /// Adds a progress notice. No limit is needed, because a stream has a limited number of pending notices.
-    pub(super) fn post_progress(&self, scope: Scope, revision: i64) -> PostOutcome {
+    pub(super) fn post_progress(&self, scope: ProgressScope, revision: i64) -> PostOutcome {
         let mut queue = self.queue.lock();
         if queue.closed {
             return PostOutcome::Queued;
         }
-        queue.items.push_back(Item::Progress { scope, revision });
-        queue.rouse()
+        queue.items.push_back(MailboxItem::Progress { scope, revision });
+        queue.mark_awake()
     }
 
     /// Tells the stream that a watcher must read the history from `next` on.
     pub(super) fn lag(&self, watcher: u32, next: i64) -> PostOutcome {
         let mut queue = self.queue.lock();
-        queue.lagging.push(Lagging { watcher, next });
-        queue.rouse()
+        queue.lagging.push(LaggingWatcher { watcher, next });
+        queue.mark_awake()
     }
 
     /// Makes the stream check its state.
-    pub(super) fn rouse(&self) -> PostOutcome {
-        self.queue.lock().rouse()
+    pub(super) fn mark_awake(&self) -> PostOutcome {
+        self.queue.lock().mark_awake()
     }
 
     /// Removes all waiting items. Returns the number of deliveries among them.
@@ -145,7 +145,7 @@ impl Mailbox {
 
     /// Takes all items and lagging watchers in one step. So the items of a lagging watcher are written before the
     /// history that it reads. Returns false if the mailbox was empty; then the next item wakes the stream.
-    pub(super) fn take(&self, items: &mut VecDeque<Item>, lagging: &mut Vec<Lagging>) -> bool {
+    pub(super) fn take(&self, items: &mut VecDeque<MailboxItem>, lagging: &mut Vec<LaggingWatcher>) -> bool {
         assert!(items.is_empty(), "a stream empties its mailbox only after it has handled the previous items");
         let mut queue = self.queue.lock();
         if queue.items.is_empty() && queue.lagging.is_empty() {
@@ -181,21 +181,21 @@ impl Mailbox {
 }
 
 impl Queue {
-    fn rouse(&mut self) -> PostOutcome {
+    fn mark_awake(&mut self) -> PostOutcome {
         if std::mem::replace(&mut self.awake, true) { PostOutcome::Queued } else { PostOutcome::Wake }
     }
 }
 
 /// The number of items that are changes for a watcher.
-pub(super) fn deliveries(items: &VecDeque<Item>) -> usize {
-    items.iter().filter(|item| matches!(item, Item::Changes { .. })).count()
+pub(super) fn deliveries(items: &VecDeque<MailboxItem>) -> usize {
+    items.iter().filter(|item| matches!(item, MailboxItem::Changes { .. })).count()
 }
 
 /// Removes the changes for one watcher. Returns the number of removed items.
-pub(super) fn purge(items: &mut VecDeque<Item>, gone: u32, mut dropped: impl FnMut(&Item)) -> usize {
+pub(super) fn purge(items: &mut VecDeque<MailboxItem>, gone: u32, mut dropped: impl FnMut(&MailboxItem)) -> usize {
     let before = items.len();
     items.retain(|item| {
-        let keep = !matches!(item, Item::Changes { watcher, .. } if *watcher == gone);
+        let keep = !matches!(item, MailboxItem::Changes { watcher, .. } if *watcher == gone);
         if !keep {
             dropped(item);
         }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::BytesMut;
 
 use super::{
-    encode::{Event, FRAME_HEAD, Frame, Head, HeaderBase},
+    encode::{Event, FRAME_HEAD, HeaderBase, MessageFrame, ResponseHead},
     feed::Ticket,
     hub::kind_of,
     interval::Span,
@@ -48,7 +48,7 @@ pub(super) enum WatcherReply {
 
 /// The recipient of a response, and the options of its watcher.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Target {
+pub(super) struct WatcherOptions {
     pub(super) id: i64,
     pub(super) prev_kv: bool,
     pub(super) fragment: bool,
@@ -56,16 +56,16 @@ pub(super) struct Target {
 
 /// The properties of a response that is ready to be written.
 pub(super) struct PendingResponse {
-    pub(super) to: Target,
+    pub(super) to: WatcherOptions,
     pub(super) revision: i64,
     /// The approximate size of its events.
     pub(super) bytes: usize,
-    pub(super) origin: Origin,
+    pub(super) origin: EventSource,
 }
 
 /// The source of a response's events.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Origin {
+pub(super) enum EventSource {
     Hub,
     /// The history, from this revision on.
     History(i64),
@@ -82,7 +82,7 @@ pub(super) enum ContinueOutcome {
     Nothing,
     Wrote,
     /// The caller must first reserve this number of bytes.
-    Asks(usize),
+    NeedsMemory(usize),
 }
 
 /// The writing side of a stream.
@@ -112,7 +112,7 @@ struct LongResponse {
     requested: usize,
     /// True if memory is reserved for that piece, and its values are loaded.
     is_allowed: bool,
-    origin: Origin,
+    origin: EventSource,
     /// True after the first piece.
     has_begun: bool,
 }
@@ -122,7 +122,9 @@ impl LongResponse {
     fn next(&self, base: &HeaderBase) -> (usize, usize) {
         // Counted as in etcd: the head of a piece that is not the last one, plus events while the sum stays below the
         // limit.
-        let mut size = Head { watch_id: self.id, revision: self.revision, fragment: true, ..Head::default() }.len(base);
+        let mut size =
+            ResponseHead { watch_id: self.id, revision: self.revision, fragment: true, ..ResponseHead::default() }
+                .len(base);
         let mut count = 0;
         for event in &self.events {
             let larger = size + event.borrowed().len();
@@ -149,7 +151,7 @@ impl Outbox {
     /// response again, if nothing of it was written.
     pub(super) fn drop_long(&mut self) -> Option<(i64, Option<i64>)> {
         self.long.take().map(|long| match long.origin {
-            Origin::History(from) if !long.has_begun => (long.id, Some(from)),
+            EventSource::History(from) if !long.has_begun => (long.id, Some(from)),
             _ => (long.id, None),
         })
     }
@@ -159,36 +161,45 @@ impl Outbox {
         (std::mem::take(&mut self.messages), std::mem::take(&mut self.events))
     }
 
-    pub(super) fn answer(&mut self, answer: &WatcherReply, base: &HeaderBase, out: &mut BytesMut) {
-        let head = match answer {
+    pub(super) fn write_reply(&mut self, reply: &WatcherReply, base: &HeaderBase, out: &mut BytesMut) {
+        let head = match reply {
             WatcherReply::Created { id, revision } => {
-                Head { watch_id: *id, created: true, revision: *revision, ..Head::default() }
+                ResponseHead { watch_id: *id, created: true, revision: *revision, ..ResponseHead::default() }
             }
-            WatcherReply::Refused { revision, reason } => Head {
+            WatcherReply::Refused { revision, reason } => ResponseHead {
                 watch_id: NO_WATCHER,
                 created: true,
                 canceled: true,
                 revision: *revision,
                 cancel_reason: reason,
-                ..Head::default()
+                ..ResponseHead::default()
             },
             WatcherReply::Canceled { id, revision } => {
-                Head { watch_id: *id, canceled: true, revision: *revision, ..Head::default() }
+                ResponseHead { watch_id: *id, canceled: true, revision: *revision, ..ResponseHead::default() }
             }
             // The revision in the header stays 0, as in etcd.
-            WatcherReply::Compacted { id, compact_revision } => {
-                Head { watch_id: *id, canceled: true, compact_revision: *compact_revision, ..Head::default() }
+            WatcherReply::Compacted { id, compact_revision } => ResponseHead {
+                watch_id: *id,
+                canceled: true,
+                compact_revision: *compact_revision,
+                ..ResponseHead::default()
+            },
+            WatcherReply::Failed { id, revision, reason } => ResponseHead {
+                watch_id: *id,
+                canceled: true,
+                revision: *revision,
+                cancel_reason: reason,
+                ..ResponseHead::default()
+            },
+            WatcherReply::Progress { id, revision } => {
+                ResponseHead { watch_id: *id, revision: *revision, ..ResponseHead::default() }
             }
-            WatcherReply::Failed { id, revision, reason } => {
-                Head { watch_id: *id, canceled: true, revision: *revision, cancel_reason: reason, ..Head::default() }
-            }
-            WatcherReply::Progress { id, revision } => Head { watch_id: *id, revision: *revision, ..Head::default() },
         };
         // The revision of a reply is not raised to the highest one sent so far. A client resumes from this revision, so
         // it must be the revision at which the reply was decided. It cannot be lower than earlier ones, because the
         // store's revision does not go down.
         self.revision = self.revision.max(head.revision);
-        Frame::begin(&head, base, out).finish(out);
+        MessageFrame::begin(&head, base, out).finish(out);
         self.messages += 1;
     }
 
@@ -203,11 +214,11 @@ impl Outbox {
     ) -> bool {
         let PendingResponse { to, revision, bytes, origin } = due;
         let revision = (*revision).max(self.revision);
-        let head = Head { watch_id: to.id, revision, ..Head::default() };
+        let head = ResponseHead { watch_id: to.id, revision, ..ResponseHead::default() };
         if *bytes > LONG {
             return self.keep(&head, to.fragment, *origin, events, base);
         }
-        let frame = Frame::begin(&head, base, out);
+        let frame = MessageFrame::begin(&head, base, out);
         let mut count = 0;
         for event in events.clone() {
             if event.is_cold() {
@@ -230,9 +241,9 @@ impl Outbox {
 
     fn keep<'a>(
         &mut self,
-        head: &Head<'_>,
+        head: &ResponseHead<'_>,
         fragment: bool,
-        origin: Origin,
+        origin: EventSource,
         events: impl Iterator<Item = Event<'a>> + Clone,
         base: &HeaderBase,
     ) -> bool {
@@ -259,15 +270,15 @@ impl Outbox {
     }
 
     /// Returns true if a long response is not completely written.
-    pub(super) fn is_amid_long(&self) -> bool {
+    pub(super) fn has_long_message(&self) -> bool {
         self.long.is_some()
     }
 
     /// The feed that delivered the current long response.
-    pub(super) fn long_fed(&self) -> Option<Ticket> {
+    pub(super) fn long_message_feed(&self) -> Option<Ticket> {
         match self.long.as_ref()?.origin {
-            Origin::Feed(ticket) => Some(ticket),
-            Origin::Hub | Origin::History(_) => None,
+            EventSource::Feed(ticket) => Some(ticket),
+            EventSource::Hub | EventSource::History(_) => None,
         }
     }
 
@@ -296,15 +307,15 @@ impl Outbox {
             long.requested = count;
             // Loaded values are in memory beside their message.
             let cold_len: usize = long.events.range(..count).map(|event| event.borrowed().cold_len()).sum();
-            return ContinueOutcome::Asks(size + cold_len);
+            return ContinueOutcome::NeedsMemory(size + cold_len);
         }
         // More events may fit by now, because a load leaves compacted values out. But they are not loaded.
         let count = std::mem::take(&mut long.requested);
         long.has_begun = true;
         let fragment = count < long.events.len();
-        let head = Head { watch_id: long.id, revision: long.revision, fragment, ..Head::default() };
+        let head = ResponseHead { watch_id: long.id, revision: long.revision, fragment, ..ResponseHead::default() };
         out.reserve(size + FRAME_HEAD);
-        let frame = Frame::begin(&head, base, out);
+        let frame = MessageFrame::begin(&head, base, out);
         for event in long.events.drain(..count) {
             event.borrowed().write(out);
         }

@@ -18,13 +18,13 @@ use forebay_proto::etcdserverpb::WatchCreateRequest;
 use forebay_proto::etcdserverpb::watch_create_request::FilterType;
 use forebay_proto::{Error, KeyRange};
 
-use self::watcher::{Periodic, Sync, Watcher};
+use self::watcher::{PeriodicProgress, SyncState, Watcher};
 use super::{
     encode::HeaderBase,
     feed::{FeedCommand, FeedItem, Feeds, Ticket},
-    hub::{Hub, SharedHub, Start, kind},
-    mailbox::{Item, Mailbox, Scope, Waker, deliveries, purge},
-    outbox::{ContinueOutcome, Outbox, Target, WatcherReply},
+    hub::{Hub, RequestedStart, SharedHub, kind},
+    mailbox::{Mailbox, MailboxItem, ProgressScope, Waker, deliveries, purge},
+    outbox::{ContinueOutcome, Outbox, WatcherOptions, WatcherReply},
     slab::Slab,
 };
 
@@ -33,7 +33,7 @@ pub(super) const NO_WATCHER: i64 = -1;
 
 /// Maximum number of unsent replies before the caller should stop reading requests. See
 /// [`WatchStream::accepts_requests`].
-const UNSENT_ANSWERS_MAX: usize = 64;
+const UNSENT_REPLIES_MAX: usize = 64;
 
 /// Maximum number of revisions that one call of [`WatchStream::poll`] reads from the history. So a watcher that is far
 /// behind and finds no events does not occupy the thread for long.
@@ -83,17 +83,17 @@ pub struct WatchStream {
     ids: HashMap<i64, u32>,
     /// The lowest watch ID that the server has not assigned yet. IDs that the client has chosen are skipped.
     next_id: i64,
-    answers: VecDeque<WatcherReply>,
+    replies: VecDeque<WatcherReply>,
     /// Number of replies to progress requests that are still in the mailbox.
     progress_due: usize,
-    taken: VecDeque<Item>,
+    taken: VecDeque<MailboxItem>,
     /// Unsynced watchers, in the order in which they read the history.
     reading: VecDeque<u32>,
     /// Number of watchers that read before the mailbox is checked again.
-    lap: usize,
+    reads_left: usize,
     past: HistoryAccess,
     /// Watchers that wait because [`HistoryAccess::Paused`] was set.
-    resting: VecDeque<u32>,
+    paused: VecDeque<u32>,
     /// See [`WatchStream::take_history_bytes`].
     past_bytes: usize,
     /// Boxed, because few streams ever have one.
@@ -124,13 +124,13 @@ impl WatchStream {
             watchers: Slab::new(),
             ids: HashMap::new(),
             next_id: 0,
-            answers: VecDeque::new(),
+            replies: VecDeque::new(),
             progress_due: 0,
             taken: VecDeque::new(),
             reading: VecDeque::new(),
-            lap: 0,
+            reads_left: 0,
             past: HistoryAccess::Free,
-            resting: VecDeque::new(),
+            paused: VecDeque::new(),
             past_bytes: 0,
             feeds: None,
             outbox,
@@ -192,40 +192,40 @@ impl WatchStream {
         }
         let watchers = &mut self.watchers;
         let handle = watchers.vacant();
-        let start = Start { revision: request.start_revision, known: self.known };
+        let start = RequestedStart { revision: request.start_revision, known: self.known };
         let joined = self.shared.join(&range, &start, wants, &self.mailbox, handle, mirrored);
         let entry = joined.entry;
         let sync = match joined.catch_up_from {
-            None => Sync::Synced(entry),
-            Some(next) if mirrored => Sync::Unsynced { entry, next },
-            Some(next) => Sync::Fed { entry, next, lasting: true },
+            None => SyncState::Synced(entry),
+            Some(next) if mirrored => SyncState::Unsynced { entry, next },
+            Some(next) => SyncState::Fed { entry, next, lasting: true },
         };
         let watcher = Watcher {
-            target: Target { id, prev_kv: request.prev_kv, fragment: request.fragment },
+            target: WatcherOptions { id, prev_kv: request.prev_kv, fragment: request.fragment },
             span: joined.span,
             wants,
             sync,
             start_revision: request.start_revision,
             created_at: joined.revision,
-            periodic_progress: if request.progress_notify { Periodic::Quiet } else { Periodic::Off },
+            periodic_progress: if request.progress_notify { PeriodicProgress::Quiet } else { PeriodicProgress::Off },
         };
         match sync {
-            Sync::Unsynced { .. } => self.reading.push_back(handle),
-            Sync::Fed { next, lasting, .. } => {
+            SyncState::Unsynced { .. } => self.reading.push_back(handle),
+            SyncState::Fed { next, lasting, .. } => {
                 self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), lasting);
             }
-            Sync::Synced(_) | Sync::Ended => {}
+            SyncState::Synced(_) | SyncState::Ended => {}
         }
         assert_eq!(watchers.insert(watcher), handle, "the next handle of a slab is the one it announced");
         self.ids.insert(id, handle);
-        self.answers.push_back(WatcherReply::Created { id, revision: joined.revision });
+        self.replies.push_back(WatcherReply::Created { id, revision: joined.revision });
         Some(id)
     }
 
     /// Refuses a create request, with one message that is both created and cancelled and contains the reason.
     pub fn refuse(&mut self, reason: impl Into<Box<str>>) {
         let revision = self.current();
-        self.answers.push_back(WatcherReply::Refused { revision, reason: reason.into() });
+        self.replies.push_back(WatcherReply::Refused { revision, reason: reason.into() });
     }
 
     /// Cancels a watcher. There is no reply for an unknown ID.
@@ -240,9 +240,9 @@ impl WatchStream {
         let dropped = self.mailbox.left(handle) + purge(&mut self.taken, handle, |_| ());
         self.shared.pending.fetch_sub(dropped as i64, Ordering::Relaxed);
         self.reading.retain(|reading| *reading != handle);
-        self.resting.retain(|resting| *resting != handle);
+        self.paused.retain(|paused| *paused != handle);
         let revision = self.current();
-        self.answers.push_back(WatcherReply::Canceled { id, revision });
+        self.replies.push_back(WatcherReply::Canceled { id, revision });
     }
 
     /// Requests a progress notice for the whole stream. The notice is sent only if every watcher is synced, and the
@@ -250,7 +250,7 @@ impl WatchStream {
     pub fn request_progress(&mut self) {
         let watchers = &self.watchers;
         // A watcher may already lag without this stream knowing it. `write_progress` checks this again.
-        let requested = self.shared.ask_progress(&self.mailbox, Scope::Stream, self.known, |revision| {
+        let requested = self.shared.request_progress(&self.mailbox, ProgressScope::Stream, self.known, |revision| {
             watchers.len() > 0 && watchers.iter().all(|(_, watcher)| watcher.is_synced_at(revision))
         });
         self.progress_due += usize::from(requested);
@@ -261,12 +261,13 @@ impl WatchStream {
     pub fn tick_progress(&mut self) {
         for (handle, watcher) in self.watchers.iter_mut() {
             match watcher.periodic_progress {
-                Periodic::Off | Periodic::Due => {}
-                Periodic::Busy => watcher.periodic_progress = Periodic::Quiet,
-                Periodic::Quiet => {
+                PeriodicProgress::Off | PeriodicProgress::Due => {}
+                PeriodicProgress::Busy => watcher.periodic_progress = PeriodicProgress::Quiet,
+                PeriodicProgress::Quiet => {
                     let allowed = |revision| watcher.is_synced_at(revision);
-                    if self.shared.ask_progress(&self.mailbox, Scope::Watcher(handle), self.known, allowed) {
-                        watcher.periodic_progress = Periodic::Due;
+                    if self.shared.request_progress(&self.mailbox, ProgressScope::Watcher(handle), self.known, allowed)
+                    {
+                        watcher.periodic_progress = PeriodicProgress::Due;
                     }
                 }
             }
@@ -277,7 +278,7 @@ impl WatchStream {
     pub fn set_history_access(&mut self, past: HistoryAccess) {
         self.past = past;
         if past != HistoryAccess::Paused {
-            self.reading.append(&mut self.resting);
+            self.reading.append(&mut self.paused);
         }
     }
 
@@ -285,21 +286,21 @@ impl WatchStream {
     /// history.
     pub fn take_history_bytes(&mut self) -> Option<usize> {
         let past = std::mem::take(&mut self.past_bytes);
-        (past > 0 || !self.reading.is_empty() || !self.resting.is_empty()).then_some(past)
+        (past > 0 || !self.reading.is_empty() || !self.paused.is_empty()).then_some(past)
     }
 
     /// The next command about feeds, if any. There is none while a long message waits, because it may be the item that
     /// a feed has delivered.
     pub fn take_feed_command(&mut self) -> Option<FeedCommand> {
-        if self.outbox.is_amid_long() {
+        if self.outbox.has_long_message() {
             return None;
         }
         self.feeds.as_mut()?.take_feed_command()
     }
 
     /// Returns true if there is a command about feeds.
-    pub fn has_orders(&self) -> bool {
-        self.feeds.as_ref().is_some_and(|feeds| feeds.has_orders())
+    pub fn has_feed_commands(&self) -> bool {
+        self.feeds.as_ref().is_some_and(|feeds| feeds.has_feed_commands())
     }
 
     /// Takes an item from a feed. A feed delivers one item after [`FeedCommand::Open`], and one after each
@@ -312,7 +313,7 @@ impl WatchStream {
 
     /// Returns true if the caller should read more requests. A client that does not read its replies has to wait.
     pub fn accepts_requests(&self) -> bool {
-        self.answers.len() + self.progress_due < UNSENT_ANSWERS_MAX
+        self.replies.len() + self.progress_due < UNSENT_REPLIES_MAX
     }
 
     /// Number of watchers, including those that compaction has ended.
@@ -332,26 +333,26 @@ impl WatchStream {
             }
             match self.outbox.continue_long(base, out) {
                 ContinueOutcome::Wrote => continue,
-                ContinueOutcome::Asks(bytes) => break StreamPoll::Long(bytes),
+                ContinueOutcome::NeedsMemory(bytes) => break StreamPoll::Long(bytes),
                 ContinueOutcome::Nothing => {}
             }
             self.note_purge();
-            if let Some(answer) = self.answers.pop_front() {
-                self.outbox.answer(&answer, base, out);
+            if let Some(reply) = self.replies.pop_front() {
+                self.outbox.write_reply(&reply, base, out);
             } else if self.is_over {
                 break StreamPoll::Over;
             } else if let Some(item) = self.taken.pop_front() {
                 match item {
-                    Item::Changes { .. } => {
+                    MailboxItem::Changes { .. } => {
                         handled += 1;
                         self.write_changes(&item, base, out);
                     }
-                    Item::Progress { scope, revision } => self.write_progress(scope, revision, base, out),
+                    MailboxItem::Progress { scope, revision } => self.write_progress(scope, revision, base, out),
                 }
             } else if let Some((ticket, fed)) = self.feeds.as_mut().and_then(|feeds| feeds.next_fed()) {
                 self.write_fed(ticket, fed, base, out);
-            } else if self.lap > 0 && !self.reading.is_empty() {
-                self.lap -= 1;
+            } else if self.reads_left > 0 && !self.reading.is_empty() {
+                self.reads_left -= 1;
                 let read = self.read_next(base, out);
                 budget = budget.saturating_sub(read);
             } else if !self.take() && self.reading.is_empty() {
@@ -387,9 +388,9 @@ impl WatchStream {
 
     fn end_with(&mut self, handle: u32, reply: impl FnOnce(i64) -> WatcherReply) {
         let watcher = &mut self.watchers[handle];
-        let Some(entry) = std::mem::replace(&mut watcher.sync, Sync::Ended).entry() else { return };
+        let Some(entry) = std::mem::replace(&mut watcher.sync, SyncState::Ended).entry() else { return };
         self.shared.state.lock().end(entry);
-        self.answers.push_back(reply(watcher.target.id));
+        self.replies.push_back(reply(watcher.target.id));
         self.end_feed(handle);
     }
 
@@ -410,7 +411,7 @@ impl WatchStream {
         let dropped = self.mailbox.clear() + deliveries(&std::mem::take(&mut self.taken));
         self.shared.pending.fetch_sub(dropped as i64, Ordering::Relaxed);
         self.reading.clear();
-        self.resting.clear();
+        self.paused.clear();
         self.is_over = true;
     }
 }

@@ -164,15 +164,15 @@ type Records = Arc<BTreeMap<Revision, Vec<u8>>>;
 struct File(parking_lot::Mutex<Records>);
 
 #[derive(Debug)]
-struct Pinned(Records);
+struct PinnedFile(Records);
 
 impl ValueStore for File {
     fn pin(&self) -> Arc<dyn PinnedRecords> {
-        Arc::new(Pinned(self.0.lock().clone()))
+        Arc::new(PinnedFile(self.0.lock().clone()))
     }
 }
 
-impl PinnedRecords for Pinned {
+impl PinnedRecords for PinnedFile {
     fn read(&self, revisions: &[Revision], found: &mut OnRecord<'_>) -> Result<(), ValueError> {
         assert!(revisions.is_sorted());
         for (index, revision) in revisions.iter().enumerate() {
@@ -188,7 +188,7 @@ impl PinnedRecords for Pinned {
 const NONE_KEPT: KeptValues = KeptValues { shorter_than: 0, of_keys: |_| false };
 
 /// A keyspace and its reference.
-struct Pair {
+struct KeyspaceAndModel {
     keyspace: Keyspace,
     reader: Reader,
     model: Model,
@@ -196,7 +196,7 @@ struct Pair {
     evictor: Evictor,
 }
 
-impl Pair {
+impl KeyspaceAndModel {
     fn step(&mut self, random: &mut StdRng) {
         let mut requests = Requests { random, revision: self.model.revision() };
         match requests.random.random_range(0..20) {
@@ -387,7 +387,7 @@ fn random_programs_agree_with_the_reference() {
         let file = Arc::new(File::default());
         keyspace.set_store(file.clone());
         let (reader, evictor) = (keyspace.reader(), Evictor::new(keyspace.reader(), NONE_KEPT));
-        let mut pair = Pair { reader, keyspace, model: Model::new(), file, evictor };
+        let mut pair = KeyspaceAndModel { reader, keyspace, model: Model::new(), file, evictor };
         let mut views = Vec::new();
         for _ in 0..250 {
             pair.step(&mut random);

@@ -24,7 +24,7 @@ use super::*;
 
 /// A source that responds when the test tells it to.
 #[derive(Default)]
-struct Scripted {
+struct ScriptedSource {
     term: AtomicU64,
     admissions: Mutex<VecDeque<oneshot::Receiver<CreateDecision>>>,
     fresh: Mutex<VecDeque<oneshot::Receiver<bool>>>,
@@ -37,7 +37,7 @@ struct Scripted {
 /// The size of the memory permit of an item.
 const DELIVERED: usize = 300 << 10;
 
-impl WatchSource for Scripted {
+impl WatchSource for ScriptedSource {
     fn header(&self) -> HeaderBase {
         HeaderBase { cluster_id: 1, member_id: 2, raft_term: self.term.load(Ordering::Relaxed) }
     }
@@ -60,7 +60,7 @@ impl WatchSource for Scripted {
     }
 }
 
-impl Scripted {
+impl ScriptedSource {
     fn admission(&self) -> oneshot::Sender<CreateDecision> {
         let (answer, admission) = oneshot::channel();
         self.admissions.lock().push_back(admission);
@@ -82,8 +82,8 @@ fn mirror() -> Mirror {
 }
 
 /// A client with an open stream to a new mirror.
-fn open_stream() -> (Mirror, Arc<Scripted>, Client) {
-    let (mirror, source) = (mirror(), Arc::new(Scripted::default()));
+fn open_stream() -> (Mirror, Arc<ScriptedSource>, Client) {
+    let (mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     let client = Client::with(&mirror, &source, RequestMemory::default());
     (mirror, source, client)
 }
@@ -102,7 +102,7 @@ struct Client {
 
 impl Client {
     /// Opens a stream with an extension in its request.
-    fn with<T: Clone + Send + Sync + 'static>(mirror: &Mirror, source: &Arc<Scripted>, extension: T) -> Client {
+    fn with<T: Clone + Send + Sync + 'static>(mirror: &Mirror, source: &Arc<ScriptedSource>, extension: T) -> Client {
         let progress_interval = Duration::from_secs(600);
         let watches = WatchService { hub: mirror.hub().clone(), max_message: 1 << 20, progress_interval };
         let (requests, sent) = mpsc::channel(100);
@@ -302,7 +302,7 @@ fn long(key: &'static str, mod_revision: i64, len: usize) -> Event {
 #[tokio::test(start_paused = true)]
 async fn a_long_message_takes_its_memory_until_its_last_byte_is_gone() {
     const LEN: usize = 100 << 10;
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
+    let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     let memory = RequestMemory::with_budget(1 << 20);
     let mut client = Client::with(&mirror, &source, memory.clone());
     client.create("a", 0).await;
@@ -320,7 +320,7 @@ async fn a_long_message_takes_its_memory_until_its_last_byte_is_gone() {
 #[tokio::test(start_paused = true)]
 async fn a_long_message_has_the_memory_that_its_own_feed_brought_and_no_others() {
     const LEN: usize = 100 << 10;
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
+    let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     let memory = RequestMemory::with_budget(4 << 20);
     *source.memory.lock() = memory.clone();
     let mut client = Client::with(&mirror, &source, memory.clone());
@@ -347,7 +347,7 @@ async fn a_long_message_has_the_memory_that_its_own_feed_brought_and_no_others()
 
 #[tokio::test(start_paused = true)]
 async fn a_revision_that_is_written_in_fragments_has_its_memory_until_the_last() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
+    let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     let memory = RequestMemory::with_budget(4 << 20);
     *source.memory.lock() = memory.clone();
     let mut client = Client::with(&mirror, &source, memory.clone());
@@ -379,7 +379,7 @@ async fn b40_a_mirror_that_begins_anew_ends_the_watches_and_the_call() {
 
 #[tokio::test(start_paused = true)]
 async fn the_past_is_read_at_the_pace_of_who_keeps_account_of_it_and_the_present_does_not_wait() {
-    let (mut mirror, source) = (mirror(), Arc::new(Scripted::default()));
+    let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     mirror.apply(&[put("a", 2, 3, 10)]).unwrap();
     let told = Arc::new(Mutex::new(Vec::new()));
     let pace = HistoryLimiter({

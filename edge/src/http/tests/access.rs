@@ -19,7 +19,7 @@ async fn every_response_carries_the_cors_fields_if_any_page_may_read_it() {
 #[tokio::test]
 async fn of_listed_origins_only_these_may_use_the_api() {
     let origins = Origins::Listed(vec!["https://ui.example".to_owned()]);
-    let (front, echo) = front_with(HttpOptions { origins, ..HttpOptions::default() }, State::default());
+    let (front, echo) = front_with(HttpOptions { origins, ..HttpOptions::default() }, FakeProbes::default());
     let listed = with_header(post("/v3/kv/range", r#"{"key":"YQ=="}"#), "origin", "https://ui.example");
     let answer = ask(&front, listed).await;
     assert_eq!(
@@ -43,7 +43,7 @@ async fn of_listed_origins_only_these_may_use_the_api() {
         ("https://ui.example:443", "http://ui.example", 403),
     ] {
         let origins = Origins::Listed(vec![listed.to_owned()]);
-        let (front, _) = front_with(HttpOptions { origins, ..HttpOptions::default() }, State::default());
+        let (front, _) = front_with(HttpOptions { origins, ..HttpOptions::default() }, FakeProbes::default());
         let asked = with_header(post("/v3/kv/range", r#"{"key":"YQ=="}"#), "origin", origin);
         let answer = ask(&front, asked).await;
         let told = (status == 200).then_some(origin);
@@ -60,7 +60,7 @@ async fn of_listed_origins_only_these_may_use_the_api() {
 #[tokio::test]
 async fn a_foreign_host_name_is_refused_in_clear() {
     let hosts = vec!["etcd.example".to_owned(), "::1".to_owned()];
-    let (front, _) = front_with(HttpOptions { hosts, ..HttpOptions::default() }, State::default());
+    let (front, _) = front_with(HttpOptions { hosts, ..HttpOptions::default() }, FakeProbes::default());
     let named = |host: &str| ::http::Request::get("/version").header("host", host).body(Body::empty()).unwrap();
     for host in ["etcd.example", "etcd.example:2379", "[::1]:2379"] {
         assert_eq!(ask(&front, named(host)).await.status, 200, "{host}");
@@ -75,14 +75,14 @@ async fn a_foreign_host_name_is_refused_in_clear() {
     under_tls.extensions_mut().insert(TlsPeer::default());
     assert_eq!(ask(&front, under_tls).await.status, 200, "under TLS the name is in the certificate");
     let (front, _) =
-        front_with(HttpOptions { hosts: vec!["*".to_owned()], ..HttpOptions::default() }, State::default());
+        front_with(HttpOptions { hosts: vec!["*".to_owned()], ..HttpOptions::default() }, FakeProbes::default());
     assert_eq!(ask(&front, named("evil.example")).await.status, 200);
 }
 
 #[tokio::test]
 async fn a_user_by_certificate_is_told_that_json_does_not_know_it() {
     let options = HttpOptions { client_cert_auth: true, ..HttpOptions::default() };
-    let (front, _) = front_with(options, State { auth: true, ..State::default() });
+    let (front, _) = front_with(options, FakeProbes { auth: true, ..FakeProbes::default() });
     let with_name = |path: &str, name: Option<&str>| {
         let mut request = post(path, r#"{"key":"YQ=="}"#);
         request.extensions_mut().insert(TlsPeer { common_name: name.map(str::to_owned) });
@@ -142,7 +142,7 @@ async fn who_does_what_is_told_on_metrics_ports_and_to_this_machine_alone() {
     let options = HttpOptions::default();
     let busy = prometheus::IntGauge::new("busy", "Names somebody.").unwrap();
     options.names.register(Box::new(busy)).unwrap();
-    let (front, _) = front_with(options, State::default());
+    let (front, _) = front_with(options, FakeProbes::default());
     let local = || from("127.0.0.1:9", "127.0.0.1:2379");
     for (request, is_told) in [
         (local(), true),

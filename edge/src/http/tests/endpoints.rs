@@ -4,11 +4,11 @@ use super::*;
 
 #[tokio::test]
 async fn health_names_the_first_thing_that_is_wrong() {
-    let sick = |alarms: &[AlarmType], leader, linearizable: Result<(), Status>| State {
+    let sick = |alarms: &[AlarmType], leader, linearizable: Result<(), Status>| FakeProbes {
         alarms: alarms.to_vec(),
         leader,
         linearizable,
-        ..State::default()
+        ..FakeProbes::default()
     };
     let timed_out = Err(Status::unavailable("etcdserver: request timed out"));
     let both = [AlarmType::Nospace, AlarmType::Corrupt];
@@ -45,7 +45,7 @@ async fn health_names_the_first_thing_that_is_wrong() {
 
 #[tokio::test]
 async fn a_learner_lives_and_is_healthy_but_not_ready() {
-    let state = State { learner: true, alarms: vec![AlarmType::Nospace], ..State::default() };
+    let state = FakeProbes { learner: true, alarms: vec![AlarmType::Nospace], ..FakeProbes::default() };
     let (front, _) = front_with(HttpOptions::default(), state.clone());
     assert_eq!(ask(&front, get("/livez")).await.body, "ok\n");
     assert_eq!(ask(&front, get("/livez?verbose")).await.body, "[+]serializable_read ok\nok\n");
@@ -71,10 +71,10 @@ async fn a_learner_lives_and_is_healthy_but_not_ready() {
 
 #[tokio::test]
 async fn every_check_runs_and_says_why_it_failed() {
-    let state = State {
+    let state = FakeProbes {
         alarms: vec![AlarmType::Corrupt],
         linearizable: Err(Status::unavailable("etcdserver: request timed out")),
-        ..State::default()
+        ..FakeProbes::default()
     };
     let (front, _) = front_with(HttpOptions::default(), state);
     assert_eq!(
@@ -93,7 +93,7 @@ async fn version_and_variables_are_printed_as_etcd_prints_them() {
     let answer = ask(&front, get("/debug/vars")).await;
     assert_eq!(answer.body, "{\n\"file_descriptor_limit\": 7,\n\"raft.status\": {\"term\":2}\n}\n");
     assert_eq!(answer.header("content-type"), Some("application/json; charset=utf-8"));
-    let (front, _) = front_with(HttpOptions::default(), State { leader: false, ..State::default() });
+    let (front, _) = front_with(HttpOptions::default(), FakeProbes { leader: false, ..FakeProbes::default() });
     assert!(ask(&front, get("/version")).await.body.contains(r#""etcdcluster":"not_decided""#));
     assert_eq!(ask(&front, get("/debug/vars")).await.status, 404, "a role without variables has no such page");
 }
@@ -132,7 +132,7 @@ async fn a_metrics_port_has_metrics_and_health_and_no_cors_fields() {
 
 #[tokio::test]
 async fn the_metrics_page_is_in_gos_format() {
-    let state = State::default();
+    let state = FakeProbes::default();
     let sizes = HistogramOpts::new("etcd_size_bytes", "Two\nlines \\ one").buckets(vec![0.00001, 0.5, 1_048_576.0]);
     let sizes = Histogram::with_opts(sizes).unwrap();
     let calls = IntCounterVec::new(Opts::new("etcd_calls_total", "Calls."), &["path"]).unwrap();

@@ -71,7 +71,7 @@ fn encoded(text: &str) -> String {
 #[tokio::test]
 async fn errors_take_the_shape_of_older_releases_on_request() {
     let options = HttpOptions { error_shape: ErrorShape::Legacy, ..HttpOptions::default() };
-    let (front, _) = front_with(options, State::default());
+    let (front, _) = front_with(options, FakeProbes::default());
     let key = "etcdserver: key is not provided";
     let answer = ask(&front, post("/v3/kv/range", "{}")).await;
     assert_eq!(answer.body, format!(r#"{{"error":"{key}","code":3,"message":"{key}"}}"#));
@@ -100,7 +100,7 @@ async fn a_path_needs_a_method_and_a_method_needs_a_post() {
             "{path}"
         );
     }
-    let (front, _) = front_with(HttpOptions { json: false, ..HttpOptions::default() }, State::default());
+    let (front, _) = front_with(HttpOptions { json: false, ..HttpOptions::default() }, FakeProbes::default());
     assert_eq!(ask(&front, post("/v3/kv/range", "{}")).await.body, "404 page not found\n");
 }
 
@@ -116,7 +116,7 @@ async fn a_body_that_is_no_request_is_refused_in_its_own_words() {
 #[tokio::test]
 async fn a_body_beyond_the_limit_is_refused_before_it_is_buffered() {
     let options = HttpOptions { max_message_bytes: 1000, ..HttpOptions::default() };
-    let (front, echo) = front_with(options, State::default());
+    let (front, echo) = front_with(options, FakeProbes::default());
     let answer = ask(&front, post("/v3/kv/range", vec![b' '; 4001])).await;
     assert_eq!(answer.status, 429);
     assert_eq!(answer.body, r#"{"code":8,"message":"grpc: received message larger than max (4001 vs. 1000)"}"#);
@@ -195,7 +195,7 @@ async fn a_certificate_is_not_passed_on_as_a_user() {
     }
     let registry = Registry::new();
     let front =
-        HttpHandler::new(Api::new(NoTls), Arc::new(State::default()), HttpOptions::default(), &registry).unwrap();
+        HttpHandler::new(Api::new(NoTls), Arc::new(FakeProbes::default()), HttpOptions::default(), &registry).unwrap();
     let mut request = post("/v3/kv/range", "{}");
     request.extensions_mut().insert(TlsPeer { common_name: Some("root".to_owned()) });
     assert_eq!(ask(&front, request).await.status, 409);

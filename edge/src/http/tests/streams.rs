@@ -79,7 +79,7 @@ async fn a_stream_whose_first_message_is_none_is_refused_like_a_call() {
         "{}",
         answer.body
     );
-    let (front, _) = front_with(HttpOptions { max_message_bytes: 10, ..HttpOptions::default() }, State::default());
+    let (front, _) = front_with(HttpOptions { max_message_bytes: 10, ..HttpOptions::default() }, FakeProbes::default());
     assert_eq!(ask(&front, post("/v3/watch", r#"{"create_request":{"key":"YWFhYWFhYWFhYWFhYWFh"#)).await.status, 429);
 }
 
@@ -117,7 +117,7 @@ async fn a_timeout_ends_a_stream_before_its_head_or_behind_its_lines() {
 #[tokio::test]
 async fn a_value_without_end_does_not_fill_the_memory() {
     let options = HttpOptions { max_message_bytes: 1000, ..HttpOptions::default() };
-    let (front, _) = front_with(options, State::default());
+    let (front, _) = front_with(options, FakeProbes::default());
     let (pieces, request) = open_watch();
     pieces.send(r#"{"create_request":{}}"#).await.unwrap();
     let mut response = front.client(request).await;

@@ -145,7 +145,7 @@ async fn a_handshake_that_is_none_is_refused() {
 
 #[tokio::test]
 async fn websockets_are_limited_and_a_closed_one_makes_room() {
-    let (front, _) = front_with(HttpOptions { max_websockets: 1, ..HttpOptions::default() }, State::default());
+    let (front, _) = front_with(HttpOptions { max_websockets: 1, ..HttpOptions::default() }, FakeProbes::default());
     let (mut first, _) = open(&front, "/v3/watch", &[]).await.unwrap();
     assert!(matches!(open(&front, "/v3/watch", &[]).await, Err(Error::Http(response)) if response.status() == 503));
     first.close(None).await.unwrap();
@@ -159,7 +159,8 @@ async fn websockets_are_limited_and_a_closed_one_makes_room() {
 
 #[tokio::test]
 async fn a_message_beyond_the_limit_ends_the_websocket() {
-    let (front, _) = front_with(HttpOptions { max_message_bytes: 1000, ..HttpOptions::default() }, State::default());
+    let (front, _) =
+        front_with(HttpOptions { max_message_bytes: 1000, ..HttpOptions::default() }, FakeProbes::default());
     let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
     socket.send(Message::text("[".repeat(4001))).await.unwrap();
     assert!(!matches!(socket.next().await, Some(Ok(Message::Text(_)))));
@@ -168,7 +169,7 @@ async fn a_message_beyond_the_limit_ends_the_websocket() {
 #[tokio::test]
 async fn a_page_of_a_refused_origin_gets_no_websocket() {
     let origins = Origins::Listed(Vec::new());
-    let (front, _) = front_with(HttpOptions { origins, ..HttpOptions::default() }, State::default());
+    let (front, _) = front_with(HttpOptions { origins, ..HttpOptions::default() }, FakeProbes::default());
     let refused = open(&front, "/v3/watch", &[("origin", "http://evil.example")]).await;
     assert!(matches!(refused, Err(Error::Http(response)) if response.status() == 403));
 }

@@ -47,7 +47,7 @@ pub(super) struct ExpectedPing {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum ForecastState {
     Unknown,
     /// The last read looks like a ping. If its reply confirms that, this is the next one.
     Unconfirmed(ExpectedPing),
@@ -63,21 +63,21 @@ pub(super) struct PingForecast {
     last_traffic: Instant,
     /// Number of slots from one ping to the next.
     interval: u64,
-    state: State,
+    state: ForecastState,
 }
 
 impl PingForecast {
     pub(super) fn new(clock: SlotClock, now: Instant) -> PingForecast {
-        PingForecast { clock, last_traffic: now, interval: 0, state: State::Unknown }
+        PingForecast { clock, last_traffic: now, interval: 0, state: ForecastState::Unknown }
     }
 
     pub(super) fn expected(&self) -> Option<ExpectedPing> {
-        if let State::Expecting(ping) = self.state { Some(ping) } else { None }
+        if let ForecastState::Expecting(ping) = self.state { Some(ping) } else { None }
     }
 
     /// Records that input waits at the end of the expected slot.
     pub(super) fn arrived_as_expected(&mut self) {
-        self.state = self.expected().map_or(State::Unknown, State::Arrived);
+        self.state = self.expected().map_or(ForecastState::Unknown, ForecastState::Arrived);
     }
 
     pub(super) fn read(&mut self, len: usize, now: Instant) {
@@ -85,7 +85,7 @@ impl PingForecast {
         let slot = match self.state {
             _ if len > PING_BYTES_MAX || silence < SILENCE_MIN => None,
             // The ping has waited, so its time says nothing about the interval.
-            State::Arrived(ping) => Some(ping.slot),
+            ForecastState::Arrived(ping) => Some(ping.slot),
             _ => {
                 let (interval, slot) = (silence.div_duration_f64(SLOT).round() as u64, self.clock.slot_at(now));
                 // The silence is up to one slot shorter than the interval if the last ping has waited.
@@ -96,15 +96,15 @@ impl PingForecast {
             }
         };
         let next = slot.map(|slot| ExpectedPing { slot: slot + self.interval, len });
-        self.state = next.map_or(State::Unknown, State::Unconfirmed);
+        self.state = next.map_or(ForecastState::Unknown, ForecastState::Unconfirmed);
     }
 
     /// Returns the next ping if this write is the reply to one.
     pub(super) fn wrote(&mut self, len: usize, now: Instant) -> Option<ExpectedPing> {
         self.last_traffic = now;
         self.state = match self.state {
-            State::Unconfirmed(ping) if ping.len == len => State::Expecting(ping),
-            _ => State::Unknown,
+            ForecastState::Unconfirmed(ping) if ping.len == len => ForecastState::Expecting(ping),
+            _ => ForecastState::Unknown,
         };
         self.expected()
     }

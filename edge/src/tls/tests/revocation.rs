@@ -11,7 +11,7 @@ async fn is_revoked(authority: &Authority, list: &[u8], identity: KeyPair) -> bo
 }
 
 fn with_serial(authority: &Authority, serial: u64) -> KeyPair {
-    authority.sign("client", &Wanted { serial, ..Wanted::client("alice") })
+    authority.sign("client", &CertificateSpec { serial, ..CertificateSpec::client("alice") })
 }
 
 /// The content of a DER element of less than 64 KiB.

@@ -29,19 +29,19 @@ fn as_version_1(authority: &Authority, pair: &KeyPair) {
 async fn clients_are_let_in_by_the_rules_of_etcd() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let between = Authority::below(&ours, "between");
-    let authority = |name| Wanted { is_authority: true, ..Wanted::client(name) };
-    let any = Wanted { usage: ExtendedKeyUsagePurpose::Any, ..Wanted::client("any") };
+    let authority = |name| CertificateSpec { is_authority: true, ..CertificateSpec::client(name) };
+    let any = CertificateSpec { usage: ExtendedKeyUsagePurpose::Any, ..CertificateSpec::client("any") };
     let through = |pair: KeyPair| {
         let certificate = append(&[&pair.certificate, &between.ca()], &pair.key.with_extension("chain"));
         KeyPair { certificate, ..pair }
     };
 
     // These certificates are trusted themselves, although another authority signed them.
-    let pinned = theirs.sign("pinned", &Wanted::client("pinned"));
-    let late = theirs.sign("late", &Wanted { expired: true, ..Wanted::client("late") });
-    let serves = theirs.sign("serves", &Wanted::server(&["localhost"]));
-    let revoked = theirs.sign("revoked", &Wanted { serial: 66, ..Wanted::client("revoked") });
-    let old = ours.sign("old", &Wanted::client("old"));
+    let pinned = theirs.sign("pinned", &CertificateSpec::client("pinned"));
+    let late = theirs.sign("late", &CertificateSpec { expired: true, ..CertificateSpec::client("late") });
+    let serves = theirs.sign("serves", &CertificateSpec::server(&["localhost"]));
+    let revoked = theirs.sign("revoked", &CertificateSpec { serial: 66, ..CertificateSpec::client("revoked") });
+    let old = ours.sign("old", &CertificateSpec::client("old"));
     as_version_1(&ours, &old);
     let trusted = [&ours.ca(), &pinned.certificate, &late.certificate, &serves.certificate, &revoked.certificate];
     let trusted = append(&trusted.map(PathBuf::as_path), &ours.path("trusted.pem"));
@@ -67,14 +67,14 @@ async fn clients_are_let_in_by_the_rules_of_etcd() {
         ("an authority's", ours.sign("authority", &authority("authority")), true),
         ("one for any usage", ours.sign("any", &any), true),
         ("one of version 1", old, true),
-        ("one through an authority that is shown", through(between.sign("a", &Wanted::client("a"))), true),
+        ("one through an authority that is shown", through(between.sign("a", &CertificateSpec::client("a"))), true),
         ("an authority's through another one", through(between.sign("b", &authority("b"))), true),
         ("an authority's through one that is not shown", between.sign("c", &authority("c")), false),
         ("an authority's of an unknown authority", theirs.sign("d", &authority("d")), false),
         ("one that is trusted and expired", late, false),
         ("one that is trusted and for servers", serves, false),
         ("one that is trusted and was revoked", revoked, false),
-        ("one that a trusted leaf signed", signer.sign("e", &Wanted::client("root")), false),
+        ("one that a trusted leaf signed", signer.sign("e", &CertificateSpec::client("root")), false),
         ("an authority's that a trusted leaf signed", signer.sign("f", &authority("root")), false),
     ] {
         let connector = connector(client(ServerVerification::Authorities(ours.ca()), Some(identity)));
@@ -88,7 +88,7 @@ async fn an_authority_below_one_that_allows_none_signs_nobody() {
     let ours = Authority::new("ours");
     let between = Authority::below(&ours, "between");
     let lowest = Authority::below(&between, "lowest");
-    let leaf = lowest.sign("leaf", &Wanted { is_authority: true, ..Wanted::client("leaf") });
+    let leaf = lowest.sign("leaf", &CertificateSpec { is_authority: true, ..CertificateSpec::client("leaf") });
     let chain = append(&[&leaf.certificate, &lowest.ca(), &between.ca()], &ours.path("chain.pem"));
     let connector =
         connector(client(ServerVerification::Authorities(ours.ca()), Some(KeyPair { certificate: chain, ..leaf })));
@@ -99,8 +99,8 @@ async fn an_authority_below_one_that_allows_none_signs_nobody() {
 #[tokio::test]
 async fn servers_are_believed_by_the_rules_of_etcd() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
-    let server = Wanted::server(&["localhost"]);
-    let authority = Wanted { is_authority: true, ..Wanted::server(&["localhost"]) };
+    let server = CertificateSpec::server(&["localhost"]);
+    let authority = CertificateSpec { is_authority: true, ..CertificateSpec::server(&["localhost"]) };
     let pinned = theirs.sign("pinned", &server);
     let trusted = append(&[&ours.ca(), &pinned.certificate], &ours.path("trusted.pem"));
     let connector = connector(client(ServerVerification::Authorities(trusted), None));
@@ -121,13 +121,13 @@ async fn servers_are_believed_by_the_rules_of_etcd() {
 fn what_will_keep_others_away_is_said() {
     let ours = Authority::new("ours");
     let between = Authority::below(&ours, "between");
-    let good = ours.sign("good", &Wanted::client("good"));
+    let good = ours.sign("good", &CertificateSpec::client("good"));
     assert_eq!(warnings(&good.certificate, Some(&ours.ca())).unwrap(), Vec::<String>::new());
-    let late = ours.sign("late", &Wanted { expired: true, ..Wanted::client("late") });
+    let late = ours.sign("late", &CertificateSpec { expired: true, ..CertificateSpec::client("late") });
     let said =
         warnings(&late.certificate, None).unwrap().join("\n").replace(&ours.dir.path().display().to_string(), "DIR");
     assert_eq!(said, "the certificate \"late\" in DIR/late.pem expired on 2002-01-01: renew it");
-    let leaf = between.sign("leaf", &Wanted::client("leaf"));
+    let leaf = between.sign("leaf", &CertificateSpec::client("leaf"));
     let said = warnings(&leaf.certificate, Some(&ours.ca())).unwrap().join("\n");
     assert!(said.contains("was signed by \"between\", which is neither in that file nor in "), "{said}");
     let chain = append(&[&leaf.certificate, &between.ca()], &between.path("chain.pem"));
@@ -137,7 +137,7 @@ fn what_will_keep_others_away_is_said() {
 #[test]
 fn a_malformed_certificate_is_none_and_never_a_panic() {
     let ours = Authority::new("ours");
-    let pair = ours.sign("good", &Wanted { is_authority: true, ..Wanted::server(&["localhost"]) });
+    let pair = ours.sign("good", &CertificateSpec { is_authority: true, ..CertificateSpec::server(&["localhost"]) });
     let der = certificates::certificates(&pair.certificate).unwrap().remove(0);
     assert!(x509::Certificate::read(&der).is_some());
     for at in 0..der.len() {

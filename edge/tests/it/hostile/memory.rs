@@ -12,7 +12,7 @@ async fn answers_that_nobody_reads_take_no_more_than_their_budget() {
     let calls: Vec<u8> = (0..50).flat_map(|n| call(2 * n + 1, RANGE)).collect();
     greedy.write_all(&calls).await.unwrap();
     answer_begins(&mut greedy).await;
-    let mut normal = Normal::connect(address).await;
+    let mut normal = NormalClient::connect(address).await;
     // Whoever asks for little is served all the while; a range is refused first, because the budget is taken, and served
     // as soon as the greedy one has been waited for.
     let started = Instant::now();
@@ -68,11 +68,11 @@ async fn answers_of_which_a_byte_is_not_read_take_their_memory_all_the_same() {
         brought += usize::from(answer_brings(&mut greedy, 2 * n + 1, LONG - 1).await);
     }
     assert_eq!(brought, 8);
-    let mut normal = Normal::connect(address).await;
+    let mut normal = NormalClient::connect(address).await;
     assert_eq!(normal.call(RANGE).await, Code::ResourceExhausted);
     drop(greedy);
     let again = async { while normal.call(RANGE).await != Code::Ok {} };
-    tokio::time::timeout(BEARABLE, again).await.expect("who has gone gives everything back");
+    tokio::time::timeout(LATENCY_MAX, again).await.expect("who has gone gives everything back");
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn only_reads_are_refused_for_want_of_memory_once_they_were_carried_out() 
         greedy.write_all(&call(2 * n + 1, "/greedy")).await.unwrap();
         answer_begins(&mut greedy).await;
     }
-    let mut normal = Normal::connect(address).await;
+    let mut normal = NormalClient::connect(address).await;
     for (path, code) in [
         (RANGE, Code::ResourceExhausted),
         ("/v3electionpb.Election/Leader", Code::ResourceExhausted),
@@ -116,7 +116,7 @@ async fn only_reads_are_refused_for_want_of_memory_once_they_were_carried_out() 
         let mut stream = TcpStream::connect(address).await.unwrap();
         let head = format!("{request} HTTP/1.1\r\nHost: edge\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{{}}");
         stream.write_all(head.as_bytes()).await.unwrap();
-        let answer = answer_within(BEARABLE, &mut stream).await.unwrap();
+        let answer = answer_within(LATENCY_MAX, &mut stream).await.unwrap();
         assert_eq!(answer, format!("HTTP/1.1 {status}"), "{request}");
     }
 }
@@ -133,7 +133,9 @@ async fn put_a_part(address: SocketAddr, part: usize) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
     let limits = Limits { max_answer_bytes: 1 << 20, answer_timeout: Duration::from_secs(2), ..Limits::default() };
-    let front = HttpHandler::new(Api::new(Puts), Arc::new(Healthy), HttpOptions::default(), &Registry::new()).unwrap();
+    let front =
+        HttpHandler::new(Api::new(JsonPutService), Arc::new(HealthyProbes), HttpOptions::default(), &Registry::new())
+            .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let serving = move |request| {
@@ -152,7 +154,7 @@ async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
         // Whoever sends little is served all the while.
         let mut normal = TcpStream::connect(address).await.unwrap();
         normal.write_all(short).await.unwrap();
-        assert_eq!(answer_within(BEARABLE, &mut normal).await.as_deref(), Some("HTTP/1.1 200"));
+        assert_eq!(answer_within(LATENCY_MAX, &mut normal).await.as_deref(), Some("HTTP/1.1 200"));
         let mut another = put_a_part(address, 700 << 10).await;
         match answer_within(Duration::from_millis(300), &mut another).await {
             None if refused > 0 && ends_within(Duration::from_millis(100), &mut slow).await => break,

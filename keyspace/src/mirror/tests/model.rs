@@ -113,20 +113,20 @@ impl Feed {
 }
 
 /// A client and the open feeds of its stream.
-struct Rider {
+struct FeedClient {
     recorder: Recorder,
     feeds: HashMap<Ticket, Feed>,
     /// The probability that it acts in a step.
     eager: f64,
 }
 
-impl Rider {
-    fn new(rng: &mut StdRng, mirror: &Mirror) -> Rider {
+impl FeedClient {
+    fn new(rng: &mut StdRng, mirror: &Mirror) -> FeedClient {
         let eager = *choose(rng, &[0.0, 0.02, 0.3, 1.0]);
-        Rider { recorder: Recorder::new(Client::new(mirror.hub())), feeds: HashMap::new(), eager }
+        FeedClient { recorder: Recorder::new(Client::new(mirror.hub())), feeds: HashMap::new(), eager }
     }
 
-    fn carry_out_orders(&mut self, reached: &mut Reached) {
+    fn carry_out_orders(&mut self, reached: &mut Coverage) {
         while let Some(order) = self.recorder.client.stream.take_feed_command() {
             match order {
                 FeedCommand::Open(catch_up) => {
@@ -154,7 +154,7 @@ impl Rider {
     }
 
     /// Reads all messages. The mirror must have all changes of the upstream.
-    fn finish(&mut self, rng: &mut StdRng, upstream: &Upstream, reached: &mut Reached) {
+    fn finish(&mut self, rng: &mut StdRng, upstream: &Upstream, reached: &mut Coverage) {
         loop {
             self.recorder.drain();
             self.carry_out_orders(reached);
@@ -167,7 +167,7 @@ impl Rider {
 
 /// Counts rare cases, to check that the programs reach them.
 #[derive(Debug, Default)]
-struct Reached {
+struct Coverage {
     events: usize,
     compacted: usize,
     progress: usize,
@@ -196,7 +196,7 @@ fn follow(rng: &mut StdRng, upstream: &Upstream, mirror: &mut Mirror) {
     mirror.advance(to).unwrap();
 }
 
-fn read(rng: &mut StdRng, upstream: &Upstream, mirror: &Mirror, known: i64, reached: &mut Reached) {
+fn read(rng: &mut StdRng, upstream: &Upstream, mirror: &Mirror, known: i64, reached: &mut Coverage) {
     let (key, range_end) = *choose(rng, &[("a", ""), ("a/", "a0"), ("\0", "\0"), ("b", "\0"), ("b", "d"), ("d", "b")]);
     let reader = mirror.reader();
     let (current, floor) = (reader.revision(), reader.floor());
@@ -234,7 +234,7 @@ fn ranges(rng: &mut StdRng) -> Ranges {
     }
 }
 
-fn run(seed: u64, reached: &mut Reached) {
+fn run(seed: u64, reached: &mut Coverage) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let begin = rng.random_range(1..100);
@@ -243,7 +243,7 @@ fn run(seed: u64, reached: &mut Reached) {
     let ranges = ranges(&mut rng);
     let mut mirror = Mirror::new(upstream.load(&mut rng, &ranges), limits, 0).unwrap();
     let mirrors = |range: &KeyRange| ranges.covers(range);
-    let mut riders: Vec<Rider> = (0..5).map(|_| Rider::new(&mut rng, &mirror)).collect();
+    let mut riders: Vec<FeedClient> = (0..5).map(|_| FeedClient::new(&mut rng, &mirror)).collect();
     // The last compaction of the upstream that the mirror was told.
     let mut known = -1;
     for _ in 0..800 {
@@ -270,7 +270,7 @@ fn run(seed: u64, reached: &mut Reached) {
                 upstream = Upstream::new(&mut rng, begin);
                 mirror.restart(upstream.load(&mut rng, &ranges)).unwrap();
                 riders.iter_mut().for_each(|rider| send_away(rider, upstream.store.revision()));
-                riders = (0..5).map(|_| Rider::new(&mut rng, &mirror)).collect();
+                riders = (0..5).map(|_| FeedClient::new(&mut rng, &mirror)).collect();
                 known = -1;
                 reached.restarted += 1;
             }
@@ -309,7 +309,7 @@ fn run(seed: u64, reached: &mut Reached) {
 }
 
 /// Checks the last messages to a client after the upstream has restarted at this revision.
-fn send_away(rider: &mut Rider, revision: i64) {
+fn send_away(rider: &mut FeedClient, revision: i64) {
     let before = rider.recorder.responses.len();
     rider.recorder.drain();
     assert_eq!(rider.recorder.poll(1), StreamPoll::Over);
@@ -323,9 +323,9 @@ fn send_away(rider: &mut Rider, revision: i64) {
 
 #[test]
 fn b06_a_mirror_answers_as_its_upstream_would_in_random_programs() {
-    let mut reached = Reached::default();
+    let mut reached = Coverage::default();
     (0..32).for_each(|seed| run(seed, &mut reached));
-    let Reached { events, compacted, progress, fed, outside, answered, rebuilt, restarted } = reached;
+    let Coverage { events, compacted, progress, fed, outside, answered, rebuilt, restarted } = reached;
     assert!(events > 20_000, "{reached:?}");
     assert!([compacted, progress, fed, outside, answered].iter().all(|times| *times > 50), "{reached:?}");
     assert!(rebuilt > 20 && restarted > 5, "{reached:?}");
@@ -348,9 +348,9 @@ fn b08_nothing_is_lost_while_the_window_moves_on_under_those_who_read_it() {
         for seed in 1..4 {
             let (hub, reader, upstream, is_done) = (&hub, &reader, &upstream, &is_done);
             scope.spawn(move || {
-                let (mut rng, mut reached) = (StdRng::seed_from_u64(seed), Reached::default());
+                let (mut rng, mut reached) = (StdRng::seed_from_u64(seed), Coverage::default());
                 let recorder = Recorder::new(Client::new(hub));
-                let mut rider = Rider { recorder, feeds: HashMap::new(), eager: 1.0 };
+                let mut rider = FeedClient { recorder, feeds: HashMap::new(), eager: 1.0 };
                 while !is_done.load(Ordering::Acquire) {
                     rider.recorder.step(&mut rng, reader.revision(), &|_| true);
                     rider.carry_out_orders(&mut reached);

@@ -6,14 +6,14 @@ use bytes::BytesMut;
 
 use super::{
     HistoryAccess, NO_WATCHER, WatchStream,
-    watcher::{Periodic, Sync},
+    watcher::{PeriodicProgress, SyncState},
 };
 use crate::watch::{
-    catch_up::{Read, bytes_max, read},
+    catch_up::{HistoryRead, bytes_max, read},
     encode::{Event, HeaderBase},
     feed::{FeedItem, Ticket},
-    mailbox::{Item, Lagging, Scope},
-    outbox::{Origin, PendingResponse, WatcherReply, events_of},
+    mailbox::{LaggingWatcher, MailboxItem, ProgressScope},
+    outbox::{EventSource, PendingResponse, WatcherReply, events_of},
 };
 
 /// Maximum capacity of the queue that an idle stream keeps.
@@ -24,21 +24,23 @@ impl WatchStream {
     pub(super) fn take(&mut self) -> bool {
         let mut lagging = Vec::new();
         let found = self.mailbox.take(&mut self.taken, &mut lagging);
-        for Lagging { watcher: handle, next } in lagging {
+        for LaggingWatcher { watcher: handle, next } in lagging {
             let watcher = &mut self.watchers[handle];
             let entry = match watcher.sync {
-                Sync::Synced(entry) => entry,
+                SyncState::Synced(entry) => entry,
                 // It has ended while the entry was in the mailbox, because a value could not be read.
-                Sync::Ended => continue,
-                Sync::Unsynced { .. } | Sync::Fed { .. } => unreachable!("only a synced watcher starts to lag"),
+                SyncState::Ended => continue,
+                SyncState::Unsynced { .. } | SyncState::Fed { .. } => {
+                    unreachable!("only a synced watcher starts to lag")
+                }
             };
-            watcher.sync = Sync::Unsynced { entry, next };
+            watcher.sync = SyncState::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
-        self.lap = self.reading.len();
+        self.reads_left = self.reading.len();
         if !found {
             // Free memory, because most streams are idle most of the time.
-            self.answers = VecDeque::new();
+            self.replies = VecDeque::new();
             if self.taken.capacity() > TAKEN_KEPT {
                 self.taken = VecDeque::new();
             }
@@ -46,17 +48,17 @@ impl WatchStream {
         found
     }
 
-    pub(super) fn write_changes(&mut self, item: &Item, base: &HeaderBase, out: &mut BytesMut) {
-        let Item::Changes { watcher: handle, start, end, batch, bytes } = item else { return };
+    pub(super) fn write_changes(&mut self, item: &MailboxItem, base: &HeaderBase, out: &mut BytesMut) {
+        let MailboxItem::Changes { watcher: handle, start, end, batch, bytes } = item else { return };
         let watcher = &mut self.watchers[*handle];
-        if watcher.sync == Sync::Ended {
+        if watcher.sync == SyncState::Ended {
             return;
         }
         let prev_since = watcher.target.prev_kv.then(|| self.shared.history.compacted());
         let range = *start as usize..*end as usize;
         let revision = batch.changes[range.end - 1].version.mod_revision();
         let events = events_of(batch, range, &watcher.span, watcher.wants, prev_since);
-        let due = PendingResponse { to: watcher.target, revision, bytes: *bytes as usize, origin: Origin::Hub };
+        let due = PendingResponse { to: watcher.target, revision, bytes: *bytes as usize, origin: EventSource::Hub };
         if self.outbox.respond(&due, events, base, out) {
             watcher.got_events();
         }
@@ -64,22 +66,28 @@ impl WatchStream {
 
     /// Writes a notice that everything up to `revision` was sent. First it checks that this is still true for all its
     /// watchers. Since the request, watchers may have been created, cancelled, or ended by compaction.
-    pub(super) fn write_progress(&mut self, scope: Scope, revision: i64, base: &HeaderBase, out: &mut BytesMut) {
+    pub(super) fn write_progress(
+        &mut self,
+        scope: ProgressScope,
+        revision: i64,
+        base: &HeaderBase,
+        out: &mut BytesMut,
+    ) {
         let (id, holds) = match scope {
-            Scope::Feed(handle) => {
+            ProgressScope::Feed(handle) => {
                 if let Some(feeds) = &mut self.feeds {
                     feeds.release(handle);
                 }
                 return;
             }
-            Scope::Stream => {
+            ProgressScope::Stream => {
                 self.progress_due -= 1;
                 let all = self.watchers.iter().all(|(_, watcher)| watcher.is_complete_to(revision));
                 (NO_WATCHER, all && self.watchers.len() > 0)
             }
-            Scope::Watcher(handle) => match self.watchers.get_mut(handle) {
-                Some(watcher) if watcher.periodic_progress == Periodic::Due => {
-                    watcher.periodic_progress = Periodic::Quiet;
+            ProgressScope::Watcher(handle) => match self.watchers.get_mut(handle) {
+                Some(watcher) if watcher.periodic_progress == PeriodicProgress::Due => {
+                    watcher.periodic_progress = PeriodicProgress::Quiet;
                     (watcher.target.id, watcher.is_complete_to(revision))
                 }
                 _ => return,
@@ -89,14 +97,14 @@ impl WatchStream {
             return;
         }
         if revision >= self.outbox.revision() {
-            self.outbox.answer(&WatcherReply::Progress { id, revision }, base, out);
+            self.outbox.write_reply(&WatcherReply::Progress { id, revision }, base, out);
             return;
         }
         // Meanwhile a created message with a newer revision was sent, and revisions must not go down on a stream. So
         // request another notice, which will have that newer revision.
         match scope {
-            Scope::Stream => self.request_progress(),
-            Scope::Watcher(_) | Scope::Feed(_) => {}
+            ProgressScope::Stream => self.request_progress(),
+            ProgressScope::Watcher(_) | ProgressScope::Feed(_) => {}
         }
     }
 
@@ -105,22 +113,22 @@ impl WatchStream {
         let readers = self.reading.len();
         let handle = self.reading.pop_front().expect("a reader's turn comes while there are readers");
         let watcher = &mut self.watchers[handle];
-        let Sync::Unsynced { entry, next } = watcher.sync else { unreachable!("only unsynced watchers read") };
+        let SyncState::Unsynced { entry, next } = watcher.sync else { unreachable!("only unsynced watchers read") };
         let is_past = next <= watcher.created_at;
         if is_past && self.past == HistoryAccess::Paused {
-            self.resting.push_back(handle);
+            self.paused.push_back(handle);
             return 0;
         }
         let bytes_max = bytes_max(readers, is_past && self.past == HistoryAccess::Paced);
         let slice =
             match read(&*self.shared.history, next, &watcher.span, watcher.wants, watcher.target.prev_kv, bytes_max) {
-                Read::Slice(slice) => slice,
-                Read::Compacted(compact_revision) => {
+                HistoryRead::Slice(slice) => slice,
+                HistoryRead::Compacted(compact_revision) => {
                     self.end(handle, compact_revision);
                     return 1;
                 }
-                Read::Outside => {
-                    watcher.sync = Sync::Fed { entry, next, lasting: false };
+                HistoryRead::Outside => {
+                    watcher.sync = SyncState::Fed { entry, next, lasting: false };
                     self.feeds.get_or_insert_default().begin(handle, watcher.feed_request(next), false);
                     return 1;
                 }
@@ -134,7 +142,7 @@ impl WatchStream {
             to: watcher.target,
             revision: slice.current,
             bytes: slice.bytes(watcher.target.prev_kv),
-            origin: Origin::History(next),
+            origin: EventSource::History(next),
         };
         if self.outbox.respond(&due, events, base, out) {
             watcher.got_events();
@@ -144,9 +152,9 @@ impl WatchStream {
         }
         let next = slice.next;
         if self.shared.state.lock().splice(entry, next) {
-            watcher.sync = Sync::Synced(entry);
+            watcher.sync = SyncState::Synced(entry);
         } else {
-            watcher.sync = Sync::Unsynced { entry, next };
+            watcher.sync = SyncState::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
         slice.revisions.max(1)
@@ -160,14 +168,14 @@ impl WatchStream {
     pub(super) fn write_fed(&mut self, ticket: Ticket, fed: FeedItem, base: &HeaderBase, out: &mut BytesMut) {
         let handle = ticket.watcher();
         let watcher = &mut self.watchers[handle];
-        let Sync::Fed { entry, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
+        let SyncState::Fed { entry, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
         let feeds = self.feeds.as_mut().expect("what was fed came through a feed");
         let current = self.shared.history.revision();
         let next = match fed {
             FeedItem::Compacted(compact_revision) => return self.end(handle, compact_revision),
             FeedItem::Progress(revision) => next.max(revision.saturating_add(1)),
             FeedItem::Events(events) if lasting && events.last() > current => {
-                self.shared.ask_reached(events.last(), &self.mailbox, Scope::Feed(handle));
+                self.shared.notify_at(events.last(), &self.mailbox, ProgressScope::Feed(handle));
                 feeds.hold(ticket, FeedItem::Events(events));
                 return;
             }
@@ -179,7 +187,7 @@ impl WatchStream {
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
                 let due =
-                    PendingResponse { to: watcher.target, revision: current, bytes, origin: Origin::Feed(ticket) };
+                    PendingResponse { to: watcher.target, revision: current, bytes, origin: EventSource::Feed(ticket) };
                 if self.outbox.respond(&due, shown, base, out) {
                     watcher.got_events();
                 }
@@ -187,10 +195,10 @@ impl WatchStream {
             }
         };
         if lasting || next < self.shared.history.retained() {
-            watcher.sync = Sync::Fed { entry, next, lasting };
-            feeds.go_on(ticket);
+            watcher.sync = SyncState::Fed { entry, next, lasting };
+            feeds.request_more(ticket);
         } else {
-            watcher.sync = Sync::Unsynced { entry, next };
+            watcher.sync = SyncState::Unsynced { entry, next };
             feeds.end(handle);
             self.reading.push_back(handle);
         }

@@ -1,6 +1,6 @@
 //! Continues or drops a message that waits for memory or for cold values, after `StreamPoll::Long`.
 
-use super::{WatchStream, watcher::Sync};
+use super::{WatchStream, watcher::SyncState};
 use crate::{
     cold::ValueError,
     watch::{
@@ -12,8 +12,8 @@ use crate::{
 
 impl WatchStream {
     /// The feed that delivered the long message which `StreamPoll::Long` has announced.
-    pub fn long_fed(&self) -> Option<Ticket> {
-        self.outbox.long_fed()
+    pub fn long_message_feed(&self) -> Option<Ticket> {
+        self.outbox.long_message_feed()
     }
 
     /// Call it when memory is reserved for the long message that `StreamPoll::Long` has announced.
@@ -51,10 +51,10 @@ impl WatchStream {
         self.note_purge();
         // The client may have cancelled the watcher meanwhile, and given its ID to a new one.
         let is_cancel = |reply: &WatcherReply| matches!(reply, WatcherReply::Canceled { id: gone, .. } if *gone == id);
-        let Some(&handle) = self.ids.get(&id).filter(|_| !self.answers.iter().any(is_cancel)) else { return };
+        let Some(&handle) = self.ids.get(&id).filter(|_| !self.replies.iter().any(is_cancel)) else { return };
         self.reading.retain(|reading| *reading != handle);
-        self.resting.retain(|resting| *resting != handle);
-        if let Sync::Unsynced { next, .. } = &mut self.watchers[handle].sync
+        self.paused.retain(|paused| *paused != handle);
+        if let SyncState::Unsynced { next, .. } = &mut self.watchers[handle].sync
             && let Some(from) = from.filter(|from| *from < self.shared.history.retained())
         {
             // The window has moved on. The next read finds that out, and starts a feed.

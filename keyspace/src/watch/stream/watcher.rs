@@ -11,25 +11,25 @@ use crate::{
     watch::{
         hub::{kind, kind_of},
         interval::Span,
-        outbox::Target,
+        outbox::WatcherOptions,
     },
 };
 
 pub(super) struct Watcher {
-    pub(super) target: Target,
+    pub(super) target: WatcherOptions,
     pub(super) span: Span,
     pub(super) wants: u8,
-    pub(super) sync: Sync,
+    pub(super) sync: SyncState,
     /// There is no progress notice below this revision. It is the start revision of the request, or 0.
     pub(super) start_revision: i64,
     /// The store's revision when the watcher was created. Revisions up to it count as the past.
     pub(super) created_at: i64,
-    pub(super) periodic_progress: Periodic,
+    pub(super) periodic_progress: PeriodicProgress,
 }
 
 /// The source of a watcher's events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sync {
+pub(super) enum SyncState {
     /// The hub delivers them. Contains the watcher's handle in the hub.
     Synced(u32),
     /// The stream reads them from the history, starting at `next`. `entry` is the handle in the hub.
@@ -42,7 +42,7 @@ pub(super) enum Sync {
 
 /// The state of a watcher's periodic progress notices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Periodic {
+pub(super) enum PeriodicProgress {
     Off,
     /// The watcher got events since the last tick.
     Busy,
@@ -51,12 +51,12 @@ pub(super) enum Periodic {
     Due,
 }
 
-impl Sync {
+impl SyncState {
     /// The watcher's handle in the hub; `None` after it has ended.
     pub(super) fn entry(self) -> Option<u32> {
         match self {
-            Sync::Synced(entry) | Sync::Unsynced { entry, .. } | Sync::Fed { entry, .. } => Some(entry),
-            Sync::Ended => None,
+            SyncState::Synced(entry) | SyncState::Unsynced { entry, .. } | SyncState::Fed { entry, .. } => Some(entry),
+            SyncState::Ended => None,
         }
     }
 }
@@ -88,13 +88,13 @@ impl Watcher {
     /// Returns true if a progress notice at `revision` may be requested. A watcher with a lasting feed counts as
     /// synced. When the notice is written, `is_complete_to` checks if the feed has reached the revision.
     pub(super) fn is_synced_at(&self, revision: i64) -> bool {
-        let synced = matches!(self.sync, Sync::Synced(_) | Sync::Fed { lasting: true, .. });
+        let synced = matches!(self.sync, SyncState::Synced(_) | SyncState::Fed { lasting: true, .. });
         synced && self.start_revision <= revision
     }
 
     pub(super) fn got_events(&mut self) {
-        if self.periodic_progress == Periodic::Quiet {
-            self.periodic_progress = Periodic::Busy;
+        if self.periodic_progress == PeriodicProgress::Quiet {
+            self.periodic_progress = PeriodicProgress::Busy;
         }
     }
 
@@ -102,9 +102,9 @@ impl Watcher {
     /// mailbox so far are written.
     pub(super) fn is_complete_to(&self, revision: i64) -> bool {
         let complete = match self.sync {
-            Sync::Synced(_) => true,
-            Sync::Unsynced { next, .. } | Sync::Fed { next, .. } => next > revision,
-            Sync::Ended => false,
+            SyncState::Synced(_) => true,
+            SyncState::Unsynced { next, .. } | SyncState::Fed { next, .. } => next > revision,
+            SyncState::Ended => false,
         };
         complete && self.start_revision <= revision
     }

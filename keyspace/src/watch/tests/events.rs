@@ -118,9 +118,9 @@ fn b07_catching_up_ends_where_live_begins() {
 }
 
 /// A store that is written to during each read.
-struct Busy(Arc<Store>);
+struct BusyStore(Arc<Store>);
 
-impl History for Busy {
+impl History for BusyStore {
     fn revision(&self) -> i64 {
         self.0.revision()
     }
@@ -141,7 +141,7 @@ impl History for Busy {
 fn b02_a_header_is_not_older_than_what_became_visible_while_it_was_read() {
     let mut world = World::new();
     world.store.commit(&[vec![put("a", "2")]]);
-    world.hub = Hub::new(Arc::new(Busy(world.store.clone())), 0);
+    world.hub = Hub::new(Arc::new(BusyStore(world.store.clone())), 0);
     let mut client = world.open();
     client.create(WatchCreateRequest { start_revision: 2, ..on_key("a") });
     assert_eq!(client.shown(), ["0@2 created", "0@2 a=2@2"], "synced: the rest will be published");

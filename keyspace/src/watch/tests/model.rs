@@ -173,7 +173,7 @@ pub(crate) fn random_txn(rng: &mut StdRng) -> Vec<Op> {
 }
 
 /// A watcher between its created and its canceled message, as its client sees it.
-struct Seen<'a> {
+struct ObservedWatcher<'a> {
     request: WatchCreateRequest,
     expected: Vec<&'a Event>,
     /// The number of expected events that have arrived.
@@ -184,7 +184,7 @@ struct Seen<'a> {
 /// Checks the responses of a stream against the log. `finished` means that the client has read everything.
 pub(crate) fn check(recorder: &Recorder, log: &Log, compacted: i64, finished: bool) {
     let mut asked = recorder.asked.clone();
-    let mut watchers: HashMap<i64, Seen> = HashMap::new();
+    let mut watchers: HashMap<i64, ObservedWatcher> = HashMap::new();
     let mut header_revision = 0;
     let mut split: Option<i64> = None;
     for response in &recorder.responses {
@@ -209,7 +209,7 @@ pub(crate) fn check(recorder: &Recorder, log: &Log, compacted: i64, finished: bo
             }
             assert!(request.watch_id == 0 || request.watch_id == id);
             let expected = log.expected(&request, revision);
-            let seen = Seen { request, expected, got: 0, ended: false };
+            let seen = ObservedWatcher { request, expected, got: 0, ended: false };
             if let Some(before) = watchers.insert(id, seen) {
                 assert!(before.ended, "an id is given once at a time: {what}");
             }
@@ -275,7 +275,7 @@ pub(crate) fn check(recorder: &Recorder, log: &Log, compacted: i64, finished: bo
 }
 
 /// Checks a progress notice: all events up to its revision must have arrived.
-fn bookmarks(seen: &Seen<'_>, revision: i64, what: &str) {
+fn bookmarks(seen: &ObservedWatcher<'_>, revision: i64, what: &str) {
     let missing = seen.expected.get(seen.got).filter(|event| main_of(event) <= revision);
     assert!(missing.is_none(), "progress before an event: {what}");
     assert!(revision >= seen.request.start_revision, "progress before the start: {what}");
@@ -283,7 +283,7 @@ fn bookmarks(seen: &Seen<'_>, revision: i64, what: &str) {
 
 /// Counts rare cases, to check that the programs reach them.
 #[derive(Debug, Default)]
-struct Reached {
+struct Coverage {
     events: usize,
     fragments: usize,
     refused: usize,
@@ -292,7 +292,7 @@ struct Reached {
     lagging: usize,
 }
 
-fn run(seed: u64, reached: &mut Reached) {
+fn run(seed: u64, reached: &mut Coverage) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let world = World::new();
@@ -363,9 +363,9 @@ fn run(seed: u64, reached: &mut Reached) {
 
 #[test]
 fn every_promise_holds_in_random_programs() {
-    let mut reached = Reached::default();
+    let mut reached = Coverage::default();
     (0..10).for_each(|seed| run(seed, &mut reached));
-    let Reached { events, fragments, refused, compacted, progress, lagging } = reached;
+    let Coverage { events, fragments, refused, compacted, progress, lagging } = reached;
     assert!(events > 50_000, "{reached:?}");
     assert!([fragments, refused, compacted, progress, lagging].iter().all(|times| *times > 20), "{reached:?}");
 }

@@ -13,8 +13,8 @@ use http::{
 
 use super::{
     FIELD_BYTES, TABLE_BYTES,
-    field::{Name, is_of_a_connection},
-    read::KNOWN,
+    decoder::KNOWN,
+    field::{Name, is_connection_specific},
 };
 
 /// For each name, the index of its first entry in the static table.
@@ -98,7 +98,7 @@ impl Encoder {
 
     fn others(&mut self, headers: &HeaderMap, out: &mut Vec<u8>) {
         for (name, value) in headers {
-            if !is_of_a_connection(name) {
+            if !is_connection_specific(name) {
                 self.other(name, value, out);
             }
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     MalformedHeaderBlock, TABLE_BYTES,
-    field::{Field, Fields, Name},
+    field::{Field, HeaderFields, Name},
     huffman,
 };
 
@@ -52,7 +52,7 @@ impl Default for Decoder {
 
 impl Decoder {
     /// Decodes a complete block.
-    pub(crate) fn decode(&mut self, mut block: &[u8], fields: &mut Fields) -> Result<(), MalformedHeaderBlock> {
+    pub(crate) fn decode(&mut self, mut block: &[u8], fields: &mut HeaderFields) -> Result<(), MalformedHeaderBlock> {
         let mut has_begun = false;
         while let Some(&first) = block.first() {
             match first {
