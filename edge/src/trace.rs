@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_client_does_not_sample_is_not_traced_here_or_further_on() {
+    async fn a_call_that_the_client_does_not_sample_is_not_traced_here_or_upstream() {
         let (spans, passed_on) = call(1.0, Some(&GIVEN.replace("-01", "-00"))).await;
         assert!(spans.is_empty(), "{spans:?}");
         let told = passed_on["traceparent"].to_str().unwrap();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_read_is_as_nothing_said() {
+    async fn a_malformed_trace_context_is_ignored() {
         for given in
             ["", "00-0af7651916cd43dd8448eb211c80319c", "ff-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"]
         {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_word_from_the_client_the_sampler_decides() {
+    async fn without_a_trace_context_the_sampler_decides() {
         assert_eq!(call(1.0, None).await.0.len(), 3);
         let (none, passed_on) = call(0.0, None).await;
         assert!(none.is_empty(), "{none:?}");
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_goes_away_leaves_a_span_that_was_cancelled() {
+    async fn a_dropped_call_ends_its_span_as_cancelled() {
         let (tracer, ended) = tracer(1.0);
         let api = Api::new(TracedApi::new(Api::new(ServiceWithChildSpans::default()), tracer));
         let request = ::http::Request::post("/etcdserverpb.KV/Put").body(Body::empty()).unwrap();
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn outside_of_a_traced_call_nothing_has_a_part() {
+    fn no_child_span_starts_outside_a_traced_call() {
         assert!(part("raft").is_none());
         let mut metadata = HeaderMap::new();
         assert!(outbound("upstream", &mut metadata).is_none());

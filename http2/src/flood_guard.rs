@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_answers_may_give_them_up() {
+    async fn only_rapid_resets_count_as_a_flood() {
         for (after, is_accepted) in [(Duration::ZERO, false), (RAPID_RESET_WINDOW, true)] {
             let now = Instant::now();
             let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_ping_every_second_is_borne_for_ever() {
+    async fn one_ping_per_second_is_always_accepted() {
         let start = Instant::now();
         let mut flood_guard = FloodGuard::new(start, Duration::from_secs(1));
         for second in 0..1_000_000 {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn pings_that_come_too_early_are_borne_twice_and_forgotten_with_an_answer() {
+    async fn two_early_pings_are_accepted_and_a_response_resets_the_count() {
         let start = Instant::now();
         let mut flood_guard = FloodGuard::new(start, Duration::from_secs(5));
         let mut is_accepted = |second: u64, flags: u8, answer: Option<u8>| {

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_whatever_becomes_of_the_table() {
+    fn header_blocks_round_trip_while_the_table_changes() {
         let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
         for round in 0..3000 {
             if round % 100 == 99 {
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_again_takes_a_byte_for_each_field() {
+    fn a_repeated_field_takes_one_byte() {
         let (mut encoder, mut headers) = (Encoder::default(), HeaderMap::new());
         headers.insert("content-type", HeaderValue::from_static("application/grpc"));
         headers.insert("x-member", HeaderValue::from_static("8e9e05c52164694d"));
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_in_no_table() {
+    fn secrets_are_never_indexed() {
         let (mut encoder, mut headers) = (Encoder::default(), HeaderMap::new());
         headers.insert("token", HeaderValue::from_static("abc"));
         headers.insert("authorization", HeaderValue::from_static("Bearer abc"));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_is_told_and_not_kept() {
+    fn an_oversized_header_list_is_flagged_and_not_stored() {
         let mut decoder = Decoder::default();
         let mut block = vec![0x82, 0x86, 0x84, 0x40, 1, b'x', 0x7f, 0x81, 0x17];
         block.extend([b'y'; 127 + 0x81 - 0x80 + (0x17 << 7)]);

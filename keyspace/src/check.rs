@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn each_level_has_what_its_parent_leaves() {
+    fn nested_txns_share_the_operation_limit_with_their_parents() {
         let many = |count: usize| (0..count).map(|n| puts(&format!("k{n}"))).collect::<Vec<_>>();
         assert_eq!(check(many(128)), Ok(()));
         assert_eq!(check(many(129)), Err(Error::TooManyOps));
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn puts_say_either_what_or_ignore() {
+    fn a_put_cannot_both_set_and_ignore_a_field() {
         let base = PutRequest { key: "a".into(), ..Default::default() };
         assert_eq!(
             put(&PutRequest { ignore_value: true, value: "v".into(), ..base.clone() }),

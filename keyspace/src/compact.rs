@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_history_goes_as_the_steps_do_and_not_at_their_end() {
+    fn each_compaction_step_frees_its_part_of_the_history() {
         let mut keyspace = Keyspace::new();
         for _ in 0..100 {
             keyspace.write().put(b"key", b"value", 0);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_before_anything_was_written_hides_the_hash_of_now_as_in_etcd() {
+    fn a_compaction_of_an_empty_store_shadows_the_current_hash_as_in_etcd() {
         let mut keyspace = Keyspace::new();
         keyspace.compact(0).unwrap().expect("no other compaction is running").run().unwrap();
         keyspace.write().put(b"key", b"value", 0);

@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_value_leaves_the_change_that_replaced_it_long_ago() {
+    fn an_evicted_value_is_also_dropped_from_the_old_change_that_replaced_it() {
         let mut keyspace = Keyspace::new();
         let mut evictor = evictor(&keyspace);
         for key in ["a", "b", "a", "b"] {

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_as_long_as_a_request_may_be_take_no_more_of_the_stack() {
+    fn very_long_keys_do_not_overflow_the_stack() {
         let key = |end: &[u8]| {
             let mut key = b"k".repeat(1_500_000);
             key.extend_from_slice(end);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_is_the_highest_that_anything_names() {
+    fn the_restored_revision_is_the_highest_of_all_sources() {
         assert_eq!(Restore::new(None).finish(0).revision(), 1);
         assert_eq!(Restore::new(Some(9)).finish(9).revision(), 9);
         let mut restore = Restore::new(Some(9));

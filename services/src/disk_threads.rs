@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_that_nobody_waits_for_do_not_begin() {
+    async fn cancelled_reads_do_not_start() {
         let (disk, begun) = (Arc::new(parking_lot::RwLock::new(())), Arc::new(AtomicUsize::new(0)));
         {
             let _stalled = disk.write();

@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_for_much_waits_for_a_turn_and_keeps_it_to_the_end() {
+    async fn large_evaluations_hold_their_permit_even_if_the_caller_is_cancelled() {
         use std::sync::{
             Arc,
             atomic::{AtomicUsize, Ordering::SeqCst},

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_come_out_as_they_went_in() {
+    async fn compressed_messages_round_trip() {
         let (first, second, third) = (vec![b'a'; 1000], b"not compressed".to_vec(), b"twice ".to_vec());
         let twice = [zipped(&third), zipped(&third)].concat();
         let wire = [flagged(1, &zipped(&first)), flagged(0, &second), flagged(1, &twice)].concat();

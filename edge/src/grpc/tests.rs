@@ -24,7 +24,7 @@ async fn collect(body: Body, headers: HeaderMap, max: usize) -> Result<Vec<PutRe
 }
 
 #[test]
-fn what_has_come_of_a_message_is_known_however_the_network_cut_it() {
+fn the_scanner_counts_partial_messages_however_they_are_split() {
     let wire: Vec<u8> = [0, 1, 300, 7].iter().flat_map(|len| encode(&put(*len))).collect();
     for size in 1..wire.len() {
         let (mut follower, mut all, mut lens) = (MessageScanner::default(), ReceiveBuffer::default(), Vec::new());
@@ -109,7 +109,7 @@ fn an_unknown_path_is_named() {
 }
 
 #[test]
-fn a_message_is_readable_on_the_wire() {
+fn a_status_text_stays_readable_when_percent_encoded() {
     let sent = |text: &str| trailers(&Status::unknown(text))["grpc-message"].to_str().unwrap().to_owned();
     assert_eq!(sent("etcdserver: key is not provided"), "etcdserver: key is not provided");
     assert_eq!(sent("50% of \u{fc}\n"), "50%25 of %C3%BC%0A");

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_are_what_protobufs_json_makes_of_them() {
+    fn details_follow_the_protobuf_json_mapping() {
         let retry_delay = Some(Duration { seconds: 1, nanos: 250_000_000 });
         let violations = vec![Violation { subject: "rule:a".into(), description: "rate".into() }];
         let details = vec![

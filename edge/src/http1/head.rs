@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_that_go_reads() {
+    fn requests_that_go_accepts_are_parsed() {
         for (line, uri) in [
             ("GET /version HTTP/1.1", "/version"),
             ("GET /version HTTP/1.2", "/version"),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_http_is_found_out_at_once() {
+    fn input_that_is_not_http_is_detected_at_once() {
         for bytes in [&b""[..], b"GE", b"GET ", b"m-search * "] {
             assert_eq!(check_beginning(bytes), Ok(()));
         }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_refused_with_a_reason() {
+    fn a_malformed_request_is_refused_with_a_reason() {
         let (bad_request, unsupported) = (StatusCode::BAD_REQUEST, StatusCode::HTTP_VERSION_NOT_SUPPORTED);
         for (text, status) in [
             ("hello", bad_request),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_and_what_follows_are_clear_or_the_request_is_the_last() {
+    fn an_ambiguous_body_length_makes_the_request_the_last_one() {
         for (head, length, is_lasting) in [
             ("GET / HTTP/1.1\r\n", BodyLength::Exactly(0), true),
             ("GET / HTTP/1.1\r\nConnection: x, Close\r\n", BodyLength::Exactly(0), false),

@@ -78,7 +78,7 @@ async fn an_idle_connection_stays_open_and_a_head_that_has_begun_must_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_has_ended_its_side_hears_its_answer() {
+async fn a_client_that_half_closes_gets_its_response() {
     for request in [
         "GET /slow HTTP/1.1\r\n\r\n",
         "POST /slow HTTP/1.1\r\nContent-Length: 0\r\n\r\n",
@@ -131,7 +131,7 @@ async fn bodies_are_read_in_whatever_pieces_they_come() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_expects_it_is_told_to_send_its_body_if_somebody_wants_it() {
+async fn continue_is_sent_only_if_the_handler_reads_the_body() {
     let request = |path| format!("POST {path} HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n");
     let (mut client, _serving, _leaving) = connect();
     client.write_all(request("/").as_bytes()).await.unwrap();
@@ -144,7 +144,7 @@ async fn a_client_that_expects_it_is_told_to_send_its_body_if_somebody_wants_it(
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_are_framed_as_their_client_understands() {
+async fn response_framing_matches_what_the_client_supports() {
     for (request, expected) in [
         ("GET /stream HTTP/1.1\r\n\r\n", "HTTP/1.1 200 OK\ntransfer-encoding: chunked\n\n1\na\n2\nbc\n0\n\n"),
         (
@@ -169,7 +169,7 @@ async fn answers_are_framed_as_their_client_understands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_left_of_a_body_is_passed_over_or_ends_the_connection() {
+async fn an_unread_body_is_skipped_or_closes_the_connection() {
     for (len, is_lasting) in [(100_000, true), (10_000_000, false)] {
         let (client, _serving, _leaving) = connect();
         let (mut reader, mut writer) = tokio::io::split(client);
@@ -188,7 +188,7 @@ async fn what_is_left_of_a_body_is_passed_over_or_ends_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_leaves_ends_idle_connections_and_answers_the_others() {
+async fn shutdown_closes_idle_connections_and_finishes_open_requests() {
     let (mut client, serving, leaving) = connect();
     tokio::time::sleep(Duration::from_secs(1)).await;
     leaving.notify_one();
@@ -206,7 +206,7 @@ async fn a_server_that_leaves_ends_idle_connections_and_answers_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upgrade_hands_over_the_connection_with_what_has_come_of_it() {
+async fn an_upgrade_hands_over_the_connection_and_its_buffered_bytes() {
     let (mut client, server) = duplex(1 << 10);
     let was_upgraded = Arc::new(AtomicBool::new(false));
     let notes = was_upgraded.clone();

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_opens_longest_goes_first_then_who_is_idle_longest_and_nobody_with_a_request() {
+    async fn opening_connections_are_closed_before_idle_ones_and_busy_ones_never() {
         let limiter = limiter(Limits { max_connections: 4, ..Limits::default() });
         let take = || limiter.take(ALICE).expect("no bound for a source");
         let (busy, idle_long, idle_short, opening) = (take(), take(), take(), take());
@@ -272,14 +272,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unfinished_openings_have_a_bound_of_their_own() {
+    async fn opening_connections_have_their_own_limit() {
         let limiter = limiter(Limits { max_opening: 2, ..Limits::default() });
         let taken: Vec<ConnectionPermit> = (0..4).map(|_| limiter.take(ALICE).unwrap()).collect();
         assert_eq!(taken.iter().map(was_asked).collect::<Vec<_>>(), [true, true, false, false]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_source_beyond_its_bound_replaces_its_own_and_never_others() {
+    async fn a_source_over_its_limit_replaces_only_its_own_connections() {
         let limiter = limiter(Limits { max_connections_per_source: Some(1), ..Limits::default() });
         let bob = limiter.take(BOB).unwrap();
         let first = limiter.take(ALICE).unwrap();
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_is_idle_for_long_is_dismissed_and_one_with_a_request_is_not() {
+    async fn the_idle_timeout_closes_only_connections_without_requests() {
         let timeout = Duration::from_secs(60);
         let limiter = limiter(Limits { idle_timeout: timeout, ..Limits::default() });
         let place = limiter.take(ALICE).unwrap();

@@ -476,7 +476,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_refused_leaves_nothing_and_who_waits_is_served_in_turn() {
+    async fn a_refused_reservation_holds_nothing_and_waiters_are_served_in_order() {
         let memory = RequestMemory::with_budget(2 << 20);
         let first = memory.try_hold(700 << 10).unwrap();
         assert!(!memory.try_hold(SHORT).unwrap().is_counted(), "what is short is not counted");
@@ -541,7 +541,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_waits_for_its_answer_is_not_cut_and_one_that_does_not_take_it_is() {
+    async fn a_client_counts_as_slow_only_after_its_response_is_ready() {
         let memory = RequestMemory::with_budget(1 << 20);
         let is_cut_after = async |seconds| {
             for _ in 0..2 * seconds {
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_for_an_answer_that_is_collected_is_held_until_the_answer_is_gone() {
+    fn a_collected_response_holds_its_memory_until_it_is_dropped() {
         let memory = RequestMemory::with_budget(1 << 20);
         let json = memory.for_json().collecting();
         assert!(!json.try_hold(100 << 10).unwrap().is_counted(), "it is kept");

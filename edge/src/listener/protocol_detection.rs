@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_a_deadline_a_client_may_be_silent_and_then_has_to_hurry() {
+    async fn without_a_deadline_the_timeout_starts_at_the_first_byte() {
         let (mut client, server) = duplex(1024);
         let detected = tokio::spawn(detect_protocol(server, None, TIMEOUT));
         tokio::time::sleep(100 * TIMEOUT).await;
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_read_to_find_out_is_not_lost() {
+    async fn bytes_read_for_detection_are_passed_on() {
         for begins in [b"PUT / HTTP/1.1\r\n".as_slice(), b"G", b"PRI * HTTP/1.1\r\n\r\n"] {
             let (mut client, server) = duplex(1024);
             client.write_all(begins).await.unwrap();

@@ -197,7 +197,7 @@ fn asking(authority: &Authority) -> ServerOptions {
 }
 
 #[tokio::test]
-async fn who_shows_which_certificate_is_let_in_as_whom() {
+async fn the_client_certificate_decides_access_and_identity() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     fs::write(ours.path("crl"), ours.revoke(&[66])).unwrap();
     let asks = ServerOptions { revoked: Some(ours.path("crl")), ..asking(&ours) };
@@ -234,7 +234,7 @@ async fn who_shows_which_certificate_is_let_in_as_whom() {
 }
 
 #[tokio::test]
-async fn of_those_that_are_signed_only_the_allowed_are_let_in() {
+async fn a_signed_certificate_must_also_have_an_allowed_name() {
     let ours = Authority::new("ours");
     let named = CertificateSpec { names: &["m1.example", "10.0.0.1"], ..CertificateSpec::client("m1") };
     let connector = connector(client(ServerVerification::Authorities(ours.ca()), Some(ours.sign("m1", &named))));
@@ -252,7 +252,7 @@ async fn of_those_that_are_signed_only_the_allowed_are_let_in() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_names_addresses_comes_from_one_of_them_where_that_is_asked() {
+async fn the_address_check_matches_the_client_against_its_certificate() {
     let ours = Authority::new("ours");
     let acceptor = acceptor(ServerOptions { check_address: true, ..asking(&ours) });
     for (names, from, is_let_in) in [
@@ -299,7 +299,7 @@ async fn a_server_is_verified_by_authority_and_name_unless_that_is_switched_off_
 }
 
 #[tokio::test]
-async fn an_authority_that_serves_itself_is_believed_where_it_is_trusted_by_its_file() {
+async fn a_trusted_ca_certificate_is_accepted_as_a_server_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let make = |name: &str, years: (i32, i32)| {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
@@ -376,7 +376,7 @@ async fn versions_and_suites_are_those_of_the_flags() {
 }
 
 #[tokio::test]
-async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() {
+async fn changed_files_apply_to_the_next_handshake_and_broken_ones_are_ignored() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let good = ours.sign("client", &CertificateSpec { serial: 7, ..CertificateSpec::client("alice") });
     fs::write(ours.path("crl"), ours.revoke(&[])).unwrap();
@@ -406,7 +406,7 @@ async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() 
 }
 
 #[tokio::test]
-async fn a_certificate_of_our_own_making_is_made_once_and_can_be_trusted_by_its_file() {
+async fn a_self_signed_certificate_is_created_once_and_can_be_trusted_by_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let fixtures = dir.path().join("fixtures").join("client");
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];

@@ -49,7 +49,7 @@ impl Etcd {
     }
 }
 
-/// Hands every call to etcd as it is, but for its deadline: that is the caller's to keep, and a reset
+/// Forwards every call to etcd without its deadline. The caller enforces the deadline, and a reset
 /// by etcd must not race it.
 pub struct ForwardingService {
     pub to: Authority,

@@ -1,4 +1,4 @@
-//! Clients that mean harm, one kind a test, and beside each a normal one that must not notice.
+//! One kind of hostile client in each test, beside a normal client that must not be affected.
 
 mod memory;
 
@@ -37,7 +37,7 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 /// The length of the answer to a range.
 const LONG: usize = 4 << 20;
-/// What a normal client waits for an answer at most. An answer takes a millisecond; the rest is for a machine that has
+/// The longest time that a normal client may wait. A response takes a millisecond; the rest is for a machine that has
 /// other tests to run.
 const LATENCY_MAX: Duration = Duration::from_secs(3);
 
@@ -56,7 +56,7 @@ async fn listen(limits: Limits, tls: Option<Acceptor>) -> SocketAddr {
     address
 }
 
-/// A client that does what clients do.
+/// A well-behaved client.
 struct NormalClient(SendRequest<Empty<Bytes>>);
 
 impl NormalClient {
@@ -85,7 +85,7 @@ impl NormalClient {
         Code::from_bytes(trailers["grpc-status"].as_bytes())
     }
 
-    /// Its limit is longer than `LATENCY_MAX`: it is asked beside floods, which take the machine too.
+    /// The timeout is longer than `LATENCY_MAX`, because floods load the machine at the same time.
     async fn is_served(&mut self) {
         let code = tokio::time::timeout(Duration::from_secs(10), self.call(PUT)).await.expect("in bearable time");
         assert_eq!(code, Code::Ok);
@@ -140,7 +140,7 @@ async fn answer_begins(stream: &mut TcpStream) {
     try_answer_begins(stream).await.unwrap();
 }
 
-/// The same of a connection that may be ended before; returns the header block.
+/// Reads until a response begins or the connection closes. Returns the header block.
 async fn try_answer_begins(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     loop {
         let mut header = [0; 9];
@@ -154,7 +154,7 @@ async fn try_answer_begins(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     }
 }
 
-/// Reads until the other side ends the connection; whether that was within `time`.
+/// Returns true if the server closes the connection within `time`.
 async fn ends_within(time: Duration, stream: &mut TcpStream) -> bool {
     let mut buffer = vec![0; 64 << 10];
     let end = async {
@@ -175,7 +175,7 @@ async fn connections_that_stop_within_their_beginning_are_gone_after_the_deadlin
         let mut silent = JoinSet::new();
         for n in 0..500 {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            // Under TLS silence is such a beginning. In clear a connection without a request is idle.
+            // With TLS, silence counts as an unfinished handshake. Without TLS, a silent connection is only idle.
             let silence = if tls.is_some() { b"".as_slice() } else { b"G" };
             let beginnings = [silence, b"PRI * HT", b"GET / HTTP/1.1\r\nHo", b"\x16\x03\x01"];
             stream.write_all(beginnings[n % 4]).await.unwrap();
@@ -202,7 +202,7 @@ async fn idle_connections_stay_open_and_make_room_for_others() {
     let rest = ends_within(2 * header_timeout, &mut used).await;
     assert!(!rest && !ends_within(Duration::from_millis(100), &mut silent).await, "idle connections are ended");
     ask(&mut used).await;
-    // One that never had a request goes first.
+    // A connection that never had a request is closed first.
     let mut newcomer = TcpStream::connect(address).await.unwrap();
     assert!(ends_within(LATENCY_MAX, &mut silent).await);
     ask(&mut newcomer).await;
@@ -251,7 +251,7 @@ async fn floods_of_frames_end_their_own_connection_and_nobody_elses() {
     for (what, begin, make) in floods {
         let stream = by_hand(address, &[]).await;
         let (mut reader, mut writer) = stream.into_split();
-        // The flood reads what it is sent, or it would only stop itself.
+        // The flooding client reads its replies. Otherwise backpressure would stop it.
         let drain = tokio::spawn(async move {
             let mut buffer = vec![0; 64 << 10];
             while reader.read(&mut buffer).await.is_ok_and(|len| len > 0) {}
@@ -290,7 +290,7 @@ async fn floods_of_frames_end_their_own_connection_and_nobody_elses() {
 }
 
 #[tokio::test]
-async fn who_pings_too_often_is_told_so_in_the_words_of_grpc_go() {
+async fn too_many_pings_get_the_goaway_of_grpc_go() {
     let limits = Limits { keepalive_min_time: Duration::from_secs(5), ..Limits::default() };
     let address = listen(limits, None).await;
     let mut eager = by_hand(address, &[]).await;
@@ -304,7 +304,7 @@ async fn who_pings_too_often_is_told_so_in_the_words_of_grpc_go() {
     NormalClient::connect(address).await.is_served().await;
 }
 
-/// Puts that come as JSON, each answered when it is there.
+/// Responds to each Put when its whole body has arrived.
 #[derive(Clone)]
 struct JsonPutService;
 
@@ -321,7 +321,7 @@ impl Service for JsonPutService {
     }
 }
 
-/// What the answer to a request begins with, if one comes.
+/// The first bytes of the response, if one arrives in time.
 async fn answer_within(time: Duration, stream: &mut TcpStream) -> Option<String> {
     let mut answer = [0; 12];
     let read = tokio::time::timeout(time, stream.read_exact(&mut answer)).await;
@@ -330,7 +330,7 @@ async fn answer_within(time: Duration, stream: &mut TcpStream) -> Option<String>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_house_makes_room_for_whoever_comes_and_never_at_the_cost_of_a_call() {
+async fn a_full_listener_makes_room_without_ending_a_call() {
     let limits = Limits { max_connections: 20, ..Limits::default() };
     let address = listen(limits, None).await;
     // A call that is under way: its answer waits for a window.
@@ -343,7 +343,7 @@ async fn a_full_house_makes_room_for_whoever_comes_and_never_at_the_cost_of_a_ca
         let mut newcomer = NormalClient::connect(address).await;
         newcomer.is_served().await;
     }
-    // A window for all of it.
+    // Open the window for the whole response.
     let window = u32::try_from(2 * LONG).unwrap().to_be_bytes();
     busy.write_all(&[frame(8, 0, 0, &window), frame(8, 0, 1, &window)].concat()).await.unwrap();
     let mut got = 0;
@@ -369,7 +369,7 @@ async fn a_source_has_no_more_connections_than_its_bound() {
     let mut fourth = by_hand(address, &[]).await;
     assert!(ends_within(LATENCY_MAX, &mut fourth).await);
     drop(busy.pop());
-    // The server learns in its own time that one has gone.
+    // The server notices the closed connection after a delay.
     let served = async {
         loop {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -425,7 +425,7 @@ async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
         if n == BOUND as u32 {
             open(BOUND).await;
         }
-        // It may well be thrown out before the end.
+        // The server may close the connection before everything is sent.
         if writer.write_all(&call(2 * n + 1, RANGE)).await.is_err() {
             break;
         }
@@ -437,7 +437,7 @@ async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
     assert_eq!(MOST.load(Ordering::SeqCst), BOUND);
     drop(writer);
     drain.abort();
-    // Nor do calls go on whose client is gone.
+    // The calls of a disconnected client are cancelled.
     open(0).await;
 }
 
@@ -448,7 +448,7 @@ async fn heads_that_come_slowly_are_given_up() {
     let started = Instant::now();
     let mut slow = TcpStream::connect(address).await.unwrap();
     slow.write_all(b"POST /etcdserverpb.KV/Put HTTP/1.1\r\nHost: edge\r\nx-slow: ").await.unwrap();
-    // A byte now and then is no reason to wait on.
+    // Occasional bytes do not extend the timeout.
     while !ends_within(Duration::from_millis(100), &mut slow).await && slow.write_all(b"y").await.is_ok() {
         assert!(started.elapsed() < Duration::from_secs(20), "a slow head is waited for for ever");
     }
@@ -489,7 +489,7 @@ async fn a_request_that_names_two_hosts_is_refused_and_the_host_that_counts_is_o
         let answer = answer_within(LATENCY_MAX, &mut stream).await.unwrap();
         assert_eq!(answer, format!("HTTP/1.1 {status}"), "{request}");
     }
-    // Under HTTP/2 the field may say again what `:authority` says, and nothing else.
+    // In HTTP/2, the Host field must match `:authority`.
     let mut normal = NormalClient::connect(address).await.0;
     for (host, status) in [("good", 200), ("bad", 400)] {
         let request = http::Request::get("http://good/version").header("host", host).body(Empty::new()).unwrap();
@@ -546,7 +546,7 @@ async fn heads_that_are_too_long_are_refused_and_the_next_is_answered() {
 }
 
 #[tokio::test]
-async fn a_plain_request_on_a_tls_port_is_told_so() {
+async fn a_plain_request_on_a_tls_port_gets_an_explanation() {
     let dir = tempfile::tempdir().unwrap();
     let pair = self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
     let address = listen(Limits::default(), Some(Acceptor::new(ServerOptions::new(pair)).unwrap())).await;

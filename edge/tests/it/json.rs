@@ -1,4 +1,4 @@
-//! The JSON API, asked of a real etcd and of our transcoder in front of another one.
+//! Compares the JSON API of a real etcd with our transcoder in front of a second etcd.
 //!
 //! Both etcds see the same requests in the same order and so have the same revisions. What differs
 //! is the transcoder's doing.
@@ -98,7 +98,7 @@ impl Case {
     }
 }
 
-/// What is compared of an answer.
+/// The parts of a response that are compared.
 #[derive(Debug, PartialEq)]
 struct ComparableResponse {
     status: u16,
@@ -107,7 +107,7 @@ struct ComparableResponse {
     body: Vec<Value>,
 }
 
-/// Differs between two etcds, or is the connection's and not the answer's.
+/// Fields that differ between two etcds, or that describe the connection.
 const FIELDS_OF_NO_INTEREST: [&str; 3] = ["date", "content-length", "transfer-encoding"];
 const NAMES_OF_NO_INTEREST: [&str; 11] = [
     "cluster_id",
@@ -158,7 +158,7 @@ fn blot_out(value: &mut Value) {
         // protojson writes some of its spaces as no-break spaces, by the build; and who notices a
         // deadline first, etcd's client or its server, is a race.
         Value::String(text) => {
-            // Ours says where it is, then the same.
+            // Our error has the position first, then etcd's text.
             if let Some((_, rest)) = text.strip_prefix("invalid JSON at line ").and_then(|rest| rest.split_once(": ")) {
                 *text = rest.to_owned();
             }
@@ -180,7 +180,7 @@ struct ServerPair {
 }
 
 impl ServerPair {
-    /// `None`, having said so, if etcd is not installed.
+    /// Prints a notice and returns `None` if etcd is not installed.
     async fn start(test: &str) -> Option<ServerPair> {
         let (Some(theirs), Some(behind_ours)) = tokio::join!(Etcd::start(), Etcd::start()) else {
             let text = "etcd 3.7 is not installed; run conformance/install-peers.sh";
@@ -195,7 +195,7 @@ impl ServerPair {
         Some(ServerPair { theirs, client, ours, _behind_ours: behind_ours })
     }
 
-    /// Asks etcd one thing and ours the same.
+    /// Sends a request to etcd and to our server.
     async fn ask(&self, of_theirs: &Case, of_ours: &Case) -> (ComparableResponse, ComparableResponse) {
         let theirs = async {
             let uri = format!("http://{}{}", self.theirs.client, of_theirs.path).parse().expect("a URI");
@@ -211,11 +211,11 @@ impl ServerPair {
         tokio::join!(theirs, ours)
     }
 
-    /// What is different about the answers, if something is.
+    /// The difference between the responses, if any.
     async fn difference(&self, of_theirs: Case, of_ours: Case) -> Option<String> {
         let (mut theirs, mut ours) = self.ask(&of_theirs, &of_ours).await;
         if of_ours.is_stream_without_end() && (theirs.status, ours.status) == (504, 400) {
-            // A stream that begins with what is no message: etcd says nothing, for as long as its client waits.
+            // If the first message of a stream is invalid, etcd never responds.
             return None;
         }
         if theirs != ours && of_ours.is_stream_without_end() {
@@ -230,7 +230,7 @@ impl ServerPair {
         })
     }
 
-    /// Asks everything and reports every difference.
+    /// Runs all cases and reports every difference.
     async fn compare(&self, cases: Vec<Case>) {
         let mut differences = Vec::new();
         for case in cases {
@@ -239,7 +239,7 @@ impl ServerPair {
         assert!(differences.is_empty(), "{} differences:\n{}", differences.len(), differences.join("\n"));
     }
 
-    /// A token of both.
+    /// An auth token from each server.
     async fn tokens(&self, user: &str) -> (String, String) {
         let body = format!(r#"{{"name":"{user}","password":"p"}}"#);
         let case = post("/v3/auth/authenticate", body);
@@ -269,7 +269,7 @@ fn recorded_cases() -> Vec<Case> {
         let Some((path, body)) = request.split_once(' ').filter(|(path, _)| path.starts_with('/')) else { continue };
         // A lease without an id gets a random one.
         let has_random_id = lines.next().is_some_and(|understood| understood.trim() == r#"{"TTL":"600"}"#);
-        // etcd's text for half a surrogate pair is about what happens to stand behind it.
+        // etcd's error for half a surrogate pair depends on the bytes that follow it.
         let has_surrogate = body.contains(r"\ud") || body.contains(r"\uD");
         if !has_random_id && !has_surrogate {
             cases.push(for_a_moment(post(path, percent_encoding::percent_decode_str(body).collect::<Vec<u8>>())));
@@ -442,7 +442,7 @@ async fn every_method_is_answered_alike() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_and_strangers_are_answered_alike() {
+async fn authenticated_and_anonymous_requests_are_answered_alike() {
     let Some(both) = ServerPair::start("users_and_strangers_are_answered_alike").await else { return };
     let cases = [
         ("/v3/auth/user/add", r#"{"name":"root","password":"p"}"#),

@@ -283,7 +283,7 @@ mod tests {
     const GET: [(&str, &str); 3] = [(":method", "GET"), (":scheme", "http"), (":path", "/")];
 
     #[test]
-    fn a_head_has_what_it_must_and_nothing_that_it_may_not() {
+    fn a_head_needs_its_required_fields_and_no_forbidden_ones() {
         let request = |list: &[(&str, &'static str)]| fields(list).request(|_| false);
         assert_eq!(request(&GET).unwrap().uri(), "/");
         assert!(request(&[(":method", "CONNECT"), (":authority", "a:1")]).is_ok());
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_authority_of_a_uri_is_told_as_the_host() {
+    fn an_invalid_authority_is_passed_on_as_the_host_header() {
         for authority in ["#initially=[127.0.0.1:2379]", "%2Frun%2Fetcd.sock", "/run/etcd.sock", "a b", "a:b:c"] {
             let request = fields(&[GET[0], GET[1], GET[2], (":authority", authority), ("host", "other")]);
             let request = request.request(|_| false).unwrap();

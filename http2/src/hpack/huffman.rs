@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_comes_back() {
+    fn every_text_round_trips() {
         let all: Vec<u8> = (0..=255).collect();
         assert_eq!(decoded(&encode(&all)).unwrap(), all);
         for _ in 0..2000 {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_and_other_padding_than_ones_are_refused() {
+    fn eos_and_invalid_padding_are_refused() {
         assert!(decoded(&[0xff, 0xff, 0xff, 0xff]).is_err(), "the end symbol");
         assert!(decoded(&[0xff]).is_err(), "a whole byte of padding");
         // The letter a, then three padding bits.

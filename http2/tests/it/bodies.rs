@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_comes_back_between_our_own_sides() {
+async fn bodies_round_trip_between_our_client_and_our_server() {
     let sender = connect(serve(server_settings()));
     let mut calls = JoinSet::new();
     for _ in 0..2000 {
@@ -16,8 +16,8 @@ async fn everything_comes_back_between_our_own_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_sides_may_have_much_to_say_at_once() {
-    // More than there is between them: each has to listen while it cannot speak.
+async fn both_sides_can_send_large_bodies_at_once() {
+    // The data exceeds the buffers, so each side must keep reading while its writes are blocked.
     let (stream_window, connection_window) = (4 << 20, 64 << 20);
     let server = server::ServerSettings { stream_window, connection_window, ..server_settings() };
     let client = client::ClientSettings { stream_window, connection_window, ..client_settings() };
@@ -35,7 +35,7 @@ async fn both_sides_may_have_much_to_say_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_answer_does_not_keep_others_from_the_window_of_the_connection() {
+async fn a_long_response_does_not_starve_other_streams_of_the_connection_window() {
     let client = client::ClientSettings { stream_window: 1 << 20, connection_window: 70_000, ..client_settings() };
     let sender = connect_with(client, serve(server_settings()));
     let (mut pieces, upload) = Upload::coming();
@@ -58,7 +58,7 @@ async fn a_long_answer_does_not_keep_others_from_the_window_of_the_connection() 
     assert!(!reading.is_finished());
 }
 
-/// Says the same without end.
+/// A body that repeats the same data for ever.
 struct EndlessBody(Bytes);
 
 impl Body for EndlessBody {
@@ -73,7 +73,7 @@ impl Body for EndlessBody {
 #[tokio::test]
 async fn long_answers_share_a_connection_evenly() {
     const MIB: usize = 1 << 20;
-    // It takes every write whole, and no window is ever used up: what each has is what its turns gave it.
+    // No write blocks and no window is used up, so only scheduling decides each stream's share.
     let (near, mut far) = duplex(16 * MIB);
     tokio::spawn(async move {
         far.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
@@ -113,7 +113,7 @@ fn ask(stream: u8) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_has_begun_is_made_though_its_client_takes_nothing() {
+async fn a_started_handler_finishes_although_its_client_does_not_read() {
     let (mut near, mut far) = duplex(1 << 10);
     let (go, mut made) = (Arc::new(Notify::new()), Arc::new(()));
     let (goes, making) = (go.clone(), made.clone());
@@ -140,7 +140,7 @@ async fn an_answer_that_has_begun_is_made_though_its_client_takes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_begins_where_another_waited_for_room_is_made() {
+async fn a_handler_runs_in_a_slot_whose_previous_stream_waited_for_output_space() {
     const ROOM: usize = 200_000;
     let (mut near, mut far) = duplex(ROOM);
     let (go, held) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(2)));
@@ -173,7 +173,7 @@ async fn an_answer_that_begins_where_another_waited_for_room_is_made() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_head_that_is_asked_for_no_body_is_sent() {
+async fn a_head_request_gets_no_body() {
     let (stream, mut served) = duplex(1 << 16);
     tokio::spawn(async move {
         served.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
@@ -187,7 +187,7 @@ async fn of_a_head_that_is_asked_for_no_body_is_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_comes_back_from_our_server_to_another_client() {
+async fn bodies_round_trip_between_another_client_and_our_server() {
     let (sender, connection) = h2::client::Builder::new()
         .initial_window_size(50_000)
         .max_frame_size(40_000)
@@ -262,7 +262,7 @@ fn serve_by_h2() -> DuplexStream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_comes_back_from_another_server_to_our_client() {
+async fn bodies_round_trip_between_our_client_and_another_server() {
     let sender = connect(serve_by_h2());
     let mut calls = JoinSet::new();
     for _ in 0..1000 {
@@ -272,7 +272,7 @@ async fn everything_comes_back_from_another_server_to_our_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_given_up_leaves_nothing_behind_and_disturbs_nobody() {
+async fn cancelled_requests_leak_nothing_and_do_not_affect_others() {
     let settings = server::ServerSettings { max_concurrent_streams: 3, ..server_settings() };
     let sender = connect(serve(settings));
     for round in 0..500 {

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_takes_no_more_ends_with_its_last_answer() {
+async fn a_closing_connection_ends_after_its_last_response() {
     let (sender, connection) = client::connect(serve(server_settings()), &client_settings());
     let connection = tokio::spawn(connection);
     let (mut pieces, upload) = Upload::coming();
@@ -20,7 +20,7 @@ async fn a_connection_that_takes_no_more_ends_with_its_last_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_panics_ends_alone() {
+async fn a_panic_ends_only_its_own_stream() {
     let sender = connect(serve(server_settings()));
     let failed = sender.send(request("/panic").body(Upload::whole(Bytes::new())).unwrap()).unwrap().await;
     assert_eq!(failed.unwrap_err(), Error::Reset(Reason::INTERNAL_ERROR));
@@ -28,7 +28,7 @@ async fn an_answer_that_panics_ends_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_ends_answers_what_has_begun_and_says_what_has_not() {
+async fn graceful_shutdown_finishes_started_requests_and_refuses_others() {
     let (stream, mut served) = duplex(1 << 16);
     let (end, ends) = tokio::sync::oneshot::channel::<()>();
     let serving = tokio::spawn(async move {
@@ -56,7 +56,7 @@ async fn a_server_that_ends_answers_what_has_begun_and_says_what_has_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_is_silent_for_long_is_asked_and_given_up() {
+async fn a_silent_peer_is_pinged_and_then_disconnected() {
     let (stream, mut silent) = duplex(1 << 16);
     let (sender, connection) = client::connect(stream, &client_settings());
     let ended = tokio::spawn(connection);
@@ -85,7 +85,7 @@ async fn pings_that_are_answered_at_once_keep_a_connection_open() {
     assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "still here");
 }
 
-/// A stream that wakes nobody when something comes, as when this process was stopped while it came.
+/// A stream that does not wake its reader when data arrives, as if this process had been stopped.
 struct NonWakingStream(DuplexStream);
 
 impl AsyncRead for NonWakingStream {
@@ -109,7 +109,7 @@ impl AsyncWrite for NonWakingStream {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ping_whose_answer_waits_in_the_socket_is_answered() {
+async fn a_ping_reply_that_waits_in_the_socket_prevents_the_timeout() {
     let (mut near, far) = duplex(1 << 16);
     near.write_all(SETTINGS).await.unwrap();
     tokio::spawn(async move { server::Connection::new(NonWakingStream(far), &[], &server_settings(), echo).await });

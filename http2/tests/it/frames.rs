@@ -43,7 +43,7 @@ async fn the_end_of_an_answer_needs_no_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_says_goaway_may_go_on_asking() {
+async fn a_client_may_send_requests_after_its_goaway() {
     let leaves = frame(7, 0, 0, &[0; 8]);
     let said = answer_to(&[SETTINGS, &leaves, &frame(1, 5, 1, POST), &leaves, &frame(1, 5, 3, POST)].concat()).await;
     let ended = |id: u32| frames(&said).iter().any(|(kind, flags, stream, _)| (*kind, *flags, *stream) == (1, 5, id));
@@ -51,7 +51,7 @@ async fn a_client_that_says_goaway_may_go_on_asking() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_expects_it_is_told_to_continue() {
+async fn expect_100_continue_gets_an_interim_response() {
     let expecting = [POST_LATER, b"\x0f\x14\x0c100-continue"].concat();
     let mut stream = serve(server_settings());
     stream.write_all(&[PREFACE, SETTINGS, &frame(1, 4, 1, &expecting)].concat()).await.unwrap();
@@ -60,13 +60,13 @@ async fn a_client_that_expects_it_is_told_to_continue() {
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_buf(&mut said)).await;
         assert!(read.expect("it hears at once").unwrap() > 0);
     }
-    // A client that has sent all is told its answer only.
+    // A client that has sent its whole body gets only the final response.
     let said = answer_to(&[SETTINGS, &frame(1, 4, 1, &expecting), &frame(0, 1, 1, b"abc")].concat()).await;
     assert!(!said.windows(3).any(|text| text == b"100"), "{:?}", frames(&said));
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_that_bring_nothing_have_a_bound_and_others_have_that_of_the_settings() {
+async fn head_only_streams_have_their_own_limit() {
     const STREAMS: u32 = 1500;
     let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
     for (data, refused) in [(&b""[..], 500), (b"abc", 0)] {
@@ -83,7 +83,7 @@ async fn streams_that_bring_nothing_have_a_bound_and_others_have_that_of_the_set
 }
 
 #[tokio::test(start_paused = true)]
-async fn header_fields_that_do_not_end_are_not_waited_for() {
+async fn an_incomplete_header_block_times_out() {
     let mut stream = serve(server_settings());
     let begun = b"\0\0\x03\x01\0\0\0\0\x01\x83\x86\x84";
     stream.write_all(&[PREFACE, SETTINGS, begun].concat()).await.unwrap();
@@ -93,7 +93,7 @@ async fn header_fields_that_do_not_end_are_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_came_of_a_request_that_nobody_was_asked_for_counts_as_read() {
+async fn data_of_a_request_that_is_reset_before_its_handler_starts_reopens_the_window() {
     const STREAMS: u32 = 90;
     let mut bytes = SETTINGS.to_vec();
     for stream in (0..STREAMS).map(|number| (2 * number + 1).to_be_bytes()) {
@@ -112,7 +112,7 @@ async fn what_came_of_a_request_that_nobody_was_asked_for_counts_as_read() {
         }
         rest = next;
     }
-    // The first opens the window to more than it is in the beginning; what is left is less than the step of the next.
+    // The first update enlarges the initial window. Less than one step may remain unacknowledged.
     let first = server_settings().connection_window - 65_535;
     assert!(opened >= first + STREAMS * 2000 - server_settings().connection_window / 2, "{opened}");
 }

@@ -56,7 +56,7 @@ fn client_settings() -> client::ClientSettings {
     }
 }
 
-/// Says what it hears, in the pieces in which it came, and how long it was.
+/// Echoes a body piece by piece, then sends its length.
 struct Echo(IncomingBody, u64);
 
 impl Body for Echo {
@@ -91,7 +91,7 @@ async fn echo(request: Request<IncomingBody>) -> Response<Echo> {
     response
 }
 
-/// Serves the other end of what is returned.
+/// Starts a server, and returns the client's end of the connection.
 fn serve(settings: server::ServerSettings) -> DuplexStream {
     let (client, mut stream) = duplex(1 << 16);
     tokio::spawn(async move {

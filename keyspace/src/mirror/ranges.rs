@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_all_however_it_is_said() {
+    fn every_form_of_the_full_range_covers_all_keys() {
         for whole in [KeyRange::all(), KeyRange::From(Bytes::from_static(b"\0"))] {
             let ranges = Ranges::new([whole]);
             assert!(ranges.is_all() && ranges == Ranges::all());

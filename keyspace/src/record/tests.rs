@@ -93,7 +93,7 @@ fn broken_records_are_refused() {
 }
 
 #[test]
-fn a_revision_is_filed_big_endian() {
+fn a_revision_is_encoded_big_endian() {
     let revision = Revision { main: 0x0102, sub: 3 };
     let mut bytes = revision.to_bytes().to_vec();
     assert_eq!(bytes, b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03");

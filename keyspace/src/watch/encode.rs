@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_taken_back_leaves_nothing() {
+    fn a_discarded_frame_leaves_no_bytes() {
         let mut out = BytesMut::from(&b"before"[..]);
         let frame = MessageFrame::begin(
             &ResponseHead { watch_id: 5, ..ResponseHead::default() },

@@ -119,7 +119,7 @@ fn a_compaction_ends_the_streams_it_overtakes() {
 }
 
 #[test]
-fn a_stream_is_refused_what_needs_all_keys_at_once() {
+fn a_stream_refuses_options_that_need_all_keys_at_once() {
     let refused = |request: RangeRequest| check::range_stream(&request).unwrap_err().to_string();
     assert_eq!(
         refused(RangeRequest { sort_order: 2, ..everything() }),

@@ -74,7 +74,7 @@ fn hashes_are_those_of_a_real_etcd() {
 }
 
 #[test]
-fn how_far_a_compaction_has_come_changes_no_hash() {
+fn compaction_progress_does_not_change_the_hash() {
     let mut keyspace = Keyspace::new();
     let reader = keyspace.reader();
     for command in ["put a 1 0", "put a 2 0", "put b 1 0", "delete b -", "put a 3 0"] {

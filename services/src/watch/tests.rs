@@ -167,7 +167,7 @@ fn show(response: &WatchResponse) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b03_every_message_has_the_term_of_its_moment() {
+async fn b03_every_message_has_the_current_term() {
     let (mut mirror, source, mut client) = open_stream();
     client.create("a", 0).await;
     assert_eq!(client.next().await, "0@9/0 created");
@@ -198,7 +198,7 @@ async fn b14_creates_are_answered_in_order_when_they_are_admitted_and_events_do_
 }
 
 #[tokio::test(start_paused = true)]
-async fn b12_progress_is_told_when_the_mirror_is_as_fresh_as_the_request() {
+async fn b12_progress_is_sent_when_the_mirror_is_as_fresh_as_the_request() {
     let (mut mirror, source, mut client) = open_stream();
     client.create("a", 0).await;
     client.next().await;
@@ -212,7 +212,7 @@ async fn b12_progress_is_told_when_the_mirror_is_as_fresh_as_the_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b24_a_client_that_half_closes_goes_on_to_be_told() {
+async fn b24_a_client_that_half_closes_still_gets_events() {
     let (mut mirror, _source, mut client) = open_stream();
     client.create("a", 0).await;
     client.requests = None;
@@ -223,7 +223,7 @@ async fn b24_a_client_that_half_closes_goes_on_to_be_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn b24_what_was_asked_before_the_half_close_is_answered_after_it() {
+async fn b24_a_request_before_the_half_close_is_answered_after_it() {
     let (_mirror, source, mut client) = open_stream();
     let admission = source.admission();
     client.create("a", 0).await;
@@ -252,7 +252,7 @@ async fn b21_a_start_before_the_window_is_fed_until_the_mirror_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_watcher_drops_its_feed_though_that_is_silent() {
+async fn a_cancelled_watcher_drops_its_idle_feed() {
     let (_mirror, source, mut client) = open_stream();
     let feed = source.feed();
     client.create("a", 3).await;
@@ -276,7 +276,7 @@ async fn b22_a_feed_that_gives_up_ends_the_call_so_that_the_client_resumes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_that_is_not_mirrored_is_fed_on_the_stream_of_those_that_are() {
+async fn mirrored_and_unmirrored_watchers_share_a_stream() {
     let (mut mirror, source, mut client) = open_stream();
     let (feed, admission) = (source.feed(), source.admission());
     admission.send(CreateDecision::Feed).unwrap();
@@ -318,7 +318,7 @@ async fn a_long_message_takes_its_memory_until_its_last_byte_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_message_has_the_memory_that_its_own_feed_brought_and_no_others() {
+async fn a_long_message_uses_only_the_permit_of_its_own_feed() {
     const LEN: usize = 100 << 10;
     let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     let memory = RequestMemory::with_budget(4 << 20);
@@ -368,7 +368,7 @@ async fn a_revision_that_is_written_in_fragments_has_its_memory_until_the_last()
 }
 
 #[tokio::test(start_paused = true)]
-async fn b40_a_mirror_that_begins_anew_ends_the_watches_and_the_call() {
+async fn b40_a_mirror_restart_ends_the_watchers_and_the_call() {
     let (mut mirror, _source, mut client) = open_stream();
     client.create("a", 0).await;
     assert_eq!(client.next().await, "0@9/0 created");
@@ -378,7 +378,7 @@ async fn b40_a_mirror_that_begins_anew_ends_the_watches_and_the_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_past_is_read_at_the_pace_of_who_keeps_account_of_it_and_the_present_does_not_wait() {
+async fn the_history_limiter_delays_past_events_but_not_new_ones() {
     let (mut mirror, source) = (mirror(), Arc::new(ScriptedSource::default()));
     mirror.apply(&[put("a", 2, 3, 10)]).unwrap();
     let told = Arc::new(Mutex::new(Vec::new()));

@@ -99,7 +99,7 @@ async fn version_and_variables_are_printed_as_etcd_prints_them() {
 }
 
 #[tokio::test]
-async fn endpoints_take_get_alone() {
+async fn endpoints_accept_only_get() {
     let (front, _) = front();
     for path in ["/health", "/livez", "/readyz/non_learner", "/version", "/debug/vars"] {
         for method in [Method::POST, Method::HEAD] {

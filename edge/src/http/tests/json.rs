@@ -43,7 +43,7 @@ async fn an_error_has_the_code_in_its_status_and_its_body() {
 }
 
 #[tokio::test]
-async fn metadata_behind_an_answer_reaches_who_takes_trailers() {
+async fn trailing_metadata_reaches_clients_that_accept_trailers() {
     let (front, _) = front();
     for (te, body, expected) in [
         ("trailers", "{}", Some("application/grpc")),
@@ -105,7 +105,7 @@ async fn a_path_needs_a_method_and_a_method_needs_a_post() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_no_request_is_refused_in_its_own_words() {
+async fn an_invalid_request_body_is_refused_with_the_parse_error() {
     let (front, echo) = front();
     let answer = ask(&front, post("/v3/kv/range", r#"{"key":"!"}"#)).await;
     assert_eq!(answer.status, 400);

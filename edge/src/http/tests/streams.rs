@@ -41,7 +41,7 @@ async fn each_message_is_a_line_at_once_and_values_are_read_as_they_come() {
 }
 
 #[tokio::test]
-async fn the_end_of_the_requests_and_nonsense_among_them_leave_the_stream_open() {
+async fn a_half_close_or_an_invalid_request_leaves_the_stream_open() {
     for tail in [None, Some("x"), Some(r#"{"create_request":{"filters":"NOPUT"}}"#)] {
         let (front, _) = front();
         let (pieces, request) = open_watch();
@@ -57,7 +57,7 @@ async fn the_end_of_the_requests_and_nonsense_among_them_leave_the_stream_open()
 }
 
 #[tokio::test]
-async fn a_stream_whose_first_message_is_none_is_refused_like_a_call() {
+async fn a_stream_with_an_invalid_first_message_is_refused_like_a_unary_call() {
     let (front, _) = front();
     for path in ["/v3/watch", "/v3/lease/keepalive"] {
         for (body, reason) in [
@@ -98,7 +98,7 @@ async fn a_stream_that_fails_before_its_first_message_has_the_status_of_its_erro
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_ends_a_stream_before_its_head_or_behind_its_lines() {
+async fn a_timeout_ends_a_stream_before_its_head_or_after_its_lines() {
     let (front, _) = front();
     let (pieces, request) = open_watch();
     let answer = ask(&front, with_header(request, "grpc-timeout", "3S")).await;
@@ -150,7 +150,7 @@ async fn a_client_that_breaks_off_ends_the_call() {
 }
 
 #[tokio::test]
-async fn lines_take_the_memory_of_their_messages_until_their_last_byte_is_gone() {
+async fn lines_hold_memory_until_their_last_byte_is_freed() {
     let (front, _) = front();
     let memory = RequestMemory::with_budget(2 << 20);
     let mut request = post("/v3/election/observe", "{}");

@@ -62,7 +62,7 @@ async fn a_watch_takes_values_and_answers_lines() {
 }
 
 #[tokio::test]
-async fn a_call_is_made_when_its_one_value_is_there() {
+async fn a_unary_call_starts_when_its_value_has_arrived() {
     let (front, _) = front();
     let (mut socket, _) = open(&front, "/v3beta/kv/range", &[]).await.unwrap();
     socket.send(Message::text(r#"{"key":"YQ=="}"#)).await.unwrap();
@@ -72,7 +72,7 @@ async fn a_call_is_made_when_its_one_value_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nobody_reads_takes_its_memory_all_the_while() {
+async fn unread_responses_keep_their_memory_reserved() {
     for path in ["/v3/election/leader", "/v3/election/observe"] {
         let memory = RequestMemory::with_budget(2 << 20);
         let handshake = format!("ws://here:2379{path}").into_client_request().unwrap();
@@ -110,7 +110,7 @@ async fn a_token_comes_as_a_cookie_or_as_a_subprotocol() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_is_none_is_refused() {
+async fn an_invalid_handshake_is_refused() {
     let (front, _) = front();
     let handshake = |method: Method, version: &str, key: &str| {
         let mut request = get("/v3/watch");

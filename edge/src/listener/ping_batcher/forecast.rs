@@ -56,7 +56,7 @@ enum ForecastState {
     Arrived(ExpectedPing),
 }
 
-/// What is known about the pings on one socket.
+/// Predicts the next ping on one socket.
 #[derive(Debug)]
 pub(super) struct PingForecast {
     clock: SlotClock,

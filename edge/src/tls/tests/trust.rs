@@ -26,7 +26,7 @@ fn as_version_1(authority: &Authority, pair: &KeyPair) {
 }
 
 #[tokio::test]
-async fn clients_are_let_in_by_the_rules_of_etcd() {
+async fn clients_are_verified_by_the_rules_of_etcd() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let between = Authority::below(&ours, "between");
     let authority = |name| CertificateSpec { is_authority: true, ..CertificateSpec::client(name) };
@@ -84,7 +84,7 @@ async fn clients_are_let_in_by_the_rules_of_etcd() {
 }
 
 #[tokio::test]
-async fn an_authority_below_one_that_allows_none_signs_nobody() {
+async fn a_ca_beyond_the_path_length_limit_cannot_sign() {
     let ours = Authority::new("ours");
     let between = Authority::below(&ours, "between");
     let lowest = Authority::below(&between, "lowest");
@@ -97,7 +97,7 @@ async fn an_authority_below_one_that_allows_none_signs_nobody() {
 }
 
 #[tokio::test]
-async fn servers_are_believed_by_the_rules_of_etcd() {
+async fn servers_are_verified_by_the_rules_of_etcd() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let server = CertificateSpec::server(&["localhost"]);
     let authority = CertificateSpec { is_authority: true, ..CertificateSpec::server(&["localhost"]) };
@@ -118,7 +118,7 @@ async fn servers_are_believed_by_the_rules_of_etcd() {
 }
 
 #[test]
-fn what_will_keep_others_away_is_said() {
+fn certificate_problems_that_peers_would_reject_are_reported() {
     let ours = Authority::new("ours");
     let between = Authority::below(&ours, "between");
     let good = ours.sign("good", &CertificateSpec::client("good"));
@@ -135,7 +135,7 @@ fn what_will_keep_others_away_is_said() {
 }
 
 #[test]
-fn a_malformed_certificate_is_none_and_never_a_panic() {
+fn a_malformed_certificate_is_rejected_without_a_panic() {
     let ours = Authority::new("ours");
     let pair = ours.sign("good", &CertificateSpec { is_authority: true, ..CertificateSpec::server(&["localhost"]) });
     let der = certificates::certificates(&pair.certificate).unwrap().remove(0);

@@ -1,4 +1,4 @@
-//! Clients that have much held for them: long answers that they do not read, and long requests that do not end.
+//! Clients that occupy memory: with long responses that they do not read, and long requests that do not end.
 
 use std::convert::Infallible;
 
@@ -13,8 +13,8 @@ async fn answers_that_nobody_reads_take_no_more_than_their_budget() {
     greedy.write_all(&calls).await.unwrap();
     answer_begins(&mut greedy).await;
     let mut normal = NormalClient::connect(address).await;
-    // Whoever asks for little is served all the while; a range is refused first, because the budget is taken, and served
-    // as soon as the greedy one has been waited for.
+    // Small requests are always served. A range is refused at first, because the budget is used up. It is served
+    // after the stalled client has timed out.
     let started = Instant::now();
     let mut refused = 0;
     loop {
@@ -33,7 +33,7 @@ async fn answers_that_nobody_reads_take_no_more_than_their_budget() {
     assert!(ends_within(Duration::from_secs(5), &mut greedy).await, "it is cut when others want its memory");
 }
 
-/// Reads on until the answer of a stream has brought so much, or is refused; whether it brought it.
+/// Reads a stream's response up to the given length. Returns false if the request is refused.
 async fn answer_brings(stream: &mut TcpStream, id: u32, len: usize) -> bool {
     let mut came = 0;
     while came < len {
@@ -76,7 +76,7 @@ async fn answers_of_which_a_byte_is_not_read_take_their_memory_all_the_same() {
 }
 
 #[tokio::test]
-async fn only_reads_are_refused_for_want_of_memory_once_they_were_carried_out() {
+async fn only_reads_are_refused_for_lack_of_memory_after_they_ran() {
     const ANSWER: usize = 20 << 10;
     let answer = |request: Request| async move {
         let len = if request.uri().path() == "/greedy" { LONG } else { ANSWER };
@@ -151,7 +151,7 @@ async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
     let started = Instant::now();
     let mut refused = 0;
     loop {
-        // Whoever sends little is served all the while.
+        // Small requests are always served.
         let mut normal = TcpStream::connect(address).await.unwrap();
         normal.write_all(short).await.unwrap();
         assert_eq!(answer_within(LATENCY_MAX, &mut normal).await.as_deref(), Some("HTTP/1.1 200"));

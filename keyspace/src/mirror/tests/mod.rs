@@ -68,7 +68,7 @@ fn b02_events_are_taken_at_the_revisions_they_have_and_progress_fills_the_gaps()
 }
 
 #[test]
-fn b32_whatever_does_not_continue_what_is_known_ends_the_mirror_and_shows_nothing_of_it() {
+fn b32_an_inconsistent_update_desyncs_the_mirror_and_stays_invisible() {
     let malformed = |revision| Desync::Malformed { key: Key::of(b"c"), revision };
     let discontinuous =
         |received, expected| Desync::Discontinuous { key: Key::of(b"a"), revision: 10, received, expected };
@@ -111,7 +111,7 @@ fn a_key_that_one_revision_deletes_and_puts_is_no_contradiction() {
 }
 
 #[test]
-fn a_list_that_cannot_be_one_is_refused() {
+fn an_inconsistent_list_is_refused() {
     let mut load = MirrorLoader::new(Ranges::new([KeyRange::new("a".into(), "c".into())]), 9);
     let at = |revision| Desync::Malformed { key: Key::of(b"a"), revision };
     assert_eq!(load.add(&record("a", "", 1, 0, 4)), Err(at(4)));
@@ -183,7 +183,7 @@ fn b16_a_start_that_others_compacted_is_cancelled_with_the_stores_compaction() {
 }
 
 #[test]
-fn b19_a_previous_value_is_told_though_it_was_written_before_the_window() {
+fn b19_a_previous_value_from_before_the_window_is_sent() {
     let mut mirror = mirror(WIDE);
     let mut client = Client::new(mirror.hub());
     client.create(WatchCreateRequest { prev_kv: true, ..on_key("a") });
@@ -231,7 +231,7 @@ fn the_last_batch_stays_however_large() {
 }
 
 #[test]
-fn b21_after_a_rebuild_watchers_go_on_or_are_fed_and_nothing_is_made_up() {
+fn b21_after_a_rebuild_watchers_continue_or_get_a_feed_without_false_events() {
     let mut mirror = mirror(WIDE);
     let [mut current, mut behind, mut future] = std::array::from_fn(|_| Client::new(mirror.hub()));
     current.watch(on_key("a"));
@@ -268,7 +268,7 @@ fn b39_a_list_of_a_member_that_lags_is_refused_and_nothing_goes_back() {
 }
 
 #[test]
-fn b40_an_upstream_that_was_set_back_ends_all_watchers_and_is_read_as_it_is() {
+fn b40_an_upstream_rollback_ends_all_watchers_and_reads_see_the_older_state() {
     let mut mirror = mirror(WIDE);
     let reader = mirror.reader();
     let mut client = Client::new(mirror.hub());
@@ -288,7 +288,7 @@ fn b40_an_upstream_that_was_set_back_ends_all_watchers_and_is_read_as_it_is() {
 }
 
 #[test]
-fn a_window_that_begins_with_the_empty_store_has_all_that_ever_happened() {
+fn a_window_that_starts_at_the_empty_store_has_the_whole_history() {
     let mut mirror = Mirror::new(MirrorLoader::new(Ranges::all(), 1), WIDE, 0).unwrap();
     mirror.apply(&[put("a", "1", 2, 1, 2)]).unwrap();
     let mut client = Client::new(mirror.hub());

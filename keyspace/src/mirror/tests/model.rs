@@ -244,7 +244,7 @@ fn run(seed: u64, reached: &mut Coverage) {
     let mut mirror = Mirror::new(upstream.load(&mut rng, &ranges), limits, 0).unwrap();
     let mirrors = |range: &KeyRange| ranges.covers(range);
     let mut riders: Vec<FeedClient> = (0..5).map(|_| FeedClient::new(&mut rng, &mirror)).collect();
-    // The last compaction of the upstream that the mirror was told.
+    // The last upstream compaction that the mirror knows of.
     let mut known = -1;
     for _ in 0..800 {
         match rng.random_range(0..200) {
@@ -332,7 +332,7 @@ fn b06_a_mirror_answers_as_its_upstream_would_in_random_programs() {
 }
 
 #[test]
-fn b08_nothing_is_lost_while_the_window_moves_on_under_those_who_read_it() {
+fn b08_no_event_is_lost_while_the_window_moves_past_its_readers() {
     let upstream = Upstream::new(&mut StdRng::seed_from_u64(5), 3000);
     let limits = Limits { bytes: 1 << 20, revisions: 300 };
     let mut mirror = Mirror::new(MirrorLoader::new(Ranges::all(), 1), limits, 0).unwrap();

@@ -173,7 +173,7 @@ fn b15_a_cancelled_watcher_gets_one_answer_and_no_event_after_it() {
 }
 
 #[test]
-fn a_cancelled_watcher_leaves_nothing_to_the_next_one_in_its_place() {
+fn a_reused_slot_gets_no_events_of_its_cancelled_watcher() {
     let world = World::new();
     let mut client = world.open();
     client.watch(WatchCreateRequest { watch_id: 5, ..on_key("a") });
@@ -185,7 +185,7 @@ fn a_cancelled_watcher_leaves_nothing_to_the_next_one_in_its_place() {
 }
 
 #[test]
-fn the_stream_asks_for_patience_when_answers_pile_up() {
+fn the_stream_applies_backpressure_when_replies_pile_up() {
     let world = World::new();
     let mut client = world.open();
     let mut requests = 0;
@@ -223,7 +223,7 @@ fn a_dropped_stream_leaves_nothing_behind() {
 }
 
 #[test]
-fn b45_a_watcher_begins_behind_what_the_store_is_known_to_have() {
+fn b45_a_watcher_starts_after_the_known_revision_of_the_store() {
     let world = World::new();
     let mut client = world.open();
     client.stream.know(4);

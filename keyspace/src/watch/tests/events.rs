@@ -23,7 +23,7 @@ fn b09_a_live_response_holds_one_revision_in_order_of_its_operations() {
 }
 
 #[test]
-fn two_changes_of_a_key_in_one_revision_are_two_events_with_one_past() {
+fn two_changes_of_a_key_in_one_revision_are_two_events_with_the_same_prev_kv() {
     let world = World::new();
     let mut client = world.open();
     world.put("old", "0");
@@ -39,7 +39,7 @@ fn two_changes_of_a_key_in_one_revision_are_two_events_with_one_past() {
 }
 
 #[test]
-fn b19_the_previous_value_is_sent_to_those_who_asked() {
+fn b19_prev_kv_is_sent_only_to_watchers_that_request_it() {
     let world = World::new();
     let mut client = world.open();
     client.watch(WatchCreateRequest { prev_kv: true, ..on_key("a") });

@@ -54,7 +54,7 @@ fn b21_a_start_before_the_window_is_fed_and_spliced_at_a_revision_boundary() {
 }
 
 #[test]
-fn b20_what_is_fed_twice_or_beyond_the_window_is_seen_once() {
+fn b20_duplicate_and_overlapping_feed_events_are_delivered_once() {
     let world = world(6);
     let mut client = world.open();
     client.create(from(3));
@@ -74,7 +74,7 @@ fn b20_what_is_fed_twice_or_beyond_the_window_is_seen_once() {
 }
 
 #[test]
-fn b12_progress_speaks_for_a_fed_watcher_only_when_it_is_back() {
+fn b12_progress_covers_a_fed_watcher_only_after_it_has_caught_up() {
     let world = world(6);
     let mut client = world.open();
     client.create(WatchCreateRequest { progress_notify: true, ..from(3) });
@@ -93,7 +93,7 @@ fn b12_progress_speaks_for_a_fed_watcher_only_when_it_is_back() {
 }
 
 #[test]
-fn b16_what_the_upstream_has_compacted_ends_the_watcher_with_its_revision() {
+fn b16_an_upstream_compaction_ends_the_watcher_with_its_revision() {
     let world = world(6);
     let mut client = world.open();
     client.create(from(3));
@@ -150,7 +150,7 @@ fn b22_a_client_that_falls_behind_the_window_costs_one_response_and_loses_nothin
 }
 
 #[test]
-fn b10_nothing_comes_between_the_pieces_of_what_was_fed() {
+fn b10_fragments_of_a_feed_response_are_not_interleaved() {
     let world = world(6);
     let mut client = world.open();
     client.create(WatchCreateRequest { fragment: true, ..from(3) });
@@ -194,7 +194,7 @@ fn a_stream_opens_some_feeds_at_a_time_and_the_rest_in_turn() {
 }
 
 #[test]
-fn a_range_that_is_not_in_the_history_is_fed_for_good() {
+fn an_unmirrored_range_keeps_its_feed() {
     let world = World::new();
     let mut client = world.open();
     client.stream.create_unmirrored(&on_key("elsewhere"));
@@ -222,7 +222,7 @@ fn a_range_that_is_not_in_the_history_is_fed_for_good() {
 }
 
 #[test]
-fn b40_a_store_that_begins_anew_ends_every_watcher_and_then_the_stream() {
+fn b40_a_purge_ends_every_watcher_and_then_the_stream() {
     let world = world(6);
     let (mut client, mut idle) = (world.open(), world.open());
     client.watch(from(0));
@@ -251,7 +251,7 @@ fn b40_a_store_that_begins_anew_ends_every_watcher_and_then_the_stream() {
 }
 
 #[test]
-fn events_that_no_store_sends_are_refused() {
+fn invalid_feed_events_are_refused() {
     let good = |main| event("a", Some("x"), main, 1, main);
     let revision = |events: &[mvccpb::Event]| Events::new(events).map_err(|bad| bad.revision).err();
     assert_eq!(revision(&[good(3), good(3), good(5)]), None);

@@ -32,7 +32,7 @@ fn b13_progress_is_told_when_every_watcher_is_synced_and_has_begun() {
 }
 
 #[test]
-fn b05_progress_comes_after_the_events_it_speaks_of() {
+fn b05_progress_comes_after_the_events_that_it_covers() {
     let world = World::new();
     let mut client = world.open();
     client.watch(on_key("a"));
@@ -58,7 +58,7 @@ fn b12_progress_waits_for_the_notifier_to_publish_the_revision_it_names() {
 }
 
 #[test]
-fn b01_progress_that_a_newer_created_message_overtook_is_told_at_the_newer_revision() {
+fn b01_progress_overtaken_by_a_created_message_reports_the_newer_revision() {
     let world = World::new();
     let mut client = world.open();
     client.watch(on_key("a"));
