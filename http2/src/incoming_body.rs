@@ -287,7 +287,7 @@ impl Inbox {
                 state.unread += data.len();
                 match state.pieces.back_mut() {
                     Some(last) if last.len() + data.len() <= JOINED_BYTES_MAX => {
-                        *last = [&last[..], &data].concat().into()
+                        *last = [&last[..], &data].concat().into();
                     }
                     _ => state.pieces.push_back(data),
                 }

@@ -300,9 +300,7 @@ where
                 return Err(ConnectionFault(Reason::STREAM_CLOSED, "HEADERS frame after END_STREAM"));
             }
             match fields.trailers() {
-                Ok(trailers)
-                    if is_last && stream.content_remaining.is_none_or(|content_remaining| content_remaining == 0) =>
-                {
+                Ok(trailers) if is_last && stream.content_remaining.is_none_or(|len| len == 0) => {
                     stream.is_receiving = false;
                     self.head_only_streams -= usize::from(std::mem::take(&mut stream.is_head_only));
                     self.inbox(slot).put_trailers(trailers);
@@ -410,16 +408,12 @@ where
         };
         let stream = self.streams.get(slot).expect("the slot has a stream");
         stream.receive_window -= len as i64;
-        stream.content_remaining =
-            stream.content_remaining.map(|content_remaining| content_remaining.wrapping_sub(data.len() as u64));
+        stream.content_remaining = stream.content_remaining.map(|len| len.wrapping_sub(data.len() as u64));
         let broken = if !stream.is_receiving {
             Some(Reason::STREAM_CLOSED)
         } else if stream.receive_window < 0 {
             Some(Reason::FLOW_CONTROL_ERROR)
-        } else if stream
-            .content_remaining
-            .is_some_and(|content_remaining| content_remaining > u64::MAX / 2 || is_last && content_remaining > 0)
-        {
+        } else if stream.content_remaining.is_some_and(|len| len > u64::MAX / 2 || is_last && len > 0) {
             Some(Reason::PROTOCOL_ERROR)
         } else {
             None
