@@ -103,7 +103,6 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
         let recording = Recording::begin(setup, &faults::connections(&cluster).await?).await?;
         for name in names {
             for repetition in 1..=repetitions {
-                let began = Instant::now();
                 let ended = end_at(&mut cluster, name, repetition).await.with_context(|| format!("at {name}"))?;
                 if ended {
                     struck += 1;
@@ -111,8 +110,6 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
                 } else {
                     missed.push((*name).clone());
                 }
-                let how = if ended { "struck" } else { "missed" };
-                println!("{name}:{repetition} {how} after {:.1?}", began.elapsed());
             }
         }
         let part = check::check(&recording.end().await);

@@ -26,7 +26,7 @@ impl Gateway {
     pub async fn start(endpoints: &[String], args: &[&str]) -> anyhow::Result<Gateway> {
         let dir = TempDir::with_prefix("conformance-gateway-")?;
         let [client] = free_addresses()?;
-        let mut command = Command::new(peers::forebay().context(peers::BUILD)?);
+        let mut command = Command::new(peers::forebay()?);
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "warn"]);
         command.args(["--listen-client-urls", &format!("http://{client}")]).args(args);
         let mut process = Process::spawn(command, client, dir.path().join("log"))?;

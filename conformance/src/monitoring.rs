@@ -87,7 +87,7 @@ impl MonitoringStack {
         let policy = dir.path().join("policy.yaml");
         fs::write(&policy, POLICY)?;
         let endpoints: Vec<String> = cluster.members.iter().map(crate::cluster::Node::url).collect();
-        let mut command = Command::new(peers::forebay().context(peers::BUILD)?);
+        let mut command = Command::new(peers::forebay()?);
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "error", "--policy"]).arg(&policy);
         command.args(["--listen-client-urls", &format!("http://{gateway_at}")]);
         let gateway = Process::start(command, gateway_at, dir.path().join("gateway.log")).await?;
@@ -95,7 +95,7 @@ impl MonitoringStack {
         let config = dir.path().join("prometheus.yml");
         let members: Vec<&str> = endpoints.iter().map(|url| url.trim_start_matches("http://")).collect();
         fs::write(&config, scrape(rules, &members, gateway_at))?;
-        let mut command = Command::new(peers::monitoring("prometheus").context(peers::INSTALL_MONITORING)?);
+        let mut command = Command::new(peers::monitoring("prometheus")?);
         command.arg(format!("--config.file={}", config.display()));
         command.arg(format!("--storage.tsdb.path={}", dir.path().join("tsdb").display()));
         command.arg(format!("--web.listen-address={prometheus_at}"));

@@ -21,10 +21,10 @@ pub struct Network {
 }
 
 /// Returns the reason if this machine cannot create namespaces.
-pub fn missing() -> Option<String> {
+pub fn check_available() -> Result<(), String> {
     match ip(&["netns", "list"]).and_then(|()| Network::new(1)) {
-        Ok(_) => None,
-        Err(error) => Some(format!("network namespaces cannot be made (root and iproute2 are needed): {error:#}")),
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("network namespaces cannot be made (root and iproute2 are needed): {error:#}")),
     }
 }
 

@@ -38,7 +38,8 @@ use crate::{
     cluster::{Cluster, LIMIT, once_healthy},
     gateways::Gateway,
     http,
-    network::Network,
+    network::{self, Network},
+    peers::Missing,
     target::Kind,
 };
 
@@ -249,7 +250,10 @@ const EXPECTED: [(&str, (Code, &str)); 13] = [
 
 async fn three(kind: Kind, outage: Outage) -> anyhow::Result<Cluster> {
     match outage {
-        Outage::CutOff => Cluster::start_in(Network::new(3)?, &[kind; 3], &[]).await,
+        Outage::CutOff => {
+            network::check_available().map_err(Missing::required)?;
+            Cluster::start_in(Network::new(3)?, &[kind; 3], &[]).await
+        }
         _ => Cluster::start(&[kind; 3], &[]).await,
     }
 }
@@ -332,7 +336,6 @@ pub async fn quorum(kind: Kind, outage: Outage) -> anyhow::Result<()> {
     let earlier_max = Duration::from_secs(if outage == Outage::CutOff { 2 } else { 1 });
     let mut wrong = Vec::new();
     for (mirror, direct, through) in pairs {
-        eprintln!("{kind}, {outage:?}, {mirror}: {direct:?}; {through:?}");
         let expected = EXPECTED.iter().find(|(call, _)| *call == direct.call).map(|(_, result)| *result);
         let is_late = through.after > direct.after + LATER_MAX + *SLACK;
         let is_early = direct.result() == Some(NO_LEADER) && through.after + earlier_max < direct.after;
@@ -381,7 +384,6 @@ pub async fn read_without_a_quorum(kind: Kind) -> anyhow::Result<()> {
         let began = Instant::now();
         let result = KvClient::new(connect(&gateway)?).range(get("k", false)).await;
         let outcome = CallOutcome { call: "get", status: result.err(), after: began.elapsed() };
-        eprintln!("{kind}, {mirror}: {outcome:?}");
         let is_in_time = outcome.after <= READ_TIMEOUT + LATER_MAX + *SLACK;
         ensure!(outcome.result() == Some(TIMED_OUT) && is_in_time, "{kind}, {mirror}: {outcome:?}");
         Ok(())

@@ -2,7 +2,6 @@
 
 use std::{
     env, fmt,
-    io::Write as _,
     path::{Path, PathBuf},
 };
 
@@ -59,29 +58,19 @@ impl fmt::Display for Release {
     }
 }
 
-/// Returns the Python interpreter that has the `etcd3` client, if it is installed.
-pub fn python() -> Option<PathBuf> {
-    tool("python/bin/python")
-}
-
-/// Returns schemathesis, a fuzzer that reads the OpenAPI description, if it is installed.
-pub fn schemathesis() -> Option<PathBuf> {
-    tool("schemathesis/bin/schemathesis")
-}
-
 /// Returns a tool from the folder `monitoring`: Prometheus, promtool, Grafana's linter, or a file of etcd's mixin.
-pub fn monitoring(name: &str) -> Option<PathBuf> {
-    tool(&format!("monitoring/{name}"))
+pub fn monitoring(name: &str) -> Result<PathBuf, Missing> {
+    tool(&format!("monitoring/{name}")).ok_or_else(|| Missing::optional(INSTALL_MONITORING))
 }
 
 /// Returns the binary under test: `$FOREBAY_BIN`, or the one that cargo built beside this test.
-pub fn forebay() -> Option<PathBuf> {
+pub fn forebay() -> Result<PathBuf, Missing> {
     if let Some(named) = env::var_os("FOREBAY_BIN") {
         let named = PathBuf::from(named);
         assert!(named.is_file(), "FOREBAY_BIN names {}, which is no file", named.display());
-        return Some(named);
+        return Ok(named);
     }
-    built("forebay").or_else(|| built("../release/forebay"))
+    built("forebay").or_else(|| built("../release/forebay")).ok_or_else(|| Missing::required(BUILD))
 }
 
 /// Returns a program that cargo built with the same profile as this test, such as `examples/tonic`.
@@ -99,29 +88,48 @@ pub fn scripts() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/clients"))
 }
 
-/// Reports on standard error that a test was skipped because something is missing. With `CONFORMANCE_REQUIRE=1`, the
-/// test fails instead.
-pub fn skip(test: &str, missing: &str) {
-    let is_required = env::var_os("CONFORMANCE_REQUIRE").is_some_and(|value| value == "1");
-    assert!(!is_required, "CONFORMANCE_REQUIRE=1, but skipped {test}: {missing}");
-    skip_extra(test, missing);
+/// The error of a test that cannot run on this machine. The harness reports the test as ignored.
+#[derive(Debug)]
+pub struct Missing {
+    /// What is missing, and how to get it.
+    pub reason: String,
+    /// If false, `CONFORMANCE_REQUIRE=1` makes the test fail instead.
+    pub is_optional: bool,
 }
 
-/// Reports that a test was skipped because an optional tool is missing. It is optional because it takes minutes to
-/// install, or is a browser.
-pub fn skip_extra(test: &str, missing: &str) {
-    // Write around the output capture of the test harness. Otherwise nobody notices that the test is skipped.
-    let _ = writeln!(std::io::stderr(), "skipped {test}: {missing}");
+impl Missing {
+    /// Something that CI must have.
+    pub fn required(reason: impl Into<String>) -> Missing {
+        Missing { reason: reason.into(), is_optional: false }
+    }
+
+    /// Something that even CI may lack, such as a browser or a tool that takes minutes to install.
+    pub fn optional(reason: impl Into<String>) -> Missing {
+        Missing { reason: reason.into(), is_optional: true }
+    }
+}
+
+impl fmt::Display for Missing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+impl std::error::Error for Missing {}
+
+/// Like [`tool`], for a test that cannot run without it.
+pub fn require_tool(name: &str) -> Result<PathBuf, Missing> {
+    tool(name).ok_or_else(|| Missing::required(format!("{name} is {INSTALL}")))
 }
 
 /// The message if etcd's binaries are missing.
 pub const INSTALL: &str = "not installed; run conformance/install-peers.sh";
 
 /// The message if Prometheus is missing.
-pub const INSTALL_MONITORING: &str = "not installed; run conformance/install-peers.sh monitoring";
+const INSTALL_MONITORING: &str = "not installed; run conformance/install-peers.sh monitoring";
 
 /// The message if auger is missing.
 pub const INSTALL_AUGER: &str = "not installed; run conformance/install-peers.sh auger";
 
 /// The message if the binary under test is missing.
-pub const BUILD: &str = "no forebay binary; run `cargo build` first or name one with FOREBAY_BIN";
+const BUILD: &str = "no forebay binary; run `cargo build` first or name one with FOREBAY_BIN";

@@ -46,14 +46,14 @@ pub(crate) struct Disk {
 }
 
 /// Returns the reason if this machine cannot simulate power cuts.
-pub fn missing() -> Option<String> {
+pub fn check_available() -> Result<(), String> {
     let tried = || -> anyhow::Result<()> {
         let dir = TempDir::with_prefix("conformance-")?;
         let disk = Disk::make(dir.path())?;
         Switch::start(disk.mounted(&disk.switch(&disk.folder)))?.off()
     };
     let needed = "root, loop devices, and `apt-get install e2fsprogs mount python3`";
-    tried().err().map(|error| format!("no power can be cut here ({needed}): {error:#}"))
+    tried().map_err(|error| format!("no power can be cut here ({needed}): {error:#}"))
 }
 
 impl Disk {

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use crate::{
     http,
-    peers::{self, Release},
+    peers::{self, Missing, Release},
     power::Disk,
     session,
 };
@@ -48,20 +48,6 @@ impl Kind {
     /// The etcd whose behaviour is the measure.
     pub const REFERENCE: Kind = Kind::Etcd(Release::REFERENCE);
 
-    /// Why this target cannot run here, if it cannot.
-    pub fn missing(self) -> Option<&'static str> {
-        let needs_forebay = !matches!(self, Kind::Etcd(_));
-        match self {
-            _ if needs_forebay && peers::forebay().is_none() => Some(peers::BUILD),
-            Kind::Etcd(release) | Kind::GatewayOverEtcd(release) | Kind::PassThroughOverEtcd(release)
-                if release.etcd().is_none() =>
-            {
-                Some(peers::INSTALL)
-            }
-            _ => None,
-        }
-    }
-
     /// The release of etcd behind it, if it is etcd.
     pub fn release(self) -> Option<Release> {
         match self {
@@ -86,6 +72,19 @@ impl fmt::Display for Kind {
             Kind::PassThroughOverEtcd(release) => write!(f, "forebay gateway without a mirror over etcd {release}"),
         }
     }
+}
+
+/// Checks that the programs for these kinds of targets are installed.
+pub fn require(kinds: &[Kind]) -> Result<(), Missing> {
+    for kind in kinds {
+        if !matches!(kind, Kind::Etcd(_)) {
+            peers::forebay()?;
+        }
+        if let Some(release) = kind.release() {
+            peers::require_tool(&format!("{release}/etcd"))?;
+        }
+    }
+    Ok(())
 }
 
 /// One target: a single member, perhaps with a gateway before it. Ends with the value.
@@ -132,11 +131,11 @@ impl Target {
     }
 
     /// A member whose data directory is a disk of its own with so many MiB, which [`Target::enlarge_disk`] doubles.
-    /// `None` where this user may make none.
-    pub async fn on_small_disk(kind: Kind, mib: u32, args: &[&str]) -> anyhow::Result<Option<Target>> {
+    /// Fails with [`Missing`] if this user may not mount one.
+    pub async fn on_small_disk(kind: Kind, mib: u32, args: &[&str]) -> anyhow::Result<Target> {
         let may = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
         if !may.is_ok_and(|status| status.success()) {
-            return Ok(None);
+            bail!(Missing::optional("this user may not mount a disk of its own"));
         }
         let dir = TempDir::with_prefix("conformance-")?;
         let [member, peer, _] = free_addresses()?;
@@ -157,7 +156,7 @@ impl Target {
         within.args(["--mount", "sh", "-c", &script]).arg(&data).arg(command.get_program()).args(command.get_args());
         within.args(args);
         let member_process = Process::start(within, member, dir.path().join("member.log")).await?;
-        Ok(Some(Target { kind, client: member, member, peer, member_process, gateway_process: None, disk: None, dir }))
+        Ok(Target { kind, client: member, member, peer, member_process, gateway_process: None, disk: None, dir })
     }
 
     /// Doubles the disk of a member that was started on a small one.
@@ -234,7 +233,7 @@ impl Target {
 
     /// Of the member's `args` those that a gateway has to be told too.
     async fn start_gateway(&self, args: &[&str]) -> anyhow::Result<Process> {
-        let mut command = Command::new(peers::forebay().context(peers::BUILD)?);
+        let mut command = Command::new(peers::forebay()?);
         command.arg("gateway").args(["--endpoints", &format!("http://{}", self.member)]);
         // The comparison needs the members' own list.
         command.arg("--member-list=members");
@@ -408,7 +407,7 @@ pub(crate) fn named_command(
             Command::new(release.etcd().context(peers::INSTALL)?)
         }
         Kind::Server | Kind::GatewayOverServer => {
-            let mut command = Command::new(peers::forebay().context(peers::BUILD)?);
+            let mut command = Command::new(peers::forebay()?);
             command.arg("server");
             command
         }

@@ -4,7 +4,7 @@ use std::{ffi::OsStr, path::PathBuf, process::Command};
 
 use anyhow::{Context as _, ensure};
 
-use crate::peers;
+use crate::peers::{self, Missing};
 
 /// A program and its first arguments.
 #[derive(Clone, Debug)]
@@ -15,13 +15,13 @@ pub struct Tool {
 
 impl Tool {
     /// Returns a tool of etcd by folder and name, such as `3.7/etcdutl`, if it is installed.
-    pub fn etcd(name: &str) -> Option<Tool> {
-        Some(Tool { program: peers::tool(name)?, words: Vec::new() })
+    pub fn etcd(name: &str) -> Result<Tool, Missing> {
+        Ok(Tool { program: peers::require_tool(name)?, words: Vec::new() })
     }
 
     /// Returns our tool for the same purpose, if it is built.
-    pub fn ours(words: &[&'static str]) -> Option<Tool> {
-        Some(Tool { program: peers::forebay()?, words: [&["utl"], words].concat() })
+    pub fn ours(words: &[&'static str]) -> Result<Tool, Missing> {
+        Ok(Tool { program: peers::forebay()?, words: [&["utl"], words].concat() })
     }
 
     /// Runs the program, and returns its standard output. It must exit with status 0.

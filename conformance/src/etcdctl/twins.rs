@@ -229,7 +229,7 @@ pub async fn compare(release: &'static str) -> anyhow::Result<Vec<String>> {
     // Run our binary under the name etcdctl, because error texts contain the name.
     let dir = TempDir::with_prefix("conformance-ctl-")?;
     let ours = dir.path().join("etcdctl");
-    symlink(peers::forebay().context(peers::BUILD)?, &ours)?;
+    symlink(peers::forebay()?, &ours)?;
     let lines = || {
         let mut lines = script(Release::V3_7);
         // Insert the additional lines before the part that enables auth.

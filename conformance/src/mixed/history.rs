@@ -38,10 +38,11 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
         if let Err(error) = history.run().await {
             let events = history.events.join("\n  ");
             let logs: Vec<String> = history.cluster.running().map(|node| node.log()).collect();
-            let logs = logs.join("\n");
-            return Err(error.context(format!("seed {seed} of etcd {release}, after\n  {events}\nlogs:\n{logs}")));
+            let (logs, senders) = (logs.join("\n"), &history.senders);
+            return Err(
+                error.context(format!("seed {seed} of etcd {release} ({senders}), after\n  {events}\nlogs:\n{logs}"))
+            );
         }
-        println!("seed {seed} of etcd {release}: {}", history.senders);
         if began.elapsed() >= length {
             break;
         }

@@ -51,7 +51,7 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
     while began.elapsed() < length || batch < BATCHES_MIN {
         let sent = send(&mut senders, &mut actions, &mut random, BATCH).await;
         same(&mut senders).await.with_context(|| {
-            format!("batch {batch} of seed {seed} beside etcd {release}, after\n  {}", sent.join("\n  "))
+            format!("batch {batch} of seed {seed} beside etcd {release} ({senders}), after\n  {}", sent.join("\n  "))
         })?;
         batch += 1;
         if batch % KILL_EVERY == 0 {
@@ -68,7 +68,6 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
                 .with_context(|| format!("the restart of {kind} {member} before batch {batch} of seed {seed}"))?;
         }
     }
-    println!("{batch} batches beside etcd {release}: {senders}");
     Ok(())
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     cluster::Cluster,
-    peers::{self, Release},
+    peers::Release,
     session,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use forebay_proto::{
     Error,
@@ -20,6 +20,15 @@ use forebay_proto::{
     },
 };
 use tonic::{Request, Status, transport::Channel};
+
+use crate::harness::tests;
+
+tests! {
+    Light a_cluster_of_both_judges_alike;
+    Light a_token_is_good_at_every_member_as_soon_as_it_is_given;
+    Light a_directory_with_auth_on_moves_both_ways;
+    Light a_signed_token_of_one_kind_is_read_by_the_other;
+}
 
 const ETCD: Kind = Kind::Etcd(Release::V3_7);
 
@@ -181,13 +190,11 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
     cluster.agree().await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_both_judges_alike() {
-    if let Some(missing) = ETCD.missing().or(Kind::Server.missing()) {
-        return peers::skip("auth::a_cluster_of_both_judges_alike", missing);
-    }
-    mixed(&[ETCD, Kind::Server, Kind::Server]).await.unwrap();
-    mixed(&[Kind::Server, ETCD, ETCD]).await.unwrap();
+async fn a_cluster_of_both_judges_alike() -> anyhow::Result<()> {
+    require(&[ETCD, Kind::Server])?;
+    mixed(&[ETCD, Kind::Server, Kind::Server]).await?;
+    mixed(&[Kind::Server, ETCD, ETCD]).await?;
+    Ok(())
 }
 
 /// How many writes are refused by members that hear later of the token that the leader has just given for them.
@@ -212,14 +219,12 @@ async fn refused_far_away(kind: Kind) -> anyhow::Result<usize> {
     Ok(refused)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_is_good_at_every_member_as_soon_as_it_is_given() {
-    if let Some(missing) = ETCD.missing().or(Kind::Server.missing()) {
-        return peers::skip("auth::a_token_is_good_at_every_member_as_soon_as_it_is_given", missing);
-    }
-    assert_eq!(refused_far_away(Kind::Server).await.unwrap(), 0);
+async fn a_token_is_good_at_every_member_as_soon_as_it_is_given() -> anyhow::Result<()> {
+    require(&[ETCD, Kind::Server])?;
+    assert_eq!(refused_far_away(Kind::Server).await?, 0);
     // Since 3.6 its tokens name the entry before the one that gives them, and it waits for that.
-    assert!(refused_far_away(ETCD).await.unwrap() > 0, "etcd waits for what gives a token");
+    assert!(refused_far_away(ETCD).await? > 0, "etcd waits for what gives a token");
+    Ok(())
 }
 
 /// What a member knows of users and keys.
@@ -256,23 +261,19 @@ async fn takes_turns(args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_with_auth_on_moves_both_ways() {
-    if let Some(missing) = ETCD.missing().or(Kind::Server.missing()) {
-        return peers::skip("auth::a_directory_with_auth_on_moves_both_ways", missing);
-    }
-    takes_turns(&[]).await.unwrap();
+async fn a_directory_with_auth_on_moves_both_ways() -> anyhow::Result<()> {
+    require(&[ETCD, Kind::Server])?;
+    takes_turns(&[]).await?;
     // Most of it stands in the log alone when the process is killed.
-    takes_turns(&["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]).await.unwrap();
+    takes_turns(&["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]).await?;
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signed_token_of_one_kind_is_read_by_the_other() {
-    if let Some(missing) = ETCD.missing().or(Kind::Server.missing()) {
-        return peers::skip("auth::a_signed_token_of_one_kind_is_read_by_the_other", missing);
-    }
-    let dir = tempfile::tempdir().unwrap();
+async fn a_signed_token_of_one_kind_is_read_by_the_other() -> anyhow::Result<()> {
+    require(&[ETCD, Kind::Server])?;
+    let dir = tempfile::tempdir()?;
     let secret = dir.path().join("secret");
-    std::fs::write(&secret, "what both know").unwrap();
-    takes_turns(&[&format!("--auth-token=jwt,priv-key={},sign-method=HS256", secret.display())]).await.unwrap();
+    std::fs::write(&secret, "what both know")?;
+    takes_turns(&[&format!("--auth-token=jwt,priv-key={},sign-method=HS256", secret.display())]).await?;
+    Ok(())
 }

@@ -12,24 +12,22 @@ use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     http,
     peers::{self, Release},
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use serde_json::Value;
 
-use super::within;
+use crate::{harness::tests, within};
+
+tests! {
+    Light what_is_reported_is_what_the_server_counted;
+    Light every_load_runs_on_etcd_and_on_ours;
+    Light exit_statuses_and_reports_are_what_was_asked_for;
+}
 
 const KINDS: [Kind; 2] = [Kind::Etcd(Release::V3_7), Kind::Server];
 
-fn is_missing(test: &str) -> bool {
-    let missing = KINDS.iter().find_map(|kind| kind.missing());
-    if let Some(missing) = missing {
-        peers::skip(test, missing);
-    }
-    missing.is_some()
-}
-
 fn bench(args: &[&str]) -> anyhow::Result<Command> {
-    let mut command = Command::new(peers::forebay().context(peers::BUILD)?);
+    let mut command = Command::new(peers::forebay()?);
     command.arg("bench").args(args).args(["--quiet", "--warm-up=0s"]);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     Ok(command)
@@ -77,11 +75,8 @@ async fn at_a_rate(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
     Ok([told, (total, rate)])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_reported_is_what_the_server_counted() {
-    if is_missing("bench::what_is_reported_is_what_the_server_counted") {
-        return;
-    }
+async fn what_is_reported_is_what_the_server_counted() -> anyhow::Result<()> {
+    require(&KINDS)?;
     within(async {
         for kind in KINDS {
             let target = Target::start(kind, &[]).await?;
@@ -93,18 +88,14 @@ async fn what_is_reported_is_what_the_server_counted() {
                 ensure!(told.0 == counted.0, "{kind}: {} are reported, {} were counted", told.0, counted.0);
                 off.push(told.1 / counted.1 - 1.0);
             }
-            println!("{kind}: the rate is off by {:.2} %", off.last().context("one was enough")? * 100.0);
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_load_runs_on_etcd_and_on_ours() {
-    if is_missing("bench::every_load_runs_on_etcd_and_on_ours") {
-        return;
-    }
+async fn every_load_runs_on_etcd_and_on_ours() -> anyhow::Result<()> {
+    require(&KINDS)?;
     within(async {
         let scratch = tempfile::tempdir()?;
         // As `forebay tap -o json` has it.
@@ -145,7 +136,7 @@ async fn every_load_runs_on_etcd_and_on_ours() {
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
 /// Whether a page asks for nothing from outside.
@@ -153,11 +144,8 @@ fn is_alone(page: &str) -> bool {
     !["src=", "href=\"http", "url(", "@import", "fetch("].iter().any(|outside| page.contains(outside))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exit_statuses_and_reports_are_what_was_asked_for() {
-    if is_missing("bench::exit_statuses_and_reports_are_what_was_asked_for") {
-        return;
-    }
+async fn exit_statuses_and_reports_are_what_was_asked_for() -> anyhow::Result<()> {
+    require(&KINDS)?;
     within(async {
         let (etcd, ours) = (Target::start(KINDS[0], &[]).await?, Target::start(KINDS[1], &[]).await?);
         let scratch = tempfile::tempdir()?;
@@ -194,5 +182,5 @@ async fn exit_statuses_and_reports_are_what_was_asked_for() {
         ensure!(counts.is_sorted() && counts.last().copied() == all, "{hgrm}");
         Ok(())
     })
-    .await;
+    .await
 }

@@ -11,8 +11,16 @@ use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     monitoring::{LIMIT, MonitoringStack, compared, folder, queries},
     peers,
-    target::Kind,
+    target::{Kind, require},
 };
+
+use crate::harness::tests;
+
+tests! {
+    Light every_panel_and_every_rule_has_data_from_a_cluster_under_load;
+    Light the_rules_pass_their_unit_tests;
+    Light the_boards_pass_grafanas_linter_in_strict_mode;
+}
 
 fn boards() -> anyhow::Result<Vec<PathBuf>> {
     let mut boards = Vec::new();
@@ -26,15 +34,6 @@ fn boards() -> anyhow::Result<Vec<PathBuf>> {
     Ok(boards)
 }
 
-/// The tool, or why the test is skipped.
-fn tool(test: &str, name: &str) -> Option<PathBuf> {
-    let found = peers::monitoring(name);
-    if found.is_none() {
-        peers::skip_extra(test, peers::INSTALL_MONITORING);
-    }
-    found
-}
-
 /// Runs a tool in the folder of the boards; what it printed.
 fn run(command: &mut Command, input: &str) -> anyhow::Result<(bool, String)> {
     let piped = || Stdio::piped();
@@ -45,11 +44,12 @@ fn run(command: &mut Command, input: &str) -> anyhow::Result<(bool, String)> {
     Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
 
-async fn everything_has_data() -> anyhow::Result<()> {
-    let mixin = |name| peers::monitoring(name).context(peers::INSTALL_MONITORING);
-    let rules = [folder().join("rules.yaml").canonicalize()?, mixin("mixin-alerts.json")?];
+async fn every_panel_and_every_rule_has_data_from_a_cluster_under_load() -> anyhow::Result<()> {
+    peers::monitoring("prometheus")?;
+    require(&[Kind::Server])?;
+    let rules = [folder().join("rules.yaml").canonicalize()?, peers::monitoring("mixin-alerts.json")?];
     let monitored = MonitoringStack::start(&rules).await?;
-    let mut open = queries(&[boards()?, vec![mixin("mixin-board.json")?]].concat())?;
+    let mut open = queries(&[boards()?, vec![peers::monitoring("mixin-board.json")?]].concat())?;
     let panels = open.len();
     for (name, query) in monitored.rules().await? {
         open.extend(compared(&query).into_iter().map(|part| (name.clone(), part.to_owned())));
@@ -75,7 +75,7 @@ async fn everything_has_data() -> anyhow::Result<()> {
     // Evaluated for a while now: none may have failed.
     monitored.rules().await?;
 
-    let promtool = mixin("promtool")?;
+    let promtool = peers::monitoring("promtool")?;
     for page in monitored.pages().await? {
         let (_, remarks) = run(Command::new(&promtool).args(["check", "metrics"]), &page)?;
         let ours: Vec<&str> =
@@ -85,35 +85,20 @@ async fn everything_has_data() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_panel_and_every_rule_has_data_from_a_cluster_under_load() {
-    let test = "boards::every_panel_and_every_rule_has_data_from_a_cluster_under_load";
-    if tool(test, "prometheus").is_none() {
-        return;
-    }
-    if let Some(missing) = Kind::Server.missing() {
-        return peers::skip(test, missing);
-    }
-    everything_has_data().await.unwrap();
-}
-
-#[test]
-fn the_rules_pass_their_unit_tests() {
-    let Some(promtool) = tool("boards::the_rules_pass_their_unit_tests", "promtool") else { return };
+async fn the_rules_pass_their_unit_tests() -> anyhow::Result<()> {
+    let promtool = peers::monitoring("promtool")?;
     for line in [["check", "rules", "rules.yaml"], ["test", "rules", "rules_test.yaml"]] {
-        let (passed, said) = run(Command::new(&promtool).args(line), "").unwrap();
+        let (passed, said) = run(Command::new(&promtool).args(line), "")?;
         assert!(passed, "{said}");
     }
+    Ok(())
 }
 
-#[test]
-fn the_boards_pass_grafanas_linter_in_strict_mode() {
-    let Some(linter) = tool("boards::the_boards_pass_grafanas_linter_in_strict_mode", "dashboard-linter") else {
-        return;
-    };
-    for board in boards().unwrap() {
-        let (passed, said) =
-            run(Command::new(&linter).args(["lint", "--strict", "--verbose"]).arg(&board), "").unwrap();
+async fn the_boards_pass_grafanas_linter_in_strict_mode() -> anyhow::Result<()> {
+    let linter = peers::monitoring("dashboard-linter")?;
+    for board in boards()? {
+        let (passed, said) = run(Command::new(&linter).args(["lint", "--strict", "--verbose"]).arg(&board), "")?;
         assert!(passed, "{}:\n{said}", board.display());
     }
+    Ok(())
 }

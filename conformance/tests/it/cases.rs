@@ -3,21 +3,32 @@
 use std::collections::BTreeSet;
 
 use forebay_conformance::{
-    peers::{self, Release},
+    peers::Release,
     runner,
-    target::Kind,
+    target::{Kind, require},
 };
 use forebay_proto::Error;
 
-async fn like_the_reference(test: &str, kind: Kind) {
-    if let Some(missing) = Kind::REFERENCE.missing().or(kind.missing()) {
-        return peers::skip(test, missing);
-    }
+use crate::harness::tests;
+
+tests! {
+    Light etcd_3_7_is_like_itself = like_the_reference(Kind::Etcd(Release::V3_7));
+    Light etcd_3_5_differs_only_as_listed = like_the_reference(Kind::Etcd(Release::V3_5));
+    Light etcd_3_4_differs_only_as_listed = like_the_reference(Kind::Etcd(Release::V3_4));
+    Light the_server_is_like_etcd = like_the_reference(Kind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(Kind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(Kind::GatewayOverEtcd(Release::V3_7));
+    Light the_gateway_without_a_mirror_is_like_etcd = like_the_reference(Kind::PassThroughOverEtcd(Release::V3_7));
+}
+
+async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
+    require(&[Kind::REFERENCE, kind])?;
     let report = runner::run_all(kind).await.expect("the cases can be run");
     assert!(report.text.is_empty(), "\n{}", report.text);
     if kind == Kind::REFERENCE && std::env::var_os("CASE").is_none() {
         every_error_was_asked_for(&report.errors);
     }
+    Ok(())
 }
 
 /// The errors that no single client of a single healthy member can be given.
@@ -52,23 +63,4 @@ fn every_error_was_asked_for(seen: &BTreeSet<String>) {
     let reached: Vec<&Error> =
         Error::ALL.iter().filter(|&error| unreachable(error) && seen.contains(error.message())).collect();
     assert!(reached.is_empty(), "{reached:?} can be reached after all");
-}
-
-macro_rules! targets {
-    ($($name:ident: $kind:expr;)*) => { $(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            like_the_reference(concat!("cases::", stringify!($name)), $kind).await;
-        }
-    )* };
-}
-
-targets! {
-    etcd_3_7_is_like_itself: Kind::Etcd(Release::V3_7);
-    etcd_3_5_differs_only_as_listed: Kind::Etcd(Release::V3_5);
-    etcd_3_4_differs_only_as_listed: Kind::Etcd(Release::V3_4);
-    the_server_is_like_etcd: Kind::Server;
-    the_gateway_over_the_server_is_like_etcd: Kind::GatewayOverServer;
-    the_gateway_over_etcd_is_like_etcd: Kind::GatewayOverEtcd(Release::V3_7);
-    the_gateway_without_a_mirror_is_like_etcd: Kind::PassThroughOverEtcd(Release::V3_7);
 }

@@ -8,9 +8,18 @@ use std::{
 
 use forebay_conformance::{
     diff::differences,
-    peers::{self, Release},
-    target::{Kind, Target},
+    peers::{self, Missing, Release},
+    target::{Kind, Target, require},
 };
+
+use crate::{for_each_installed, harness::tests};
+
+tests! {
+    Light etcd_is_like_itself = like_the_reference(Kind::Etcd(Release::V3_7));
+    Light the_server_is_like_etcd = like_the_reference(Kind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(Kind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(Kind::GatewayOverEtcd(Release::V3_7));
+}
 
 /// What the script prints for a fresh target.
 async fn facts(kind: Kind, program: PathBuf, script: &str) -> Vec<String> {
@@ -28,18 +37,15 @@ async fn facts(kind: Kind, program: PathBuf, script: &str) -> Vec<String> {
     String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
 }
 
-async fn like_the_reference(test: &str, kind: Kind) {
-    if let Some(missing) = Kind::REFERENCE.missing().or(kind.missing()) {
-        return peers::skip(test, missing);
-    }
+async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
+    require(&[Kind::REFERENCE, kind])?;
     let bash = Path::new("/bin/bash").to_owned();
     let curl =
         std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join("curl").is_file());
-    for (program, script) in [(peers::python(), "smoke.py"), (curl.then_some(bash), "smoke.sh")] {
-        let Some(program) = program else {
-            peers::skip(&format!("{test} with {script}"), peers::INSTALL);
-            continue;
-        };
+    let bash = curl.then_some(bash).ok_or_else(|| Missing::required(format!("curl is {}", peers::INSTALL)));
+    let clients = [(peers::require_tool("python/bin/python"), "smoke.py"), (bash, "smoke.sh")];
+    for_each_installed(clients, async |(program, script)| {
+        let program = program?;
         let (theirs, ours) =
             tokio::join!(facts(Kind::REFERENCE, program.clone(), script), facts(kind, program, script));
         assert!(theirs.len() > 10, "{script} says little: {theirs:?}");
@@ -47,21 +53,7 @@ async fn like_the_reference(test: &str, kind: Kind) {
         let (theirs, ours) = (serde_json::json!(theirs), serde_json::json!(ours));
         let found: Vec<String> = differences(&theirs, &ours).iter().map(ToString::to_string).collect();
         assert!(found.is_empty(), "{script} on {kind}, by line:\n{}", found.join("\n"));
-    }
-}
-
-macro_rules! targets {
-    ($($name:ident: $kind:expr;)*) => { $(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            like_the_reference(concat!("clients::", stringify!($name)), $kind).await;
-        }
-    )* };
-}
-
-targets! {
-    etcd_is_like_itself: Kind::Etcd(Release::V3_7);
-    the_server_is_like_etcd: Kind::Server;
-    the_gateway_over_the_server_is_like_etcd: Kind::GatewayOverServer;
-    the_gateway_over_etcd_is_like_etcd: Kind::GatewayOverEtcd(Release::V3_7);
+        Ok(())
+    })
+    .await
 }

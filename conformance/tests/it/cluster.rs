@@ -3,7 +3,7 @@
 use forebay_conformance::{
     cluster::Cluster,
     peers::{self, Release},
-    target::Kind,
+    target::{Kind, require},
 };
 use forebay_loadtest::{
     client::Target,
@@ -11,30 +11,25 @@ use forebay_loadtest::{
 };
 use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 
+use crate::harness::tests;
+
+tests! {
+    Light three_members_go_on_when_their_leader_is_killed;
+    Light a_member_joins_an_etcd_3_4_cluster_leads_it_and_follows_again = joins(Release::V3_4);
+    Light etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined;
+    Light a_member_joins_an_etcd_3_7_cluster_leads_it_and_follows_again = joins(Release::V3_7);
+    Light a_member_joins_an_etcd_3_5_cluster_leads_it_and_follows_again = joins(Release::V3_5);
+    Light a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member;
+    Light a_member_that_lags_far_behind_gets_a_snapshot;
+    Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
+    Light a_gateway_follows_while_all_members_are_replaced_and_no_call_fails;
+}
+
 const ETCD_3_4: Kind = Kind::Etcd(Release::V3_4);
 const ETCD_3_7: Kind = Kind::Etcd(Release::V3_7);
 
-fn missing(kinds: &[Kind]) -> Option<&'static str> {
-    kinds.iter().find_map(|kind| kind.missing())
-}
-
-/// Runs a test if everything that it needs is installed.
-macro_rules! cluster_test {
-    ($(#[$meta:meta])* $name:ident($($kind:expr),+), $body:expr) => {
-        $(#[$meta])*
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() -> anyhow::Result<()> {
-            if let Some(missing) = missing(&[$($kind),+]) {
-                peers::skip(concat!("cluster::", stringify!($name)), missing);
-                return Ok(());
-            }
-            let body: anyhow::Result<()> = $body.await;
-            body
-        }
-    };
-}
-
-cluster_test!(three_members_go_on_when_their_leader_is_killed(Kind::Server), async {
+async fn three_members_go_on_when_their_leader_is_killed() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await?;
     let leader = cluster.leader().await?;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -48,10 +43,11 @@ cluster_test!(three_members_go_on_when_their_leader_is_killed(Kind::Server), asy
     assert_eq!(read.kvs[0].value, "without the leader");
     cluster.agree().await?;
     Ok(())
-});
+}
 
 async fn joins(release: Release) -> anyhow::Result<()> {
     let etcd = Kind::Etcd(release);
+    require(&[Kind::Server, etcd])?;
     let mut cluster = Cluster::start(&[etcd; 3], &[]).await?;
     for n in 0..50 {
         cluster.put(n % 3, &format!("before/{n}"), "etcd").await?;
@@ -72,11 +68,8 @@ async fn joins(release: Release) -> anyhow::Result<()> {
     Ok(())
 }
 
-cluster_test!(a_member_joins_an_etcd_3_4_cluster_leads_it_and_follows_again(Kind::Server, ETCD_3_4), async {
-    joins(Release::V3_4).await
-});
-
-cluster_test!(etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined(Kind::Server, ETCD_3_4), async {
+async fn etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined() -> anyhow::Result<()> {
+    require(&[Kind::Server, ETCD_3_4])?;
     // Nothing reaches the db files, so etcd applies every entry that Forebay wrote.
     let mut cluster = Cluster::start(&[ETCD_3_4; 3], &["--backend-batch-interval=1h"]).await?;
     cluster.set_server_args(&["--hold-cluster-version"]);
@@ -88,18 +81,10 @@ cluster_test!(etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined(Kind::
     cluster.put(joined, "after", "etcd").await?;
     assert_eq!(cluster.agree().await?, 4);
     Ok(())
-});
+}
 
-cluster_test!(a_member_joins_an_etcd_3_7_cluster_leads_it_and_follows_again(Kind::Server, ETCD_3_7), async {
-    joins(Release::V3_7).await
-});
-
-cluster_test!(
-    a_member_joins_an_etcd_3_5_cluster_leads_it_and_follows_again(Kind::Server, Kind::Etcd(Release::V3_5)),
-    async { joins(Release::V3_5).await }
-);
-
-cluster_test!(a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member(Kind::Server, ETCD_3_7), async {
+async fn a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member() -> anyhow::Result<()> {
+    require(&[Kind::Server, ETCD_3_7])?;
     let mut cluster = Cluster::start(&[ETCD_3_7; 3], &[]).await?;
     for kind in [Kind::Server, ETCD_3_7] {
         for member in 0..3 {
@@ -111,9 +96,10 @@ cluster_test!(a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member(Kin
         }
     }
     Ok(())
-});
+}
 
-cluster_test!(a_member_that_lags_far_behind_gets_a_snapshot(Kind::Server), async {
+async fn a_member_that_lags_far_behind_gets_a_snapshot() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let args = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
     let mut cluster = Cluster::start(&[Kind::Server; 3], &args).await?;
     let follower = (cluster.leader().await? + 1) % 3;
@@ -126,9 +112,10 @@ cluster_test!(a_member_that_lags_far_behind_gets_a_snapshot(Kind::Server), async
         cluster.agree().await?;
     }
     Ok(())
-});
+}
 
-cluster_test!(a_learner_is_promoted_and_a_removed_member_ends_by_itself(Kind::Server), async {
+async fn a_learner_is_promoted_and_a_removed_member_ends_by_itself() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let mut cluster = Cluster::start(&[Kind::Server], &[]).await?;
     let second = cluster.join(0, Kind::Server, true).await?;
     let id = cluster.members[second].id().await?;
@@ -147,14 +134,15 @@ cluster_test!(a_learner_is_promoted_and_a_removed_member_ends_by_itself(Kind::Se
     cluster.spawn(second)?;
     assert!(!cluster.ended(second).await?, "and does not come back");
     Ok(())
-});
+}
 
-cluster_test!(a_gateway_follows_while_all_members_are_replaced_and_no_call_fails(Kind::Server, ETCD_3_7), async {
+async fn a_gateway_follows_while_all_members_are_replaced_and_no_call_fails() -> anyhow::Result<()> {
+    require(&[Kind::Server, ETCD_3_7])?;
     let mut cluster = Cluster::start(&[ETCD_3_7; 3], &["--strict-reconfig-check=false"]).await?;
     let (at, endpoints) = (free_address()?, cluster.running().map(|node| node.url()).collect::<Vec<_>>().join(","));
     let args = ["gateway".into(), format!("--endpoints={endpoints}"), format!("--listen-client-urls=http://{at}")];
     let log = cluster.scratch().join("gateway.log");
-    let _gateway = Process::start(&peers::forebay().expect("it is not missing"), &args, at, log.clone())?;
+    let _gateway = Process::start(&peers::forebay()?, &args, at, log.clone())?;
     let mut kv = KvClient::new(Target::at(at).connect(1).await?.remove(0));
     // A change of the leader may lose a write at any etcd, so the load pauses for it.
     let pause = tokio::sync::Mutex::new(());
@@ -190,4 +178,4 @@ cluster_test!(a_gateway_follows_while_all_members_are_replaced_and_no_call_fails
         failed = load => anyhow::bail!("a call failed: {failed}"),
     }
     Ok(call().await.map(drop)?)
-});
+}

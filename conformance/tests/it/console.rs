@@ -1,22 +1,30 @@
 //! The console in a real, headless Chromium: what it shows, and that nothing in it goes wrong or is let in.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::PathBuf, process::Command};
 
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     browser::{Page, chromium, flags},
-    peers, session,
-    target::{Kind, Target},
+    peers::{self, Missing},
+    session,
+    target::{Kind, Target, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use tempfile::TempDir;
 
-const INSTALL: &str = "no chromium on the PATH; apt-get install chromium";
+use crate::harness::tests;
+
+tests! {
+    Light every_view_of_the_console_is_shown_without_a_complaint;
+    Light who_brings_the_admin_token_may_change_things_and_nobody_else;
+    Light the_first_paint_is_soon_on_a_screen_and_on_a_phone;
+    Light a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
+}
+
+fn require_chromium() -> Result<PathBuf, Missing> {
+    chromium().ok_or_else(|| Missing::optional("no chromium on the PATH; apt-get install chromium"))
+}
 
 /// The page as it stands after some refreshes, and what the browser complained about.
 fn open(chromium: &PathBuf, url: &str, size: &str) -> anyhow::Result<(String, Vec<String>)> {
@@ -47,7 +55,9 @@ fn service() -> Vec<u8> {
     [b"k8s\0".to_vec(), field(1, &kind), field(2, &field(1, &metadata))].concat()
 }
 
-async fn every_view(chromium: &PathBuf) -> anyhow::Result<()> {
+async fn every_view_of_the_console_is_shown_without_a_complaint() -> anyhow::Result<()> {
+    let chromium = &require_chromium()?;
+    require(&[Kind::GatewayOverServer])?;
     let target = Target::start(Kind::GatewayOverServer, &[]).await?;
     let mut kv = KvClient::new(session::connect(&target).await?);
     let hostile = "<img src=x onerror=console.error(1)>";
@@ -86,16 +96,6 @@ async fn every_view(chromium: &PathBuf) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_view_of_the_console_is_shown_without_a_complaint() {
-    let test = "console::every_view_of_the_console_is_shown_without_a_complaint";
-    let Some(chromium) = chromium() else { return peers::skip_extra(test, INSTALL) };
-    if let Some(missing) = Kind::GatewayOverServer.missing() {
-        return peers::skip(test, missing);
-    }
-    every_view(&chromium).await.context("the console").unwrap();
-}
-
 const POLICY: &str = "
 apiVersion: forebay.dev/v1alpha1
 kind: TrafficPolicy
@@ -129,7 +129,9 @@ async fn bring(page: &mut Page, token: &str) -> anyhow::Result<()> {
     page.eval(&press("Use it")).await.map(drop)
 }
 
-async fn operator(chromium: &Path) -> anyhow::Result<()> {
+async fn who_brings_the_admin_token_may_change_things_and_nobody_else() -> anyhow::Result<()> {
+    let chromium = &require_chromium()?;
+    require(&[Kind::Server])?;
     let scratch = tempfile::tempdir()?;
     let (token, policy) = (scratch.path().join("token"), scratch.path().join("policy.yaml"));
     fs::write(&token, "s3cret\n")?;
@@ -138,7 +140,7 @@ async fn operator(chromium: &Path) -> anyhow::Result<()> {
     let mut args = vec!["up".to_owned(), format!("--policy={}", policy.display())];
     args.push(format!("--admin-token-file={}", token.display()));
     args.extend(etcd_flags(&scratch.path().join("data"), "http", client, peer));
-    let program = peers::forebay().context(peers::BUILD)?;
+    let program = peers::forebay()?;
     let _up = Process::start(&program, &args, client, scratch.path().join("log"))?;
 
     let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{client}/console/#policy")).await?;
@@ -173,47 +175,33 @@ async fn operator(chromium: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_brings_the_admin_token_may_change_things_and_nobody_else() {
-    let test = "console::who_brings_the_admin_token_may_change_things_and_nobody_else";
-    let Some(chromium) = chromium() else { return peers::skip_extra(test, INSTALL) };
-    if let Some(missing) = Kind::Server.missing() {
-        return peers::skip(test, missing);
-    }
-    operator(&chromium).await.context("the console").unwrap();
-}
-
 /// Twice what is promised of a quiet machine, on one that may be busy: the fastest of several.
 const PAINT_MS: f64 = 2000.0;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() {
-    let test = "console::the_first_paint_is_soon_on_a_screen_and_on_a_phone";
-    let Some(chromium) = chromium() else { return peers::skip_extra(test, INSTALL) };
-    if let Some(missing) = Kind::Server.missing() {
-        return peers::skip(test, missing);
-    }
-    let target = Target::start(Kind::Server, &[]).await.unwrap();
+async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() -> anyhow::Result<()> {
+    let chromium = &require_chromium()?;
+    require(&[Kind::Server])?;
+    let target = Target::start(Kind::Server, &[]).await?;
     let url = format!("http://{}/console/", target.client);
     for (size, is_dark) in [((1280, 800), false), ((1280, 800), true), ((400, 800), false), ((400, 800), true)] {
         let mut fastest = f64::INFINITY;
         for _ in 0..3 {
-            let mut page = Page::open(&chromium, size, is_dark, &url).await.unwrap();
+            let mut page = Page::open(chromium, size, is_dark, &url).await?;
             let paint = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime";
-            page.until(&format!("({paint}) > 0")).await.unwrap();
-            fastest = fastest.min(page.eval(paint).await.unwrap().as_f64().unwrap());
-            page.until("document.querySelectorAll('main section').length > 3").await.unwrap();
+            page.until(&format!("({paint}) > 0")).await?;
+            fastest = fastest.min(page.eval(paint).await?.as_f64().unwrap());
+            page.until("document.querySelectorAll('main section').length > 3").await?;
             // Nothing stands out to the right, where nobody would look for it.
-            let width = page.eval("document.documentElement.scrollWidth").await.unwrap();
+            let width = page.eval("document.documentElement.scrollWidth").await?;
             assert_eq!(width, size.0, "the page is wider than the screen");
-            let background = page.eval("getComputedStyle(document.body).backgroundColor").await.unwrap();
+            let background = page.eval("getComputedStyle(document.body).backgroundColor").await?;
             assert_eq!(background, if is_dark { "rgb(17, 24, 27)" } else { "rgb(246, 248, 249)" });
-            assert!(page.screenshot().await.unwrap().len() > 10_000, "there is something to be seen");
+            assert!(page.screenshot().await?.len() > 10_000, "there is something to be seen");
             assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
         }
-        println!("{size:?} dark {is_dark}: first contentful paint after {fastest:.0} ms");
-        assert!(fastest < PAINT_MS, "first contentful paint after {fastest:.0} ms");
+        assert!(fastest < PAINT_MS, "{size:?}, dark: {is_dark}: first contentful paint after {fastest:.0} ms");
     }
+    Ok(())
 }
 
 /// Waits until the page shows a text.
@@ -227,8 +215,10 @@ async fn edit(page: &mut Page, from: &str, to: &str) -> anyhow::Result<()> {
     page.eval(&format!("{{ const text = document.querySelector('textarea'); {typed} }}")).await.map(drop)
 }
 
-async fn follow_the_manual(chromium: &Path) -> anyhow::Result<()> {
-    let (scratch, program) = (tempfile::tempdir()?, peers::forebay().context(peers::BUILD)?);
+async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client() -> anyhow::Result<()> {
+    let chromium = &require_chromium()?;
+    require(&[Kind::Server])?;
+    let (scratch, program) = (tempfile::tempdir()?, peers::forebay()?);
     let policy = scratch.path().join("policy.yaml");
     fs::write(&policy, Command::new(&program).args(["policy", "default", "--for", "kubernetes"]).output()?.stdout)?;
     let (member, at) = (Target::start(Kind::Server, &[]).await?, free_address()?);
@@ -270,14 +260,4 @@ async fn follow_the_manual(chromium: &Path) -> anyhow::Result<()> {
     shows(&mut page, "ip=127.0.0.1").await?;
     ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client() {
-    let test = "console::a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client";
-    let Some(chromium) = chromium() else { return peers::skip_extra(test, INSTALL) };
-    if let Some(missing) = Kind::Server.missing() {
-        return peers::skip(test, missing);
-    }
-    follow_the_manual(&chromium).await.unwrap();
 }

@@ -4,8 +4,9 @@ use std::{fs, path::Path, time::Duration};
 
 use forebay_conformance::{
     cluster::Cluster,
-    peers, session,
-    target::{Kind, Target},
+    peers::Release,
+    session,
+    target::{Kind, Target, require},
     tools::Tool,
 };
 use forebay_proto::etcdserverpb::{
@@ -13,7 +14,16 @@ use forebay_proto::etcdserverpb::{
     alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 
-use crate::within;
+use crate::{harness::tests, within};
+
+tests! {
+    Light k11_a_member_with_a_flipped_bit_in_its_log_is_refused_and_heals_from_the_others =
+        within(heals(Kind::Server, true));
+    Light k12_a_member_with_a_flipped_bit_in_its_db_is_refused_and_heals_from_the_others =
+        within(heals(Kind::Server, false));
+    Light k11_a_member_of_a_cluster_of_etcds_heals_from_them = within(heals(Kind::Etcd(Release::V3_7), true));
+    Light k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space;
+}
 
 /// The files of a member that hold data: its db file, or its last segment.
 fn file(data_dir: &Path, is_log: bool) -> std::path::PathBuf {
@@ -42,11 +52,9 @@ fn flip(path: &Path, is_log: bool) {
 }
 
 /// A member is damaged, refused, healed by one command, and started as before; the others may be etcd's.
-async fn heals(test: &str, others: Kind, is_log: bool) -> anyhow::Result<()> {
-    let (Some(heal), None) = (Tool::ours(&["heal"]), others.missing()) else {
-        peers::skip(test, Kind::Server.missing().or(others.missing()).unwrap_or(peers::INSTALL));
-        return Ok(());
-    };
+async fn heals(others: Kind, is_log: bool) -> anyhow::Result<()> {
+    require(&[others])?;
+    let heal = Tool::ours(&["heal"])?;
     let mut cluster = Cluster::start(&[others, others, Kind::Server], &[]).await?;
     for n in 0..50 {
         cluster.put(0, &format!("key {n}"), &"v".repeat(1000)).await?;
@@ -84,41 +92,15 @@ async fn heals(test: &str, others: Kind, is_log: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn k11_a_member_with_a_flipped_bit_in_its_log_is_refused_and_heals_from_the_others() {
-    let test = "damage::k11_a_member_with_a_flipped_bit_in_its_log_is_refused_and_heals_from_the_others";
-    within(heals(test, Kind::Server, true)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn k12_a_member_with_a_flipped_bit_in_its_db_is_refused_and_heals_from_the_others() {
-    let test = "damage::k12_a_member_with_a_flipped_bit_in_its_db_is_refused_and_heals_from_the_others";
-    within(heals(test, Kind::Server, false)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn k11_a_member_of_a_cluster_of_etcds_heals_from_them() {
-    let test = "damage::k11_a_member_of_a_cluster_of_etcds_heals_from_them";
-    within(heals(test, Kind::Etcd(peers::Release::V3_7), true)).await;
-}
-
 /// As large as what a controller may store in one object, give or take.
 const LARGE_BYTES: usize = 100 << 10;
 /// More of them than the disk holds.
 const PUTS_MAX: usize = 4000;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space() {
-    let test = "damage::k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space";
+async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space() -> anyhow::Result<()> {
     within(async {
-        if let Some(missing) = Kind::Server.missing() {
-            peers::skip(test, missing);
-            return Ok(());
-        }
-        let Some(target) = Target::on_small_disk(Kind::Server, 200, &["--log-level=warn"]).await? else {
-            peers::skip_extra(test, "this user may not mount a disk of its own");
-            return Ok(());
-        };
+        require(&[Kind::Server])?;
+        let target = Target::on_small_disk(Kind::Server, 200, &["--log-level=warn"]).await?;
         let channel = session::connect(&target).await?;
         let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
         let put = |n: usize| PutRequest {
@@ -176,5 +158,5 @@ async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_the
         assert_eq!(kv.range(count).await?.into_inner().count, acknowledged as i64);
         Ok(())
     })
-    .await;
+    .await
 }

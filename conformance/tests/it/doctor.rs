@@ -1,7 +1,7 @@
 //! `forebay doctor` before what was made ill on purpose: does it find the illness, and name the next command?
 
-mod full;
-mod slow;
+pub(crate) mod full;
+pub(crate) mod slow;
 
 use std::{
     fs,
@@ -15,12 +15,24 @@ use forebay_conformance::{
     cluster::Cluster,
     peers::{self, Release},
     session,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{MemberAddRequest, PutRequest, cluster_client::ClusterClient, kv_client::KvClient};
 use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
+
+use crate::harness::tests;
+
+tests! {
+    Light a_member_that_died_is_missed_and_the_others_are_well;
+    Light etcd_without_space_is_found_and_told_the_way_out;
+    Light old_etcds_and_gateways_are_examined_as_well;
+    Light a_directory_in_use_is_left_alone_and_a_damaged_one_is_found;
+    Light a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found;
+    Light a_gateway_is_examined_with_its_admin_token;
+    Light logs_backups_and_policy_files_are_examined;
+}
 
 /// The verdict, the evidence and the next command of each check, and the exit status.
 pub(crate) struct DoctorReport {
@@ -34,7 +46,7 @@ pub(crate) fn examine(args: &[&str]) -> anyhow::Result<DoctorReport> {
 
 /// The same with an admin token.
 fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<DoctorReport> {
-    let output = Command::new(peers::forebay().context(peers::BUILD)?)
+    let output = Command::new(peers::forebay()?)
         .env("FOREBAY_ADMIN_TOKEN", admin_token)
         .arg("doctor")
         .args(args)
@@ -74,19 +86,8 @@ fn endpoints(cluster: &Cluster) -> String {
     format!("--endpoints={}", urls.join(","))
 }
 
-fn is_missing(test: &str, kinds: &[Kind]) -> bool {
-    let missing = kinds.iter().find_map(|kind| kind.missing()).or(Kind::Server.missing());
-    if let Some(missing) = missing {
-        peers::skip(test, missing);
-    }
-    missing.is_some()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_died_is_missed_and_the_others_are_well() {
-    if is_missing("doctor::a_member_that_died_is_missed_and_the_others_are_well", &[]) {
-        return;
-    }
+async fn a_member_that_died_is_missed_and_the_others_are_well() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await.unwrap();
     cluster.leader().await.unwrap();
     let endpoints = endpoints(&cluster);
@@ -100,14 +101,12 @@ async fn a_member_that_died_is_missed_and_the_others_are_well() {
     let ill = examine(&[&endpoints]).unwrap();
     ill.expect("running", "FAIL", "1 of 3 do not answer").unwrap();
     ill.expect("leader", "PASS", "all follow").unwrap();
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_without_space_is_found_and_told_the_way_out() {
+async fn etcd_without_space_is_found_and_told_the_way_out() -> anyhow::Result<()> {
     let kinds = [Kind::Etcd(Release::V3_7), Kind::Server];
-    if is_missing("doctor::etcd_without_space_is_found_and_told_the_way_out", &kinds) {
-        return;
-    }
+    require(&kinds)?;
     for kind in kinds {
         let target = Target::start(kind, &["--quota-backend-bytes", "2000000"]).await.unwrap();
         let mut kv = KvClient::new(session::connect(&target).await.unwrap());
@@ -126,14 +125,12 @@ async fn etcd_without_space_is_found_and_told_the_way_out() {
         examined.expect("running", "FAIL", "503").context(kind.to_string()).unwrap();
         assert_eq!(examined.status, 2);
     }
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_etcds_and_gateways_are_examined_as_well() {
+async fn old_etcds_and_gateways_are_examined_as_well() -> anyhow::Result<()> {
     let kinds = [Kind::Etcd(Release::V3_4), Kind::Etcd(Release::V3_5), Kind::GatewayOverServer];
-    if is_missing("doctor::old_etcds_and_gateways_are_examined_as_well", &kinds) {
-        return;
-    }
+    require(&kinds)?;
     for kind in kinds {
         let target = Target::start(kind, &[]).await.unwrap();
         let examined = examine(&[&format!("--endpoints={}", target.client)]).unwrap();
@@ -149,13 +146,11 @@ async fn old_etcds_and_gateways_are_examined_as_well() {
             }
         }
     }
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() {
-    if is_missing("doctor::a_directory_in_use_is_left_alone_and_a_damaged_one_is_found", &[]) {
-        return;
-    }
+async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let mut target = Target::start(Kind::Server, &[]).await.unwrap();
     let mut kv = KvClient::new(session::connect(&target).await.unwrap());
     kv.put(PutRequest { key: "a".into(), value: "b".into(), ..Default::default() }).await.unwrap();
@@ -170,14 +165,12 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() {
     }
     examine(&[&dir]).unwrap().expect("data-dir", "FAIL", "damaged").unwrap();
     examine(&["--data-dir=/nonexistent"]).unwrap().expect("data-dir", "FAIL", "does not exist").unwrap();
+    Ok(())
 }
 
 /// Three members that change their leader again and again, get one more that never starts, and lose two.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found() {
-    if is_missing("doctor::a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found", &[]) {
-        return;
-    }
+async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await.unwrap();
     for _ in 0..5 {
         let leader = cluster.leader().await.unwrap();
@@ -219,14 +212,12 @@ async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_fou
         left = examine(&[&alone, "--timeout=2s"]).unwrap();
     }
     left.expect("leader", "FAIL", "has no leader").unwrap();
+    Ok(())
 }
 
 /// A gateway that refuses somebody, loses its policy file, and tells its operator alone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_is_examined_with_its_admin_token() {
-    if is_missing("doctor::a_gateway_is_examined_with_its_admin_token", &[]) {
-        return;
-    }
+async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let (token, policy) = (scratch.path().join("token"), scratch.path().join("policy.yaml"));
     fs::write(&token, "s3cret").unwrap();
@@ -235,7 +226,7 @@ async fn a_gateway_is_examined_with_its_admin_token() {
     let mut args = vec!["up".to_owned(), format!("--policy={}", policy.display())];
     args.push(format!("--admin-token-file={}", token.display()));
     args.extend(etcd_flags(&scratch.path().join("data"), "http", client, peer));
-    let program = peers::forebay().context(peers::BUILD).unwrap();
+    let program = peers::forebay().unwrap();
     let _up = Process::start(&program, &args, client, scratch.path().join("log")).unwrap();
     let endpoint = format!("--endpoints={client}");
 
@@ -265,6 +256,7 @@ async fn a_gateway_is_examined_with_its_admin_token() {
             other => assert!(Instant::now() < patience, "{other:?}"),
         }
     }
+    Ok(())
 }
 
 /// How long a gateway may take until it knows what has changed.
@@ -285,11 +277,8 @@ spec:
       onLimit: Reject
 ";
 
-#[test]
-fn logs_backups_and_policy_files_are_examined() {
-    if is_missing("doctor::logs_backups_and_policy_files_are_examined", &[]) {
-        return;
-    }
+async fn logs_backups_and_policy_files_are_examined() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = scratch.path().join(name);
@@ -313,4 +302,5 @@ fn logs_backups_and_policy_files_are_examined() {
     examine(&["--backups", &dir]).expect("backups", "PASS", "a.db").unwrap();
     backup.set_modified(SystemTime::now() - Duration::from_secs(72 * 3600)).unwrap();
     examine(&["--backups", &dir]).expect("backups", "WARN", "3 days old").unwrap();
+    Ok(())
 }

@@ -3,58 +3,36 @@
 use forebay_conformance::{
     etcdctl::{self, twins},
     peers::{self, Release},
-    target::Kind,
+    target::{Kind, require},
 };
 
-async fn like_the_reference(test: &str, kind: Kind) {
-    if let Some(missing) = Kind::REFERENCE.missing().or(kind.missing()) {
-        return peers::skip(test, missing);
-    }
-    for release in Release::ALL {
-        if release.etcdctl().is_none() {
-            peers::skip(&format!("{test} with etcdctl {release}"), peers::INSTALL);
-            continue;
-        }
+use crate::{for_each_installed, harness::tests};
+
+tests! {
+    Light etcd_is_like_itself = like_the_reference(Kind::Etcd(Release::V3_7));
+    Light the_server_is_like_etcd = like_the_reference(Kind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(Kind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(Kind::GatewayOverEtcd(Release::V3_7));
+    Light forebay_ctl_is_like_etcdctl_3_5 = ctl_is_like_etcdctl("3.5.33");
+    Light forebay_ctl_is_like_etcdctl_3_6 = ctl_is_like_etcdctl("3.6.14");
+    Light forebay_ctl_is_like_etcdctl_3_7 = ctl_is_like_etcdctl("3.7");
+}
+
+async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
+    require(&[Kind::REFERENCE, kind])?;
+    for_each_installed(Release::ALL, async |release| {
+        peers::require_tool(&format!("{release}/etcdctl"))?;
         let failures = etcdctl::check(kind, release).await.expect("the script can be run");
         assert!(failures.is_empty(), "etcdctl {release}: {} differences:\n{}", failures.len(), failures.join("\n"));
-    }
+        Ok(())
+    })
+    .await
 }
 
-macro_rules! targets {
-    ($($name:ident: $kind:expr;)*) => { $(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            like_the_reference(concat!("etcdctl::", stringify!($name)), $kind).await;
-        }
-    )* };
-}
-
-targets! {
-    etcd_is_like_itself: Kind::Etcd(Release::V3_7);
-    the_server_is_like_etcd: Kind::Server;
-    the_gateway_over_the_server_is_like_etcd: Kind::GatewayOverServer;
-    the_gateway_over_etcd_is_like_etcd: Kind::GatewayOverEtcd(Release::V3_7);
-}
-
-macro_rules! twins {
-    ($($name:ident: $release:literal;)*) => { $(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            let test = concat!("etcdctl::", stringify!($name));
-            if let Some(missing) = Kind::REFERENCE.missing().or(Kind::Server.missing()) {
-                return peers::skip(test, missing);
-            }
-            if peers::tool(concat!($release, "/etcdctl")).is_none() {
-                return peers::skip(test, peers::INSTALL);
-            }
-            let failures = twins::compare($release).await.expect("the lines can be run");
-            assert!(failures.is_empty(), "{} differences:\n{}", failures.len(), failures.join("\n"));
-        }
-    )* };
-}
-
-twins! {
-    forebay_ctl_is_like_etcdctl_3_5: "3.5.33";
-    forebay_ctl_is_like_etcdctl_3_6: "3.6.14";
-    forebay_ctl_is_like_etcdctl_3_7: "3.7";
+async fn ctl_is_like_etcdctl(release: &'static str) -> anyhow::Result<()> {
+    require(&[Kind::REFERENCE, Kind::Server])?;
+    peers::require_tool(&format!("{release}/etcdctl"))?;
+    let failures = twins::compare(release).await?;
+    assert!(failures.is_empty(), "{} differences:\n{}", failures.len(), failures.join("\n"));
+    Ok(())
 }

@@ -15,7 +15,7 @@ use forebay_conformance::{
     http::Call,
     peers::{self, Release},
     session,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use forebay_proto::etcdserverpb::{
     self as pb, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
@@ -34,20 +34,23 @@ use tokio::{
 };
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use crate::{programs::setting, within};
+use crate::{harness::tests, settings::setting, within};
+
+tests! {
+    Light g1_watchers_outlive_a_killed_gateway_over_etcd = within(outlive(ETCD));
+    Light g1_watchers_outlive_a_killed_gateway_over_the_server = within(outlive(Kind::Server));
+    Light g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old;
+    Light g6_rights_that_end_at_etcd_end_at_the_gateway_and_others_keep_theirs = within(rights_end(ETCD));
+    Light g6_rights_that_end_at_the_server_end_at_the_gateway_and_others_keep_theirs = within(rights_end(Kind::Server));
+    Light a_gateway_is_as_healthy_with_auth_as_without;
+    Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
+    Light g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
+    Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
+}
 
 const ETCD: Kind = Kind::Etcd(Release::V3_7);
 /// How long what must happen may take.
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// Whether a test can run here.
-fn can_run(test: &str, kinds: &[Kind]) -> bool {
-    let missing = kinds.iter().chain([&Kind::Server]).find_map(|kind| kind.missing());
-    if let Some(missing) = missing {
-        peers::skip(test, missing);
-    }
-    missing.is_none()
-}
 
 fn channel(gateway: &Gateway) -> Channel {
     Channel::from_shared(format!("http://{}", gateway.client)).expect("a URL").connect_lazy()
@@ -144,6 +147,7 @@ async fn follow(
 /// Watchers that are up to date, and some that begin where a compaction will have been, live through the end of their
 /// gateway.
 async fn outlive(kind: Kind) -> anyhow::Result<()> {
+    require(&[Kind::Server, kind])?;
     let watchers = setting("WATCHERS").unwrap_or(300);
     let target = Target::start(kind, &[]).await?;
     let direct = session::connect(&target).await?;
@@ -194,20 +198,6 @@ async fn outlive(kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_watchers_outlive_a_killed_gateway_over_etcd() {
-    if can_run("gateways::g1_watchers_outlive_a_killed_gateway_over_etcd", &[ETCD]) {
-        within(outlive(ETCD)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_watchers_outlive_a_killed_gateway_over_the_server() {
-    if can_run("gateways::g1_watchers_outlive_a_killed_gateway_over_the_server", &[]) {
-        within(outlive(Kind::Server)).await;
-    }
-}
-
 /// Passes connections on, but for the times when it holds every byte back.
 struct Link {
     url: String,
@@ -249,11 +239,8 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut holds: watch:
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() {
-    if !can_run("gateways::g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old", &[ETCD]) {
-        return;
-    }
+async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow::Result<()> {
+    require(&[Kind::Server, ETCD])?;
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let direct = session::connect(&target).await?;
@@ -299,7 +286,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() {
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
 /// Users of a cluster, made at the cluster itself.
@@ -343,6 +330,7 @@ fn with<T>(token: &str, message: T) -> Request<T> {
 }
 
 async fn rights_end(kind: Kind) -> anyhow::Result<()> {
+    require(&[Kind::Server, kind])?;
     let target = Target::start(kind, &[]).await?;
     let direct = session::connect(&target).await?;
     let password = target.scratch().join("gateway-password");
@@ -388,26 +376,9 @@ async fn rights_end(kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g6_rights_that_end_at_etcd_end_at_the_gateway_and_others_keep_theirs() {
-    if can_run("gateways::g6_rights_that_end_at_etcd_end_at_the_gateway_and_others_keep_theirs", &[ETCD]) {
-        within(rights_end(ETCD)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g6_rights_that_end_at_the_server_end_at_the_gateway_and_others_keep_theirs() {
-    if can_run("gateways::g6_rights_that_end_at_the_server_end_at_the_gateway_and_others_keep_theirs", &[]) {
-        within(rights_end(Kind::Server)).await;
-    }
-}
-
 /// From 3.7 on an etcd with auth tells its status to users alone.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_is_as_healthy_with_auth_as_without() {
-    if !can_run("gateways::a_gateway_is_as_healthy_with_auth_as_without", &[ETCD]) {
-        return;
-    }
+async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
+    require(&[Kind::Server, ETCD])?;
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let password = target.scratch().join("gateway-password");
@@ -433,15 +404,12 @@ async fn a_gateway_is_as_healthy_with_auth_as_without() {
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() {
+async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() -> anyhow::Result<()> {
     const TTL: i64 = 6;
-    if !can_run("gateways::g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway", &[ETCD]) {
-        return;
-    }
+    require(&[Kind::Server, ETCD])?;
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let mut direct = LeaseClient::new(session::connect(&target).await?);
@@ -475,16 +443,12 @@ async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() {
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail() {
-    let test = "gateways::g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail";
-    let Some(benchmark) = peers::tool("tools/benchmark") else { return peers::skip(test, peers::INSTALL) };
-    if !can_run(test, &[ETCD]) {
-        return;
-    }
+async fn g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail() -> anyhow::Result<()> {
+    let benchmark = peers::require_tool("tools/benchmark")?;
+    require(&[Kind::Server, ETCD])?;
     within(async {
         let clients = setting("CLIENTS").unwrap_or(200);
         let target = Target::start(ETCD, &[]).await?;
@@ -513,14 +477,11 @@ async fn g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g14_a_cluster_of_both_kinds_is_mirrored_as_one() {
-    if !can_run("gateways::g14_a_cluster_of_both_kinds_is_mirrored_as_one", &[ETCD]) {
-        return;
-    }
+async fn g14_a_cluster_of_both_kinds_is_mirrored_as_one() -> anyhow::Result<()> {
+    require(&[Kind::Server, ETCD])?;
     within(async {
         let cluster = Cluster::start(&[ETCD, Kind::Server, ETCD], &[]).await?;
         let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
@@ -541,5 +502,5 @@ async fn g14_a_cluster_of_both_kinds_is_mirrored_as_one() {
         }
         Ok(())
     })
-    .await;
+    .await
 }

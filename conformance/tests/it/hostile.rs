@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use forebay_conformance::{
     hostile::{self, ATTEMPTS},
     peers::{self, Release},
-    target::Kind,
+    target::{Kind, require},
 };
 use forebay_loadtest::{
     abuse::{self, Abuse, Plan},
@@ -14,30 +14,33 @@ use forebay_loadtest::{
 };
 use tokio::{io::AsyncReadExt as _, net::TcpStream, task::JoinSet, time};
 
-use crate::{finds_nothing, found};
+use crate::{finds_nothing, harness::tests, sources};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_said_to_work_on_etcd_3_4_does() {
+tests! {
+    Light what_is_said_to_work_on_etcd_3_4_does;
+    Light nothing_works_on_the_server = finds_nothing(Kind::Server, hostile::tried);
+    Light nothing_works_through_the_gateway = finds_nothing(Kind::GatewayOverEtcd(Release::V3_7), hostile::tried);
+    Light nothing_works_through_the_gateway_over_the_server = finds_nothing(Kind::GatewayOverServer, hostile::tried);
+    Light the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4;
+    Light h1_streams_without_end_take_the_memory_of_etcd_3_4;
+    Light h4_idle_sockets_under_tls_stay_at_etcd_3_4;
+}
+
+async fn what_is_said_to_work_on_etcd_3_4_does() -> anyhow::Result<()> {
     let kind = Kind::Etcd(Release::V3_4);
-    let Some(worked) = found("hostile::control", kind, hostile::tried(kind)).await else { return };
+    require(&[kind])?;
+    let worked = hostile::tried(kind).await?;
     let expected = ATTEMPTS.iter().filter(|attempt| attempt.works_on_3_4);
     let expected: Vec<String> = expected.map(|attempt| format!("{}: {}", attempt.row, attempt.about)).collect();
     assert_eq!(worked, expected);
-}
-
-finds_nothing! {
-    "hostile", hostile::tried,
-    nothing_works_on_the_server: Kind::Server;
-    nothing_works_through_the_gateway: Kind::GatewayOverEtcd(Release::V3_7);
-    nothing_works_through_the_gateway_over_the_server: Kind::GatewayOverServer;
+    Ok(())
 }
 
 /// The rows of the threat model say where an attack works on etcd 3.4.23, and what shows it.
-#[test]
-fn the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../THREAT_MODEL.md");
+async fn the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4() -> anyhow::Result<()> {
+    let path = sources::root().join("THREAT_MODEL.md");
     let model = std::fs::read_to_string(path).expect("the threat model is there");
-    let own = include_str!("hostile.rs");
+    let own = sources::test_names(&["conformance/tests/it/hostile.rs"])?;
     let rows: Vec<Vec<&str>> = model.lines().filter(|line| line.starts_with("| H")).map(cells).collect();
     assert_eq!(rows.len(), 15, "the table is not where it was");
     for row in rows {
@@ -46,34 +49,30 @@ fn the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4() {
             ATTEMPTS.iter().filter(|attempt| attempt.row == id).map(|one| one.works_on_3_4).collect();
         match control.split_once(": ") {
             Some((says, "`hostile`")) => assert_eq!(says == "works", tried.contains(&true), "{id}"),
-            Some(("works", test)) => assert!(own.contains(&format!("fn {}()", test.trim_matches('`'))), "{id}: {test}"),
+            Some(("works", test)) => assert!(own.contains(test.trim_matches('`')), "{id}: {test}"),
             _ => assert!(control == "there is no such page" && tried.is_empty(), "{id}: {control}"),
         }
     }
+    Ok(())
 }
 
 fn cells(line: &str) -> Vec<&str> {
     line.trim_matches('|').split('|').map(str::trim).collect()
 }
 
-/// etcd 3.4, if it is installed.
-fn etcd(test: &str, scheme: &str, dir: &Path) -> Option<Process> {
-    let Some(program) = Release::V3_4.etcd() else {
-        peers::skip(test, peers::INSTALL);
-        return None;
-    };
-    let (client, peer) = (free_address().unwrap(), free_address().unwrap());
+fn start_etcd_3_4(scheme: &str, dir: &Path) -> anyhow::Result<Process> {
+    let program = peers::require_tool("3.4/etcd")?;
+    let (client, peer) = (free_address()?, free_address()?);
     let flags = etcd_flags(&dir.join("data"), scheme, client, peer);
-    Some(Process::start(&program, &flags, client, dir.join("etcd.log")).unwrap())
+    Process::start(&program, &flags, client, dir.join("etcd.log"))
 }
 
 /// What ours may grow by.
 const GROWTH_MAX: u64 = 32 << 20;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h1_streams_without_end_take_the_memory_of_etcd_3_4() {
+async fn h1_streams_without_end_take_the_memory_of_etcd_3_4() -> anyhow::Result<()> {
     let dir = tempfile::tempdir().unwrap();
-    let Some(etcd) = etcd("hostile::h1", "http", dir.path()).map(Arc::new) else { return };
+    let etcd = start_etcd_3_4("http", dir.path()).map(Arc::new)?;
     let plan =
         Plan { lasts: Duration::from_secs(1), around: Duration::from_millis(200), gives_way: false, ..Plan::default() };
     let mut growth = 0;
@@ -83,17 +82,16 @@ async fn h1_streams_without_end_take_the_memory_of_etcd_3_4() {
         let report = abuse::run(Abuse::OpenStreams, etcd.address, plan, move || measured.rss().ok()).await.unwrap();
         growth = growth.max(report.rss_max.saturating_sub(report.rss_before));
         if growth > GROWTH_MAX {
-            return;
+            return Ok(());
         }
     }
-    panic!("etcd 3.4 grew by {growth} bytes only");
+    anyhow::bail!("etcd 3.4 grew by {growth} bytes only")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h4_idle_sockets_under_tls_stay_at_etcd_3_4() {
+async fn h4_idle_sockets_under_tls_stay_at_etcd_3_4() -> anyhow::Result<()> {
     const IDLE: usize = 200;
     let dir = tempfile::tempdir().unwrap();
-    let Some(etcd) = etcd("hostile::h4", "https", dir.path()) else { return };
+    let etcd = start_etcd_3_4("https", dir.path())?;
     let mut idle = JoinSet::new();
     for _ in 0..IDLE {
         let mut stream = TcpStream::connect(etcd.address).await.unwrap();
@@ -102,4 +100,5 @@ async fn h4_idle_sockets_under_tls_stay_at_etcd_3_4() {
     time::sleep(Duration::from_secs(16)).await;
     assert!(idle.try_join_next().is_none(), "etcd 3.4 ended a connection that said nothing");
     assert_eq!(idle.len(), IDLE);
+    Ok(())
 }

@@ -2,17 +2,23 @@
 
 use std::process::Command;
 
-use forebay_conformance::peers;
+use forebay_conformance::peers::{self, Missing};
 
-#[test]
-fn the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plane_alive() {
-    let Some(forebay) = peers::forebay() else { return peers::skip("kubernetes", peers::BUILD) };
+use crate::harness::tests;
+
+tests! {
+    Light the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plane_alive;
+}
+
+async fn the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plane_alive() -> anyhow::Result<()> {
+    let forebay = peers::forebay()?;
     if peers::tool("kubernetes/kube-controller-manager").is_none() {
-        return peers::skip_extra("kubernetes", "not installed; run conformance/install-peers.sh control-plane");
+        anyhow::bail!(Missing::optional("not installed; run conformance/install-peers.sh control-plane"));
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/policy.sh");
     let output = Command::new("bash").arg(script).env("FOREBAY_BIN", forebay).output().expect("bash runs");
     let told = [output.stdout, output.stderr].concat();
     let told = String::from_utf8_lossy(&told);
     assert!(output.status.success() && told.contains("ok: the policy for Kubernetes"), "{told}");
+    Ok(())
 }

@@ -12,12 +12,20 @@ use std::{
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     content::{content, write},
-    peers::{self, Release},
-    target::{Kind, NAME, Target},
+    peers::{self, Missing, Release},
+    target::{Kind, NAME, Target, require},
 };
 use forebay_loadtest::process::free_address;
 
-use crate::within;
+use crate::{for_each_installed, harness::tests, within};
+
+tests! {
+    Light the_directory_of_a_running_etcd_3_4_is_left_alone = within(is_left_alone(Kind::Etcd(Release::V3_4)));
+    Light the_directory_of_a_running_etcd_3_5_is_left_alone = within(is_left_alone(Kind::Etcd(Release::V3_5)));
+    Light the_directory_of_a_running_etcd_3_7_is_left_alone = within(is_left_alone(Kind::Etcd(Release::V3_7)));
+    Light the_directory_of_a_running_member_of_ours_is_left_alone = within(is_left_alone(Kind::Server));
+    Light a_running_member_of_ours_keeps_etcd_and_its_tools_out = within(keeps_etcd_out());
+}
 
 /// When each file and folder below a path was changed, and what is in the files.
 fn state(path: &Path) -> anyhow::Result<BTreeMap<PathBuf, (SystemTime, Vec<u8>)>> {
@@ -120,12 +128,9 @@ impl Drop for TimeLimitedChild {
 }
 
 /// Starts a member and then every command of ours on its directory.
-async fn is_left_alone(test: &str, kind: Kind) -> anyhow::Result<()> {
-    if let Some(missing) = kind.missing().or(Kind::Server.missing()) {
-        peers::skip(test, missing);
-        return Ok(());
-    }
-    let forebay = peers::forebay().context(peers::BUILD)?;
+async fn is_left_alone(kind: Kind) -> anyhow::Result<()> {
+    require(&[kind, Kind::Server])?;
+    let forebay = peers::forebay()?;
     let target = Target::start(kind, &["--snapshot-count=20"]).await?;
     write(&target, "before").await?;
     let had = content(&target).await?;
@@ -155,11 +160,8 @@ async fn is_left_alone(test: &str, kind: Kind) -> anyhow::Result<()> {
 }
 
 /// Starts our member, and then an etcd and etcd's tools on its directory.
-async fn keeps_etcd_out(test: &str) -> anyhow::Result<()> {
-    if let Some(missing) = Kind::Server.missing() {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+async fn keeps_etcd_out() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let mut target = Target::start(Kind::Server, &["--snapshot-count=20"]).await?;
     write(&target, "before").await?;
     let had = content(&target).await?;
@@ -171,61 +173,30 @@ async fn keeps_etcd_out(test: &str) -> anyhow::Result<()> {
         ("3.7/etcdutl", vec!["migrate".to_owned(), "--target-version=3.5".to_owned(), format!("--data-dir={dir}")]),
         ("tools/bbolt", vec!["compact".to_owned(), "-o".to_owned(), format!("{db}.compacted"), db.clone()]),
     ];
-    for release in ["3.4", "3.5", "3.7"] {
-        let program: &'static str = match release {
-            "3.4" => "3.4/etcd",
-            "3.5" => "3.5/etcd",
-            _ => "3.7/etcd",
-        };
+    for program in ["3.4/etcd", "3.5/etcd", "3.7/etcd"] {
         others.push((program, member_flags(&target, &dir)?));
     }
     let inode = |path: &str| anyhow::Ok(std::os::unix::fs::MetadataExt::ino(&fs::metadata(path)?));
     let was = inode(&db)?;
     let log = target.scratch().join("command.log");
-    for (program, words) in others {
-        let Some(path) = peers::tool(program) else {
-            peers::skip(test, peers::INSTALL);
-            continue;
-        };
+    let attempts = for_each_installed(others, async |(program, words)| {
+        let path = peers::require_tool(program)?;
         let mut command = TimeLimitedChild::start(&path, &words, &log)?;
         let succeeded = command.succeeded(Duration::from_secs(2)).await?;
         drop(command);
         ensure!(succeeded != Some(true), "{program} {words:?} had its way:\n{}", fs::read_to_string(&log)?);
         ensure!(inode(&db)? == was, "{program} {words:?} put another db file there");
+        Ok(())
+    })
+    .await;
+    // If a program is only missing, the member is still checked.
+    if attempts.as_ref().is_err_and(|error| !error.is::<Missing>()) {
+        return attempts;
     }
     assert_eq!(content(&target).await?, had);
     write(&target, "after").await?;
     let had = content(&target).await?;
     target.restart().await?;
     assert_eq!(content(&target).await?, had);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_directory_of_a_running_etcd_3_4_is_left_alone() {
-    let test = "locks::the_directory_of_a_running_etcd_3_4_is_left_alone";
-    within(is_left_alone(test, Kind::Etcd(Release::V3_4))).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_directory_of_a_running_etcd_3_5_is_left_alone() {
-    let test = "locks::the_directory_of_a_running_etcd_3_5_is_left_alone";
-    within(is_left_alone(test, Kind::Etcd(Release::V3_5))).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_directory_of_a_running_etcd_3_7_is_left_alone() {
-    let test = "locks::the_directory_of_a_running_etcd_3_7_is_left_alone";
-    within(is_left_alone(test, Kind::Etcd(Release::V3_7))).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_directory_of_a_running_member_of_ours_is_left_alone() {
-    let test = "locks::the_directory_of_a_running_member_of_ours_is_left_alone";
-    within(is_left_alone(test, Kind::Server)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_member_of_ours_keeps_etcd_and_its_tools_out() {
-    within(keeps_etcd_out("locks::a_running_member_of_ours_keeps_etcd_and_its_tools_out")).await;
+    attempts
 }

@@ -1,5 +1,9 @@
 //! Every comparison, once for every target that is installed.
 
+mod harness;
+mod settings;
+mod sources;
+
 mod advisories;
 mod auth;
 mod bench;
@@ -30,39 +34,92 @@ mod outages;
 mod packaging;
 mod programs;
 mod promises;
+mod scripts;
 mod specs;
 mod swap;
 mod tools;
 mod watches;
 
-use std::{future::Future, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
-use forebay_conformance::{peers, target::Kind};
+use anyhow::{Context as _, ensure};
+use forebay_conformance::{
+    peers::Missing,
+    target::{Kind, require},
+};
 
-/// The whole of a test that talks to other processes: none of them may keep it for ever.
-async fn within(test: impl Future<Output = anyhow::Result<()>>) {
+fn main() -> ExitCode {
+    harness::run(&[
+        advisories::TESTS,
+        auth::TESTS,
+        bench::TESTS,
+        boards::TESTS,
+        cases::TESTS,
+        clients::TESTS,
+        cluster::TESTS,
+        console::TESTS,
+        corruption::TESTS,
+        crash::TESTS,
+        damage::TESTS,
+        doctor::TESTS,
+        doctor::full::TESTS,
+        doctor::slow::TESTS,
+        etcdctl::TESTS,
+        faults::TESTS,
+        flaps::TESTS,
+        gateways::TESTS,
+        histories::TESTS,
+        hostile::TESTS,
+        http::TESTS,
+        kubernetes::TESTS,
+        locks::TESTS,
+        malformed::TESTS,
+        memory::TESTS,
+        memory::damage::TESTS,
+        memory::hostile::TESTS,
+        metrics::TESTS,
+        mixed::TESTS,
+        openapi::TESTS,
+        outages::TESTS,
+        packaging::TESTS,
+        programs::TESTS,
+        promises::TESTS,
+        scripts::TESTS,
+        specs::TESTS,
+        swap::TESTS,
+        tools::TESTS,
+        watches::TESTS,
+    ])
+}
+
+/// Runs a test with a time limit, so that a process that hangs cannot block it for ever.
+async fn within(test: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     const LIMIT: Duration = Duration::from_secs(240);
-    tokio::time::timeout(LIMIT, test).await.expect("the processes answer in time").expect("the test succeeds");
+    tokio::time::timeout(LIMIT, test).await.with_context(|| format!("the test did not end within {LIMIT:?}"))?
 }
 
-/// The findings of trying everything on a target of this kind; nothing where it cannot run.
-async fn found<T>(test: &str, kind: Kind, tried: impl Future<Output = anyhow::Result<T>>) -> Option<T> {
-    if let Some(missing) = kind.missing() {
-        peers::skip(test, missing);
-        return None;
-    }
-    Some(tried.await.unwrap_or_else(|error| panic!("{error:#}")))
-}
-
-/// A test for each name, that trying everything on a target of its kind finds nothing.
-macro_rules! finds_nothing {
-    ($suite:literal, $tried:path, $($name:ident: $kind:expr;)*) => { $(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            let kind: forebay_conformance::target::Kind = $kind;
-            let found = crate::found(concat!($suite, "::", stringify!($name)), kind, $tried(kind)).await;
-            assert!(found.as_ref().is_none_or(|found| found.is_empty()), "{found:#?}");
+/// Runs each part of a test. If a part lacks a program, the others still run, and [`Missing`] is returned at the end.
+async fn for_each_installed<T>(
+    parts: impl IntoIterator<Item = T>,
+    run: impl AsyncFn(T) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut result = Ok(());
+    for part in parts {
+        match run(part).await {
+            Err(error) if error.is::<Missing>() => result = Err(error),
+            other => other?,
         }
-    )* };
+    }
+    result
 }
-use finds_nothing;
+
+/// Checks that a search for weaknesses finds none in a target of this kind.
+async fn finds_nothing<F: IntoIterator<Item = String>>(
+    kind: Kind,
+    search: impl AsyncFnOnce(Kind) -> anyhow::Result<F>,
+) -> anyhow::Result<()> {
+    require(&[kind])?;
+    let findings: Vec<String> = search(kind).await?.into_iter().collect();
+    ensure!(findings.is_empty(), "{findings:#?}");
+    Ok(())
+}

@@ -1,13 +1,13 @@
 //! A member that stores more than it may keep in memory.
 
-mod damage;
-mod hostile;
+pub(crate) mod damage;
+pub(crate) mod hostile;
 
 use std::time::{Duration, Instant};
 
 use forebay_conformance::{
-    peers, session,
-    target::{Kind, Target},
+    session,
+    target::{Kind, Target, require},
     tools::Tool,
 };
 use forebay_proto::Error;
@@ -19,7 +19,15 @@ use forebay_proto::etcdserverpb::{
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Code, Status, Streaming, transport::Channel};
 
-use crate::{doctor::examine, within};
+use crate::{doctor::examine, harness::tests, within};
+
+tests! {
+    Light a_member_serves_more_data_than_it_may_keep_in_memory;
+    Light a_compaction_returns_memory_within_ten_seconds = within(check_compaction(12_000, 10_000, 4));
+    // The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 40 MB.
+    Light a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
+    Light keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them;
+}
 
 const KEYS: usize = 250;
 const VERSIONS: usize = 24;
@@ -102,12 +110,8 @@ async fn check_watch(channel: &Channel) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_serves_more_data_than_it_may_keep_in_memory() {
-    let test = "memory::a_member_serves_more_data_than_it_may_keep_in_memory";
-    if let Some(missing) = Kind::Server.missing() {
-        return peers::skip(test, missing);
-    }
+async fn a_member_serves_more_data_than_it_may_keep_in_memory() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     within(async {
         let mut target = Target::start(Kind::Server, &[LIMIT]).await?;
         let channel = session::connect(&target).await?;
@@ -137,7 +141,7 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() {
 
         let snapshot = target.dir().join("snapshot");
         target.save(&snapshot).await?;
-        let saved = Tool::ours(&["hashkv"]).expect("the member runs").run(&[snapshot])?;
+        let saved = Tool::ours(&["hashkv"])?.run(&[snapshot])?;
         assert!(saved.starts_with(&format!("{before},")), "a snapshot has the evicted values: {saved}");
 
         let mut kv = KvClient::new(channel.clone());
@@ -148,18 +152,15 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() {
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
-/// Starts a member, unless there is no binary.
-async fn member(test: &str, args: &[&str]) -> anyhow::Result<Option<(Target, KvClient<Channel>)>> {
-    if let Some(missing) = Kind::Server.missing() {
-        peers::skip(test, missing);
-        return Ok(None);
-    }
+/// Starts a member and connects to it.
+async fn member(args: &[&str]) -> anyhow::Result<(Target, KvClient<Channel>)> {
+    require(&[Kind::Server])?;
     let target = Target::start(Kind::Server, args).await?;
     let kv = KvClient::new(session::connect(&target).await?);
-    Ok(Some((target, kv)))
+    Ok((target, kv))
 }
 
 /// Puts a value of this length to each key. Returns the last revision.
@@ -173,7 +174,7 @@ async fn put_all(kv: &KvClient<Channel>, keys: impl Iterator<Item = String>, byt
 
 /// Writes `versions` times the live data and compacts. The member must then come down to 1.3 times the live data.
 async fn check_compaction(live_keys: usize, bytes: usize, versions: usize) -> anyhow::Result<()> {
-    let Some((target, mut kv)) = member("memory::a_compaction_returns_memory", &[]).await? else { return Ok(()) };
+    let (target, mut kv) = member(&[]).await?;
     let idle = target.anonymous_memory()?;
     // The versions that stay are spread evenly, so that no page of memory becomes free by itself.
     let keys = (0..versions * live_keys).map(|n| key(if n % versions == 0 { n } else { 0 }));
@@ -195,22 +196,10 @@ async fn check_compaction(live_keys: usize, bytes: usize, versions: usize) -> an
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compaction_returns_memory_within_ten_seconds() {
-    within(check_compaction(12_000, 10_000, 4)).await;
-}
-
-/// The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 40 MB.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compaction_returns_memory_of_a_small_store_too() {
-    within(check_compaction(4_000, 10 << 10, 10)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() {
+async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() -> anyhow::Result<()> {
     within(async {
         let args = ["--memory-limit=200MiB", "--log-level=warn"];
-        let Some((mut target, kv)) = member("memory::keys_that_fill_memory", &args).await? else { return Ok(()) };
+        let (mut target, kv) = member(&args).await?;
         let mut keys = (0..52_000).map(|n| format!("{n:08000}"));
         let refusal = loop {
             match put_all(&kv, &mut keys, 1).await.expect_err("twice the limit does not fit") {
@@ -242,5 +231,5 @@ async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() {
         }
         Ok(())
     })
-    .await;
+    .await
 }

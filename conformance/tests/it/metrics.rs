@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use forebay_conformance::{
     metrics::{self, Family},
-    peers::{self, Release},
+    peers::Release,
     session,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use forebay_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest,
@@ -15,6 +15,13 @@ use forebay_proto::etcdserverpb::{
     lease_client::LeaseClient, maintenance_client::MaintenanceClient, request_op, watch_client::WatchClient,
     watch_request::RequestUnion,
 };
+
+use crate::harness::tests;
+
+tests! {
+    // Ours are always what etcd calls extensive.
+    Light the_server_has_etcds_extensive_metrics = compare(&["--metrics=extensive"]);
+}
 
 /// Requests that touch whatever is counted.
 async fn exercise(target: &Target) -> anyhow::Result<()> {
@@ -60,12 +67,9 @@ async fn page(kind: Kind, args: &[&str]) -> anyhow::Result<BTreeMap<String, Fami
     metrics::families(&target).await
 }
 
-async fn compare(test: &str, args: &[&str]) -> anyhow::Result<()> {
+async fn compare(args: &[&str]) -> anyhow::Result<()> {
     let etcd = Kind::Etcd(Release::V3_7);
-    if let Some(missing) = etcd.missing().or(Kind::Server.missing()) {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+    require(&[etcd, Kind::Server])?;
     let (theirs, ours) = (page(etcd, args).await?, page(Kind::Server, args).await?);
     let mut wrong = Vec::new();
     for (name, family) in &theirs {
@@ -83,10 +87,4 @@ async fn compare(test: &str, args: &[&str]) -> anyhow::Result<()> {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())
-}
-
-/// Ours are always what etcd calls extensive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_has_etcds_extensive_metrics() {
-    compare("metrics::the_server_has_etcds_extensive_metrics", &["--metrics=extensive"]).await.unwrap();
 }

@@ -4,24 +4,26 @@ use std::process::{Command, Stdio};
 
 use forebay_conformance::{
     peers,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
+
+use crate::harness::tests;
+
+tests! {
+    Light a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell;
+}
 
 /// Endless answers are left out, and what would end the member, change who it is, or raise an alarm that stops writes.
 const TRIED: &str = "/v3/(kv|lease|maintenance/(status|hash|hashkv|defragment)|cluster/member/list)";
 const LEFT_OUT: &str = "keepalive";
 const CHECKS: &str = "not_a_server_error,response_schema_conformance,content_type_conformance,status_code_conformance";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell() {
-    let test = "openapi::a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell";
-    let Some(schemathesis) = peers::schemathesis() else { return peers::skip(test, peers::INSTALL) };
-    if let Some(missing) = Kind::Server.missing() {
-        return peers::skip(test, missing);
-    }
-    let target = Target::start(Kind::Server, &[]).await.unwrap();
+async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell() -> anyhow::Result<()> {
+    let schemathesis = peers::require_tool("schemathesis/bin/schemathesis")?;
+    require(&[Kind::Server])?;
+    let target = Target::start(Kind::Server, &[]).await?;
     // It leaves notes where it runs.
-    let dir = tempfile::TempDir::with_prefix("conformance-openapi-").unwrap();
+    let dir = tempfile::TempDir::with_prefix("conformance-openapi-")?;
     let output = Command::new(schemathesis)
         .current_dir(dir.path())
         .arg("run")
@@ -29,7 +31,7 @@ async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_te
         .args(["--url", &target.url(), "--phases", "fuzzing", "--max-examples", "10", "--seed", "1", "--no-color"])
         .args(["--include-path-regex", TRIED, "--exclude-path-regex", LEFT_OUT, "--checks", CHECKS])
         .stdin(Stdio::null())
-        .output()
-        .unwrap();
+        .output()?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    Ok(())
 }

@@ -8,8 +8,21 @@ use std::{
     time::Duration,
 };
 
-use forebay_conformance::{peers, target::Kind};
+use forebay_conformance::{
+    peers::{self, Missing},
+    target::{Kind, require},
+};
 use forebay_loadtest::process::{etcd_flags, free_address};
+
+use crate::harness::tests;
+
+tests! {
+    Light systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends;
+    Light the_units_have_no_remark_of_systemd_and_leave_little_open;
+    Light the_man_pages_have_no_remark_of_mandoc;
+    Light fish_completes_commands_flags_choices_and_files;
+    Light zsh_completes_commands_flags_and_choices;
+}
 
 /// Whether this can be run; it prints nothing.
 fn works(program: &str, args: &[&str]) -> bool {
@@ -18,17 +31,10 @@ fn works(program: &str, args: &[&str]) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Whether the test cannot run, which is said.
-fn is_missing(test: &str, program: &str, args: &[&str], install: &str) -> bool {
-    if let Some(missing) = Kind::Server.missing() {
-        peers::skip(test, missing);
-        return true;
-    }
-    let missing = !program.is_empty() && !works(program, args);
-    if missing {
-        peers::skip_extra(test, install);
-    }
-    missing
+/// Checks that `forebay` is built, and that an optional program can be run.
+fn require_program(program: &str, args: &[&str], install: &str) -> Result<(), Missing> {
+    peers::forebay()?;
+    if works(program, args) { Ok(()) } else { Err(Missing::optional(install)) }
 }
 
 /// What a program printed; it must end well.
@@ -53,11 +59,8 @@ impl Drop for Running {
     }
 }
 
-#[test]
-fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() {
-    if is_missing("packaging::systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends", "", &[], "") {
-        return;
-    }
+async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let (client, peer, front) = (free_address().unwrap(), free_address().unwrap(), free_address().unwrap());
     let start = |role: &str, args: &[String]| {
@@ -90,14 +93,11 @@ fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() {
         while !hear(&socket).starts_with("STOPPING=1\n") {}
         role.0.wait().unwrap();
     }
+    Ok(())
 }
 
-#[test]
-fn the_units_have_no_remark_of_systemd_and_leave_little_open() {
-    let test = "packaging::the_units_have_no_remark_of_systemd_and_leave_little_open";
-    if is_missing(test, "systemd-analyze", &["--version"], "no systemd-analyze; apt-get install systemd") {
-        return;
-    }
+async fn the_units_have_no_remark_of_systemd_and_leave_little_open() -> anyhow::Result<()> {
+    require_program("systemd-analyze", &["--version"], "no systemd-analyze; apt-get install systemd")?;
     let scratch = tempfile::tempdir().unwrap();
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/systemd");
     let binary = peers::forebay().unwrap().canonicalize().unwrap();
@@ -115,15 +115,12 @@ fn the_units_have_no_remark_of_systemd_and_leave_little_open() {
         let exposed = Command::new("systemd-analyze").args(exposed).arg(&unit).output().unwrap();
         assert!(exposed.status.success(), "{}", String::from_utf8_lossy(&exposed.stdout));
     }
+    Ok(())
 }
 
-#[test]
-fn the_man_pages_have_no_remark_of_mandoc() {
-    let test = "packaging::the_man_pages_have_no_remark_of_mandoc";
+async fn the_man_pages_have_no_remark_of_mandoc() -> anyhow::Result<()> {
     // It has no flag that does nothing: without a page it waits for one, and is given an empty one.
-    if is_missing(test, "sh", &["-c", "mandoc -Tascii </dev/null"], "no mandoc; apt-get install mandoc") {
-        return;
-    }
+    require_program("sh", &["-c", "mandoc -Tascii </dev/null"], "no mandoc; apt-get install mandoc")?;
     let scratch = tempfile::tempdir().unwrap();
     let pages = printed(forebay().args(["man", "--dir"]).arg(scratch.path()));
     let output = Command::new("mandoc").args(["-Tlint", "-Wwarning"]).args(pages.lines()).output().unwrap();
@@ -131,14 +128,11 @@ fn the_man_pages_have_no_remark_of_mandoc() {
     // A page without a date is the same whenever it is made.
     let remarks: Vec<&str> = said.lines().filter(|line| !line.contains("missing date")).collect();
     assert!(remarks.is_empty() && pages.lines().count() > 15, "{remarks:#?}");
+    Ok(())
 }
 
-#[test]
-fn fish_completes_commands_flags_choices_and_files() {
-    let test = "packaging::fish_completes_commands_flags_choices_and_files";
-    if is_missing(test, "fish", &["--version"], "no fish; apt-get install fish") {
-        return;
-    }
+async fn fish_completes_commands_flags_choices_and_files() -> anyhow::Result<()> {
+    require_program("fish", &["--version"], "no fish; apt-get install fish")?;
     let scratch = tempfile::tempdir().unwrap();
     let folder = scratch.path().join("fish/completions");
     fs::create_dir_all(&folder).unwrap();
@@ -161,14 +155,11 @@ fn fish_completes_commands_flags_choices_and_files() {
     assert!(complete("forebay gateway --mirror").contains(&"--mirror-max-bytes".to_owned()));
     let folder = format!("forebay server --data-dir {}/fi", scratch.path().display());
     assert_eq!(complete(&folder), [format!("{}/fish/", scratch.path().display())]);
+    Ok(())
 }
 
-#[test]
-fn zsh_completes_commands_flags_and_choices() {
-    let test = "packaging::zsh_completes_commands_flags_and_choices";
-    if is_missing(test, "zsh", &["-fc", "zmodload zsh/zpty"], "no zsh; apt-get install zsh") {
-        return;
-    }
+async fn zsh_completes_commands_flags_and_choices() -> anyhow::Result<()> {
+    require_program("zsh", &["-fc", "zmodload zsh/zpty"], "no zsh; apt-get install zsh")?;
     let scratch = tempfile::tempdir().unwrap();
     fs::write(scratch.path().join("_forebay"), printed(forebay().args(["completion", "zsh"]))).unwrap();
     // A shell at a terminal of its own, in which forebay prints what it is called with.
@@ -188,4 +179,5 @@ fn zsh_completes_commands_flags_and_choices() {
     let wanted = ["gateway", "doctor --output json", "doctor --output=json", "policy explain", "--listen-metrics-urls"];
     let wanted = [&wanted[..], &["bench storm --assert"]].concat();
     assert_eq!(page.lines().map(str::trim_end).collect::<Vec<_>>(), wanted);
+    Ok(())
 }

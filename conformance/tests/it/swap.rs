@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use forebay_conformance::{
     content::{Content, Progress, content, identities, progress, write},
     faults,
     mixed::history,
-    peers::{self, Release},
+    peers::Release,
     session,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use forebay_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, PutRequest,
@@ -17,7 +18,33 @@ use forebay_proto::etcdserverpb::{
     maintenance_client::MaintenanceClient,
 };
 
-use crate::{programs::setting, within};
+use crate::{
+    harness::tests,
+    settings::{seed, setting},
+    within,
+};
+
+tests! {
+    Light the_server_goes_on_where_etcd_3_4_was_killed = within(moves(Release::V3_4, false));
+    Light etcd_3_5_and_the_server_take_turns = within(moves(Release::V3_5, true));
+    Light etcd_3_7_and_the_server_take_turns = within(moves(Release::V3_7, true));
+    Light the_server_goes_on_from_a_snapshot_of_etcd_3_4;
+    Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
+    Light random_histories_of_etcd_3_4_23 = histories(Release::V3_4, 121);
+    Light a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back = moves_under_load(Release::V3_4);
+    Light random_histories_of_etcd_3_5_1 = histories(Release::V3_5, 1);
+    Light a_loaded_cluster_of_etcd_3_5_1_moves_here_and_back = moves_under_load(Release::V3_5);
+    Light random_histories_of_etcd_3_5_33 = histories(Release::V3_5_33, 1);
+    Light a_loaded_cluster_of_etcd_3_5_33_moves_here_and_back = moves_under_load(Release::V3_5_33);
+    Light random_histories_of_etcd_3_6_14 = histories(Release::V3_6_14, 1);
+    Light a_loaded_cluster_of_etcd_3_6_14_moves_here_and_back = moves_under_load(Release::V3_6_14);
+    Light random_histories_of_etcd_3_7_1 = histories(Release::V3_7, 1);
+    Light a_loaded_cluster_of_etcd_3_7_1_moves_here_and_back = moves_under_load(Release::V3_7);
+    Light a_compaction_goes_on_after_a_restart_and_says_when_it_is_finished =
+        within(compaction_goes_on(Kind::Server, Kind::Server));
+    Light the_server_finishes_a_compaction_of_etcd = within(compaction_goes_on(Kind::REFERENCE, Kind::Server));
+    Light etcd_finishes_a_compaction_of_the_server = within(compaction_goes_on(Kind::Server, Kind::REFERENCE));
+}
 
 /// Leaves everything since the start to the log.
 const NOTHING_TO_THE_DB: &[&str] = &["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
@@ -46,12 +73,9 @@ async fn add_identities(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn moves(test: &str, release: Release, and_back: bool) -> anyhow::Result<()> {
+async fn moves(release: Release, and_back: bool) -> anyhow::Result<()> {
     let etcd = Kind::Etcd(release);
-    if let Some(missing) = etcd.missing().or(Kind::Server.missing()) {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+    require(&[etcd, Kind::Server])?;
     let mut target = Target::start(etcd, NOTHING_TO_THE_DB).await?;
     add_identities(&target).await?;
     write(&target, "by etcd").await?;
@@ -75,29 +99,10 @@ async fn moves(test: &str, release: Release, and_back: bool) -> anyhow::Result<(
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_goes_on_where_etcd_3_4_was_killed() {
-    within(moves("swap::the_server_goes_on_where_etcd_3_4_was_killed", Release::V3_4, false)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_3_5_and_the_server_take_turns() {
-    within(moves("swap::etcd_3_5_and_the_server_take_turns", Release::V3_5, true)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_3_7_and_the_server_take_turns() {
-    within(moves("swap::etcd_3_7_and_the_server_take_turns", Release::V3_7, true)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_goes_on_from_a_snapshot_of_etcd_3_4() {
+async fn the_server_goes_on_from_a_snapshot_of_etcd_3_4() -> anyhow::Result<()> {
     within(async {
         let etcd = Kind::Etcd(Release::V3_4);
-        if let Some(missing) = etcd.missing().or(Kind::Server.missing()) {
-            peers::skip("swap::the_server_goes_on_from_a_snapshot_of_etcd_3_4", missing);
-            return Ok(());
-        }
+        require(&[etcd, Kind::Server])?;
         let mut target = Target::start(etcd, &["--snapshot-count=20"]).await?;
         write(&target, "before the snapshot").await?;
         write(&target, "after it").await?;
@@ -105,7 +110,7 @@ async fn the_server_goes_on_from_a_snapshot_of_etcd_3_4() {
         target.restart_as(Kind::Server, &[]).await?;
         has(&target, before, "the log alone does not tell who votes").await
     })
-    .await;
+    .await
 }
 
 /// Waits until the db file has the format of a release from 3.6 on.
@@ -119,14 +124,11 @@ async fn storage_becomes(target: &Target, version: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back() {
+async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back() -> anyhow::Result<()> {
     within(async {
         let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(Kind::Etcd);
-        if let Some(missing) = etcds.iter().chain([&Kind::Server]).find_map(|kind| kind.missing()) {
-            peers::skip("swap::a_directory_that_four_releases_wrote", missing);
-            return Ok(());
-        }
+        require(&etcds)?;
+        require(&[Kind::Server])?;
         // Without a snapshot after them, etcd 3.6 and 3.7 stop at the v2 requests in the logs of older releases.
         let mut target = Target::start(etcds[0], &["--snapshot-count=20"]).await?;
         for (etcd, storage) in etcds[1..].iter().zip(["", "3.6.0", "3.7.0"]) {
@@ -146,63 +148,32 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
 /// Has Forebay take over the directories of random clusters of one release, and hand them back. `HISTORIES` asks for so
 /// many seconds, and `SEED` for another first seed.
-async fn histories(test: &str, release: Release, seed: u64) {
-    if let Some(missing) = Kind::Server.missing().or(Kind::Etcd(release).missing()) {
-        return peers::skip(test, missing);
-    }
+async fn histories(release: Release, seed: u64) -> anyhow::Result<()> {
+    require(&[Kind::Server, Kind::Etcd(release)])?;
     let seed = setting("SEED").unwrap_or(seed);
-    println!("seed {seed}; again: SEED={seed} cargo test -p forebay-conformance {test}");
     let length = Duration::from_secs(setting("HISTORIES").unwrap_or(0));
-    history::check(release, seed, length).await.unwrap_or_else(|error| panic!("{error:#}"));
+    history::check(release, seed, length).await.with_context(|| format!("with SEED={seed}"))
 }
 
 /// Moves a cluster under load to Forebay and back.
-async fn moves_under_load(test: &str, release: Release) {
-    if let Some(missing) = Kind::Server.missing().or(Kind::Etcd(release).missing()) {
-        return peers::skip(test, missing);
-    }
-    let report = faults::swaps(release, setting("SEED").unwrap_or(1)).await.unwrap_or_else(|error| panic!("{error:#}"));
-    println!("{test}: {}", report.summary());
+async fn moves_under_load(release: Release) -> anyhow::Result<()> {
+    require(&[Kind::Server, Kind::Etcd(release)])?;
+    let report = faults::swaps(release, seed()).await?;
     assert!(report.operations > 100 && report.events > 100, "too little was done: {}", report.summary());
-}
-
-/// Both tests for each release, with the seed of a history.
-macro_rules! releases {
-    ($($release:ident: $history:ident($seed:literal), $cluster:ident;)*) => { $(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $history() {
-            histories(concat!("swap::", stringify!($history)), Release::$release, $seed).await;
-        }
-
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $cluster() {
-            moves_under_load(concat!("swap::", stringify!($cluster)), Release::$release).await;
-        }
-    )* };
-}
-
-releases! {
-    V3_4: random_histories_of_etcd_3_4_23(121), a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back;
-    V3_5: random_histories_of_etcd_3_5_1(1), a_loaded_cluster_of_etcd_3_5_1_moves_here_and_back;
-    V3_5_33: random_histories_of_etcd_3_5_33(1), a_loaded_cluster_of_etcd_3_5_33_moves_here_and_back;
-    V3_6_14: random_histories_of_etcd_3_6_14(1), a_loaded_cluster_of_etcd_3_6_14_moves_here_and_back;
-    V3_7: random_histories_of_etcd_3_7_1(1), a_loaded_cluster_of_etcd_3_7_1_moves_here_and_back;
+    Ok(())
 }
 
 /// A compaction that takes a minute.
 const SLOW: &[&str] = &["--compaction-batch-limit=10", "--compaction-sleep-interval=3s"];
 
 /// Kills a member during a compaction, and starts one that has to finish it.
-async fn compaction_goes_on(test: &str, from: Kind, to: Kind) -> anyhow::Result<()> {
-    if let Some(missing) = from.missing().or(to.missing()) {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+async fn compaction_goes_on(from: Kind, to: Kind) -> anyhow::Result<()> {
+    require(&[from, to])?;
     let mut target = Target::start(from, SLOW).await?;
     let mut kv = KvClient::new(session::connect(&target).await?);
     for n in 0..200 {
@@ -217,22 +188,4 @@ async fn compaction_goes_on(test: &str, from: Kind, to: Kind) -> anyhow::Result<
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     has(&target, before, "what is compacted was so before").await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compaction_goes_on_after_a_restart_and_says_when_it_is_finished() {
-    let test = "swap::a_compaction_goes_on_after_a_restart_and_says_when_it_is_finished";
-    within(compaction_goes_on(test, Kind::Server, Kind::Server)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_finishes_a_compaction_of_etcd() {
-    let test = "swap::the_server_finishes_a_compaction_of_etcd";
-    within(compaction_goes_on(test, Kind::REFERENCE, Kind::Server)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_finishes_a_compaction_of_the_server() {
-    let test = "swap::etcd_finishes_a_compaction_of_the_server";
-    within(compaction_goes_on(test, Kind::Server, Kind::REFERENCE)).await;
 }

@@ -10,15 +10,28 @@ use std::{
 
 use forebay_conformance::{
     content::{self, Content},
-    peers::{self, Release},
+    peers::{self, Missing, Release},
     session,
-    target::{Kind, NAME, Target},
+    target::{Kind, NAME, Target, require},
     tools::Tool,
 };
 use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
 use tokio::task::JoinHandle;
 
-use crate::within;
+use crate::{harness::tests, within};
+
+tests! {
+    Light etcds_tools_read_our_files_as_ours_do = within(files_of(Kind::Server));
+    Light our_tools_read_files_of_etcd_3_7_as_etcds_do = within(files_of(Kind::Etcd(Release::V3_7)));
+    Light our_tools_read_files_of_etcd_3_5_as_etcds_do = within(files_of(Kind::Etcd(Release::V3_5)));
+    Light auger_extracts_from_our_files_what_space_prints = within(extracted_from(Kind::Server));
+    Light space_prints_of_files_of_etcd_3_7_what_auger_does = within(extracted_from(Kind::Etcd(Release::V3_7)));
+    Light space_prints_of_files_of_etcd_3_5_what_auger_does = within(extracted_from(Kind::Etcd(Release::V3_5)));
+    Light our_snapshots_are_restored_by_either_side = within(snapshots_of(Kind::Server, &BOTH_WAYS));
+    Light etcds_snapshots_are_restored_by_either_side = within(snapshots_of(Kind::Etcd(Release::V3_7), &BOTH_WAYS));
+    Light snapshots_of_etcd_3_5_are_restored_by_either_side;
+    Light a_snapshot_is_one_state_while_writes_go_on = within(saved_while_written());
+}
 
 /// Both sides' tools.
 struct Tools {
@@ -32,9 +45,8 @@ struct Tools {
     bbolt: Tool,
 }
 
-/// Nothing of it if one thing is missing.
-fn tools() -> Option<Tools> {
-    Some(Tools {
+fn tools() -> Result<Tools, Missing> {
+    Ok(Tools {
         etcdutl: [Tool::etcd("3.7/etcdutl")?, Tool::ours(&[])?],
         etcdutl_3_5: Tool::etcd("3.5/etcdutl")?,
         dump_db: [Tool::etcd("tools/etcd-dump-db")?, Tool::ours(&["dump-db"])?],
@@ -120,15 +132,9 @@ fn read_alike(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Result<(
     Ok(())
 }
 
-async fn files_of(test: &str, kind: Kind) -> anyhow::Result<()> {
-    let Some(tools) = tools() else {
-        peers::skip(test, peers::INSTALL);
-        return Ok(());
-    };
-    if let Some(missing) = kind.missing() {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+async fn files_of(kind: Kind) -> anyhow::Result<()> {
+    let tools = tools()?;
+    require(&[kind])?;
     let is_ours = kind == Kind::Server;
     let mut target = Target::start(kind, &[]).await?;
     content::write(&target, "first").await?;
@@ -152,31 +158,11 @@ async fn files_of(test: &str, kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcds_tools_read_our_files_as_ours_do() {
-    within(files_of("tools::etcds_tools_read_our_files_as_ours_do", Kind::Server)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn our_tools_read_files_of_etcd_3_7_as_etcds_do() {
-    within(files_of("tools::our_tools_read_files_of_etcd_3_7_as_etcds_do", Kind::Etcd(Release::V3_7))).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn our_tools_read_files_of_etcd_3_5_as_etcds_do() {
-    within(files_of("tools::our_tools_read_files_of_etcd_3_5_as_etcds_do", Kind::Etcd(Release::V3_5))).await;
-}
-
 /// What auger lists of a file, with the field lists of the talk; and our answer to the longest of them.
-async fn extracted_from(test: &str, kind: Kind) -> anyhow::Result<()> {
-    let Some(auger) = Tool::etcd("tools/auger") else {
-        peers::skip_extra(test, peers::INSTALL_AUGER);
-        return Ok(());
-    };
-    let Some(space) = Tool::ours(&["space"]).filter(|_| kind.missing().is_none()) else {
-        peers::skip(test, kind.missing().unwrap_or(peers::BUILD));
-        return Ok(());
-    };
+async fn extracted_from(kind: Kind) -> anyhow::Result<()> {
+    let auger = Tool::etcd("tools/auger").map_err(|_| Missing::optional(peers::INSTALL_AUGER))?;
+    let space = Tool::ours(&["space"])?;
+    require(&[kind])?;
     let mut target = Target::start(kind, &[]).await?;
     content::write(&target, "first").await?;
     content::write(&target, "second").await?;
@@ -193,23 +179,6 @@ async fn extracted_from(test: &str, kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn auger_extracts_from_our_files_what_space_prints() {
-    within(extracted_from("tools::auger_extracts_from_our_files_what_space_prints", Kind::Server)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn space_prints_of_files_of_etcd_3_7_what_auger_does() {
-    let test = "tools::space_prints_of_files_of_etcd_3_7_what_auger_does";
-    within(extracted_from(test, Kind::Etcd(Release::V3_7))).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn space_prints_of_files_of_etcd_3_5_what_auger_does() {
-    let test = "tools::space_prints_of_files_of_etcd_3_5_what_auger_does";
-    within(extracted_from(test, Kind::Etcd(Release::V3_5))).await;
-}
-
 /// What a restore keeps of the content of a member: all but who the members are, and what is bound to them.
 fn kept(content: Content) -> Content {
     Content { members: Vec::new(), alarms: Vec::new(), ..content }
@@ -219,15 +188,9 @@ fn kept(content: Content) -> Content {
 type FaultyProxy = (usize, Kind, &'static str);
 
 /// A snapshot of `from`, restored by either side's tool, and served by either side.
-async fn snapshots_of(test: &str, from: Kind, ways: &[FaultyProxy]) -> anyhow::Result<()> {
-    let Some(tools) = tools() else {
-        peers::skip(test, peers::INSTALL);
-        return Ok(());
-    };
-    if let Some(missing) = from.missing().or(Kind::Server.missing()) {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+async fn snapshots_of(from: Kind, ways: &[FaultyProxy]) -> anyhow::Result<()> {
+    let tools = tools()?;
+    require(&[from, Kind::Server])?;
     let target = Target::start(from, &[]).await?;
     content::write(&target, "before").await?;
     let before = content::content(&target).await?;
@@ -280,20 +243,7 @@ const BOTH_WAYS: [FaultyProxy; 5] = [
     (1, Kind::Etcd(Release::V3_7), "--bump-revision=1000"),
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn our_snapshots_are_restored_by_either_side() {
-    within(snapshots_of("tools::our_snapshots_are_restored_by_either_side", Kind::Server, &BOTH_WAYS)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcds_snapshots_are_restored_by_either_side() {
-    let test = "tools::etcds_snapshots_are_restored_by_either_side";
-    within(snapshots_of(test, Kind::Etcd(Release::V3_7), &BOTH_WAYS)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_of_etcd_3_5_are_restored_by_either_side() {
-    let test = "tools::snapshots_of_etcd_3_5_are_restored_by_either_side";
+async fn snapshots_of_etcd_3_5_are_restored_by_either_side() -> anyhow::Result<()> {
     // Its tool cannot bump a revision yet.
     let ways = [
         (0, Kind::Server, ""),
@@ -301,19 +251,13 @@ async fn snapshots_of_etcd_3_5_are_restored_by_either_side() {
         (1, Kind::Server, ""),
         (1, Kind::Etcd(Release::V3_5), "--bump-revision=1000"),
     ];
-    within(snapshots_of(test, Kind::Etcd(Release::V3_5), &ways)).await;
+    within(snapshots_of(Kind::Etcd(Release::V3_5), &ways)).await
 }
 
 /// Saves snapshots while a writer goes on, and holds each to be one state: a prefix of what was written.
-async fn saved_while_written(test: &str) -> anyhow::Result<()> {
-    let Some(tools) = tools() else {
-        peers::skip(test, peers::INSTALL);
-        return Ok(());
-    };
-    if let Some(missing) = Kind::Server.missing() {
-        peers::skip(test, missing);
-        return Ok(());
-    }
+async fn saved_while_written() -> anyhow::Result<()> {
+    let tools = tools()?;
+    require(&[Kind::Server])?;
     let target = Target::start(Kind::Server, &[]).await?;
     let written = Arc::new(AtomicI64::new(0));
     let channel = session::connect(&target).await?;
@@ -347,9 +291,4 @@ async fn saved_while_written(test: &str) -> anyhow::Result<()> {
     }
     writer.abort();
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_one_state_while_writes_go_on() {
-    within(saved_while_written("tools::a_snapshot_is_one_state_while_writes_go_on")).await;
 }

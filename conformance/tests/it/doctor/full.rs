@@ -2,11 +2,12 @@
 
 use std::process::Command;
 
+use anyhow::Context as _;
 use forebay_conformance::{
     corruption,
     peers::{self, Release},
     session,
-    target::{Kind, Target},
+    target::{Kind, Target, require},
 };
 use forebay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, StatusRequest, kv_client::KvClient,
@@ -14,7 +15,15 @@ use forebay_proto::etcdserverpb::{
 };
 use tonic::transport::Channel;
 
-use super::{PATIENCE, endpoints, examine, is_missing};
+use super::{PATIENCE, endpoints, examine};
+use crate::harness::tests;
+
+tests! {
+    Light members_that_hold_different_keys_are_told_where_to_look;
+    Light space_that_will_end_is_told_before_it_has;
+    Light a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back;
+    Light a_history_that_nobody_compacts_is_found;
+}
 
 const KINDS: [Kind; 2] = [Kind::Etcd(Release::V3_7), Kind::Server];
 
@@ -23,24 +32,19 @@ async fn put(kv: &mut KvClient<Channel>, number: u32, bytes: usize) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_hold_different_keys_are_told_where_to_look() {
-    if is_missing("doctor::full::members_that_hold_different_keys_are_told_where_to_look", &KINDS) {
-        return;
-    }
+async fn members_that_hold_different_keys_are_told_where_to_look() -> anyhow::Result<()> {
+    require(&KINDS)?;
     for kind in KINDS {
-        let (cluster, _) = corruption::found(kind, false).await.unwrap_or_else(|error| panic!("{kind}: {error:#}"));
+        let (cluster, _) = corruption::found(kind, false).await.context(kind)?;
         let ill = examine(&[&endpoints(&cluster)]).unwrap();
         ill.expect("space", "FAIL", "CORRUPT").unwrap();
         assert_eq!(ill.status, 2);
     }
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn space_that_will_end_is_told_before_it_has() {
-    if is_missing("doctor::full::space_that_will_end_is_told_before_it_has", &KINDS) {
-        return;
-    }
+async fn space_that_will_end_is_told_before_it_has() -> anyhow::Result<()> {
+    require(&KINDS)?;
     for kind in KINDS {
         let target = Target::start(kind, &["--quota-backend-bytes", "8000000"]).await.unwrap();
         let endpoint = format!("--endpoints={}", target.client);
@@ -57,16 +61,11 @@ async fn space_that_will_end_is_told_before_it_has() {
             }
         }
     }
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back() {
-    if is_missing(
-        "doctor::full::a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back",
-        &KINDS,
-    ) {
-        return;
-    }
+async fn a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back() -> anyhow::Result<()> {
+    require(&KINDS)?;
     for kind in KINDS {
         let target = Target::start(kind, &[]).await.unwrap();
         let endpoint = format!("--endpoints={}", target.client);
@@ -95,13 +94,11 @@ async fn a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_t
             }
         }
     }
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_history_that_nobody_compacts_is_found() {
-    if is_missing("doctor::full::a_history_that_nobody_compacts_is_found", &KINDS) {
-        return;
-    }
+async fn a_history_that_nobody_compacts_is_found() -> anyhow::Result<()> {
+    require(&KINDS)?;
     let etcd = Target::start(KINDS[0], &[]).await.unwrap();
     examine(&[&format!("--endpoints={}", etcd.client)]).unwrap().expect("data", "PASS", "no compaction yet").unwrap();
     let target = Target::start(Kind::Server, &[]).await.unwrap();
@@ -117,4 +114,5 @@ async fn a_history_that_nobody_compacts_is_found() {
     let mut kv = KvClient::new(session::connect(&target).await.unwrap());
     kv.compact(CompactionRequest { revision: 25_000, physical: true }).await.unwrap();
     examine(&[&endpoint]).unwrap().expect("data", "PASS", "since the last compaction").unwrap();
+    Ok(())
 }

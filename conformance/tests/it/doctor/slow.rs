@@ -10,14 +10,21 @@ use std::{
 use anyhow::Context as _;
 use forebay_conformance::{
     cluster::Cluster,
-    peers::{self, Release},
-    target::Kind,
+    peers::{self, Missing, Release},
+    target::{Kind, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use serde_json::Value;
 
-use super::{PATIENCE, channel, endpoints, examine, is_missing};
+use super::{PATIENCE, channel, endpoints, examine};
+use crate::harness::tests;
+
+tests! {
+    Light a_disk_that_is_slow_to_sync_is_found;
+    Light members_far_from_each_other_are_found_with_what_that_costs;
+    Light a_machine_without_time_or_memory_is_found;
+}
 
 /// Whether this runs to its end; it prints nothing.
 fn works(program: &str, args: &[&str]) -> bool {
@@ -25,15 +32,11 @@ fn works(program: &str, args: &[&str]) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_is_slow_to_sync_is_found() {
-    let test = "doctor::slow::a_disk_that_is_slow_to_sync_is_found";
+async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
     let kinds = [Kind::Etcd(Release::V3_7), Kind::Server];
-    if is_missing(test, &kinds) {
-        return;
-    }
+    require(&kinds)?;
     if !works("strace", &["-o", "/dev/null", "true"]) {
-        return peers::skip_extra(test, "strace cannot be run; apt-get install strace");
+        anyhow::bail!(Missing::optional("strace cannot be run; apt-get install strace"));
     }
     for kind in kinds {
         let scratch = tempfile::tempdir().unwrap();
@@ -58,13 +61,11 @@ async fn a_disk_that_is_slow_to_sync_is_found() {
         let found = ill.expect("disk", "WARN", "WAL fsync up to").or_else(|_| ill.expect("disk", "FAIL", "WAL fsync"));
         found.with_context(|| kind.to_string()).unwrap();
     }
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_far_from_each_other_are_found_with_what_that_costs() {
-    if is_missing("doctor::slow::members_far_from_each_other_are_found_with_what_that_costs", &[]) {
-        return;
-    }
+async fn members_far_from_each_other_are_found_with_what_that_costs() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     let cluster = Cluster::start_apart(Duration::from_millis(60), &[Kind::Server; 3], &[]).await.unwrap();
     cluster.leader().await.unwrap();
     let began = Instant::now();
@@ -77,16 +78,13 @@ async fn members_far_from_each_other_are_found_with_what_that_costs() {
             other => assert!(began.elapsed() < PATIENCE, "{other:?}"),
         }
     }
+    Ok(())
 }
 
-#[test]
-fn a_machine_without_time_or_memory_is_found() {
-    let test = "doctor::slow::a_machine_without_time_or_memory_is_found";
-    if is_missing(test, &[]) {
-        return;
-    }
+async fn a_machine_without_time_or_memory_is_found() -> anyhow::Result<()> {
+    require(&[Kind::Server])?;
     if !works("unshare", &["--mount", "--map-root-user", "true"]) {
-        return peers::skip_extra(test, "this user may not make a mount namespace");
+        anyhow::bail!(Missing::optional("this user may not make a mount namespace"));
     }
     let scratch = tempfile::tempdir().unwrap();
     let (loadavg, meminfo) = (scratch.path().join("loadavg"), scratch.path().join("meminfo"));
@@ -123,4 +121,5 @@ fn a_machine_without_time_or_memory_is_found() {
         assert_eq!(machine["verdict"], verdict, "{machine}");
         assert!(machine["evidence"].as_str().unwrap().contains(evidence), "{machine}");
     }
+    Ok(())
 }

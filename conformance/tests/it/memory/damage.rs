@@ -12,6 +12,11 @@ use forebay_proto::etcdserverpb::{
 
 use super::*;
 
+tests! {
+    Light a_damaged_page_fails_only_the_requests_that_need_it;
+    Light a_member_with_unreadable_values_heals_from_the_others;
+}
+
 /// The page size of a db file.
 const PAGE: usize = 4096;
 /// So many values do not fit into a third of the limit, so a member that starts leaves them in the file.
@@ -91,10 +96,9 @@ async fn check_other_requests(channel: &Channel, at: usize) -> anyhow::Result<()
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_page_fails_only_the_requests_that_need_it() {
+async fn a_damaged_page_fails_only_the_requests_that_need_it() -> anyhow::Result<()> {
     within(async {
-        let Some((mut target, kv)) = member("memory::a_damaged_page", &[LIMIT]).await? else { return Ok(()) };
+        let (mut target, kv) = member(&[LIMIT]).await?;
         put_all(&kv, (0..COUNT).map(key), VALUE_BYTES).await?;
         target.stop().await?;
         target.restart_as(Kind::Server, &[LIMIT]).await?;
@@ -119,14 +123,11 @@ async fn a_damaged_page_fails_only_the_requests_that_need_it() {
         put_all(&kv, ["still writable".to_owned()].into_iter(), 1).await?;
         examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "from its db file")
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_unreadable_values_heals_from_the_others() {
-    let Some(heal) = Tool::ours(&["heal"]) else {
-        return peers::skip("memory::a_member_with_unreadable_values_heals", peers::BUILD);
-    };
+async fn a_member_with_unreadable_values_heals_from_the_others() -> anyhow::Result<()> {
+    let heal = Tool::ours(&["heal"])?;
     within(async {
         let mut cluster = Cluster::start(&[Kind::Server; 3], &[LIMIT, "--election-timeout=3000"]).await?;
         let leader = cluster.leader().await?;
@@ -150,5 +151,5 @@ async fn a_member_with_unreadable_values_heals_from_the_others() {
         assert!(healed.kvs[0].value == vec![7; VALUE_BYTES]);
         Ok(())
     })
-    .await;
+    .await
 }

@@ -11,6 +11,12 @@ use tokio::{sync::watch, time::sleep};
 
 use super::*;
 
+tests! {
+    Light responses_that_do_not_fit_into_memory_are_refused;
+    Light floods_do_not_exceed_the_memory_limit;
+    Light values_in_memory_are_not_copied_beyond_the_limit;
+}
+
 const LIMIT_MIB: u64 = 256;
 /// The keys that [`Abuse`] lists and watches.
 const JOBS: (&str, &str) = ("/registry/jobs/", "/registry/jobs0");
@@ -33,10 +39,10 @@ fn watch_jobs(start_revision: i64) -> WatchCreateRequest {
 }
 
 /// Starts a member with more data than memory.
-async fn filled(test: &str) -> anyhow::Result<Option<(Target, KvClient<Channel>)>> {
-    let Some((target, kv)) = member(test, &[&format!("--memory-limit={LIMIT_MIB}MiB")]).await? else { return Ok(None) };
+async fn filled() -> anyhow::Result<(Target, KvClient<Channel>)> {
+    let (target, kv) = member(&[&format!("--memory-limit={LIMIT_MIB}MiB")]).await?;
     put_all(&kv, (0..JOB_COUNT).map(job), VALUE_BYTES).await?;
-    Ok(Some((target, kv.max_decoding_message_size(usize::MAX))))
+    Ok((target, kv.max_decoding_message_size(usize::MAX)))
 }
 
 /// Checks that the member has never exceeded its limit, and waits until it serves again.
@@ -64,10 +70,9 @@ fn assert_too_large(status: &Status) {
     assert!(status.code() == Code::ResourceExhausted && status.message().contains("ask for fewer keys"), "{status}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn responses_that_do_not_fit_into_memory_are_refused() {
+async fn responses_that_do_not_fit_into_memory_are_refused() -> anyhow::Result<()> {
     within(async {
-        let Some((target, mut kv)) = filled("memory::responses_that_do_not_fit").await? else { return Ok(()) };
+        let (target, mut kv) = filled().await?;
         let txn = |range: RangeRequest, times| {
             let op = RequestOp { request: Some(Request::RequestRange(range)) };
             TxnRequest { success: vec![op; times], ..Default::default() }
@@ -110,13 +115,12 @@ async fn responses_that_do_not_fit_into_memory_are_refused() {
         assert!(seen > singly - 10 && reason.contains("ask for fewer keys"), "{seen} events, then {reason}");
         check_survived(&target, &kv, "deletions").await
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn floods_do_not_exceed_the_memory_limit() {
+async fn floods_do_not_exceed_the_memory_limit() -> anyhow::Result<()> {
     within(async {
-        let Some((target, kv)) = filled("memory::floods").await? else { return Ok(()) };
+        let (target, kv) = filled().await?;
         let abused = client::Target::at(target.client);
         // This response is short enough not to count for the memory of long responses.
         put_all(&kv, ["short".to_owned()].into_iter(), 15 << 10).await?;
@@ -143,14 +147,13 @@ async fn floods_do_not_exceed_the_memory_limit() {
         }
         Ok(())
     })
-    .await;
+    .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn values_in_memory_are_not_copied_beyond_the_limit() {
+async fn values_in_memory_are_not_copied_beyond_the_limit() -> anyhow::Result<()> {
     within(async {
         let limit = format!("--memory-limit={LIMIT_MIB}MiB");
-        let Some((target, mut kv)) = member("memory::values_in_memory", &[&limit]).await? else { return Ok(()) };
+        let (target, mut kv) = member(&[&limit]).await?;
         // So much that nothing is evicted, and a second copy does not fit.
         let revision = put_all(&kv, (0..1750).map(job), VALUE_BYTES).await?;
         let one_chunk = RangeRequest { limit: -1, ..all_jobs() };
@@ -164,5 +167,5 @@ async fn values_in_memory_are_not_copied_beyond_the_limit() {
         assert!(ended.canceled && ended.cancel_reason.contains("ask for fewer keys"), "{}", ended.cancel_reason);
         check_survived(&target, &kv, "long messages").await
     })
-    .await;
+    .await
 }
