@@ -1,4 +1,4 @@
-//! Clusters of several processes, each of its own kind: ours, real etcd's, or both.
+//! Clusters of several processes. Each member is either Forebay or real etcd.
 
 use std::{
     net::SocketAddr,
@@ -32,17 +32,17 @@ use crate::{
 /// How long the members of a cluster may take to agree on anything.
 pub const LIMIT: Duration = Duration::from_secs(30);
 
-/// Several members. Their processes end with the value.
+/// Several members. Their processes are killed when the value is dropped.
 #[derive(Debug)]
 pub struct Cluster {
-    /// By the order in which they came.
+    /// The members in the order in which they were added. Methods identify a member by its index here.
     pub members: Vec<Node>,
     /// Flags of every member.
     args: Vec<String>,
     /// Additional flags of our own members.
     server_args: Vec<String>,
     added: usize,
-    // Dropped after the processes that are in it, and that write into it.
+    // The network and the folder are dropped after the processes that use them.
     network: Option<Network>,
     /// Delays and losses between members, if they are simulated.
     sky: Option<SharedFaults>,
@@ -57,11 +57,11 @@ pub struct Node {
     name: String,
     client: SocketAddr,
     pub(crate) peer: SocketAddr,
-    /// How the other members get there, if they are far away.
+    /// The proxy through which other members connect, if network faults are simulated.
     way: Option<FaultyProxy>,
     initial_cluster: String,
     is_joining: bool,
-    /// It was removed, and those who come later must not be told of it.
+    /// A removed member is left out of the `--initial-cluster` of later members.
     is_gone: bool,
     process: Option<Process>,
     /// The connection to it.
@@ -69,7 +69,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Its KV service.
+    /// Returns a client of the member's KV service.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
@@ -80,25 +80,25 @@ impl Node {
         Ok(client.status(StatusRequest {}).await?.into_inner())
     }
 
-    /// Its id.
+    /// Returns the member ID.
     pub async fn id(&self) -> anyhow::Result<u64> {
         Ok(self.status().await?.header.context("a status has a header")?.member_id)
     }
 
-    /// Puts a key by way of this member.
+    /// Puts a key through this member, and returns the revision.
     pub async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
         let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
         Ok(self.kv().put(put).await?.into_inner().header.unwrap_or_default().revision)
     }
 
-    /// Has this leader hand over. One whose follower is not quick enough gives up without an answer.
+    /// Asks this leader to transfer leadership. If the follower is too slow, the leader gives up without a response.
     pub async fn hand_over(&self, target_id: u64) -> anyhow::Result<()> {
         let mut client = MaintenanceClient::new(self.channel.clone());
         tokio::time::timeout(Duration::from_secs(3), client.move_leader(MoveLeaderRequest { target_id })).await??;
         Ok(())
     }
 
-    /// Reads a key by way of this member; `serializable` takes what it has.
+    /// Reads a key through this member.
     pub async fn get(&self, key: &str, serializable: bool) -> Result<RangeResponse, Status> {
         let range = RangeRequest { key: key.to_owned().into(), serializable, ..Default::default() };
         Ok(self.kv().range(range).await?.into_inner())
@@ -110,7 +110,7 @@ impl Node {
         Ok(client.hash_kv(HashKvRequest { revision }).await?.into_inner())
     }
 
-    /// Its Cluster service.
+    /// Returns a client of the member's Cluster service.
     pub fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel.clone())
     }
@@ -137,23 +137,23 @@ impl Node {
 }
 
 impl Cluster {
-    /// A new cluster of these kinds, one member each, that serves. `args` go to each.
+    /// Starts a cluster with one member for each entry of `kinds`, and waits until it serves. All members get `args`.
     pub async fn start(kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
         Cluster::started(None, kinds, args).await
     }
 
-    /// The same in a network of its own.
+    /// Like [`Cluster::start`], with each member in its own network namespace.
     pub async fn start_in(network: Network, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
         Cluster::started(Some(network), kinds, args).await
     }
 
-    /// The same with so much time between any two members, in each direction.
+    /// Like [`Cluster::start`], with this one-way delay between any two members.
     pub async fn start_apart(delay: Duration, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
         Cluster::start_under(&SharedFaults::new(NetworkFaults { delay, ..NetworkFaults::default() }, 0), kinds, args)
             .await
     }
 
-    /// The same with a sky over what members send each other.
+    /// Like [`Cluster::start`], with these faults in the traffic between members.
     pub async fn start_under(sky: &SharedFaults, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
         Cluster::laid_out(None, Some(sky.clone()), kinds, args)?.all_started().await
     }
@@ -170,7 +170,7 @@ impl Cluster {
         Ok(self)
     }
 
-    /// A new cluster of which no member runs yet.
+    /// Creates a cluster without starting its members.
     pub fn planned(network: Option<Network>, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
         Cluster::laid_out(network, None, kinds, args)
     }
@@ -195,7 +195,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Gives flags of our own to each member of ours that is started from now on.
+    /// Sets additional flags for the Forebay members that are started from now on.
     pub fn set_server_args(&mut self, args: &[&str]) {
         self.server_args = args.iter().map(|arg| (*arg).to_owned()).collect();
     }
@@ -234,12 +234,12 @@ impl Cluster {
         entries.collect::<Vec<_>>().join(",")
     }
 
-    /// Starts a member's process on what there is in its directory, and does not wait.
+    /// Starts a member on its current data directory, and does not wait.
     pub fn spawn(&mut self, member: usize) -> anyhow::Result<()> {
         self.spawn_with(member, &[])
     }
 
-    /// The same with variables in its environment.
+    /// Like [`Cluster::spawn`], with additional environment variables.
     pub fn spawn_with(&mut self, member: usize, variables: &[(&str, &str)]) -> anyhow::Result<()> {
         let node = &mut self.members[member];
         let dir = self.dir.path().join(&node.name);
@@ -288,7 +288,7 @@ impl Cluster {
         self.members[member].process.as_ref().context("it runs")?.signal(signal)
     }
 
-    /// How a member has ended, if it has.
+    /// Returns a member's exit status, if it has exited.
     pub fn exit(&mut self, member: usize) -> anyhow::Result<Option<ExitStatus>> {
         let node = &mut self.members[member];
         let status = node.process.as_mut().context("it runs")?.exit()?;
@@ -298,24 +298,24 @@ impl Cluster {
         Ok(status)
     }
 
-    /// A member that was removed: those who come later are not told of it.
+    /// Leaves a removed member out of the `--initial-cluster` of later members.
     pub fn gone(&mut self, member: usize) {
         self.members[member].is_gone = true;
     }
 
-    /// Asks a member to end, and waits until it has.
+    /// Sends SIGTERM to a member, and waits until it has exited.
     pub async fn stop(&mut self, member: usize) -> anyhow::Result<()> {
         let mut process = self.members[member].process.take().context("it runs")?;
         process.terminate().await
     }
 
-    /// Waits until a member has ended by itself, and says whether it called that a success.
+    /// Waits until a member exits by itself. Returns true if its exit status is 0.
     pub async fn ended(&mut self, member: usize) -> anyhow::Result<bool> {
         let mut process = self.members[member].process.take().context("it runs")?;
         Ok(process.ended().await?.success())
     }
 
-    /// Waits until a member has refused to start, and returns what it said.
+    /// Waits until a member has refused to start, and returns the end of its log.
     pub async fn refused(&mut self, member: usize) -> anyhow::Result<String> {
         let mut process = self.members[member].process.take().context("it runs")?;
         ensure!(!process.ended().await?.success(), "the member ended and called it a success");
@@ -329,7 +329,7 @@ impl Cluster {
         self.serving().await
     }
 
-    /// Starts all members that are not gone as this kind, and waits until they serve.
+    /// Kills all members, restarts those that were not removed as this kind, and waits until they serve.
     pub async fn start_all_as(&mut self, kind: Kind) -> anyhow::Result<()> {
         for member in 0..self.members.len() {
             self.kill(member);
@@ -341,7 +341,7 @@ impl Cluster {
         self.serving().await
     }
 
-    /// Kills all members, and gives each the files that a tool makes of a snapshot: those of a new cluster.
+    /// Kills all members, and restores their data directories from a snapshot. They then form a new cluster.
     pub fn restore(&mut self, snapshot: &Path, tool: &Tool) -> anyhow::Result<()> {
         let initial = self.initial_cluster();
         for member in 0..self.members.len() {
@@ -372,16 +372,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// A place for files of the test's own.
+    /// Returns a folder for the test's own files.
     pub fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Adds a member and starts it, by way of member `by`. Waits until it serves.
+    /// Adds a member through member `by`, starts it, and waits until it serves. Returns its index.
     pub async fn join(&mut self, by: usize, kind: Kind, is_learner: bool) -> anyhow::Result<usize> {
         let mut node = self.node(kind)?;
         let add = MemberAddRequest { peer_ur_ls: vec![format!("http://{}", node.advertised_peer())], is_learner };
-        // A cluster refuses while it is not sure that all members have long been well.
+        // A cluster refuses the change until all members have been connected for five seconds.
         let began = Instant::now();
         let ask = async || tokio::time::timeout(LIMIT, self.members[by].cluster().member_add(add.clone())).await;
         while let Err(status) = ask().await.context("the member does not answer MemberAdd")? {
@@ -401,7 +401,7 @@ impl Cluster {
         self.members[member].initial_cluster = initial;
         self.spawn(member)?;
         if is_learner {
-            // It does not answer health checks, but says what it is.
+            // A learner does not answer health checks, but it answers Status.
             self.wait("the learner to answer", async |cluster| Ok(cluster.members[member].status().await?.is_learner))
                 .await?;
         } else {
@@ -410,13 +410,13 @@ impl Cluster {
         Ok(member)
     }
 
-    /// Removes a member, by way of another one. Its place in the list stays.
+    /// Removes a member through member `by`. The indexes of members do not change.
     pub async fn remove(&self, by: usize, id: u64) -> Result<(), Status> {
         let mut members = self.members[by].cluster();
         once_healthy(async || members.member_remove(MemberRemoveRequest { id }).await).await.map(drop)
     }
 
-    /// Removes a member that has ended for good, by way of another one. Its place in the list stays.
+    /// Removes a stopped member through member `by`, and marks it as removed.
     pub async fn replace(&mut self, by: usize, member: usize, id: u64) -> anyhow::Result<()> {
         self.remove(by, id).await?;
         self.gone(member);
@@ -454,7 +454,7 @@ impl Cluster {
         self.members.iter().filter(|node| node.runs())
     }
 
-    /// The leader that all running members name, by its place.
+    /// Waits until all running members report the same leader, and returns its index.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         let found = std::cell::Cell::new(None);
         self.wait("one leader", async |cluster| {
@@ -473,7 +473,7 @@ impl Cluster {
         found.get().context("a leader was found")
     }
 
-    /// Has another member lead.
+    /// Transfers leadership to a member.
     pub async fn move_leader(&self, to: usize) -> anyhow::Result<()> {
         let target_id = self.members[to].id().await?;
         for _ in 0..5 {
@@ -481,13 +481,13 @@ impl Cluster {
             if leader == to {
                 return Ok(());
             }
-            // It may have lost the lead since, or have found nobody to take it.
+            // This fails if the leader has changed meanwhile, or if the transfer times out.
             let _ = self.members[leader].hand_over(target_id).await;
         }
         bail!("the leader does not move")
     }
 
-    /// Puts through this member, again while it cannot for want of a leader.
+    /// Puts a key through a member, and retries while the member is unavailable.
     pub async fn put(&self, by: usize, key: &str, value: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -500,7 +500,7 @@ impl Cluster {
         }
     }
 
-    /// All running members hold the same keys at every revision; returns the revision.
+    /// Waits until all running members are at one revision, and checks that their hashes match. Returns the revision.
     pub async fn agree(&self) -> anyhow::Result<i64> {
         let revision = std::cell::Cell::new(0);
         self.wait("all members to be at one revision", async |cluster| {

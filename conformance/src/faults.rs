@@ -1,5 +1,5 @@
-//! Three real members under whatever can be done to a process from outside, with everything recorded that clients and
-//! watchers see, and checked: linearizability and the watch guarantees, and at the end equal hashes on all members.
+//! Injects faults from outside into a cluster of three members, and records what clients and watchers see. The history
+//! must be linearizable and keep the watch guarantees, and all members must end with the same hash.
 
 use std::{
     sync::{
@@ -57,7 +57,7 @@ pub async fn record(cluster: &Cluster, seed: u64) -> anyhow::Result<Recording> {
     Recording::begin(setup, &connections(cluster).await?).await
 }
 
-/// Ends a recording of a cluster that is well, and checks it.
+/// Lets the cluster recover, ends the recording, and checks it.
 pub async fn checked(cluster: &Cluster, recording: Recording) -> anyhow::Result<Report> {
     checked_but_for(&[], cluster, recording).await
 }
@@ -75,7 +75,7 @@ async fn three() -> anyhow::Result<Cluster> {
     Cluster::start(&[Kind::Server; 3], &BUSY).await
 }
 
-/// K2: one member after the other is killed, whichever it is, and comes back.
+/// K2: random members are killed and restarted, one at a time.
 pub async fn kills(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let mut cluster = three().await?;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -129,7 +129,7 @@ pub async fn defragmentations(cycles: usize, seed: u64) -> anyhow::Result<Report
     checked(&cluster, recording).await
 }
 
-/// N4: the leader is stopped with reads on their way, and goes on when another leads.
+/// N4: the leader is paused with reads in flight, and resumes when another member may have become leader.
 pub async fn pauses(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let cluster = three().await?;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -184,7 +184,7 @@ pub async fn swaps(release: Release, seed: u64) -> anyhow::Result<Report> {
     checked_but_for(if release <= Release::V3_5 { &allowed } else { &[] }, &cluster, recording).await
 }
 
-/// N6: a follower is stopped until the others have left it behind for good, with watchers on it; it gets a snapshot.
+/// N6: a follower with watchers is paused until it is so far behind that it needs a snapshot.
 pub async fn laggards(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let cluster = three().await?;
     let recording = record(&cluster, seed).await?;
@@ -222,18 +222,18 @@ pub async fn replacements(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     checked(&cluster, recording).await
 }
 
-/// How a network falls apart.
+/// A kind of network partition.
 #[derive(Clone, Copy, Debug)]
 pub enum Cut {
-    /// The leader alone.
+    /// The leader is isolated.
     Leader,
-    /// A follower alone.
+    /// A follower is isolated.
     Follower,
     /// Two that do not reach each other, and one that reaches both.
     Bridge,
-    /// The leader is heard, and hears nobody.
+    /// The leader can send, but not receive.
     Deaf,
-    /// The leader hears, and is heard by nobody.
+    /// The leader can receive, but not send.
     Mute,
 }
 
@@ -254,7 +254,7 @@ impl Cut {
     }
 }
 
-/// N1, N2: members in namespaces, between which ways are cut.
+/// N1, N2: the network between the members is partitioned.
 pub async fn cuts(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let cluster = Cluster::start_in(Network::new(3)?, &[Kind::Server; 3], &BUSY).await?;
     let network = cluster.network().context("it was given one")?;
@@ -285,7 +285,7 @@ pub async fn cuts(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     checked(&cluster, recording).await
 }
 
-/// N3: what members send each other is slow, is lost, waits for a narrow way, or is cut off again and again.
+/// N3: connections between members have delay, loss or little bandwidth, and are reset repeatedly.
 pub async fn weathers(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let sky = SharedFaults::new(NetworkFaults::default(), seed);
     let cluster = Cluster::start_under(&sky, &[Kind::Server; 3], &BUSY).await?;
@@ -323,7 +323,7 @@ pub struct TakeoverTimes {
     pub renewed: Duration,
 }
 
-/// L4: the leader of a cluster with so many leases is killed. The next one knows all of them, and ends none early.
+/// L4: the leader of a cluster with `count` leases is killed. The next one knows all of them, and expires none early.
 pub async fn many_leases(count: i64) -> anyhow::Result<TakeoverTimes> {
     const GRANTERS: i64 = 64;
     let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await?;
@@ -382,7 +382,7 @@ pub async fn many_leases(count: i64) -> anyhow::Result<TakeoverTimes> {
 /// How long a lease lives after it was renewed.
 const TTL: Duration = Duration::from_secs(10);
 
-/// How leases fared.
+/// The result of [`renew_during_elections`].
 #[derive(Debug)]
 pub struct LeaseSurvival {
     /// Answered renewals, of all leases.
@@ -393,8 +393,8 @@ pub struct LeaseSurvival {
     pub gone_after: Duration,
 }
 
-/// L1: leases that are renewed by way of each member live on while leaders are killed and stopped, and end when nobody
-/// renews them any more.
+/// L1: leases are renewed through each member. They survive while leaders are killed and paused, and expire when the
+/// renewals stop.
 pub async fn leases(cycles: usize, seed: u64) -> anyhow::Result<LeaseSurvival> {
     let mut cluster = three().await?;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -444,7 +444,7 @@ pub async fn leases(cycles: usize, seed: u64) -> anyhow::Result<LeaseSurvival> {
     Ok(LeaseSurvival { renewals, lapsed, gone_after })
 }
 
-/// Renews a lease until it is over; how often that was answered, and when what was answered last had been asked.
+/// Renews a lease until `over` is set. Returns the number of successful renewals, and when the last one was sent.
 async fn keep(
     channel: Channel,
     id: i64,

@@ -1,4 +1,4 @@
-//! A running process that speaks etcd's protocol, on ports and in a folder of its own.
+//! A single member, perhaps behind a gateway, with its own ports and folder.
 
 use std::{
     fmt,
@@ -23,7 +23,7 @@ use crate::{
     session,
 };
 
-/// How etcd and Forebay say that another process has the port.
+/// The error of etcd and Forebay if another process has the port.
 const IN_USE: &str = "address already in use";
 
 /// How long a process may take until it serves.
@@ -40,15 +40,15 @@ pub enum Kind {
     GatewayOverServer,
     /// `forebay gateway` in front of real etcd.
     GatewayOverEtcd(Release),
-    /// The same without a mirror, so that every call is passed on.
+    /// `forebay gateway` without a mirror in front of real etcd. It forwards every call.
     PassThroughOverEtcd(Release),
 }
 
 impl Kind {
-    /// The etcd whose behaviour is the measure.
+    /// The etcd that all other targets are compared with.
     pub const REFERENCE: Kind = Kind::Etcd(Release::REFERENCE);
 
-    /// The release of etcd behind it, if it is etcd.
+    /// Returns the release of the member, if the member is etcd.
     pub fn release(self) -> Option<Release> {
         match self {
             Kind::Etcd(release) | Kind::GatewayOverEtcd(release) | Kind::PassThroughOverEtcd(release) => Some(release),
@@ -87,7 +87,7 @@ pub fn require(kinds: &[Kind]) -> Result<(), Missing> {
     Ok(())
 }
 
-/// One target: a single member, perhaps with a gateway before it. Ends with the value.
+/// A single member, perhaps behind a gateway. The processes are killed when the value is dropped.
 #[derive(Debug)]
 pub struct Target {
     /// The kind of server.
@@ -100,7 +100,7 @@ pub struct Target {
     pub peer: SocketAddr,
     member_process: Process,
     gateway_process: Option<Process>,
-    /// The disk of its own, if its power may be cut.
+    /// The member's private disk, for tests that cut the power.
     disk: Option<Disk>,
     // Dropped after the processes that write into it.
     dir: TempDir,
@@ -112,7 +112,7 @@ impl Target {
         Target::prepared(kind, args, &|_, _| Ok(())).await
     }
 
-    /// The same on a data directory that `prepare` has filled. It is told where, and the member's peer URL.
+    /// Like [`Target::start`], but first calls `prepare` with the data directory and the member's peer URL.
     pub async fn prepared(
         kind: Kind,
         args: &[&str],
@@ -130,8 +130,8 @@ impl Target {
         Err(last.expect("three attempts leave an error"))
     }
 
-    /// A member whose data directory is a disk of its own with so many MiB, which [`Target::enlarge_disk`] doubles.
-    /// Fails with [`Missing`] if this user may not mount one.
+    /// Starts a member on a private disk of `mib` MiB, which [`Target::enlarge_disk`] doubles. Fails with [`Missing`]
+    /// if this user may not mount one.
     pub async fn on_small_disk(kind: Kind, mib: u32, args: &[&str]) -> anyhow::Result<Target> {
         let may = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
         if !may.is_ok_and(|status| status.success()) {
@@ -142,7 +142,7 @@ impl Target {
         let data = data_dir(dir.path());
         std::fs::create_dir(&data)?;
         let command = member_command(kind, dir.path(), member, peer)?;
-        // Nobody else sees the disk, and it goes with the member.
+        // The mount is private, and disappears when the member exits.
         let script = format!(
             "mount -t tmpfs -o size={mib}m,mode=0700 none \"$0\" || exit\n\
              while kill -0 $$ 2>/dev/null; do\n\
@@ -171,7 +171,7 @@ impl Target {
         Ok(())
     }
 
-    /// A member whose data directory is on a disk of its own, for [`Target::cut_power`]. Nobody else sees that disk.
+    /// Starts a member on a private disk, for [`Target::cut_power`].
     pub async fn on_cut_disk(kind: Kind, args: &[&str]) -> anyhow::Result<Target> {
         let dir = TempDir::with_prefix("conformance-")?;
         let disk = Disk::make(dir.path())?;
@@ -183,11 +183,11 @@ impl Target {
         Ok(Target { kind, client: member, member, peer, member_process, gateway_process: None, disk: Some(disk), dir })
     }
 
-    /// Cuts the power of such a member in the middle of whatever it does. [`Target::restart`] gives it back.
+    /// Cuts the power of the member's private disk, and kills the member. [`Target::restart`] restores the power.
     ///
-    /// `now` is called right before: what the member says after that, a machine without power does not. A sync that the end
-    /// of the file system overtakes may succeed for it, and nothing of it is there; so etcd loses what it acknowledges
-    /// within that moment, and so does our server.
+    /// `now` is called just before the cut. The caller must ignore later responses, because a machine without power
+    /// would not send them. A sync that races with the shutdown of the file system may report success and store
+    /// nothing, so both etcd and our server lose what they acknowledge in that moment.
     pub async fn cut_power(&mut self, now: impl FnOnce()) -> anyhow::Result<()> {
         let disk = self.disk.as_ref().context("the member has a disk of its own")?;
         disk.cut(self.member_process.child.id(), now)?;
@@ -195,7 +195,7 @@ impl Target {
         disk.released().await
     }
 
-    /// Checks, after a restart, that the disk lost what it had to lose.
+    /// Checks after a restart that the disk has really lost its unsynced data.
     pub fn was_cut(&self) -> anyhow::Result<()> {
         let disk = self.disk.as_ref().context("the member has a disk of its own")?;
         disk.was_cut(self.member_process.child.id())
@@ -231,7 +231,7 @@ impl Target {
         Ok(())
     }
 
-    /// Of the member's `args` those that a gateway has to be told too.
+    /// Starts the gateway. Of the member's `args`, it gets those in [`SHARED`].
     async fn start_gateway(&self, args: &[&str]) -> anyhow::Result<Process> {
         let mut command = Command::new(peers::forebay()?);
         command.arg("gateway").args(["--endpoints", &format!("http://{}", self.member)]);
@@ -255,7 +255,7 @@ impl Target {
         Ok(process)
     }
 
-    /// Waits until the gateway answers from its mirror: until then it would be compared passing calls on.
+    /// Waits until the gateway answers from its mirror. Before that, a test would only compare forwarded calls.
     async fn is_mirrored(&self) -> anyhow::Result<()> {
         let started = Instant::now();
         while !http::Call::get("/metrics").send(self.client).await?.body_text().contains("\nforebay_mirror_serving 1") {
@@ -275,12 +275,12 @@ impl Target {
         data_dir(self.dir.path())
     }
 
-    /// A place for files of the test's own.
+    /// Returns a folder for the test's own files.
     pub fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Ends the member as an operator does, and waits until it has.
+    /// Sends SIGTERM to the member, and waits until it has exited.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
         self.member_process.terminate().await
     }
@@ -305,12 +305,12 @@ impl Target {
         self.processes().map(|process| rss_of(process.child.id())).sum()
     }
 
-    /// The part of that memory that the system cannot take back, in bytes.
+    /// The anonymous memory of member and gateway, in bytes. The kernel cannot reclaim it.
     pub fn anonymous_memory(&self) -> anyhow::Result<u64> {
         self.processes().map(|process| anonymous_of(process.child.id())).sum()
     }
 
-    /// The most of that memory that the member has had since its start.
+    /// The member's peak anonymous memory since its start, in bytes.
     pub fn peak_anonymous_memory(&self) -> anyhow::Result<u64> {
         peak_anonymous_of(self.member_process.child.id())
     }
@@ -365,8 +365,7 @@ impl Target {
         Ok(std::fs::write(snapshot, bytes)?)
     }
 
-    /// Kills the member, puts what a snapshot holds in the place of its data, as an operator does with etcd's tool, and
-    /// waits until it serves.
+    /// Kills the member, restores its data from a snapshot with etcdutl, and waits until it serves again.
     pub async fn restore(&mut self, snapshot: &Path) -> anyhow::Result<()> {
         self.kill();
         let data = self.dir.path().join("data");
@@ -394,7 +393,7 @@ fn member_command(kind: Kind, dir: &Path, member: SocketAddr, peer: SocketAddr) 
     Ok(command)
 }
 
-/// The command that runs a member of this name, without its cluster.
+/// The command that runs a member of this name. The caller adds `--initial-cluster`.
 pub(crate) fn named_command(
     kind: Kind,
     name: &str,
@@ -440,7 +439,7 @@ pub const ROOT_PASSWORD: &str = "toor";
 /// The name of the one member.
 pub const NAME: &str = "conformance";
 
-/// A child process, killed and reaped when it goes.
+/// A child process. It is killed and reaped when the value is dropped.
 #[derive(Debug)]
 pub(crate) struct Process {
     command: Command,
@@ -456,13 +455,13 @@ impl Process {
         Ok(process)
     }
 
-    /// Starts it and does not wait: the members of a new cluster need each other to serve.
+    /// Starts the process without waiting, because the members of a new cluster need each other to serve.
     pub(crate) fn spawn(mut command: Command, serves_at: SocketAddr, log: PathBuf) -> anyhow::Result<Process> {
         let child = spawn(&mut command, &log)?;
         Ok(Process { command, serves_at, log, child })
     }
 
-    /// Waits until a page answers, of a process that is no member.
+    /// Waits until a GET of `path` succeeds. This is for processes that are not members.
     pub(crate) async fn answering(&mut self, path: &str) -> anyhow::Result<()> {
         let started = Instant::now();
         while !http::Call::get(path).send(self.serves_at).await.is_ok_and(|response| response.status == 200) {
@@ -473,7 +472,7 @@ impl Process {
         Ok(())
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the process exits by itself.
     pub(crate) async fn ended(&mut self) -> anyhow::Result<ExitStatus> {
         let started = Instant::now();
         loop {
@@ -485,7 +484,7 @@ impl Process {
         }
     }
 
-    /// Asks it to end, as an operator does, and waits until it has.
+    /// Sends SIGTERM, and waits until the process has exited.
     pub(crate) async fn terminate(&mut self) -> anyhow::Result<()> {
         self.signal("TERM")?;
         self.ended().await.map(drop)
@@ -498,12 +497,12 @@ impl Process {
         Ok(())
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status, if the process has exited.
     pub(crate) fn exit(&mut self) -> anyhow::Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// The last lines of what it logged.
+    /// Returns the end of the log.
     pub(crate) fn log(&self) -> String {
         tail(&self.log)
     }
@@ -556,7 +555,7 @@ fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Child> {
 }
 
 async fn is_serving(at: SocketAddr) -> anyhow::Result<()> {
-    // A member that is out of space serves reads, and one that is told to be corrupt answers: that is enough.
+    // A member with one of these alarms still answers, which is enough here.
     for path in ["/version", "/health?exclude=NOSPACE&exclude=CORRUPT"] {
         let response = http::Call::get(path).send(at).await.with_context(|| format!("GET {path}"))?;
         let (status, body) = (response.status, response.body_text());

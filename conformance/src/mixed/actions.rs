@@ -35,7 +35,7 @@ pub enum Action {
     LearnerUpdate(Vec<String>),
     /// Removes the learner.
     LearnerRemove,
-    /// Has the member with this place lead.
+    /// Transfers leadership to the member with this index.
     Lead(usize),
 }
 

@@ -29,8 +29,7 @@ const MEMBERS_MAX: usize = 4;
 /// Writes to a leader that no other member hears of.
 const ISOLATED_WRITES: usize = 20;
 
-/// Lives through one history after the other for so long, or through one if that takes longer. Each has a seed of its own,
-/// beginning with this one.
+/// Runs histories until `length` has passed, and at least one. Their seeds count up from `seed`.
 pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Result<()> {
     let began = Instant::now();
     for seed in seed.. {

@@ -1,4 +1,4 @@
-//! etcd's security advisories, tried on every target: all work where they should, as a control, and none on ours.
+//! The exploits of etcd's security advisories. None may work on Forebay. As a control, they must work on etcd 3.4.
 
 use forebay_conformance::{
     advisories::{self, EXPLOITS},
@@ -34,7 +34,7 @@ async fn every_test_that_the_threat_model_names_is_there() -> anyhow::Result<()>
     let named = cells.filter(|cell| cell.starts_with('`'));
     let tests: Vec<&str> = named.flat_map(|tests| tests.split(", ")).map(|test| test.trim_matches('`')).collect();
     assert!(tests.len() > 40, "the tables are not where they were");
-    // Of two of the names there are tables.
+    // These two names refer to modules.
     for test in tests.into_iter().filter(|test| !["advisories", "hostile"].contains(test)) {
         assert!(names.contains(test), "there is no test {test}");
     }

@@ -1,4 +1,4 @@
-//! Users and tokens between members of both kinds, and from one to the other by their files.
+//! Users and tokens in mixed clusters, and in data directories that move between etcd and Forebay.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ tests! {
 
 const ETCD: Kind = Kind::Etcd(Release::V3_7);
 
-/// Somebody at a member.
+/// A user's connection to one member.
 struct UserSession {
     channel: Channel,
     token: String,
@@ -50,12 +50,12 @@ impl UserSession {
         Ok(UserSession { channel: channel.clone(), token })
     }
 
-    /// The same, asking another member.
+    /// Returns a session with the same token at another member.
     fn moved(&self, channel: &Channel) -> UserSession {
         UserSession { channel: channel.clone(), token: self.token.clone() }
     }
 
-    /// Until these know its token: etcd refuses it meanwhile for everything but linearizable reads.
+    /// Waits until these members know the token. Before that, etcd refuses it for everything but linearizable reads.
     async fn known_at(self, channels: &[Channel]) -> Result<UserSession, Status> {
         for channel in channels {
             self.moved(channel).get("a").await?;
@@ -101,7 +101,7 @@ impl UserSession {
         self.auth().user_grant_role(self.sign(grant)).await.map(drop)
     }
 
-    /// root, and alice who reads a..c.
+    /// Adds root, and alice who may read a..c. Then enables auth.
     async fn make_people(&self) -> Result<(), Status> {
         self.add_user("root", "toor").await?;
         self.grant("root", "root").await?;
@@ -112,7 +112,7 @@ impl UserSession {
         self.auth().auth_enable(self.sign(AuthEnableRequest {})).await.map(drop)
     }
 
-    /// All that root can be told about users and roles.
+    /// Returns the auth status, users and roles as text. The session must be root's.
     async fn everything(&self) -> Result<String, Status> {
         let status = self.auth().auth_status(self.sign(AuthStatusRequest {})).await?.into_inner();
         let users = self.auth().user_list(self.sign(AuthUserListRequest {})).await?.into_inner().users;
@@ -136,7 +136,7 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
     let channels: Vec<Channel> = cluster.members.iter().map(|node| node.channel.clone()).collect();
     UserSession::nobody(&channels[0]).make_people().await?;
 
-    // Who logs in at one member is known at all of them.
+    // A token from one member is valid at all members.
     for from in &channels {
         let root = UserSession::at(from, "root", "toor").await?.known_at(&channels).await?;
         let alice = UserSession::at(from, "alice", "secret").await?.known_at(&channels).await?;
@@ -148,7 +148,7 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
             ensure!(is(alice.put("a").await.map(|()| 0), Error::PermissionDenied), "alice at {kind} writes");
         }
     }
-    // What one changes, all know; and they tell it alike.
+    // All members report the changes that were made through any of them.
     let root = UserSession::at(&channels[1], "root", "toor").await?.known_at(&channels).await?;
     for (n, at) in channels.iter().enumerate() {
         let root = root.moved(at);
@@ -163,7 +163,7 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
         told.push(root.moved(at).everything().await?);
     }
     ensure!(told.iter().all(|one| *one == told[0]), "{told:#?}");
-    // A password that is changed at one ends the tokens at all.
+    // A password change invalidates the user's tokens at all members.
     let alice = UserSession::at(&channels[0], "alice", "secret").await?.known_at(&channels).await?;
     let change = AuthUserChangePasswordRequest {
         name: "alice".to_owned(),
@@ -172,14 +172,14 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
     };
     root.auth().user_change_password(root.sign(change)).await?;
     for at in &channels {
-        // A linearizable question, so that the member has heard of it.
+        // After a linearizable read, the member has applied the change.
         root.moved(at).get("a").await?;
         ensure!(is(alice.moved(at).get("a").await, Error::InvalidAuthToken));
         UserSession::at(at, "alice", "changed").await?;
     }
-    // A member that comes late, by a snapshot or the log, judges like the others.
+    // A member that catches up from a snapshot or the log enforces the same permissions.
     cluster.kill(2);
-    // It may have led.
+    // Retry, because the killed member may have been the leader.
     cluster.wait("a grant", async |_| Ok(root.permit("some", 1, "A", "").await.is_ok())).await?;
     cluster.restart_as(2, kinds[2]).await?;
     let late = UserSession::at(&channels[2], "alice", "changed").await?;
@@ -197,7 +197,7 @@ async fn a_cluster_of_both_judges_alike() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How many writes are refused by members that hear later of the token that the leader has just given for them.
+/// Uses fresh tokens of the leader at followers that lag behind. Returns the number of refused writes.
 async fn refused_far_away(kind: Kind) -> anyhow::Result<usize> {
     let cluster = Cluster::start_apart(Duration::from_millis(20), &[kind; 3], &[]).await?;
     let leader = cluster.leader().await?;
@@ -222,7 +222,7 @@ async fn refused_far_away(kind: Kind) -> anyhow::Result<usize> {
 async fn a_token_is_good_at_every_member_as_soon_as_it_is_given() -> anyhow::Result<()> {
     require(&[ETCD, Kind::Server])?;
     assert_eq!(refused_far_away(Kind::Server).await?, 0);
-    // Since 3.6 its tokens name the entry before the one that gives them, and it waits for that.
+    // Since 3.6, etcd's token has the index before the entry that creates it, and a member waits only for that index.
     assert!(refused_far_away(ETCD).await? > 0, "etcd waits for what gives a token");
     Ok(())
 }
@@ -264,7 +264,7 @@ async fn takes_turns(args: &[&str]) -> anyhow::Result<()> {
 async fn a_directory_with_auth_on_moves_both_ways() -> anyhow::Result<()> {
     require(&[ETCD, Kind::Server])?;
     takes_turns(&[]).await?;
-    // Most of it stands in the log alone when the process is killed.
+    // With these flags, most changes are only in the WAL when the process is killed.
     takes_turns(&["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]).await?;
     Ok(())
 }

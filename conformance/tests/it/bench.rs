@@ -1,5 +1,4 @@
-//! `forebay bench` as users run it, before real etcd and ours: whether every load runs, what is reported is what the
-//! server counted, and the exit status and the files are what was asked for.
+//! Runs `forebay bench` against etcd and Forebay, and checks its workloads, figures, exit statuses and report files.
 
 use std::{
     fs,
@@ -33,7 +32,7 @@ fn bench(args: &[&str]) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// The first target of a report, of a load that must have ended well.
+/// Checks that the command succeeded, and returns the first target of its report.
 fn reported(output: &Output) -> anyhow::Result<Value> {
     ensure!(output.status.success(), "{output:?}");
     let mut report: Value = serde_json::from_slice(&output.stdout)?;
@@ -44,11 +43,11 @@ fn reported(output: &Output) -> anyhow::Result<Value> {
 async fn counted(target: &Target, series: &str) -> anyhow::Result<u64> {
     let page = http::Call::get("/metrics").send(target.member).await?.body_text();
     let line = page.lines().find_map(|line| line.strip_prefix(series));
-    // What has not happened yet may have no line.
+    // A counter that is still zero may be absent.
     Ok(line.map_or(Ok(0.0), |value| value.trim().parse::<f64>())? as u64)
 }
 
-/// A load at a steady rate: how many and how many a second, as it was reported and as the server counted meanwhile.
+/// Sends puts at a fixed rate. Returns their count and rate twice: from the report, and from the server's metrics.
 async fn at_a_rate(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
     let puts = r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
     let before = counted(target, puts).await?;
@@ -58,7 +57,7 @@ async fn at_a_rate(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
     while load.try_wait()?.is_none() {
         let asked = Instant::now();
         let count = counted(target, puts).await? - before;
-        // Somewhen between both it was counted; what took long says too little.
+        // The counter was read at some time during the request, so slow requests are too imprecise.
         if (200..2200).contains(&count) && asked.elapsed() < Duration::from_millis(25) {
             seen.push((asked + asked.elapsed() / 2, count));
         }
@@ -80,7 +79,7 @@ async fn what_is_reported_is_what_the_server_counted() -> anyhow::Result<()> {
     within(async {
         for kind in KINDS {
             let target = Target::start(kind, &[]).await?;
-            // A machine that has something else to do keeps the pace of neither; a wrong figure would be wrong each time.
+            // A busy machine disturbs both measurements, so retry. A wrong calculation would fail every time.
             let mut off = Vec::new();
             while off.last().is_none_or(|off: &f64| off.abs() > 0.01 || off.is_nan()) {
                 ensure!(off.len() < 25, "{kind}: the rate is never within 1 % of the server's own: {off:?}");
@@ -98,7 +97,7 @@ async fn every_load_runs_on_etcd_and_on_ours() -> anyhow::Result<()> {
     require(&KINDS)?;
     within(async {
         let scratch = tempfile::tempdir()?;
-        // As `forebay tap -o json` has it.
+        // The format of `forebay tap -o json`.
         let recording = scratch.path().join("day.jsonl");
         let line = |at_micros: u32| {
             format!(
@@ -139,7 +138,7 @@ async fn every_load_runs_on_etcd_and_on_ours() -> anyhow::Result<()> {
     .await
 }
 
-/// Whether a page asks for nothing from outside.
+/// Returns true if a page loads no external resources.
 fn is_alone(page: &str) -> bool {
     !["src=", "href=\"http", "url(", "@import", "fetch("].iter().any(|outside| page.contains(outside))
 }
@@ -175,7 +174,7 @@ async fn exit_statuses_and_reports_are_what_was_asked_for() -> anyhow::Result<()
         ensure!(html.starts_with("<!doctype html>") && html.contains("<svg") && is_alone(&html), "{html}");
         let json: Value = serde_json::from_str(&json)?;
         ensure!(json["targets"].as_array().is_some_and(|targets| targets.len() == 2), "{json:#}");
-        // Value, percentile, count, and what the percentile leaves over; the last line has all of them.
+        // The columns are value, percentile, cumulative count and 1/(1-percentile). The last count is the total.
         let counts = hgrm.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_whitespace().nth(2));
         let counts: Vec<u64> = counts.flatten().filter_map(|count| count.parse().ok()).collect();
         let all = json["targets"][0]["series"]["put"]["operations"].as_u64();

@@ -1,4 +1,4 @@
-//! Boards, rules and metrics before their real judges: Prometheus, promtool and Grafana's linter.
+//! Checks dashboards, rules and metrics with Prometheus, promtool and Grafana's linter.
 
 use std::{
     io::Write as _,
@@ -34,7 +34,7 @@ fn boards() -> anyhow::Result<Vec<PathBuf>> {
     Ok(boards)
 }
 
-/// Runs a tool in the folder of the boards; what it printed.
+/// Runs a tool in the folder of the dashboards. Returns whether it succeeded, and its output.
 fn run(command: &mut Command, input: &str) -> anyhow::Result<(bool, String)> {
     let piped = || Stdio::piped();
     let mut child = command.current_dir(folder()).stdin(piped()).stdout(piped()).stderr(piped()).spawn()?;
@@ -72,7 +72,7 @@ async fn every_panel_and_every_rule_has_data_from_a_cluster_under_load() -> anyh
             open.iter().map(|(name, query)| format!("{name}: {query}\n")).collect::<String>()
         );
     }
-    // Evaluated for a while now: none may have failed.
+    // Prometheus has evaluated the rules for a while now. None may have failed.
     monitored.rules().await?;
 
     let promtool = peers::monitoring("promtool")?;

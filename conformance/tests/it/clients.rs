@@ -1,5 +1,4 @@
-//! Clients of other languages on every target: a script prints what its client makes of a server, and must print the
-//! same for the reference.
+//! Runs clients in other languages. Each script must print the same for a target as for the reference.
 
 use std::{
     path::{Path, PathBuf},

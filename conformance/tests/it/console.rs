@@ -1,4 +1,4 @@
-//! The console in a real, headless Chromium: what it shows, and that nothing in it goes wrong or is let in.
+//! Tests the console in headless Chromium: its content, script errors, and HTML injection.
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -26,7 +26,7 @@ fn require_chromium() -> Result<PathBuf, Missing> {
     chromium().ok_or_else(|| Missing::optional("no chromium on the PATH; apt-get install chromium"))
 }
 
-/// The page as it stands after some refreshes, and what the browser complained about.
+/// Returns the DOM after some refreshes, and the browser's console messages.
 fn open(chromium: &PathBuf, url: &str, size: &str) -> anyhow::Result<(String, Vec<String>)> {
     let profile = TempDir::with_prefix("conformance-console-")?;
     let output = Command::new("timeout")
@@ -82,7 +82,7 @@ async fn every_view_of_the_console_is_shown_without_a_complaint() -> anyhow::Res
         ("#keys=/app/config", "changes since v1"),
         ("#keys=/registry/services/specs/kube-system/kubedns", "<strong>Service</strong> v1, kube-system/kubedns"),
     ] {
-        // Two of them on a phone too.
+        // Views with short names are also checked at the width of a phone.
         for size in if view.len() < 9 { ["1280,800", "400,800"].as_slice() } else { &["1280,800"] } {
             let (page, complaints) = open(chromium, &format!("http://{at}/console/{view}"), size)?;
             ensure!(complaints.is_empty(), "{view} at {size}: {complaints:#?}");
@@ -90,7 +90,7 @@ async fn every_view_of_the_console_is_shown_without_a_complaint() -> anyhow::Res
             ensure!(!page.contains("<img"), "{view} at {size}: a key became markup");
         }
     }
-    // A member alone has another view of itself.
+    // A member's console has a different storage view than a gateway's.
     let (page, complaints) = open(chromium, &format!("http://{}/console/#storage", target.member), "1280,800")?;
     ensure!(complaints.is_empty() && page.contains("WAL fsyncs"), "{complaints:#?}\n{page}");
     Ok(())
@@ -111,12 +111,12 @@ spec:
       onLimit: Reject
 ";
 
-/// Presses what has this text.
+/// Returns a script that clicks the button or link with this text.
 fn press(text: &str) -> String {
     format!("[...document.querySelectorAll('button, a')].find(part => part.textContent.trim() === '{text}').click()")
 }
 
-/// Whether something that can be pressed has this text.
+/// Returns a script that checks for a button or link with this text.
 fn offers(text: &str) -> String {
     format!("[...document.querySelectorAll('button, a')].some(part => part.textContent.trim() === '{text}')")
 }
@@ -144,7 +144,7 @@ async fn who_brings_the_admin_token_may_change_things_and_nobody_else() -> anyho
     let _up = Process::start(&program, &args, client, scratch.path().join("log"))?;
 
     let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{client}/console/#policy")).await?;
-    // Without the token nothing is told, and nothing offered that changes anything.
+    // Without the token, the page shows no data and offers no changes.
     page.until("document.body?.innerText.includes('needs the admin token') === true").await?;
     ensure!(page.eval(&offers("enforce")).await? == false, "somebody without the token may change a rule");
     page.eval(&press("operator")).await?;
@@ -170,12 +170,12 @@ async fn who_brings_the_admin_token_may_change_things_and_nobody_else() -> anyho
     }
     page.eval(&press("stop acting as operator")).await?;
     page.until(&format!("!({})", offers("Defragment"))).await?;
-    // That the token is refused is what the browser says of the wrong one; it is no complaint of the page.
+    // The refusal of the wrong token is logged by the browser, and does not count as an error of the page.
     ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
     Ok(())
 }
 
-/// Twice what is promised of a quiet machine, on one that may be busy: the fastest of several.
+/// The limit for the fastest of several loads. It is twice the promised time, because the machine may be busy.
 const PAINT_MS: f64 = 2000.0;
 
 async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() -> anyhow::Result<()> {
@@ -191,7 +191,7 @@ async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() -> anyhow::Result<
             page.until(&format!("({paint}) > 0")).await?;
             fastest = fastest.min(page.eval(paint).await?.as_f64().unwrap());
             page.until("document.querySelectorAll('main section').length > 3").await?;
-            // Nothing stands out to the right, where nobody would look for it.
+            // The page must not scroll horizontally.
             let width = page.eval("document.documentElement.scrollWidth").await?;
             assert_eq!(width, size.0, "the page is wider than the screen");
             let background = page.eval("getComputedStyle(document.body).backgroundColor").await?;

@@ -1,5 +1,4 @@
-//! A member that holds something else than the others is found by each of the checks, and a cluster that knows of it
-//! answers as etcd's does.
+//! Each corruption check finds a member whose data differs. The cluster then responds like an etcd cluster.
 
 use anyhow::Context as _;
 use forebay_conformance::{

@@ -33,13 +33,13 @@ async fn keeps_what_it_acknowledged(kind: Kind, ending: Termination, usual: u64)
     Ok(())
 }
 
-/// A member that does not sync loses what it acknowledged, or the other tests would show nothing.
+/// The control for the other power cut tests: without fsync, acknowledged writes must be lost.
 async fn k3_a_server_that_does_not_sync_loses_what_it_acknowledged_when_the_power_is_cut() -> anyhow::Result<()> {
     require(&[Kind::Server])?;
     power::check_available().map_err(Missing::optional)?;
     let lost = crash::run(Kind::Server, Termination::PowerCut, &["--unsafe-no-fsync"], seed(), 3).await;
     let lost = format!("{:#}", lost.expect_err("what nobody synced is lost"));
-    // It is refused, or missed, as the file system comes back with the files empty or without them.
+    // The files come back either empty, so that the member refuses them, or not at all, so that writes are missing.
     assert!(["no valid meta page", "was seen before"].iter().any(|found| lost.contains(found)), "{lost}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A member whose files were changed behind its back does not serve, the others go on, and it heals from them.
+//! Damaged files and full disks. A damaged member refuses to start, and is healed from the other members.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -25,7 +25,7 @@ tests! {
     Light k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space;
 }
 
-/// The files of a member that hold data: its db file, or its last segment.
+/// Returns the path of a member's last WAL segment, or of its db file.
 fn file(data_dir: &Path, is_log: bool) -> std::path::PathBuf {
     if !is_log {
         return data_dir.join("member/snap/db");
@@ -38,9 +38,9 @@ fn file(data_dir: &Path, is_log: bool) -> std::path::PathBuf {
 fn flip(path: &Path, is_log: bool) {
     let mut bytes = fs::read(path).expect("the file is read");
     let at = match is_log {
-        // Of the second record, which every member has synced.
+        // In the second record, which every member has synced.
         true => 60,
-        // The count of entries of the page that the tree begins with, by the newer meta page.
+        // In the entry count of the root page, according to the newer meta page.
         false => {
             let word = |at: usize| u64::from_le_bytes(bytes[at..][..8].try_into().expect("eight bytes"));
             let meta = if word(16 + 48) > word(4096 + 16 + 48) { 0 } else { 4096 };
@@ -85,16 +85,16 @@ async fn heals(others: Kind, is_log: bool) -> anyhow::Result<()> {
     assert_ne!(cluster.members[2].id().await?, id, "what was promised under the old id is not known any more");
     cluster.put(2, "again", "there are three").await?;
     cluster.agree().await?;
-    // It counts again: one of the others may end.
+    // The healed member votes again, so another one may stop.
     cluster.stop(0).await?;
     cluster.put(2, "once more", "two of three").await?;
     cluster.agree().await?;
     Ok(())
 }
 
-/// As large as what a controller may store in one object, give or take.
+/// About the size of a large Kubernetes object.
 const LARGE_BYTES: usize = 100 << 10;
-/// More of them than the disk holds.
+/// More puts than fit on the disk.
 const PUTS_MAX: usize = 4000;
 
 async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space() -> anyhow::Result<()> {
@@ -122,7 +122,7 @@ async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_the
         let member_id = status.header.unwrap_or_default().member_id;
         assert_eq!(status.errors, [format!("memberID:{member_id} alarm:NOSPACE ")]);
 
-        // What was acknowledged is read, and what frees space is done.
+        // Reads still work, and so do requests that free space.
         let all = RangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
         let count = RangeRequest { count_only: true, ..all.clone() };
         assert_eq!(kv.range(count.clone()).await?.into_inner().count, acknowledged as i64);

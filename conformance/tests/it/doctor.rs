@@ -1,4 +1,4 @@
-//! `forebay doctor` before what was made ill on purpose: does it find the illness, and name the next command?
+//! Causes problems on purpose. `forebay doctor` must find each one, and suggest the next command.
 
 pub(crate) mod full;
 pub(crate) mod slow;
@@ -44,7 +44,7 @@ pub(crate) fn examine(args: &[&str]) -> anyhow::Result<DoctorReport> {
     examine_as(args, "")
 }
 
-/// The same with an admin token.
+/// Runs `forebay doctor` with an admin token.
 fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<DoctorReport> {
     let output = Command::new(peers::forebay()?)
         .env("FOREBAY_ADMIN_TOKEN", admin_token)
@@ -59,7 +59,7 @@ fn examine_as(args: &[&str], admin_token: &str) -> anyhow::Result<DoctorReport> 
 }
 
 impl DoctorReport {
-    /// Checks one verdict; what is not well has a next command.
+    /// Checks one finding. Unless it passes, it must suggest a next command.
     pub(crate) fn expect(&self, check: &str, verdict: &str, evidence: &str) -> anyhow::Result<()> {
         let finding = self.findings.iter().find(|finding| finding["check"] == check);
         let finding = finding.with_context(|| format!("nothing on {check}: {:#?}", self.findings))?;
@@ -159,7 +159,7 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow
     target.kill();
     examine(&[&dir]).unwrap().expect("data-dir", "PASS", "every page").unwrap();
     let db = fs::OpenOptions::new().write(true).open(target.data_dir().join("member/snap/db")).unwrap();
-    // Both meta pages: without them nothing of the file can be believed.
+    // Overwrite both meta pages, which makes the whole file unreadable.
     for page in 0..2 {
         db.write_all_at(&[0xff; 4096], page * 4096).unwrap();
     }
@@ -180,7 +180,7 @@ async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_fou
     let mut members = ClusterClient::new(channel(cluster.members[leader].url()).await);
     let peer_ur_ls = vec![format!("http://{}", free_address().unwrap())];
     let add = MemberAddRequest { peer_ur_ls, is_learner: true };
-    // A leader that has only begun has not heard of everybody yet, and adds nobody until then.
+    // A new leader refuses to add a member until it has heard from all others.
     for _ in 0..100 {
         match members.member_add(add.clone()).await {
             Ok(_) => break,
@@ -215,7 +215,7 @@ async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_fou
     Ok(())
 }
 
-/// A gateway that refuses somebody, loses its policy file, and tells its operator alone.
+/// A gateway refuses requests, and then its policy file becomes invalid. Only the admin token reveals this.
 async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
     require(&[Kind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
@@ -237,7 +237,7 @@ async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
     }
     let mut kv = KvClient::new(channel(format!("http://{client}")).await);
     examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "PASS", "control-plane is active").unwrap();
-    // Nearly all are refused, for as long as it takes until a window of accounts has ended.
+    // Nearly all puts are refused. This shows only after an accounting window has ended.
     let patience = Instant::now() + PATIENCE;
     loop {
         for _ in 0..10 {

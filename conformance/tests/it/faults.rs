@@ -1,5 +1,5 @@
-//! Members of a cluster killed, stopped, cut off and replaced. A test that holds a row of the reliability table begins
-//! with its number. `CYCLES=50` repeats a fault more often, `SEED=7` at other moments.
+//! Members of a cluster are killed, paused, partitioned and replaced. Each test's name begins with its row in
+//! `docs/FAULTS.md`. `CYCLES=50` repeats a fault more often, and `SEED=7` changes its timing.
 
 use std::future::Future;
 

@@ -1,4 +1,4 @@
-//! A member that goes and comes back behind a gateway. `CYCLES=100` does it more often.
+//! A member behind a gateway restarts repeatedly. `CYCLES=100` does it more often.
 
 use forebay_conformance::{
     flaps,

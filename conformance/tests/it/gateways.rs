@@ -1,5 +1,5 @@
-//! Gateways that are killed, paused, cut off and restarted, over real members, and what their clients see. `WATCHERS=10000`
-//! lets so many watch, `CLIENTS=10000` so many read and write.
+//! Checks what clients see while gateways are killed, paused, cut off and restarted. `WATCHERS=10000` sets the number
+//! of watchers, and `CLIENTS=10000` the number of readers and writers.
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +49,7 @@ tests! {
 }
 
 const ETCD: Kind = Kind::Etcd(Release::V3_7);
-/// How long what must happen may take.
+/// The time limit for each expected event.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn channel(gateway: &Gateway) -> Channel {
@@ -77,7 +77,7 @@ fn value(response: &pb::RangeResponse) -> String {
 /// A stream with one watcher.
 struct Watch {
     messages: Streaming<pb::WatchResponse>,
-    /// Ends the requests: a client whose requests go on keeps its stream, though nobody listens any more.
+    /// Dropping this ends the request stream. Otherwise the stream would stay open without a reader.
     _open: oneshot::Sender<()>,
 }
 
@@ -98,15 +98,15 @@ async fn watch(channel: Channel, create: pb::WatchCreateRequest, token: Option<&
     Ok(Watch { messages: WatchClient::new(channel).watch(request).await?.into_inner(), _open: open })
 }
 
-/// What a watcher saw that resumes as etcd's client does.
+/// What a watcher has received. It resumes after errors, like etcd's client.
 #[derive(Debug, Default)]
 struct ReceivedEvents {
     values: BTreeMap<i64, String>,
-    /// Compactions that it was told of.
+    /// The compact revisions with which it was canceled.
     compacted: Vec<i64>,
 }
 
-/// Watches `w` from a revision until it has seen the last one, which is known some day.
+/// Watches `w` from revision `next` up to revision `last`, which the test sets later.
 async fn follow(
     channel: Channel,
     mut next: i64,
@@ -125,7 +125,7 @@ async fn follow(
                 message = messages.message() => message,
                 changed = last.changed() => { changed?; continue }
             };
-            // Broken off: it comes back.
+            // If the stream breaks, resume it.
             let Ok(Some(message)) = message else { break };
             if message.canceled {
                 ensure!(message.compact_revision >= next, "cancelled at {next}: {message:?}");
@@ -144,8 +144,7 @@ async fn follow(
     Ok(seen)
 }
 
-/// Watchers that are up to date, and some that begin where a compaction will have been, live through the end of their
-/// gateway.
+/// Kills and restarts a gateway with synced watchers, and with one that starts at a compacted revision.
 async fn outlive(kind: Kind) -> anyhow::Result<()> {
     require(&[Kind::Server, kind])?;
     let watchers = setting("WATCHERS").unwrap_or(300);
@@ -174,7 +173,7 @@ async fn outlive(kind: Kind) -> anyhow::Result<()> {
         ensure!(begun.elapsed() < LIMIT, "the watchers are not there");
         sleep(Duration::from_millis(50)).await;
     }
-    // What they have not read by now they will have read when they come back, or be told that it is gone.
+    // Watchers that lag must get the remaining events after they resume, or a compaction error.
     sleep(Duration::from_secs(1)).await;
     gateway.kill();
     write(&mut all).await?;
@@ -198,7 +197,7 @@ async fn outlive(kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Passes connections on, but for the times when it holds every byte back.
+/// A TCP proxy that forwards nothing while `held` is true.
 struct Link {
     url: String,
     held: watch::Sender<bool>,
@@ -221,7 +220,7 @@ impl Link {
                     let ((from_client, to_client), (from_server, to_server)) =
                         (client.into_split(), server.into_split());
                     let (up, down) = (pump(from_client, to_server, holds.clone()), pump(from_server, to_client, holds));
-                    // One that has ended ends the other.
+                    // If one direction ends, close the other too.
                     tokio::select! { () = up => {} () = down => {} }
                 });
             }
@@ -289,7 +288,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
     .await
 }
 
-/// Users of a cluster, made at the cluster itself.
+/// Users that were created directly at the cluster.
 struct Users {
     auth: AuthClient<Channel>,
     root: String,
@@ -376,7 +375,7 @@ async fn rights_end(kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// From 3.7 on an etcd with auth tells its status to users alone.
+/// Since 3.7, etcd with auth enabled answers Status only for authenticated users.
 async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
     require(&[Kind::Server, ETCD])?;
     within(async {
@@ -390,13 +389,13 @@ async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
         let version = page(&somebody, "/version").await?;
         ensure!(version.contains(r#""etcdserver":"3.7."#), "{version}");
         Users::enable(&session::connect(&target).await?).await?;
-        // Endpoints are asked every 5 s how they are.
+        // The gateway checks the health of its endpoints every 5 s.
         sleep(Duration::from_secs(6)).await;
         for gateway in [&somebody, &nobody] {
             let health = page(gateway, "/health").await?;
             ensure!(health == r#"{"health":"true","reason":""}"#, "{health}");
         }
-        // Who has a user is told more.
+        // A gateway with an upstream user still learns the version.
         let asked = Instant::now();
         while page(&somebody, "/version").await? != version {
             ensure!(asked.elapsed() < LIMIT, "the version is not known any more");
@@ -433,11 +432,11 @@ async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() -> any
         });
         sleep(Duration::from_secs(3)).await;
         ensure!(!client.is_finished(), "the lease is kept: {:?}", client.await);
-        // As when its machine is gone: a client that is only dropped here goes on sending what it was given to send.
+        // Simulate the loss of the client's machine. A client that is only dropped would keep sending its renewals.
         drop(link);
         let died = Instant::now();
         while direct.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: false }).await?.into_inner().ttl > 0 {
-            // It takes one length and what etcd needs to see it; more is for machines that have other things to do.
+            // Expiry takes one TTL and etcd's check interval. The rest is an allowance for busy machines.
             ensure!(died.elapsed() < Duration::from_secs(5 * TTL as u64), "somebody keeps it");
             sleep(Duration::from_millis(100)).await;
         }
@@ -460,7 +459,7 @@ async fn g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call
         for work in [&["put", "--key-space-size=1000"][..], &["range", "k"]] {
             let mut command = Command::new(&benchmark);
             command.args([format!("--endpoints={endpoints}"), format!("--clients={}", clients / 2)]);
-            // For so long at least that both are restarted meanwhile.
+            // The load lasts long enough for both restarts.
             command.arg("--conns=50").args(work).args(["--rate=1000", "--total=12000"]);
             load.spawn_blocking(move || command.output());
         }

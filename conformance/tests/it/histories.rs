@@ -1,5 +1,5 @@
-//! What clients of two gateways see while what is behind them fails. `CYCLES=50` lets it fail more often, `SEED=7`
-//! asks other questions.
+//! Checks the histories of clients of two gateways while members fail. `CYCLES=50` repeats the faults more often, and
+//! `SEED=7` changes the requests.
 
 use forebay_conformance::{
     histories,

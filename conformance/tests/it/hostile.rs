@@ -1,5 +1,5 @@
-//! Hostile clients on ours and, as a control, on etcd 3.4.23; here too the controls of what `tests/roles/attacks.rs` holds
-//! our processes to.
+//! Runs hostile clients against Forebay and, as a control, against etcd 3.4.23. The controls for the tests in
+//! `tests/roles/attacks.rs` are also here.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -67,7 +67,7 @@ fn start_etcd_3_4(scheme: &str, dir: &Path) -> anyhow::Result<Process> {
     Process::start(&program, &flags, client, dir.join("etcd.log"))
 }
 
-/// What ours may grow by.
+/// The memory growth that is allowed to Forebay under the same attack.
 const GROWTH_MAX: u64 = 32 << 20;
 
 async fn h1_streams_without_end_take_the_memory_of_etcd_3_4() -> anyhow::Result<()> {
@@ -76,7 +76,7 @@ async fn h1_streams_without_end_take_the_memory_of_etcd_3_4() -> anyhow::Result<
     let plan =
         Plan { lasts: Duration::from_secs(1), around: Duration::from_millis(200), gives_way: false, ..Plan::default() };
     let mut growth = 0;
-    // A busy machine lets nobody open many in a second.
+    // Retry, because a busy machine opens few streams in a second.
     for _ in 0..20 {
         let measured = Arc::clone(&etcd);
         let report = abuse::run(Abuse::OpenStreams, etcd.address, plan, move || measured.rss().ok()).await.unwrap();

@@ -1,5 +1,5 @@
-//! A data directory that a member uses is left alone by every command of ours, whoever the member is; and one that our
-//! member uses keeps etcd and its tools out.
+//! No Forebay command changes the data directory of a running member, whether that is etcd or Forebay. Likewise, a
+//! Forebay member locks out etcd and its tools.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ tests! {
     Light a_running_member_of_ours_keeps_etcd_and_its_tools_out = within(keeps_etcd_out());
 }
 
-/// When each file and folder below a path was changed, and what is in the files.
+/// Returns the modification time and content of everything below a path.
 fn state(path: &Path) -> anyhow::Result<BTreeMap<PathBuf, (SystemTime, Vec<u8>)>> {
     let metadata = fs::metadata(path)?;
     let mut found = BTreeMap::new();
@@ -95,7 +95,7 @@ fn commands(target: &Target) -> anyhow::Result<Vec<(Vec<String>, bool)>> {
     Ok(changing.chain(reading.into_iter().map(|words| (words, false))).collect())
 }
 
-/// Runs a program for as long as it takes, but not for long: one that waits for a lock waits for ever.
+/// A child process that is killed on drop, because it may wait for a lock for ever.
 struct TimeLimitedChild(Child);
 
 impl TimeLimitedChild {
@@ -106,7 +106,7 @@ impl TimeLimitedChild {
         Ok(TimeLimitedChild(command.spawn().with_context(|| format!("cannot run {command:?}"))?))
     }
 
-    /// Whether it ended well within the time; `None` if it goes on.
+    /// Returns whether the process succeeded, or `None` if it still runs after this time.
     async fn succeeded(&mut self, within: Duration) -> anyhow::Result<Option<bool>> {
         let began = tokio::time::Instant::now();
         loop {
@@ -135,11 +135,11 @@ async fn is_left_alone(kind: Kind) -> anyhow::Result<()> {
     write(&target, "before").await?;
     let had = content(&target).await?;
     target.save(&target.scratch().join("snapshot")).await?;
-    // What another member's start would remove if nobody used the directory.
+    // Temporary files that a starting member would remove from an unlocked directory.
     for leftover in ["snap/db.tmp.7", "snap/tmp7.snap", "snap/0000000000000007.snap.db", "wal/7.tmp"] {
         fs::write(target.data_dir().join("member").join(leftover), "half a file")?;
     }
-    // It holds its locks, and changes nothing itself.
+    // A paused member keeps its locks, and changes no files.
     target.signal("STOP")?;
     let before = state(&target.data_dir())?;
     let log = target.scratch().join("command.log");

@@ -1,4 +1,5 @@
-//! Every comparison, once for every target that is installed.
+//! The tests that run real processes. Each module lists its tests in a `tests!` table, and `main` lists the modules. A
+//! function with `#[test]` would not run here, because this program has its own [`harness`].
 
 mod harness;
 mod settings;

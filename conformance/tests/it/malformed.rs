@@ -1,5 +1,5 @@
-//! Requests that can be decoded and that no client sends: which of them end an etcd, and that none ends ours, or an etcd
-//! behind a gateway.
+//! Requests that decode, but that no client sends. Some crash etcd. None may crash Forebay, or an etcd behind a
+//! gateway.
 
 use forebay_conformance::{
     malformed,

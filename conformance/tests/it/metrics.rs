@@ -19,11 +19,11 @@ use forebay_proto::etcdserverpb::{
 use crate::harness::tests;
 
 tests! {
-    // Ours are always what etcd calls extensive.
+    // Forebay always exports the metrics that etcd calls extensive.
     Light the_server_has_etcds_extensive_metrics = compare(&["--metrics=extensive"]);
 }
 
-/// Requests that touch whatever is counted.
+/// Sends requests that affect every metric.
 async fn exercise(target: &Target) -> anyhow::Result<()> {
     let channel = session::connect(target).await?;
     let mut kv = KvClient::new(channel.clone());

@@ -1,4 +1,4 @@
-//! Clusters that mix our members with etcds: whatever clients send, all members come to the same.
+//! Clusters of Forebay and etcd members. Whatever clients send, all members must reach the same state.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ tests! {
     Light members_beside_etcd_3_7_1 = stay_alike(Release::V3_7);
 }
 
-/// Runs three batches of one seed. `MIXED` asks for so many seconds, and `SEED` for another seed.
+/// Runs at least three batches. `MIXED` sets a duration in seconds, and `SEED` another seed.
 async fn stay_alike(release: Release) -> anyhow::Result<()> {
     require(&[Kind::Server, Kind::Etcd(release)])?;
     let seed = seed();

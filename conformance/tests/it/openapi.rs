@@ -1,4 +1,4 @@
-//! The description of the JSON API before a fuzzer that believes it: what it says may be sent is answered as it says.
+//! A fuzzer generates requests from the OpenAPI description, and checks the responses against it.
 
 use std::process::{Command, Stdio};
 
@@ -13,7 +13,7 @@ tests! {
     Light a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell;
 }
 
-/// Endless answers are left out, and what would end the member, change who it is, or raise an alarm that stops writes.
+/// Leaves out endless streams, and calls that stop the member, change the membership, or raise an alarm.
 const TRIED: &str = "/v3/(kv|lease|maintenance/(status|hash|hashkv|defragment)|cluster/member/list)";
 const LEFT_OUT: &str = "keepalive";
 const CHECKS: &str = "not_a_server_error,response_schema_conformance,content_type_conformance,status_code_conformance";
@@ -22,7 +22,7 @@ async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_te
     let schemathesis = peers::require_tool("schemathesis/bin/schemathesis")?;
     require(&[Kind::Server])?;
     let target = Target::start(Kind::Server, &[]).await?;
-    // It leaves notes where it runs.
+    // schemathesis writes files into its working directory.
     let dir = tempfile::TempDir::with_prefix("conformance-openapi-")?;
     let output = Command::new(schemathesis)
         .current_dir(dir.path())

@@ -1,4 +1,4 @@
-//! Members that fail: what is heard through a gateway, and when, is what a member would say itself.
+//! While members fail, clients of a gateway must get the same errors as clients of a member, and as soon.
 
 use forebay_conformance::{
     outages::{

@@ -1,4 +1,4 @@
-//! What is installed beside the binary, before those who read it: systemd, man, the shells.
+//! Checks the systemd integration, man pages and shell completions with the programs that use them.
 
 use std::{
     fs,
@@ -37,7 +37,7 @@ fn require_program(program: &str, args: &[&str], install: &str) -> Result<(), Mi
     if works(program, args) { Ok(()) } else { Err(Missing::optional(install)) }
 }
 
-/// What a program printed; it must end well.
+/// Returns the standard output of a command, which must succeed.
 fn printed(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert!(output.status.success(), "{command:?}: {output:?}");
@@ -48,7 +48,7 @@ fn forebay() -> Command {
     Command::new(peers::forebay().unwrap())
 }
 
-/// Ends with the value.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -69,7 +69,7 @@ async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> an
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         let mut command = forebay();
         command.arg(role).args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        // It wants to hear within 300 ms.
+        // The watchdog timeout is 300 ms.
         command.env("NOTIFY_SOCKET", &at).env("WATCHDOG_USEC", "300000");
         (Running(command.spawn().unwrap()), socket)
     };
@@ -81,7 +81,7 @@ async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> an
     let server = start("server", &etcd_flags(&scratch.path().join("data"), "http", client, peer));
     let ready = hear(&server.1);
     assert!(ready.starts_with("READY=1\n") && ready.contains(&format!("MAINPID={}", server.0.0.id())), "{ready}");
-    // Then it is as it says.
+    // After READY, the port must accept connections.
     std::net::TcpStream::connect(client).unwrap();
     let args = [format!("--endpoints={client}"), format!("--listen-client-urls=http://{front}")];
     let gateway = start("gateway", &args);
@@ -108,9 +108,9 @@ async fn the_units_have_no_remark_of_systemd_and_leave_little_open() -> anyhow::
         fs::write(&unit, text.replace("/usr/bin/forebay", &binary.display().to_string())).unwrap();
         let verified = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output().unwrap();
         let said = String::from_utf8_lossy(&verified.stderr);
-        // Of other units on this machine it may say something too.
+        // systemd may also warn about other units on this machine.
         assert!(verified.status.success() && !said.contains(name), "{said}");
-        // In tenths of its measure of exposure, of which 10.0 is the most.
+        // The threshold is in tenths: an exposure of at most 2.0 out of 10.0.
         let exposed = ["security", "--offline=true", "--threshold=20"];
         let exposed = Command::new("systemd-analyze").args(exposed).arg(&unit).output().unwrap();
         assert!(exposed.status.success(), "{}", String::from_utf8_lossy(&exposed.stdout));
@@ -119,13 +119,13 @@ async fn the_units_have_no_remark_of_systemd_and_leave_little_open() -> anyhow::
 }
 
 async fn the_man_pages_have_no_remark_of_mandoc() -> anyhow::Result<()> {
-    // It has no flag that does nothing: without a page it waits for one, and is given an empty one.
+    // mandoc has no version flag, so it is given an empty page.
     require_program("sh", &["-c", "mandoc -Tascii </dev/null"], "no mandoc; apt-get install mandoc")?;
     let scratch = tempfile::tempdir().unwrap();
     let pages = printed(forebay().args(["man", "--dir"]).arg(scratch.path()));
     let output = Command::new("mandoc").args(["-Tlint", "-Wwarning"]).args(pages.lines()).output().unwrap();
     let said = String::from_utf8(output.stdout).unwrap();
-    // A page without a date is the same whenever it is made.
+    // The pages have no date, so that they are reproducible.
     let remarks: Vec<&str> = said.lines().filter(|line| !line.contains("missing date")).collect();
     assert!(remarks.is_empty() && pages.lines().count() > 15, "{remarks:#?}");
     Ok(())
@@ -136,7 +136,7 @@ async fn fish_completes_commands_flags_choices_and_files() -> anyhow::Result<()>
     let scratch = tempfile::tempdir().unwrap();
     let folder = scratch.path().join("fish/completions");
     fs::create_dir_all(&folder).unwrap();
-    // It completes what it can find.
+    // fish completes only commands that are on the PATH.
     std::os::unix::fs::symlink(peers::forebay().unwrap().canonicalize().unwrap(), scratch.path().join("forebay"))
         .unwrap();
     let path = format!("{}:{}", scratch.path().display(), std::env::var("PATH").unwrap());
@@ -162,7 +162,7 @@ async fn zsh_completes_commands_flags_and_choices() -> anyhow::Result<()> {
     require_program("zsh", &["-fc", "zmodload zsh/zpty"], "no zsh; apt-get install zsh")?;
     let scratch = tempfile::tempdir().unwrap();
     fs::write(scratch.path().join("_forebay"), printed(forebay().args(["completion", "zsh"]))).unwrap();
-    // A shell at a terminal of its own, in which forebay prints what it is called with.
+    // Starts zsh on a pseudo-terminal, where `forebay` is a function that prints its arguments.
     let script = r#"
         zmodload zsh/zpty
         zpty shell TERM=dumb zsh -fi

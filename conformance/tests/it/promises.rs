@@ -1,5 +1,5 @@
-//! The list of what a gateway keeps has a test for every row, and every numbered test has a row. The list of the faults that a
-//! cluster survives names tests that exist, and every numbered one.
+//! Checks that `docs/INVARIANTS.md` and `docs/FAULTS.md` match the tests. Each row has a test, and each numbered test
+//! has a row.
 
 use std::{collections::BTreeSet, fs};
 
@@ -13,7 +13,7 @@ tests! {
     Light the_list_of_faults_names_tests_that_exist_and_all_that_are_numbered;
 }
 
-/// The number that a row or a test begins with: one of some letters, and digits.
+/// Returns the number at the start of a row or test name, such as `g4`.
 fn number<'t>(text: &'t str, letters: &[char]) -> Option<&'t str> {
     let digits = text.strip_prefix(letters)?;
     let count = digits.bytes().take_while(u8::is_ascii_digit).count();

@@ -1,5 +1,5 @@
-//! Random ranges and watches, directly and through a gateway that outlives what happens to its store. `SPECS=100000`
-//! asks so many of them, `SEED=7` of one history.
+//! Compares random ranges and watches, sent directly and through a gateway, while members fail. `SPECS=100000` sets
+//! their number, and `SEED=7` selects one history.
 
 use forebay_conformance::{
     peers::{self, Release},
@@ -16,7 +16,7 @@ tests! {
     Light g5_servers_whose_leader_is_killed_and_moved = same_both_ways(Kind::Server, Store::of_three);
 }
 
-/// How many are asked about one history.
+/// The number of requests for each history.
 const RANGES: u64 = 1_000;
 const WATCHES: u64 = 250;
 /// Each fault happens once.

@@ -1,5 +1,4 @@
-//! A data directory moves between etcd and the bundled server, from a process that was killed and left most of what it
-//! knew in the log alone.
+//! Moves data directories between etcd and Forebay. The previous process is killed, so most data is only in the WAL.
 
 use std::time::{Duration, Instant};
 
@@ -46,17 +45,17 @@ tests! {
     Light etcd_finishes_a_compaction_of_the_server = within(compaction_goes_on(Kind::Server, Kind::REFERENCE));
 }
 
-/// Leaves everything since the start to the log.
+/// Flags that delay backend commits, so that all changes are only in the WAL.
 const NOTHING_TO_THE_DB: &[&str] = &["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
 
-/// And keeps the way back to an older release open; etcd itself goes up when it can, and an older one then refuses.
+/// The same, and the cluster version is not raised. Otherwise an older etcd would refuse the directory afterwards.
 const AND_HELD: &[&str] = &["--backend-batch-interval=1h", "--backend-batch-limit=1000000", "--hold-cluster-version"];
 
 async fn had(target: &Target) -> anyhow::Result<(Content, Progress)> {
     Ok((content(target).await?, progress(target).await?))
 }
 
-/// What was there is there, and raft did not go back.
+/// Checks that the content is unchanged, and that raft's term and index did not go back.
 async fn has(target: &Target, (had, was): (Content, Progress), who: &str) -> anyhow::Result<()> {
     assert_eq!(content(target).await?, had, "{who}");
     let is = progress(target).await?;
@@ -64,7 +63,7 @@ async fn has(target: &Target, (had, was): (Content, Progress), who: &str) -> any
     Ok(())
 }
 
-/// Users and roles, without anybody being asked for them.
+/// Adds a user and a role without enabling auth.
 async fn add_identities(target: &Target) -> anyhow::Result<()> {
     let mut auth = AuthClient::new(session::connect(target).await?);
     let user = AuthUserAddRequest { name: "ann".into(), password: "secret".into(), ..Default::default() };
@@ -151,8 +150,8 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
     .await
 }
 
-/// Has Forebay take over the directories of random clusters of one release, and hand them back. `HISTORIES` asks for so
-/// many seconds, and `SEED` for another first seed.
+/// Moves random clusters of one release to Forebay and back. `HISTORIES` sets a duration in seconds, and `SEED` another
+/// first seed.
 async fn histories(release: Release, seed: u64) -> anyhow::Result<()> {
     require(&[Kind::Server, Kind::Etcd(release)])?;
     let seed = setting("SEED").unwrap_or(seed);

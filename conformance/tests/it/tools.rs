@@ -33,14 +33,14 @@ tests! {
     Light a_snapshot_is_one_state_while_writes_go_on = within(saved_while_written());
 }
 
-/// Both sides' tools.
+/// In each pair, etcd's tool comes first and ours second.
 struct Tools {
     etcdutl: [Tool; 2],
     /// Prints fewer facts of a file, and counts its keys otherwise.
     etcdutl_3_5: Tool,
     dump_db: [Tool; 2],
     dump_logs: [Tool; 2],
-    /// Prints addresses for numbers, but counts, and must not crash.
+    /// Prints pointers instead of numbers, so only its counts are compared. It must not crash.
     dump_logs_3_7: Tool,
     bbolt: Tool,
 }
@@ -71,7 +71,7 @@ const ENTRY_TYPES: [&str; 12] = [
     "IRRLeaseCheckpoint",
 ];
 
-/// What two programs print, one beside the other.
+/// Runs both tools, and checks that their simplified outputs are equal. Returns that output.
 fn alike(tools: &[Tool; 2], words: &[&str], simplify: fn(&str) -> String) -> anyhow::Result<String> {
     let [theirs, ours] = [simplify(&tools[0].run(words)?), simplify(&tools[1].run(words)?)];
     anyhow::ensure!(theirs == ours, "{words:?}: etcd's prints\n{theirs}\nours prints\n{ours}");
@@ -82,7 +82,7 @@ fn as_it_is(text: &str) -> String {
     text.to_owned()
 }
 
-/// Of an entry all but its text, which each release of the protobuf library prints in another way.
+/// Removes the text of each entry, because it depends on the release of the protobuf library.
 fn without_text(text: &str) -> String {
     let cut = |line: &str| line.split('\t').take(3).map(|cell| format!("{}\t", cell.trim())).collect::<String>();
     text.lines().map(|line| cut(line) + "\n").collect()
@@ -93,13 +93,13 @@ fn count(text: &str) -> String {
     text.lines().filter(|line| line.starts_with("Entry types")).collect()
 }
 
-/// What etcdutl 3.5 says of a file as every other does.
+/// Keeps the fields on which etcdutl 3.5 agrees with later releases.
 fn hash_and_revision(status: &str) -> String {
     let status: serde_json::Value = serde_json::from_str(status).unwrap_or_default();
     format!("{} {}", status["hash"], status["revision"])
 }
 
-/// Everything that reads the files of a stopped member.
+/// Compares all commands that read the files of a stopped member.
 fn read_alike(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Result<()> {
     let dir = data_dir.to_str().expect("a temporary directory is UTF-8");
     let db = format!("{dir}/member/snap/db");
@@ -158,7 +158,7 @@ async fn files_of(kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What auger lists of a file, with the field lists of the talk; and our answer to the longest of them.
+/// Runs `auger extract` with several field lists, and compares the longest with `forebay utl space --auger`.
 async fn extracted_from(kind: Kind) -> anyhow::Result<()> {
     let auger = Tool::etcd("tools/auger").map_err(|_| Missing::optional(peers::INSTALL_AUGER))?;
     let space = Tool::ours(&["space"])?;
@@ -179,7 +179,7 @@ async fn extracted_from(kind: Kind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a restore keeps of the content of a member: all but who the members are, and what is bound to them.
+/// Returns the content that a restore keeps: everything except members and their alarms.
 fn kept(content: Content) -> Content {
     Content { members: Vec::new(), alarms: Vec::new(), ..content }
 }
@@ -254,7 +254,7 @@ async fn snapshots_of_etcd_3_5_are_restored_by_either_side() -> anyhow::Result<(
     within(snapshots_of(Kind::Etcd(Release::V3_5), &ways)).await
 }
 
-/// Saves snapshots while a writer goes on, and holds each to be one state: a prefix of what was written.
+/// Saves snapshots during writes. Each must be consistent, at a revision between its start and its end.
 async fn saved_while_written() -> anyhow::Result<()> {
     let tools = tools()?;
     require(&[Kind::Server])?;
@@ -272,7 +272,7 @@ async fn saved_while_written() -> anyhow::Result<()> {
     });
     let mut last = 0;
     for round in 0..3 {
-        // Something is to be saved, and the writer is past the last snapshot.
+        // Wait until the writer is well past the last snapshot.
         while written.load(Ordering::SeqCst) < last + 100 {
             assert!(!writer.is_finished(), "the writer failed: {:?}", writer.await);
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;

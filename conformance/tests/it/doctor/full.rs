@@ -1,4 +1,4 @@
-//! What is stored: too much of it, too much of its past, too much room around it, or not the same everywhere.
+//! Storage problems: a nearly full quota, uncompacted history, fragmentation, and members whose data differs.
 
 use std::process::Command;
 
@@ -52,7 +52,7 @@ async fn space_that_will_end_is_told_before_it_has() -> anyhow::Result<()> {
         examine(&[&endpoint]).unwrap().expect("space", "PASS", "7.6MiB").unwrap();
         for number in 0.. {
             put(&mut kv, number, 200_000).await;
-            // The size is told once what was put is in the file.
+            // The reported size grows only after the backend commit.
             tokio::time::sleep(std::time::Duration::from_millis(120)).await;
             let examined = examine(&[&endpoint]).unwrap();
             if examined.expect("space", "PASS", "").is_err() {

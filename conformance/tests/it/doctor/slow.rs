@@ -1,4 +1,4 @@
-//! What takes long: disks whose syncs are held up, members far from each other, a machine that has no time or no memory.
+//! Causes of latency: slow fsyncs, distant members, and a machine that is short of CPU or memory.
 
 use std::{
     fs,
@@ -41,8 +41,8 @@ async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
     for kind in kinds {
         let scratch = tempfile::tempdir().unwrap();
         let (client, peer) = (free_address().unwrap(), free_address().unwrap());
-        // The kernel syncs as fast as ever, but what waits for it hears of it 100 ms later. The process is our child,
-        // and strace ends with it.
+        // strace delays the return of each fdatasync by 100 ms. With -D the member is our child, and strace exits with
+        // it.
         let mut args: Vec<String> =
             ["-D", "-f", "--seccomp-bpf", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync"].map(str::to_owned).into();
         args.extend(["-e", "inject=fdatasync:delay_exit=100000", "--"].map(str::to_owned));
@@ -104,7 +104,7 @@ async fn a_machine_without_time_or_memory_is_found() -> anyhow::Result<()> {
     ] {
         fs::write(&loadavg, load).unwrap();
         fs::write(&meminfo, memory).unwrap();
-        // Nobody answers there, and the machine may be why.
+        // The endpoint does not answer, and the machine could be the cause.
         let nobody = format!("--endpoints={}", free_address().unwrap());
         let output = Command::new("unshare")
             .args(["--mount", "--map-root-user", "sh", "-c"])
