@@ -19,7 +19,7 @@ use tonic::{Request, Status, transport::Channel};
 
 use crate::{
     session,
-    target::{Kind, ROOT_PASSWORD, Target},
+    target::{ROOT_PASSWORD, Target, TargetKind},
 };
 
 /// Time limit for a request.
@@ -201,7 +201,7 @@ const REFUSALS: [&str; 4] = [
 
 impl Fixture {
     /// Starts a target and creates the users and keys.
-    pub async fn set(kind: Kind) -> anyhow::Result<Fixture> {
+    pub async fn set(kind: TargetKind) -> anyhow::Result<Fixture> {
         let target = Target::start(kind, &[]).await?;
         let channel = session::connect(&target).await?;
         let mut auth = AuthClient::new(channel.clone());
@@ -358,7 +358,7 @@ impl Fixture {
 
 /// Tries all attacks on a target. Returns the descriptions of those that worked. It is an error if an attack has no
 /// clear result.
-pub async fn tried(kind: Kind) -> anyhow::Result<Vec<String>> {
+pub async fn successful_exploits(kind: TargetKind) -> anyhow::Result<Vec<String>> {
     let mut worked = Vec::new();
     for exploit in EXPLOITS {
         let Exploit { id, about, .. } = exploit;

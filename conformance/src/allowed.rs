@@ -1,12 +1,12 @@
 //! Lists the expected differences, with the reason for each.
 
-use crate::{diff::Difference, peers::Release, target::Kind};
+use crate::{diff::Difference, peers::Release, target::TargetKind};
 
 /// One expected difference.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedDifference {
     /// The targets where it is expected.
-    pub on: On,
+    pub on: TargetSet,
     /// The name of the case. A `*` matches any text.
     pub case: &'static str,
     /// The path of the difference, beginning with the number of the step. A `*` matches any text.
@@ -17,7 +17,7 @@ pub struct ExpectedDifference {
 
 /// A set of targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum On {
+pub enum TargetSet {
     /// etcd up to this release, directly or behind a gateway.
     EtcdUpTo(Release),
     /// The gateway, with any upstream.
@@ -26,24 +26,24 @@ pub enum On {
     Server,
 }
 
-impl On {
-    fn holds(self, kind: Kind) -> bool {
+impl TargetSet {
+    fn holds(self, kind: TargetKind) -> bool {
         match self {
-            On::EtcdUpTo(limit) => kind.release().is_some_and(|release| release <= limit),
-            On::Gateway => kind.is_gateway(),
-            On::Server => matches!(kind, Kind::Server | Kind::GatewayOverServer),
+            TargetSet::EtcdUpTo(limit) => kind.release().is_some_and(|release| release <= limit),
+            TargetSet::Gateway => kind.is_gateway(),
+            TargetSet::Server => matches!(kind, TargetKind::Server | TargetKind::GatewayOverServer),
         }
     }
 }
 
 impl ExpectedDifference {
-    fn covers(&self, kind: Kind, case: &str, path: &str) -> bool {
+    fn covers(&self, kind: TargetKind, case: &str, path: &str) -> bool {
         self.on.holds(kind) && matches(self.case, case) && matches(self.path, path)
     }
 }
 
 /// Returns the entry that allows a difference, if there is one.
-pub fn reason(kind: Kind, case: &str, difference: &Difference) -> Option<&'static ExpectedDifference> {
+pub fn reason(kind: TargetKind, case: &str, difference: &Difference) -> Option<&'static ExpectedDifference> {
     ALLOWED.iter().find(|allowed| allowed.covers(kind, case, &difference.path))
 }
 
@@ -96,7 +96,7 @@ pub const ALLOWED: &[ExpectedDifference] = &[
     older("header::of_cluster_and_maintenance", "*", "3.4 has no AuthStatus, and Alarm answers without a header"),
     older("concurrency::lock_queue", "9.*", "3.4 gives a lock to whoever waited for it, though the lease is gone"),
     ExpectedDifference {
-        on: On::Gateway,
+        on: TargetSet::Gateway,
         case: "limits::deadlines",
         path: "3.*",
         reason: "clients send a mutation again that ends in its deadline, so the gateway says UNAVAILABLE",
@@ -109,17 +109,17 @@ pub const ALLOWED: &[ExpectedDifference] = &[
 
 /// Allows a difference where the bundled server does more than etcd.
 const fn beyond(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
-    ExpectedDifference { on: On::Server, case, path, reason }
+    ExpectedDifference { on: TargetSet::Server, case, path, reason }
 }
 
 /// Allows a difference of etcd 3.4.23.
 const fn older(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
-    ExpectedDifference { on: On::EtcdUpTo(Release::V3_4), case, path, reason }
+    ExpectedDifference { on: TargetSet::EtcdUpTo(Release::V3_4), case, path, reason }
 }
 
 /// Allows a difference of etcd 3.5.1 and 3.4.23.
 const fn old(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
-    ExpectedDifference { on: On::EtcdUpTo(Release::V3_5), case, path, reason }
+    ExpectedDifference { on: TargetSet::EtcdUpTo(Release::V3_5), case, path, reason }
 }
 
 #[cfg(test)]
@@ -135,6 +135,9 @@ mod tests {
 
     #[test]
     fn the_server_itself_has_no_allowance_of_etcd() {
-        assert!(!On::EtcdUpTo(Release::V3_7).holds(Kind::Server) && !On::Gateway.holds(Kind::Server));
+        assert!(
+            !TargetSet::EtcdUpTo(Release::V3_7).holds(TargetKind::Server)
+                && !TargetSet::Gateway.holds(TargetKind::Server)
+        );
     }
 }

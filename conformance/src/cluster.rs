@@ -25,7 +25,8 @@ use tonic::{
 use crate::{
     faulty_proxy::{FaultyProxy, NetworkFaults, SharedFaults},
     network::Network,
-    target::{Kind, Process, data_dir, free_addresses, named_command},
+    process::Process,
+    target::{TargetKind, data_dir, free_addresses, named_command},
     tools::Tool,
 };
 
@@ -36,7 +37,7 @@ pub const LIMIT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Cluster {
     /// The members in the order in which they were added. Methods identify a member by its index here.
-    pub members: Vec<Node>,
+    pub members: Vec<ClusterMember>,
     /// Flags of every member.
     args: Vec<String>,
     /// Additional flags of our own members.
@@ -45,30 +46,30 @@ pub struct Cluster {
     // The network and the folder are dropped after the processes that use them.
     network: Option<Network>,
     /// Delays and losses between members, if they are simulated.
-    sky: Option<SharedFaults>,
+    faults: Option<SharedFaults>,
     dir: TempDir,
 }
 
 /// One member.
 #[derive(Debug)]
-pub struct Node {
+pub struct ClusterMember {
     /// The program that runs now.
-    pub kind: Kind,
+    pub kind: TargetKind,
     name: String,
     client: SocketAddr,
     pub(crate) peer: SocketAddr,
     /// The proxy through which other members connect, if network faults are simulated.
-    way: Option<FaultyProxy>,
+    proxy: Option<FaultyProxy>,
     initial_cluster: String,
     is_joining: bool,
     /// A removed member is left out of the `--initial-cluster` of later members.
-    is_gone: bool,
+    is_removed: bool,
     process: Option<Process>,
     /// The connection to it.
     pub channel: Channel,
 }
 
-impl Node {
+impl ClusterMember {
     /// Returns a client of the member's KV service.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
@@ -117,7 +118,7 @@ impl Node {
 
     /// Where other members reach it.
     fn advertised_peer(&self) -> SocketAddr {
-        self.way.as_ref().map_or(self.peer, |way| way.address)
+        self.proxy.as_ref().map_or(self.peer, |proxy| proxy.address)
     }
 
     /// Where it listens for clients.
@@ -126,7 +127,7 @@ impl Node {
     }
 
     /// Returns true if the process should be running.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
@@ -138,54 +139,59 @@ impl Node {
 
 impl Cluster {
     /// Starts a cluster with one member for each entry of `kinds`, and waits until it serves. All members get `args`.
-    pub async fn start(kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::started(None, kinds, args).await
+    pub async fn start(kinds: &[TargetKind], args: &[&str]) -> anyhow::Result<Cluster> {
+        Cluster::new(None, None, kinds, args)?.start_members().await
     }
 
     /// Like [`Cluster::start`], with each member in its own network namespace.
-    pub async fn start_in(network: Network, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::started(Some(network), kinds, args).await
+    pub async fn start_in(network: Network, kinds: &[TargetKind], args: &[&str]) -> anyhow::Result<Cluster> {
+        Cluster::new(Some(network), None, kinds, args)?.start_members().await
     }
 
     /// Like [`Cluster::start`], with this one-way delay between any two members.
-    pub async fn start_apart(delay: Duration, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::start_under(&SharedFaults::new(NetworkFaults { delay, ..NetworkFaults::default() }, 0), kinds, args)
-            .await
+    pub async fn start_with_delay(delay: Duration, kinds: &[TargetKind], args: &[&str]) -> anyhow::Result<Cluster> {
+        Cluster::start_with_faults(
+            &SharedFaults::new(NetworkFaults { delay, ..NetworkFaults::default() }, 0),
+            kinds,
+            args,
+        )
+        .await
     }
 
     /// Like [`Cluster::start`], with these faults in the traffic between members.
-    pub async fn start_under(sky: &SharedFaults, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::laid_out(None, Some(sky.clone()), kinds, args)?.all_started().await
+    pub async fn start_with_faults(
+        faults: &SharedFaults,
+        kinds: &[TargetKind],
+        args: &[&str],
+    ) -> anyhow::Result<Cluster> {
+        Cluster::new(None, Some(faults.clone()), kinds, args)?.start_members().await
     }
 
-    async fn started(network: Option<Network>, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::planned(network, kinds, args)?.all_started().await
-    }
-
-    async fn all_started(mut self) -> anyhow::Result<Cluster> {
+    async fn start_members(mut self) -> anyhow::Result<Cluster> {
         for member in 0..self.members.len() {
             self.spawn(member)?;
         }
-        self.serving().await?;
+        self.wait_until_serving().await?;
         Ok(self)
     }
 
     /// Creates a cluster without starting its members.
-    pub fn planned(network: Option<Network>, kinds: &[Kind], args: &[&str]) -> anyhow::Result<Cluster> {
-        Cluster::laid_out(network, None, kinds, args)
+    pub fn unstarted(kinds: &[TargetKind], args: &[&str]) -> anyhow::Result<Cluster> {
+        Cluster::new(None, None, kinds, args)
     }
 
-    fn laid_out(
+    fn new(
         network: Option<Network>,
-        sky: Option<SharedFaults>,
-        kinds: &[Kind],
+        faults: Option<SharedFaults>,
+        kinds: &[TargetKind],
         args: &[&str],
     ) -> anyhow::Result<Cluster> {
         let dir = TempDir::with_prefix("conformance-cluster-")?;
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-        let mut cluster = Cluster { members: Vec::new(), args, server_args: Vec::new(), added: 0, network, sky, dir };
+        let mut cluster =
+            Cluster { members: Vec::new(), args, server_args: Vec::new(), added: 0, network, faults, dir };
         for kind in kinds {
-            let node = cluster.node(*kind)?;
+            let node = cluster.new_member(*kind)?;
             cluster.members.push(node);
         }
         let initial = cluster.initial_cluster();
@@ -205,31 +211,31 @@ impl Cluster {
         self.network.as_ref()
     }
 
-    fn node(&mut self, kind: Kind) -> anyhow::Result<Node> {
+    fn new_member(&mut self, kind: TargetKind) -> anyhow::Result<ClusterMember> {
         let [client, peer] = match &self.network {
-            Some(network) => network.place(self.added)?,
+            Some(network) => network.member_addresses(self.added)?,
             None => free_addresses()?,
         };
         self.added += 1;
-        let way = self.sky.clone().map(|sky| FaultyProxy::to(peer, sky)).transpose()?;
+        let proxy = self.faults.clone().map(|faults| FaultyProxy::to(peer, faults)).transpose()?;
         let channel = Endpoint::from_shared(format!("http://{client}"))?.connect_timeout(LIMIT).connect_lazy();
         let name = format!("m{}", self.added);
-        Ok(Node {
+        Ok(ClusterMember {
             kind,
             name,
             client,
             peer,
-            way,
+            proxy,
             initial_cluster: String::new(),
             is_joining: false,
-            is_gone: false,
+            is_removed: false,
             process: None,
             channel,
         })
     }
 
     fn initial_cluster(&self) -> String {
-        let entries = self.members.iter().filter(|node| !node.is_gone);
+        let entries = self.members.iter().filter(|node| !node.is_removed);
         let entries = entries.map(|node| format!("{}=http://{}", node.name, node.advertised_peer()));
         entries.collect::<Vec<_>>().join(",")
     }
@@ -250,7 +256,7 @@ impl Cluster {
         command.args(["--initial-cluster", &node.initial_cluster]);
         command.args(["--initial-cluster-state", if node.is_joining { "existing" } else { "new" }]);
         command.args(&self.args);
-        if node.kind == Kind::Server {
+        if node.kind == TargetKind::Server {
             command.args(&self.server_args);
         }
         if let Some(network) = &self.network {
@@ -262,10 +268,10 @@ impl Cluster {
     }
 
     /// Waits until every member that runs serves.
-    pub async fn serving(&mut self) -> anyhow::Result<()> {
+    pub async fn wait_until_serving(&mut self) -> anyhow::Result<()> {
         for node in &mut self.members {
             if let Some(process) = &mut node.process {
-                process.serving().await?;
+                process.wait_until_serving().await?;
             }
         }
         Ok(())
@@ -299,8 +305,8 @@ impl Cluster {
     }
 
     /// Leaves a removed member out of the `--initial-cluster` of later members.
-    pub fn gone(&mut self, member: usize) {
-        self.members[member].is_gone = true;
+    pub fn mark_removed(&mut self, member: usize) {
+        self.members[member].is_removed = true;
     }
 
     /// Sends SIGTERM to a member, and waits until it has exited.
@@ -310,35 +316,35 @@ impl Cluster {
     }
 
     /// Waits until a member exits by itself. Returns true if its exit status is 0.
-    pub async fn ended(&mut self, member: usize) -> anyhow::Result<bool> {
+    pub async fn wait_for_exit(&mut self, member: usize) -> anyhow::Result<bool> {
         let mut process = self.members[member].process.take().context("it runs")?;
-        Ok(process.ended().await?.success())
+        Ok(process.wait_for_exit().await?.success())
     }
 
     /// Waits until a member has refused to start, and returns the end of its log.
-    pub async fn refused(&mut self, member: usize) -> anyhow::Result<String> {
+    pub async fn wait_for_refusal(&mut self, member: usize) -> anyhow::Result<String> {
         let mut process = self.members[member].process.take().context("it runs")?;
-        ensure!(!process.ended().await?.success(), "the member ended and called it a success");
+        ensure!(!process.wait_for_exit().await?.success(), "the member ended and called it a success");
         Ok(process.log())
     }
 
     /// Starts a member that has ended, as this kind, and waits until it serves.
-    pub async fn restart_as(&mut self, member: usize, kind: Kind) -> anyhow::Result<()> {
+    pub async fn restart_as(&mut self, member: usize, kind: TargetKind) -> anyhow::Result<()> {
         self.members[member].kind = kind;
         self.spawn(member)?;
-        self.serving().await
+        self.wait_until_serving().await
     }
 
     /// Kills all members, restarts those that were not removed as this kind, and waits until they serve.
-    pub async fn start_all_as(&mut self, kind: Kind) -> anyhow::Result<()> {
+    pub async fn start_all_as(&mut self, kind: TargetKind) -> anyhow::Result<()> {
         for member in 0..self.members.len() {
             self.kill(member);
-            if !self.members[member].is_gone {
+            if !self.members[member].is_removed {
                 self.members[member].kind = kind;
                 self.spawn(member)?;
             }
         }
-        self.serving().await
+        self.wait_until_serving().await
     }
 
     /// Kills all members, and restores their data directories from a snapshot. They then form a new cluster.
@@ -346,7 +352,7 @@ impl Cluster {
         let initial = self.initial_cluster();
         for member in 0..self.members.len() {
             self.kill(member);
-            if self.members[member].is_gone {
+            if self.members[member].is_removed {
                 continue;
             }
             let data = self.data_dir(member);
@@ -378,8 +384,8 @@ impl Cluster {
     }
 
     /// Adds a member through member `by`, starts it, and waits until it serves. Returns its index.
-    pub async fn join(&mut self, by: usize, kind: Kind, is_learner: bool) -> anyhow::Result<usize> {
-        let mut node = self.node(kind)?;
+    pub async fn join(&mut self, by: usize, kind: TargetKind, is_learner: bool) -> anyhow::Result<usize> {
+        let mut node = self.new_member(kind)?;
         let add = MemberAddRequest { peer_ur_ls: vec![format!("http://{}", node.advertised_peer())], is_learner };
         // A cluster refuses the change until all members have been connected for five seconds.
         let began = Instant::now();
@@ -405,7 +411,7 @@ impl Cluster {
             self.wait("the learner to answer", async |cluster| Ok(cluster.members[member].status().await?.is_learner))
                 .await?;
         } else {
-            self.serving().await?;
+            self.wait_until_serving().await?;
         }
         Ok(member)
     }
@@ -417,9 +423,9 @@ impl Cluster {
     }
 
     /// Removes a stopped member through member `by`, and marks it as removed.
-    pub async fn replace(&mut self, by: usize, member: usize, id: u64) -> anyhow::Result<()> {
+    pub async fn remove_stopped(&mut self, by: usize, member: usize, id: u64) -> anyhow::Result<()> {
         self.remove(by, id).await?;
-        self.gone(member);
+        self.mark_removed(member);
         Ok(())
     }
 
@@ -450,21 +456,21 @@ impl Cluster {
     }
 
     /// The members that run.
-    pub fn running(&self) -> impl Iterator<Item = &Node> {
-        self.members.iter().filter(|node| node.runs())
+    pub fn running(&self) -> impl Iterator<Item = &ClusterMember> {
+        self.members.iter().filter(|node| node.is_running())
     }
 
     /// Waits until all running members report the same leader, and returns its index.
     pub async fn leader(&self) -> anyhow::Result<usize> {
         let found = std::cell::Cell::new(None);
         self.wait("one leader", async |cluster| {
-            let mut named = Vec::new();
+            let mut leaders = Vec::new();
             for node in cluster.running() {
-                named.push(node.status().await?.leader);
+                leaders.push(node.status().await?.leader);
             }
-            for (place, node) in cluster.members.iter().enumerate().filter(|(_, node)| node.runs()) {
-                if named.iter().all(|leader| *leader == named[0]) && node.id().await? == named[0] {
-                    found.set(Some(place));
+            for (index, node) in cluster.members.iter().enumerate().filter(|(_, node)| node.is_running()) {
+                if leaders.iter().all(|leader| *leader == leaders[0]) && node.id().await? == leaders[0] {
+                    found.set(Some(index));
                 }
             }
             Ok(found.get().is_some())

@@ -12,7 +12,7 @@ use forebay_proto::etcdserverpb::{
 use crate::{
     cases::requests::{Operation as _, always, del_range, put},
     cluster::Cluster,
-    target::Kind,
+    target::TargetKind,
 };
 
 /// The member whose data is changed.
@@ -21,7 +21,7 @@ const TRUTH: &[u8] = b"what everybody was told";
 const LIE: &[u8] = b"what nobody ever wrote!";
 
 /// Starts three members, stops one, and changes its db file.
-async fn with_a_lie(kind: Kind, args: &[&str]) -> anyhow::Result<Cluster> {
+async fn with_a_lie(kind: TargetKind, args: &[&str]) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(&[kind; 3], args).await?;
     cluster.move_leader(0).await?;
     for n in 0..20 {
@@ -46,17 +46,17 @@ fn change(db: &Path) -> anyhow::Result<usize> {
 }
 
 /// Starts a member that compares its data with the others before it serves. Returns its error message.
-pub async fn at_start(kind: Kind) -> anyhow::Result<String> {
+pub async fn at_start(kind: TargetKind) -> anyhow::Result<String> {
     let mut cluster = with_a_lie(kind, &["--feature-gates=InitialCorruptCheck=true"]).await?;
     cluster.spawn(CHANGED)?;
-    let log = cluster.refused(CHANGED).await?;
+    let log = cluster.wait_for_refusal(CHANGED).await?;
     cluster.members[0].put("meanwhile", "the others go on").await?;
     Ok(log)
 }
 
 /// Starts a cluster that compares its members every second, or soon after compactions. Returns it when it has found the
 /// member that differs, with the ID of this member.
-pub async fn found(kind: Kind, is_at_compactions: bool) -> anyhow::Result<(Cluster, u64)> {
+pub async fn cluster_with_alarm(kind: TargetKind, is_at_compactions: bool) -> anyhow::Result<(Cluster, u64)> {
     let args: &[&str] = match is_at_compactions {
         // Every check raises the alarm again. So the interval must be long enough for all requests of this test.
         true => &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=5s"],
@@ -78,8 +78,8 @@ pub async fn found(kind: Kind, is_at_compactions: bool) -> anyhow::Result<(Clust
 }
 
 /// Returns the responses of such a cluster to all operations, before and after the alarm is disarmed.
-pub async fn while_running(kind: Kind, is_at_compactions: bool) -> anyhow::Result<Vec<String>> {
-    let (cluster, changed) = found(kind, is_at_compactions).await?;
+pub async fn while_running(kind: TargetKind, is_at_compactions: bool) -> anyhow::Result<Vec<String>> {
+    let (cluster, changed) = cluster_with_alarm(kind, is_at_compactions).await?;
     let mut answers = Vec::new();
     for member in [0, CHANGED] {
         answers.extend(operations(&cluster, member).await);

@@ -36,7 +36,7 @@ use tonic::transport::Channel;
 use crate::{
     cases::requests::{Operation as _, always, del_range, get, put, range},
     session,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 /// Number of writers. Each has its own keys and one request in progress.
@@ -88,7 +88,7 @@ pub struct CheckedWrites {
 
 /// Ends and restarts a target `cycles` times. `args` are its flags.
 pub async fn run(
-    kind: Kind,
+    kind: TargetKind,
     ending: Termination,
     args: &[&str],
     seed: u64,
@@ -97,7 +97,7 @@ pub async fn run(
     let mut rng = StdRng::seed_from_u64(seed);
     let mut target = match ending {
         Termination::Kill => Target::start(kind, args).await?,
-        Termination::PowerCut => Target::on_cut_disk(kind, args).await?,
+        Termination::PowerCut => Target::on_private_disk(kind, args).await?,
     };
     let known = Arc::new(SharedProgress::default());
     let mut survived = CheckedWrites::default();
@@ -126,7 +126,7 @@ pub async fn run(
         }
         target.restart().await.with_context(|| format!("cycle {cycle} of seed {seed}"))?;
         if ending == Termination::PowerCut {
-            target.was_cut()?;
+            target.check_was_cut()?;
         }
         let channel = session::connect(&target).await?;
         check(channel.clone(), &known, &mut survived).await.with_context(|| format!("cycle {cycle} of seed {seed}"))?;

@@ -34,7 +34,7 @@ use crate::{
     cluster::{Cluster, LIMIT},
     faults,
     http::Call,
-    target::{Kind, free_addresses, named_command},
+    target::{TargetKind, free_addresses, named_command},
 };
 
 /// The members by their roles: `ENDING` ends at the failpoint, `OTHER` sometimes lags behind it, and `BASE` always
@@ -67,8 +67,6 @@ const RECORDED: usize = 6;
 /// The result of a run.
 #[derive(Debug)]
 pub struct FailpointRun {
-    /// Number of times that a member ended at a failpoint.
-    pub struck: usize,
     /// Failpoints that no member reached.
     pub missed: Vec<String>,
     /// The result of the check of the recorded histories.
@@ -79,7 +77,7 @@ pub struct FailpointRun {
 pub fn names() -> anyhow::Result<Vec<String>> {
     let dir = tempfile::tempdir()?;
     let [client, peer] = free_addresses()?;
-    let mut command = named_command(Kind::Server, "asked", dir.path(), client, peer)?;
+    let mut command = named_command(TargetKind::Server, "asked", dir.path(), client, peer)?;
     let said = command.env("FOREBAY_FAILPOINT", "no-such-place").output()?;
     let text = [said.stdout, said.stderr].concat();
     let text = String::from_utf8_lossy(&text);
@@ -95,8 +93,8 @@ pub fn names() -> anyhow::Result<Vec<String>> {
 
 /// Ends a member at each of these failpoints, `repetitions` times.
 pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Result<FailpointRun> {
-    let mut cluster = Cluster::start(&[Kind::Server; 3], &ARGS).await?;
-    let (mut struck, mut missed, mut report) = (0, Vec::new(), Report::default());
+    let mut cluster = Cluster::start(&[TargetKind::Server; 3], &ARGS).await?;
+    let (mut missed, mut report) = (Vec::new(), Report::default());
     let names: Vec<&String> = names.iter().filter(|name| !OF_A_NEW_MEMBER.contains(&name.as_str())).collect();
     for names in names.chunks(RECORDED) {
         let setup = Setup { seed, compacts: true, timeout: Duration::from_secs(2), ..Setup::default() };
@@ -105,8 +103,7 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
             for repetition in 1..=repetitions {
                 let ended = end_at(&mut cluster, name, repetition).await.with_context(|| format!("at {name}"))?;
                 if ended {
-                    struck += 1;
-                    cluster.restart_as(ENDING, Kind::Server).await.with_context(|| format!("after {name}"))?;
+                    cluster.restart_as(ENDING, TargetKind::Server).await.with_context(|| format!("after {name}"))?;
                 } else {
                     missed.push((*name).clone());
                 }
@@ -120,24 +117,24 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
         report.events += part.events;
     }
     agree(&cluster).await?;
-    Ok(FailpointRun { struck, missed, report })
+    Ok(FailpointRun { missed, report })
 }
 
 /// Ends a member without files at each failpoint that only such a member reaches.
-pub async fn run_new() -> anyhow::Result<usize> {
+pub async fn run_new() -> anyhow::Result<()> {
     for name in OF_A_NEW_MEMBER {
-        let mut cluster = Cluster::planned(None, &[Kind::Server], &[])?;
+        let mut cluster = Cluster::unstarted(&[TargetKind::Server], &[])?;
         cluster.spawn_with(0, &[("FOREBAY_FAILPOINT", name)])?;
         ensure!(waits(&mut cluster, 0, LIMIT).await?, "no member ended at {name}");
-        cluster.restart_as(0, Kind::Server).await.with_context(|| format!("after {name}"))?;
+        cluster.restart_as(0, TargetKind::Server).await.with_context(|| format!("after {name}"))?;
         cluster.members[0].put("a", "1").await?;
     }
-    Ok(OF_A_NEW_MEMBER.len())
+    Ok(())
 }
 
 /// Returns true if the member has ended with SIGKILL, as it does at a failpoint.
 fn has_ended(cluster: &mut Cluster, member: usize) -> anyhow::Result<bool> {
-    if !cluster.members[member].runs() {
+    if !cluster.members[member].is_running() {
         return Ok(true);
     }
     let log = cluster.members[member].log();
@@ -185,7 +182,7 @@ async fn end_at(cluster: &mut Cluster, name: &str, count: usize) -> anyhow::Resu
     }
     // The failpoint was not reached. Start the member without it.
     cluster.kill(ENDING);
-    cluster.restart_as(ENDING, Kind::Server).await?;
+    cluster.restart_as(ENDING, TargetKind::Server).await?;
     Ok(false)
 }
 

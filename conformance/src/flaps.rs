@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use crate::{
     cases::requests::{get, put},
     session,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 const WATCHERS: usize = 4;
@@ -60,7 +60,7 @@ pub struct CheckedCounts {
 }
 
 /// Kills the member this many times, while clients write, read and watch.
-pub async fn run(kind: Kind, cycles: usize) -> anyhow::Result<CheckedCounts> {
+pub async fn run(kind: TargetKind, cycles: usize) -> anyhow::Result<CheckedCounts> {
     let mut target = Target::start(kind, &[]).await?;
     let known = Arc::new(SharedProgress::default());
     let channel = session::connect(&target).await?;

@@ -4,10 +4,12 @@ use std::{net::SocketAddr, process::Command, time::Instant};
 
 use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
+use tonic::transport::Channel;
 
 use crate::{
     http, peers,
-    target::{Process, START_LIMIT, free_addresses},
+    process::{Process, START_LIMIT},
+    target::free_addresses,
 };
 
 /// A gateway. Its process ends when the value is dropped.
@@ -30,12 +32,17 @@ impl Gateway {
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "warn"]);
         command.args(["--listen-client-urls", &format!("http://{client}")]).args(args);
         let mut process = Process::spawn(command, client, dir.path().join("log"))?;
-        process.serving().await?;
+        process.wait_until_serving().await?;
         let gateway = Gateway { client, process, _dir: dir };
         if !args.contains(&"--mirror=off") {
-            gateway.is_mirrored().await?;
+            gateway.wait_for_mirror().await?;
         }
         Ok(gateway)
+    }
+
+    /// Returns a new channel to the gateway. It connects on first use.
+    pub fn channel(&self) -> Channel {
+        Channel::from_shared(format!("http://{}", self.client)).expect("an address makes a URL").connect_lazy()
     }
 
     /// Ends the gateway with SIGKILL.
@@ -51,7 +58,7 @@ impl Gateway {
     /// Starts the gateway again at the same address, and waits until it answers from its mirror.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.process.restart().await?;
-        self.is_mirrored().await
+        self.wait_for_mirror().await
     }
 
     /// Pauses the process until [`Gateway::resume`].
@@ -65,7 +72,7 @@ impl Gateway {
     }
 
     /// Waits until the gateway answers from its mirror.
-    pub async fn is_mirrored(&self) -> anyhow::Result<()> {
+    pub async fn wait_for_mirror(&self) -> anyhow::Result<()> {
         let started = Instant::now();
         while self.metric("forebay_mirror_serving").await? != Some(1.0) {
             ensure!(started.elapsed() < START_LIMIT, "no mirror after {START_LIMIT:?}:\n{}", self.process.log());

@@ -21,7 +21,7 @@ use tonic::Streaming;
 use crate::{
     cluster::Cluster,
     gateways::Gateway,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 /// The time between two faults, and the duration of a fault.
@@ -69,7 +69,7 @@ async fn checked(recording: Recording) -> anyhow::Result<Report> {
 
 /// Kills and restarts one member this many times. Then restores it from an earlier snapshot: its revisions go back, and
 /// are used again for other writes.
-pub async fn with_a_restore(kind: Kind, cycles: usize, seed: u64) -> anyhow::Result<Vec<Report>> {
+pub async fn with_a_restore(kind: TargetKind, cycles: usize, seed: u64) -> anyhow::Result<Vec<Report>> {
     let mut target = Target::start(kind, &[]).await?;
     let gateways = two_gateways(&[target.url()]).await?;
     // The member comes first, because the recording reads the initial state from the first connection.
@@ -77,7 +77,7 @@ pub async fn with_a_restore(kind: Kind, cycles: usize, seed: u64) -> anyhow::Res
     let mut reports = Vec::new();
     let recording = Recording::begin(setup(seed), &connections(&all).await?).await?;
     sleep(WELL).await;
-    let snapshot = target.dir().join("snapshot.db");
+    let snapshot = target.scratch().join("snapshot.db");
     target.save(&snapshot).await?;
     for _ in 0..cycles {
         sleep(WELL).await;
@@ -119,7 +119,7 @@ async fn watch(gateway: &Gateway) -> anyhow::Result<Streaming<WatchResponse>> {
 }
 
 /// Kills the leader of three members or moves the leadership, in turn, this many times.
-pub async fn with_leaders_killed(kind: Kind, cycles: usize, seed: u64) -> anyhow::Result<Report> {
+pub async fn with_leaders_killed(kind: TargetKind, cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let mut cluster = Cluster::start(&[kind; 3], &[]).await?;
     let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
     let gateways = two_gateways(&upstream).await?;

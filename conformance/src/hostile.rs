@@ -29,7 +29,7 @@ use crate::{
     http::Call,
     peers::Release,
     session,
-    target::{Kind, ROOT_PASSWORD, Target},
+    target::{ROOT_PASSWORD, Target, TargetKind},
 };
 
 /// Time limit for a request.
@@ -188,7 +188,7 @@ const ORIGIN: &str = "https://console.example:443";
 
 impl Fixture {
     /// Starts a target with all protections against web pages, and with debug logs.
-    async fn set(kind: Kind) -> anyhow::Result<Fixture> {
+    async fn set(kind: TargetKind) -> anyhow::Result<Fixture> {
         let mut args = vec!["--cors", ORIGIN, "--host-whitelist", "127.0.0.1", "--bcrypt-cost", "4"];
         match kind.release() {
             // etcd 3.4 uses this logger by default.
@@ -444,7 +444,7 @@ fn refused_with<A>(answer: Result<A, Status>, refusal: &str) -> anyhow::Result<b
 
 /// Tries all attacks on a target, and checks after each that a normal client is served. Returns the descriptions of the
 /// attacks that worked.
-pub async fn tried(kind: Kind) -> anyhow::Result<Vec<String>> {
+pub async fn successful_attacks(kind: TargetKind) -> anyhow::Result<Vec<String>> {
     let mut worked = Vec::new();
     let mut scene = Fixture::set(kind).await?;
     for attempt in ATTEMPTS {

@@ -16,6 +16,7 @@
 //! - [`cluster`]: several members, of one kind or mixed.
 //! - [`faults`]: faults from outside, also in a [`network`] of its own, or with members that are [far away](faulty_proxy)
 //!   from each other.
+//! - [`leases`]: leases survive changes of the leader.
 //! - [`failpoints`]: members that end at a named place in the code.
 //! - [`corruption`]: members whose data differs from the others'.
 //! - [`mixed`]: clusters of Forebay members and etcd members of any release.
@@ -34,6 +35,7 @@
 //! It shares no code with the tested crates, so a test cannot have the same mistake as the code that it tests.
 
 pub mod peers;
+mod process;
 pub mod target;
 
 pub mod outcome;
@@ -65,6 +67,7 @@ pub mod flaps;
 pub mod gateways;
 pub mod histories;
 pub mod hostile;
+pub mod leases;
 pub mod malformed;
 pub mod metrics;
 pub mod mixed;

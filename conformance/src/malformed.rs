@@ -31,7 +31,7 @@ use tonic::{
 use crate::{
     http::Call,
     session,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 /// Time limit for a response. Some methods wait for an event that never happens.
@@ -274,7 +274,7 @@ impl Decoder for Raw {
 }
 
 /// Sends all requests. Returns the faults that made the member end, without repetitions.
-pub async fn deadly(kind: Kind) -> anyhow::Result<BTreeSet<String>> {
+pub async fn crash_causes(kind: TargetKind) -> anyhow::Result<BTreeSet<String>> {
     let mut requests = all();
     // Requests that may cost the member its quorum, or block writes with an alarm, come last.
     requests.sort_by_key(|request| match request.path.split('/').nth(1) {
@@ -282,25 +282,25 @@ pub async fn deadly(kind: Kind) -> anyhow::Result<BTreeSet<String>> {
         Some("etcdserverpb.Maintenance") => 1,
         _ => 0,
     });
-    let mut deadly = BTreeSet::new();
-    let mut scene = Fixture::set(kind).await?;
+    let mut causes = BTreeSet::new();
+    let mut fixture = Fixture::set(kind).await?;
     let of_methods = requests.chunk_by(|a, b| a.path == b.path);
     for group in of_methods.flat_map(|of_method| of_method.chunks(AT_ONCE)) {
-        let group: Vec<&Request> = group.iter().filter(|request| !deadly.contains(&request.fault())).collect();
-        if scene.survives(&group).await? {
+        let group: Vec<&Request> = group.iter().filter(|request| !causes.contains(&request.fault())).collect();
+        if fixture.survives(&group).await? {
             continue;
         }
-        let (before, log) = (deadly.len(), scene.target.log());
-        scene = Fixture::set(kind).await?;
+        let (before, log) = (causes.len(), fixture.target.log());
+        fixture = Fixture::set(kind).await?;
         for request in group {
-            if !deadly.contains(&request.fault()) && !scene.survives(&[request]).await? {
-                deadly.insert(request.fault());
-                scene = Fixture::set(kind).await?;
+            if !causes.contains(&request.fault()) && !fixture.survives(&[request]).await? {
+                causes.insert(request.fault());
+                fixture = Fixture::set(kind).await?;
             }
         }
-        ensure!(deadly.len() > before, "{kind} ended, and nothing that was asked ends it alone:\n{log}");
+        ensure!(causes.len() > before, "{kind} ended, and nothing that was asked ends it alone:\n{log}");
     }
-    Ok(deadly)
+    Ok(causes)
 }
 
 /// A target and a connection to it.
@@ -310,7 +310,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn set(kind: Kind) -> anyhow::Result<Fixture> {
+    async fn set(kind: TargetKind) -> anyhow::Result<Fixture> {
         let target = Target::start(kind, &[]).await?;
         let channel = session::connect(&target).await?;
         Ok(Fixture { target, channel })

@@ -23,7 +23,8 @@ use crate::{
     cluster::Cluster,
     http::Call,
     peers,
-    target::{Kind, Process, free_addresses},
+    process::Process,
+    target::{TargetKind, free_addresses},
 };
 
 /// A policy with one rule of each kind, so that every metric gets a value.
@@ -81,12 +82,12 @@ impl MonitoringStack {
     /// Starts three members, a gateway with a policy, and a Prometheus. Prometheus scrapes them every second, and
     /// evaluates `rules`.
     pub async fn start(rules: &[PathBuf]) -> anyhow::Result<MonitoringStack> {
-        let cluster = Cluster::start(&[Kind::Server; 3], &[]).await?;
+        let cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await?;
         let dir = TempDir::with_prefix("conformance-monitoring-")?;
         let [gateway_at, prometheus_at] = free_addresses()?;
         let policy = dir.path().join("policy.yaml");
         fs::write(&policy, POLICY)?;
-        let endpoints: Vec<String> = cluster.members.iter().map(crate::cluster::Node::url).collect();
+        let endpoints: Vec<String> = cluster.members.iter().map(crate::cluster::ClusterMember::url).collect();
         let mut command = Command::new(peers::forebay()?);
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "error", "--policy"]).arg(&policy);
         command.args(["--listen-client-urls", &format!("http://{gateway_at}")]);
@@ -100,7 +101,7 @@ impl MonitoringStack {
         command.arg(format!("--storage.tsdb.path={}", dir.path().join("tsdb").display()));
         command.arg(format!("--web.listen-address={prometheus_at}"));
         let mut prometheus = Process::spawn(command, prometheus_at, dir.path().join("prometheus.log"))?;
-        prometheus.answering("/-/ready").await?;
+        prometheus.wait_for_page("/-/ready").await?;
         Ok(MonitoringStack {
             cluster,
             _gateway: gateway,

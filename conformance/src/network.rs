@@ -17,7 +17,7 @@ pub struct Network {
     name: String,
     /// The third byte of all addresses.
     subnet: u8,
-    places: u8,
+    hosts: u8,
 }
 
 /// Returns the reason if this machine cannot create namespaces.
@@ -30,45 +30,45 @@ pub fn check_available() -> Result<(), String> {
 
 impl Network {
     /// Creates namespaces for this many members.
-    pub fn new(places: u8) -> anyhow::Result<Network> {
+    pub fn new(hosts: u8) -> anyhow::Result<Network> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = std::process::id().wrapping_mul(31).wrapping_add(MADE.fetch_add(1, Ordering::Relaxed));
         let subnet = (number % 256) as u8;
-        let network = Network { name: format!("fb{:x}", number % 0xf_ffff), subnet, places };
+        let network = Network { name: format!("fb{:x}", number % 0xf_ffff), subnet, hosts };
         let bridge = &network.name;
         ip(&["link", "add", bridge, "type", "bridge"])?;
         ip(&["addr", "add", &format!("{}/24", network.address(254)), "dev", bridge])?;
         ip(&["link", "set", bridge, "up"])?;
-        for place in 1..=places {
-            let (namespace, link) = (network.namespace(place), network.link(place));
+        for host in 1..=hosts {
+            let (namespace, link) = (network.namespace(host), network.link(host));
             ip(&["netns", "add", &namespace])?;
             ip(&["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
             ip(&["link", "set", &link, "master", bridge, "up"])?;
-            ip(&["-n", &namespace, "addr", "add", &format!("{}/24", network.address(place)), "dev", "eth0"])?;
+            ip(&["-n", &namespace, "addr", "add", &format!("{}/24", network.address(host)), "dev", "eth0"])?;
             ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
             ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
         }
         Ok(network)
     }
 
-    fn address(&self, place: u8) -> Ipv4Addr {
+    fn address(&self, host: u8) -> Ipv4Addr {
         // 198.18.0.0/15 is reserved for network tests.
-        Ipv4Addr::new(198, 18, self.subnet, place)
+        Ipv4Addr::new(198, 18, self.subnet, host)
     }
 
-    fn namespace(&self, place: u8) -> String {
-        format!("{}n{place}", self.name)
+    fn namespace(&self, host: u8) -> String {
+        format!("{}n{host}", self.name)
     }
 
-    fn link(&self, place: u8) -> String {
-        format!("{}v{place}", self.name)
+    fn link(&self, host: u8) -> String {
+        format!("{}v{host}", self.name)
     }
 
     /// Returns a member's addresses for clients and for peers.
-    pub(crate) fn place(&self, member: usize) -> anyhow::Result<[SocketAddr; 2]> {
-        let place = u8::try_from(member + 1).ok().filter(|place| *place <= self.places);
-        let place = place.context("the network has a place for each member")?;
-        Ok([2379, 2380].map(|port| SocketAddr::from((self.address(place), port))))
+    pub(crate) fn member_addresses(&self, member: usize) -> anyhow::Result<[SocketAddr; 2]> {
+        let host = u8::try_from(member + 1).ok().filter(|host| *host <= self.hosts);
+        let host = host.context("the network has a place for each member")?;
+        Ok([2379, 2380].map(|port| SocketAddr::from((self.address(host), port))))
     }
 
     /// Returns the command, changed to run in the namespace of a member.
@@ -91,8 +91,8 @@ impl Network {
 
     /// Restores all connections.
     pub fn heal(&self) {
-        for from in 0..usize::from(self.places) {
-            for to in 0..usize::from(self.places) {
+        for from in 0..usize::from(self.hosts) {
+            for to in 0..usize::from(self.hosts) {
                 // This fails if the connection was not cut.
                 let _ = self.route("del", from, to);
             }
@@ -102,8 +102,8 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        for place in 1..=self.places {
-            let _ = ip(&["netns", "del", &self.namespace(place)]);
+        for host in 1..=self.hosts {
+            let _ = ip(&["netns", "del", &self.namespace(host)]);
         }
         let _ = ip(&["link", "del", &self.name]);
     }

@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use tempfile::TempDir;
 
-use crate::target::START_LIMIT;
+use crate::process::START_LIMIT;
 
 /// The size of the image. The file is sparse, so it uses space only for written data.
 const BYTES: u64 = 1 << 30;
@@ -47,13 +47,13 @@ pub(crate) struct Disk {
 
 /// Returns the reason if this machine cannot simulate power cuts.
 pub fn check_available() -> Result<(), String> {
-    let tried = || -> anyhow::Result<()> {
+    let probe = || -> anyhow::Result<()> {
         let dir = TempDir::with_prefix("conformance-")?;
         let disk = Disk::make(dir.path())?;
         Switch::start(disk.mounted(&disk.switch(&disk.folder)))?.off()
     };
     let needed = "root, loop devices, and `apt-get install e2fsprogs mount python3`";
-    tried().map_err(|error| format!("no power can be cut here ({needed}): {error:#}"))
+    probe().map_err(|error| format!("no power can be cut here ({needed}): {error:#}"))
 }
 
 impl Disk {
@@ -100,7 +100,7 @@ impl Disk {
     }
 
     /// Checks that the power cut worked: the data that was not synced must be gone.
-    pub(crate) fn was_cut(&self, process: u32) -> anyhow::Result<()> {
+    pub(crate) fn check_was_cut(&self, process: u32) -> anyhow::Result<()> {
         let unsynced = self.seen_by(process)?.join(UNSYNCED);
         // The file name may exist, because the sync of another file may have written the journal.
         let Ok(left) = fs::read(&unsynced) else { return Ok(()) };

@@ -17,7 +17,7 @@ use crate::{
     diff::{Difference, differences},
     outcome::Step,
     session::Session,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 /// Number of cases that run at a time. Most of a case's time is spent waiting for two processes to start.
@@ -28,7 +28,7 @@ const PRINTED: usize = 6;
 
 /// The results of all cases.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct CasesReport {
     /// The failures as text; empty if the target behaves like the reference.
     pub text: String,
     /// The texts of all errors that the reference returned.
@@ -37,7 +37,7 @@ pub struct Report {
 
 /// The result of one case.
 #[derive(Debug)]
-struct Verdict {
+struct CaseResult {
     case: &'static Case,
     /// All differences that are not allowed.
     failures: Vec<String>,
@@ -45,18 +45,18 @@ struct Verdict {
 }
 
 /// Runs every case whose name contains `$CASE`, or all of them.
-pub async fn run_all(kind: Kind) -> anyhow::Result<Report> {
+pub async fn run_all(kind: TargetKind) -> anyhow::Result<CasesReport> {
     let filter = std::env::var("CASE").unwrap_or_default();
     let printed = if filter.is_empty() { PRINTED } else { usize::MAX };
     let chosen: Vec<&Case> = cases::all().into_iter().filter(|case| case.name.contains(&filter)).collect();
     anyhow::ensure!(!chosen.is_empty(), "no case has {filter:?} in its name");
     let all = chosen.len();
-    let verdicts: Vec<anyhow::Result<Verdict>> =
+    let verdicts: Vec<anyhow::Result<CaseResult>> =
         stream::iter(chosen).map(|case| run(kind, case)).buffer_unordered(WIDTH).collect().await;
-    let mut report = Report::default();
+    let mut report = CasesReport::default();
     let mut failed = 0;
     for verdict in verdicts {
-        let Verdict { case, failures, errors } = verdict?;
+        let CaseResult { case, failures, errors } = verdict?;
         report.errors.extend(errors);
         if failures.is_empty() {
             continue;
@@ -71,16 +71,16 @@ pub async fn run_all(kind: Kind) -> anyhow::Result<Report> {
         }
     }
     if failed > 0 {
-        writeln!(report.text, "{failed} of {all} cases are not on {kind} as on {}", Kind::REFERENCE)?;
+        writeln!(report.text, "{failed} of {all} cases are not on {kind} as on {}", TargetKind::REFERENCE)?;
         writeln!(report.text, "one alone: CASE=<name> cargo test -p forebay-conformance cases")?;
     }
     Ok(report)
 }
 
 /// Runs one case on both and compares the records. Returns an error only if the reference does not run.
-async fn run(kind: Kind, case: &'static Case) -> anyhow::Result<Verdict> {
+async fn run(kind: TargetKind, case: &'static Case) -> anyhow::Result<CaseResult> {
     let (reference, target) = tokio::join!(reference(case), record(kind, case));
-    let reference = reference.with_context(|| format!("case {} on {}", case.name, Kind::REFERENCE))?;
+    let reference = reference.with_context(|| format!("case {} on {}", case.name, TargetKind::REFERENCE))?;
     let mut errors = BTreeSet::new();
     reference.iter().for_each(|step| error_texts(&step.outcome, &mut errors));
     let failures = match target {
@@ -93,17 +93,17 @@ async fn run(kind: Kind, case: &'static Case) -> anyhow::Result<Verdict> {
             if allowed.is_some() { Vec::new() } else { vec![format!("does not run: {error:#}")] }
         }
     };
-    Ok(Verdict { case, failures, errors })
+    Ok(CaseResult { case, failures, errors })
 }
 
 /// The reference's record of a case. It is made once, for all targets.
 async fn reference(case: &'static Case) -> anyhow::Result<&'static Vec<Step>> {
     static RECORDS: LazyLock<BTreeMap<&str, OnceCell<Vec<Step>>>> =
         LazyLock::new(|| cases::all().into_iter().map(|case| (case.name, OnceCell::new())).collect());
-    RECORDS[case.name].get_or_try_init(|| record(Kind::REFERENCE, case)).await
+    RECORDS[case.name].get_or_try_init(|| record(TargetKind::REFERENCE, case)).await
 }
 
-async fn record(kind: Kind, case: &Case) -> anyhow::Result<Vec<Step>> {
+async fn record(kind: TargetKind, case: &Case) -> anyhow::Result<Vec<Step>> {
     let target = Target::start(kind, case.args).await?;
     let mut session = Session::open(&target).await?;
     tokio::time::timeout(cases::LIMIT, (case.run)(&mut session)).await.context("the case does not end")??;
@@ -111,7 +111,7 @@ async fn record(kind: Kind, case: &Case) -> anyhow::Result<Vec<Step>> {
 }
 
 /// Returns the differences between two records that are not allowed, as text.
-pub fn judge(kind: Kind, case: &str, reference: &[Step], target: &[Step]) -> Vec<String> {
+pub fn judge(kind: TargetKind, case: &str, reference: &[Step], target: &[Step]) -> Vec<String> {
     let mut failures = Vec::new();
     for index in 0..reference.len().max(target.len()) {
         let (ours, theirs) = (target.get(index), reference.get(index));
@@ -147,22 +147,22 @@ fn error_texts(outcome: &Value, found: &mut BTreeSet<String>) {
 
 /// Both sides of a comparison, for tests that send each request to both before the next one.
 #[derive(Debug)]
-pub struct Pair {
+pub struct TargetPair {
     /// The reference and its client.
     pub reference: (Target, Session),
     /// The target and its client.
     pub target: (Target, Session),
 }
 
-impl Pair {
+impl TargetPair {
     /// Starts both.
-    pub async fn start(kind: Kind, args: &[&str]) -> anyhow::Result<Pair> {
+    pub async fn start(kind: TargetKind, args: &[&str]) -> anyhow::Result<TargetPair> {
         let open = async |kind| {
             let target = Target::start(kind, args).await?;
             let session = Session::open(&target).await?;
             anyhow::Ok((target, session))
         };
-        let (reference, target) = tokio::join!(open(Kind::REFERENCE), open(kind));
-        Ok(Pair { reference: reference?, target: target? })
+        let (reference, target) = tokio::join!(open(TargetKind::REFERENCE), open(kind));
+        Ok(TargetPair { reference: reference?, target: target? })
     }
 }

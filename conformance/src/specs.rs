@@ -85,7 +85,7 @@ async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) ->
             found.events += one.events.len();
         }
     }
-    store.is_mirrored().await?;
+    store.wait_for_mirror().await?;
     Ok(found)
 }
 

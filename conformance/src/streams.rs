@@ -40,7 +40,7 @@ pub struct WatchStream {
 
 /// Selects if message boundaries are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum WatchComparison {
     /// Compares the messages of a watcher. This is for synced watchers, where each revision has its own message.
     Messages,
     /// Compares the events of a watcher in their order. This is for watchers that catch up, where message boundaries
@@ -186,16 +186,16 @@ impl WatchStream {
     }
 
     /// Converts the stream to a tree: the messages of each watcher, the end of the stream, and missing messages.
-    pub fn tree(&self, names: &Names, shape: Shape) -> Value {
+    pub fn tree(&self, names: &Names, shape: WatchComparison) -> Value {
         self.tree_by(names, |_| shape)
     }
 
     /// Like [`WatchStream::tree`], with a different shape for each watcher.
-    pub fn tree_by(&self, names: &Names, shape: impl Fn(i64) -> Shape) -> Value {
+    pub fn tree_by(&self, names: &Names, shape: impl Fn(i64) -> WatchComparison) -> Value {
         let mut watches: BTreeMap<String, Vec<Value>> = BTreeMap::new();
         for response in &self.seen {
             let messages = watches.entry(format!("watch {}", response.watch_id)).or_default();
-            if shape(response.watch_id) == Shape::Messages || response.events.is_empty() {
+            if shape(response.watch_id) == WatchComparison::Messages || response.events.is_empty() {
                 messages.push(names.tree(response));
             } else {
                 messages.extend(response.events.iter().map(|event| names.tree(event)));
@@ -262,7 +262,7 @@ impl KeepAliveStream {
 
 impl Session {
     /// Records all messages of a stream.
-    pub fn record_watch(&mut self, what: &str, stream: &WatchStream, shape: Shape) {
+    pub fn record_watch(&mut self, what: &str, stream: &WatchStream, shape: WatchComparison) {
         let tree = stream.tree(&self.names, shape);
         self.note(format!("watch: {what}"), tree);
     }

@@ -2,10 +2,9 @@
 
 use std::{
     fmt,
-    fs::File,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -20,18 +19,16 @@ use crate::{
     http,
     peers::{self, Missing, Release},
     power::Disk,
+    process::{Process, START_LIMIT},
     session,
 };
 
 /// The error of etcd and Forebay if another process has the port.
 const IN_USE: &str = "address already in use";
 
-/// How long a process may take until it serves.
-pub(crate) const START_LIMIT: Duration = Duration::from_secs(20);
-
 /// The kind of server to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum TargetKind {
     /// Real etcd.
     Etcd(Release),
     /// `forebay server`.
@@ -44,40 +41,47 @@ pub enum Kind {
     PassThroughOverEtcd(Release),
 }
 
-impl Kind {
+impl TargetKind {
     /// The etcd that all other targets are compared with.
-    pub const REFERENCE: Kind = Kind::Etcd(Release::REFERENCE);
+    pub const REFERENCE: TargetKind = TargetKind::Etcd(Release::REFERENCE);
 
     /// Returns the release of the member, if the member is etcd.
     pub fn release(self) -> Option<Release> {
         match self {
-            Kind::Etcd(release) | Kind::GatewayOverEtcd(release) | Kind::PassThroughOverEtcd(release) => Some(release),
-            Kind::Server | Kind::GatewayOverServer => None,
+            TargetKind::Etcd(release)
+            | TargetKind::GatewayOverEtcd(release)
+            | TargetKind::PassThroughOverEtcd(release) => Some(release),
+            TargetKind::Server | TargetKind::GatewayOverServer => None,
         }
     }
 
     /// Returns true if a gateway stands between the client and the store.
     pub fn is_gateway(self) -> bool {
-        matches!(self, Kind::GatewayOverServer | Kind::GatewayOverEtcd(_) | Kind::PassThroughOverEtcd(_))
+        matches!(
+            self,
+            TargetKind::GatewayOverServer | TargetKind::GatewayOverEtcd(_) | TargetKind::PassThroughOverEtcd(_)
+        )
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for TargetKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Kind::Etcd(release) => write!(f, "etcd {release}"),
-            Kind::Server => f.write_str("forebay server"),
-            Kind::GatewayOverServer => f.write_str("forebay gateway over forebay server"),
-            Kind::GatewayOverEtcd(release) => write!(f, "forebay gateway over etcd {release}"),
-            Kind::PassThroughOverEtcd(release) => write!(f, "forebay gateway without a mirror over etcd {release}"),
+            TargetKind::Etcd(release) => write!(f, "etcd {release}"),
+            TargetKind::Server => f.write_str("forebay server"),
+            TargetKind::GatewayOverServer => f.write_str("forebay gateway over forebay server"),
+            TargetKind::GatewayOverEtcd(release) => write!(f, "forebay gateway over etcd {release}"),
+            TargetKind::PassThroughOverEtcd(release) => {
+                write!(f, "forebay gateway without a mirror over etcd {release}")
+            }
         }
     }
 }
 
 /// Checks that the programs for these kinds of targets are installed.
-pub fn require(kinds: &[Kind]) -> Result<(), Missing> {
+pub fn require(kinds: &[TargetKind]) -> Result<(), Missing> {
     for kind in kinds {
-        if !matches!(kind, Kind::Etcd(_)) {
+        if !matches!(kind, TargetKind::Etcd(_)) {
             peers::forebay()?;
         }
         if let Some(release) = kind.release() {
@@ -91,7 +95,7 @@ pub fn require(kinds: &[Kind]) -> Result<(), Missing> {
 #[derive(Debug)]
 pub struct Target {
     /// The kind of server.
-    pub kind: Kind,
+    pub kind: TargetKind,
     /// Where clients connect.
     pub client: SocketAddr,
     /// Where the member behind it listens for clients; the same as `client` without a gateway.
@@ -108,13 +112,13 @@ pub struct Target {
 
 impl Target {
     /// Starts a fresh target and waits until it serves. `args` go to the member.
-    pub async fn start(kind: Kind, args: &[&str]) -> anyhow::Result<Target> {
-        Target::prepared(kind, args, &|_, _| Ok(())).await
+    pub async fn start(kind: TargetKind, args: &[&str]) -> anyhow::Result<Target> {
+        Target::start_prepared(kind, args, &|_, _| Ok(())).await
     }
 
     /// Like [`Target::start`], but first calls `prepare` with the data directory and the member's peer URL.
-    pub async fn prepared(
-        kind: Kind,
+    pub async fn start_prepared(
+        kind: TargetKind,
         args: &[&str],
         prepare: &dyn Fn(&Path, &str) -> anyhow::Result<()>,
     ) -> anyhow::Result<Target> {
@@ -132,7 +136,7 @@ impl Target {
 
     /// Starts a member on a private disk of `mib` MiB, which [`Target::enlarge_disk`] doubles. Fails with [`Missing`]
     /// if this user may not mount one.
-    pub async fn on_small_disk(kind: Kind, mib: u32, args: &[&str]) -> anyhow::Result<Target> {
+    pub async fn on_small_disk(kind: TargetKind, mib: u32, args: &[&str]) -> anyhow::Result<Target> {
         let may = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
         if !may.is_ok_and(|status| status.success()) {
             bail!(Missing::optional("this user may not mount a disk of its own"));
@@ -172,7 +176,7 @@ impl Target {
     }
 
     /// Starts a member on a private disk, for [`Target::cut_power`].
-    pub async fn on_cut_disk(kind: Kind, args: &[&str]) -> anyhow::Result<Target> {
+    pub async fn on_private_disk(kind: TargetKind, args: &[&str]) -> anyhow::Result<Target> {
         let dir = TempDir::with_prefix("conformance-")?;
         let disk = Disk::make(dir.path())?;
         let [member, peer, _] = free_addresses()?;
@@ -190,19 +194,19 @@ impl Target {
     /// nothing, so both etcd and our server lose what they acknowledge in that moment.
     pub async fn cut_power(&mut self, now: impl FnOnce()) -> anyhow::Result<()> {
         let disk = self.disk.as_ref().context("the member has a disk of its own")?;
-        disk.cut(self.member_process.child.id(), now)?;
+        disk.cut(self.member_process.id(), now)?;
         self.member_process.kill();
         disk.released().await
     }
 
     /// Checks after a restart that the disk has really lost its unsynced data.
-    pub fn was_cut(&self) -> anyhow::Result<()> {
+    pub fn check_was_cut(&self) -> anyhow::Result<()> {
         let disk = self.disk.as_ref().context("the member has a disk of its own")?;
-        disk.was_cut(self.member_process.child.id())
+        disk.check_was_cut(self.member_process.id())
     }
 
     async fn try_start(
-        kind: Kind,
+        kind: TargetKind,
         args: &[&str],
         prepare: &dyn Fn(&Path, &str) -> anyhow::Result<()>,
     ) -> anyhow::Result<Target> {
@@ -218,12 +222,12 @@ impl Target {
             target.client = gateway;
             target.gateway_process = Some(target.start_gateway(args).await?);
         }
-        target.is_itself().await?;
+        target.check_identity().await?;
         Ok(target)
     }
 
     /// Checks that the started process answers at the address, and not another one that took the port first.
-    async fn is_itself(&self) -> anyhow::Result<()> {
+    async fn check_identity(&self) -> anyhow::Result<()> {
         let mut client = ClusterClient::new(session::connect(self).await?);
         let members = client.member_list(MemberListRequest::default()).await?.into_inner().members;
         let own = format!("http://{}", self.peer);
@@ -231,15 +235,15 @@ impl Target {
         Ok(())
     }
 
-    /// Starts the gateway. Of the member's `args`, it gets those in [`SHARED`].
+    /// Starts the gateway. Of the member's `args`, it gets those in [`SHARED_FLAGS`].
     async fn start_gateway(&self, args: &[&str]) -> anyhow::Result<Process> {
         let mut command = Command::new(peers::forebay()?);
         command.arg("gateway").args(["--endpoints", &format!("http://{}", self.member)]);
         // The comparison needs the members' own list.
         command.arg("--member-list=members");
         command.args(["--listen-client-urls", &format!("http://{}", self.client)]);
-        command.args(args.chunks(2).filter(|pair| SHARED.contains(&pair[0])).flatten());
-        let mirrors = !matches!(self.kind, Kind::PassThroughOverEtcd(_));
+        command.args(args.chunks(2).filter(|pair| SHARED_FLAGS.contains(&pair[0])).flatten());
+        let mirrors = !matches!(self.kind, TargetKind::PassThroughOverEtcd(_));
         if mirrors {
             // The user that the cases make and with which they enable auth.
             let password = self.dir.path().join("password");
@@ -250,13 +254,13 @@ impl Target {
         }
         let process = Process::start(command, self.client, self.dir.path().join("gateway.log")).await?;
         if mirrors {
-            self.is_mirrored().await?;
+            self.wait_for_mirror().await?;
         }
         Ok(process)
     }
 
     /// Waits until the gateway answers from its mirror. Before that, a test would only compare forwarded calls.
-    async fn is_mirrored(&self) -> anyhow::Result<()> {
+    async fn wait_for_mirror(&self) -> anyhow::Result<()> {
         let started = Instant::now();
         while !http::Call::get("/metrics").send(self.client).await?.body_text().contains("\nforebay_mirror_serving 1") {
             ensure!(started.elapsed() < START_LIMIT, "the gateway has no mirror after {START_LIMIT:?}");
@@ -302,22 +306,22 @@ impl Target {
 
     /// The memory that member and gateway have resident, in bytes.
     pub fn rss(&self) -> anyhow::Result<u64> {
-        self.processes().map(|process| rss_of(process.child.id())).sum()
+        self.processes().map(|process| rss_of(process.id())).sum()
     }
 
     /// The anonymous memory of member and gateway, in bytes. The kernel cannot reclaim it.
     pub fn anonymous_memory(&self) -> anyhow::Result<u64> {
-        self.processes().map(|process| anonymous_of(process.child.id())).sum()
+        self.processes().map(|process| anonymous_of(process.id())).sum()
     }
 
     /// The member's peak anonymous memory since its start, in bytes.
     pub fn peak_anonymous_memory(&self) -> anyhow::Result<u64> {
-        peak_anonymous_of(self.member_process.child.id())
+        peak_anonymous_of(self.member_process.id())
     }
 
     /// The CPU time that member and gateway took so far.
     pub fn cpu(&self) -> anyhow::Result<Duration> {
-        self.processes().map(|process| cpu_of(process.child.id())).sum()
+        self.processes().map(|process| cpu_of(process.id())).sum()
     }
 
     fn processes(&self) -> impl Iterator<Item = &Process> {
@@ -340,18 +344,13 @@ impl Target {
     }
 
     /// Starts another kind of member on what is left in the data directory, and waits until it serves.
-    pub async fn restart_as(&mut self, kind: Kind, args: &[&str]) -> anyhow::Result<()> {
+    pub async fn restart_as(&mut self, kind: TargetKind, args: &[&str]) -> anyhow::Result<()> {
         self.kill();
         let mut command = member_command(kind, self.dir.path(), self.member, self.peer)?;
         command.args(args);
         self.member_process = Process::start(command, self.member, self.dir.path().join("member.log")).await?;
         self.kind = kind;
         Ok(())
-    }
-
-    /// The folder of its files.
-    pub fn dir(&self) -> &Path {
-        self.dir.path()
     }
 
     /// Saves a snapshot of what the member holds.
@@ -387,7 +386,7 @@ impl Target {
 }
 
 /// The command that runs a member of this kind, with all its files in `dir`.
-fn member_command(kind: Kind, dir: &Path, member: SocketAddr, peer: SocketAddr) -> anyhow::Result<Command> {
+fn member_command(kind: TargetKind, dir: &Path, member: SocketAddr, peer: SocketAddr) -> anyhow::Result<Command> {
     let mut command = named_command(kind, NAME, dir, member, peer)?;
     command.args(["--initial-cluster", &format!("{NAME}=http://{peer}")]);
     Ok(command)
@@ -395,17 +394,17 @@ fn member_command(kind: Kind, dir: &Path, member: SocketAddr, peer: SocketAddr) 
 
 /// The command that runs a member of this name. The caller adds `--initial-cluster`.
 pub(crate) fn named_command(
-    kind: Kind,
+    kind: TargetKind,
     name: &str,
     dir: &Path,
     member: SocketAddr,
     peer: SocketAddr,
 ) -> anyhow::Result<Command> {
     let mut command = match kind {
-        Kind::Etcd(release) | Kind::GatewayOverEtcd(release) | Kind::PassThroughOverEtcd(release) => {
+        TargetKind::Etcd(release) | TargetKind::GatewayOverEtcd(release) | TargetKind::PassThroughOverEtcd(release) => {
             Command::new(release.etcd().context(peers::INSTALL)?)
         }
-        Kind::Server | Kind::GatewayOverServer => {
+        TargetKind::Server | TargetKind::GatewayOverServer => {
             let mut command = Command::new(peers::forebay()?);
             command.arg("server");
             command
@@ -430,7 +429,7 @@ pub(crate) fn data_dir(dir: &Path) -> PathBuf {
 }
 
 /// Flags that change responses or logs, and so must be the same in a gateway.
-const SHARED: [&str; 5] =
+const SHARED_FLAGS: [&str; 5] =
     ["--max-request-bytes", "--watch-progress-notify-interval", "--cors", "--host-whitelist", "--log-level"];
 
 /// The password of user root, where there is one.
@@ -438,139 +437,6 @@ pub const ROOT_PASSWORD: &str = "toor";
 
 /// The name of the one member.
 pub const NAME: &str = "conformance";
-
-/// A child process. It is killed and reaped when the value is dropped.
-#[derive(Debug)]
-pub(crate) struct Process {
-    command: Command,
-    serves_at: SocketAddr,
-    log: PathBuf,
-    child: Child,
-}
-
-impl Process {
-    pub(crate) async fn start(command: Command, serves_at: SocketAddr, log: PathBuf) -> anyhow::Result<Process> {
-        let mut process = Process::spawn(command, serves_at, log)?;
-        process.serving().await?;
-        Ok(process)
-    }
-
-    /// Starts the process without waiting, because the members of a new cluster need each other to serve.
-    pub(crate) fn spawn(mut command: Command, serves_at: SocketAddr, log: PathBuf) -> anyhow::Result<Process> {
-        let child = spawn(&mut command, &log)?;
-        Ok(Process { command, serves_at, log, child })
-    }
-
-    /// Waits until a GET of `path` succeeds. This is for processes that are not members.
-    pub(crate) async fn answering(&mut self, path: &str) -> anyhow::Result<()> {
-        let started = Instant::now();
-        while !http::Call::get(path).send(self.serves_at).await.is_ok_and(|response| response.status == 200) {
-            let ended = self.child.try_wait()?;
-            ensure!(ended.is_none() && started.elapsed() < START_LIMIT, "no {path} ({ended:?}):\n{}", tail(&self.log));
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        Ok(())
-    }
-
-    /// Waits until the process exits by itself.
-    pub(crate) async fn ended(&mut self) -> anyhow::Result<ExitStatus> {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok(status);
-            }
-            ensure!(started.elapsed() < START_LIMIT, "{:?} goes on; log:\n{}", self.command, tail(&self.log));
-            tokio::time::sleep(Duration::from_millis(15)).await;
-        }
-    }
-
-    /// Sends SIGTERM, and waits until the process has exited.
-    pub(crate) async fn terminate(&mut self) -> anyhow::Result<()> {
-        self.signal("TERM")?;
-        self.ended().await.map(drop)
-    }
-
-    /// Sends it a signal, by its name.
-    pub(crate) fn signal(&self, signal: &str) -> anyhow::Result<()> {
-        let status = Command::new("kill").args(["-s", signal, &self.child.id().to_string()]).status()?;
-        ensure!(status.success(), "cannot signal {:?}", self.command);
-        Ok(())
-    }
-
-    /// Returns the exit status, if the process has exited.
-    pub(crate) fn exit(&mut self) -> anyhow::Result<Option<ExitStatus>> {
-        Ok(self.child.try_wait()?)
-    }
-
-    /// Returns the end of the log.
-    pub(crate) fn log(&self) -> String {
-        tail(&self.log)
-    }
-
-    pub(crate) async fn restart(&mut self) -> anyhow::Result<()> {
-        self.kill();
-        self.child = spawn(&mut self.command, &self.log)?;
-        self.serving().await
-    }
-
-    pub(crate) fn kill(&mut self) {
-        // Either fails only for a child that is gone already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-
-    /// Waits until the cluster version is known and the member can read and write.
-    pub(crate) async fn serving(&mut self) -> anyhow::Result<()> {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                bail!("{:?} ended with {status}:\n{}", self.command, tail(&self.log));
-            }
-            let Err(last) = is_serving(self.serves_at).await else { return Ok(()) };
-            if started.elapsed() > START_LIMIT {
-                let log = tail(&self.log);
-                bail!("{:?} does not serve after {START_LIMIT:?}; last answer: {last:#}; log:\n{log}", self.command);
-            }
-            tokio::time::sleep(Duration::from_millis(15)).await;
-        }
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Child> {
-    let log = File::options().create(true).append(true).open(log)?;
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    // Variables such as ETCD_NAME would be read as flags.
-    for (name, _) in std::env::vars_os() {
-        if ["ETCD", "FOREBAY_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
-            command.env_remove(name);
-        }
-    }
-    command.spawn().with_context(|| format!("cannot run {command:?}"))
-}
-
-async fn is_serving(at: SocketAddr) -> anyhow::Result<()> {
-    // A member with one of these alarms still answers, which is enough here.
-    for path in ["/version", "/health?exclude=NOSPACE&exclude=CORRUPT"] {
-        let response = http::Call::get(path).send(at).await.with_context(|| format!("GET {path}"))?;
-        let (status, body) = (response.status, response.body_text());
-        ensure!(status == 200 && !body.contains("not_decided"), "GET {path}: {status} {body}");
-    }
-    Ok(())
-}
-
-fn tail(log: &Path) -> String {
-    // A panic of etcd may print keys.
-    let bytes = std::fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(20)..].join("\n")
-}
 
 /// See [`free_address`].
 pub(crate) fn free_addresses<const N: usize>() -> anyhow::Result<[SocketAddr; N]> {

@@ -10,24 +10,24 @@ use crate::peers::{self, Missing};
 #[derive(Clone, Debug)]
 pub struct Tool {
     program: PathBuf,
-    words: Vec<&'static str>,
+    args: Vec<&'static str>,
 }
 
 impl Tool {
     /// Returns a tool of etcd by folder and name, such as `3.7/etcdutl`, if it is installed.
     pub fn etcd(name: &str) -> Result<Tool, Missing> {
-        Ok(Tool { program: peers::require_tool(name)?, words: Vec::new() })
+        Ok(Tool { program: peers::require_tool(name)?, args: Vec::new() })
     }
 
     /// Returns our tool for the same purpose, if it is built.
-    pub fn ours(words: &[&'static str]) -> Result<Tool, Missing> {
-        Ok(Tool { program: peers::forebay()?, words: [&["utl"], words].concat() })
+    pub fn ours(args: &[&'static str]) -> Result<Tool, Missing> {
+        Ok(Tool { program: peers::forebay()?, args: [&["utl"], args].concat() })
     }
 
     /// Runs the program, and returns its standard output. It must exit with status 0.
-    pub fn run<W: AsRef<OsStr>>(&self, words: &[W]) -> anyhow::Result<String> {
+    pub fn run<W: AsRef<OsStr>>(&self, args: &[W]) -> anyhow::Result<String> {
         let mut command = Command::new(&self.program);
-        command.args(&self.words).args(words);
+        command.args(&self.args).args(args);
         let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         ensure!(output.status.success(), "{command:?}: {}\n{}", output.status, text(&output.stderr));

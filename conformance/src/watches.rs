@@ -15,8 +15,8 @@ use crate::{
     diff::differences,
     programs::{Generator, Op},
     session::Session,
-    streams::{Shape, WatchStream},
-    target::{Kind, Target},
+    streams::{WatchComparison, WatchStream},
+    target::{Target, TargetKind},
 };
 
 /// Number of watch streams.
@@ -83,9 +83,9 @@ fn step(generator: &mut Generator) -> Step {
 }
 
 /// Runs the program of a seed. Returns the text of the failure, if there is one.
-pub async fn check(kind: Kind, seed: u64, length: usize) -> anyhow::Result<Option<String>> {
+pub async fn check(kind: TargetKind, seed: u64, length: usize) -> anyhow::Result<Option<String>> {
     let program = generate(seed, length);
-    let (reference, target) = tokio::join!(run(Kind::REFERENCE, &program), run(kind, &program));
+    let (reference, target) = tokio::join!(run(TargetKind::REFERENCE, &program), run(kind, &program));
     let found = differences(&reference?, &target?);
     Ok((!found.is_empty()).then(|| {
         let list: Vec<String> = found.iter().take(12).map(|difference| format!("\n  {difference}")).collect();
@@ -98,10 +98,10 @@ pub async fn check(kind: Kind, seed: u64, length: usize) -> anyhow::Result<Optio
 }
 
 /// Returns the events of every watcher of every stream.
-async fn run(kind: Kind, program: &[Step]) -> anyhow::Result<Value> {
+async fn run(kind: TargetKind, program: &[Step]) -> anyhow::Result<Value> {
     let target = Target::start(kind, &[]).await?;
     let mut session = Session::open(&target).await?;
-    let mut streams: Vec<(WatchStream, BTreeMap<i64, Shape>)> =
+    let mut streams: Vec<(WatchStream, BTreeMap<i64, WatchComparison>)> =
         (0..STREAMS).map(|_| (session.watch(), BTreeMap::new())).collect();
     for step in program {
         run_step(&mut session, &mut streams, step).await?;
@@ -128,15 +128,18 @@ async fn run(kind: Kind, program: &[Step]) -> anyhow::Result<Value> {
         if !shapes.is_empty() {
             stream.barrier(last).await;
         }
-        trees
-            .push(stream.tree_by(&session.names, |watch_id| shapes.get(&watch_id).copied().unwrap_or(Shape::Messages)));
+        trees.push(
+            stream.tree_by(&session.names, |watch_id| {
+                shapes.get(&watch_id).copied().unwrap_or(WatchComparison::Messages)
+            }),
+        );
     }
     Ok(json!({ "streams": trees, "last revision": last }))
 }
 
 async fn run_step(
     session: &mut Session,
-    streams: &mut [(WatchStream, BTreeMap<i64, Shape>)],
+    streams: &mut [(WatchStream, BTreeMap<i64, WatchComparison>)],
     step: &Step,
 ) -> anyhow::Result<()> {
     match step {
@@ -151,7 +154,7 @@ async fn run_step(
             let (stream, shapes) = &mut streams[*stream];
             let request = pb::WatchCreateRequest { start_revision, ..request.clone() };
             let created = stream.create(request).await.context("a watch is answered")?;
-            let shape = if start_revision == 0 { Shape::Messages } else { Shape::Events };
+            let shape = if start_revision == 0 { WatchComparison::Messages } else { WatchComparison::Events };
             if !created.canceled {
                 shapes.insert(created.watch_id, shape);
             }

@@ -6,7 +6,7 @@ use forebay_proto::{
 };
 
 use super::{cases, maintenance::settle, requests::*};
-use crate::{session::Session, streams::Shape};
+use crate::{session::Session, streams::WatchComparison};
 
 cases! { "auth":
     users: "adding, listing, granting, deleting";
@@ -294,11 +294,11 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
     people(s).await;
     let mut stream = s.watch();
     stream.create(watch("a")).await;
-    s.record_watch("no token", &stream, Shape::Messages);
+    s.record_watch("no token", &stream, WatchComparison::Messages);
     s.metadata("token", NOBODYS);
     let mut stream = s.watch();
     stream.create(watch("a")).await;
-    s.record_watch("a bad token", &stream, Shape::Messages);
+    s.record_watch("a bad token", &stream, WatchComparison::Messages);
     s.without_metadata("token");
     s.log_in("alice", "secret").await;
     let mut stream = s.watch();
@@ -308,7 +308,7 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("b", "seen")).await;
     stream.until_events(1, 1).await;
     stream.settle().await;
-    s.record_watch("alice", &stream, Shape::Messages);
+    s.record_watch("alice", &stream, WatchComparison::Messages);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use forebay_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 
 use super::{cases, requests::*};
-use crate::{session::Session, streams::Shape};
+use crate::{session::Session, streams::WatchComparison};
 
 cases! { "watch_create":
     ids_are_the_lowest_free: "ids that the server picks, around ids that clients took";
@@ -31,7 +31,7 @@ async fn ids_are_the_lowest_free(s: &mut Session) -> anyhow::Result<()> {
         stream.until_events(id, 1).await;
     }
     stream.settle().await;
-    s.record_watch("ids", &stream, Shape::Messages);
+    s.record_watch("ids", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -43,7 +43,7 @@ async fn ids_of_clients(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "1")).await;
     stream.until_events(7, 1).await;
     stream.settle().await;
-    s.record_watch("ids", &stream, Shape::Messages);
+    s.record_watch("ids", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -60,7 +60,7 @@ async fn ids_come_back_after_a_cancel(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("b", "1")).await;
     stream.until_events(9, 1).await;
     stream.settle().await;
-    s.record_watch("ids", &stream, Shape::Messages);
+    s.record_watch("ids", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -86,7 +86,7 @@ async fn ranges(s: &mut Session) -> anyhow::Result<()> {
         s.put(put(key, key)).await;
     }
     stream.barrier(6).await;
-    s.record_watch("ranges", &stream, Shape::Messages);
+    s.record_watch("ranges", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -100,7 +100,7 @@ async fn unset_requests_are_ignored(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "1")).await;
     stream.until_events(0, 1).await;
     stream.settle().await;
-    s.record_watch("unset", &stream, Shape::Messages);
+    s.record_watch("unset", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -113,10 +113,10 @@ async fn start_revisions(s: &mut Session) -> anyhow::Result<()> {
         stream.create(pb::WatchCreateRequest { start_revision, ..watch("a") }).await;
     }
     stream.barrier(7).await;
-    s.record_watch("caught up", &stream, Shape::Messages);
+    s.record_watch("caught up", &stream, WatchComparison::Messages);
     s.put(put("a", "now")).await;
     stream.barrier(8).await;
-    s.record_watch("and live", &stream, Shape::Messages);
+    s.record_watch("and live", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -127,14 +127,14 @@ async fn start_in_the_future(s: &mut Session) -> anyhow::Result<()> {
     stream.create(pb::WatchCreateRequest { start_revision: 5, ..watch("a") }).await;
     stream.send_progress();
     stream.settle().await;
-    s.record_watch("waiting", &stream, Shape::Messages);
+    s.record_watch("waiting", &stream, WatchComparison::Messages);
     for n in 3..=6 {
         s.put(put("a", format!("{n}"))).await;
     }
     stream.until_events(0, 4).await;
     stream.until_events(1, 2).await;
     stream.barrier(6).await;
-    s.record_watch("reached", &stream, Shape::Messages);
+    s.record_watch("reached", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -161,7 +161,7 @@ async fn start_compacted(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "7")).await;
     stream.until_events(0, 3).await;
     stream.settle().await;
-    s.record_watch("compacted", &stream, Shape::Messages);
+    s.record_watch("compacted", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -178,7 +178,7 @@ async fn start_compacted_keeps_its_id(s: &mut Session) -> anyhow::Result<()> {
     stream.barrier(6).await;
     stream.create(pb::WatchCreateRequest { watch_id: 8, ..watch("a") }).await;
     stream.settle().await;
-    s.record_watch("the id", &stream, Shape::Messages);
+    s.record_watch("the id", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -193,7 +193,7 @@ async fn cancel(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("b", "1")).await;
     stream.until_events(1, 1).await;
     stream.settle().await;
-    s.record_watch("cancel", &stream, Shape::Messages);
+    s.record_watch("cancel", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -208,7 +208,7 @@ async fn cancel_is_final(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "2")).await;
     stream.until_events(1, 2).await;
     stream.settle().await;
-    s.record_watch("final", &stream, Shape::Messages);
+    s.record_watch("final", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -222,7 +222,7 @@ async fn half_close(s: &mut Session) -> anyhow::Result<()> {
     }
     stream.until_events(0, 3).await;
     stream.settle().await;
-    s.record_watch("half closed", &stream, Shape::Messages);
+    s.record_watch("half closed", &stream, WatchComparison::Messages);
     Ok(())
 }
 
@@ -236,6 +236,6 @@ async fn header_of_created(s: &mut Session) -> anyhow::Result<()> {
     stream.send(Some(RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision: 9, ..watch("a") })));
     stream.until("four created messages", |stream| stream.seen.iter().filter(|seen| seen.created).count() == 4).await;
     stream.until_events(2, 1).await;
-    s.record_watch("created", &stream, Shape::Messages);
+    s.record_watch("created", &stream, WatchComparison::Messages);
     Ok(())
 }

@@ -18,9 +18,9 @@ use tempfile::TempDir;
 use crate::{
     outcome::{Names, Step},
     peers::{self, Release},
-    runner::{Pair, judge},
+    runner::{TargetPair, judge},
     session::Session,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 mod masks;
@@ -33,9 +33,9 @@ pub use script::{Line, script};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs the script with the etcdctl of a release. Returns the text of every difference.
-pub async fn check(kind: Kind, release: Release) -> anyhow::Result<Vec<String>> {
+pub async fn check(kind: TargetKind, release: Release) -> anyhow::Result<Vec<String>> {
     let etcdctl = release.etcdctl().context(peers::INSTALL)?;
-    let Pair { reference, target } = Pair::start(kind, &[]).await?;
+    let TargetPair { reference, target } = TargetPair::start(kind, &[]).await?;
     let one = |(target, session): (Target, Session)| {
         let (etcdctl, lines) = (etcdctl.clone(), script(release));
         tokio::task::spawn_blocking(move || {

@@ -16,8 +16,8 @@ use crate::{
     diff::{Difference, differences},
     outcome::Step,
     peers::{self, Release},
-    runner::Pair,
-    target::Kind,
+    runner::TargetPair,
+    target::TargetKind,
 };
 
 /// The folders of the compared etcdctl releases, oldest first.
@@ -240,7 +240,7 @@ pub async fn compare(release: &'static str) -> anyhow::Result<Vec<String>> {
         lines.splice(at..at, more.chain(txns).chain(passwords));
         lines
     };
-    let Pair { reference, target } = Pair::start(Kind::REFERENCE, &[]).await?;
+    let TargetPair { reference, target } = TargetPair::start(TargetKind::REFERENCE, &[]).await?;
     let mut runs = Vec::new();
     for ((server, session), program) in [(reference, etcdctl), (target, ours)] {
         let lines = lines();

@@ -18,7 +18,7 @@ use super::{
     same, send,
     sender::Senders,
 };
-use crate::{cluster::Cluster, peers::Release, target::Kind, tools::Tool};
+use crate::{cluster::Cluster, peers::Release, target::TargetKind, tools::Tool};
 
 /// Requests between two steps.
 const BATCH: usize = 30;
@@ -53,7 +53,7 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
 struct History {
     release: Release,
     /// The program that the members run now.
-    kind: Kind,
+    kind: TargetKind,
     cluster: Cluster,
     senders: Senders,
     actions: Actions,
@@ -64,7 +64,7 @@ struct History {
 impl History {
     async fn begin(release: Release, seed: u64) -> anyhow::Result<History> {
         let mut random = StdRng::seed_from_u64(seed);
-        let kind = Kind::Etcd(release);
+        let kind = TargetKind::Etcd(release);
         let snapshot_count =
             format!("--snapshot-count={}", [5, 50, 10_000].choose(&mut random).expect("there are some"));
         let mut args = vec!["--strict-reconfig-check=false", "--bcrypt-cost=4", &snapshot_count];
@@ -87,9 +87,9 @@ impl History {
 
     async fn run(&mut self) -> anyhow::Result<()> {
         self.live(STEPS[0]).await?;
-        self.hand_over(Kind::Server).await?;
+        self.hand_over(TargetKind::Server).await?;
         self.live(STEPS[1]).await?;
-        self.hand_over(Kind::Etcd(self.release)).await?;
+        self.hand_over(TargetKind::Etcd(self.release)).await?;
         self.requests().await;
         same(&mut self.senders).await.map(drop)
     }
@@ -126,16 +126,16 @@ impl History {
     }
 
     /// Places of the members that run.
-    fn places(&self) -> Vec<usize> {
-        (0..self.cluster.members.len()).filter(|place| self.cluster.members[*place].runs()).collect()
+    fn running_members(&self) -> Vec<usize> {
+        (0..self.cluster.members.len()).filter(|member| self.cluster.members[*member].is_running()).collect()
     }
 
-    fn one(&mut self) -> usize {
-        *self.places().choose(&mut self.random).expect("a member runs")
+    fn random_member(&mut self) -> usize {
+        *self.running_members().choose(&mut self.random).expect("a member runs")
     }
 
     /// Ends all members and has others of this kind go on with their files.
-    async fn hand_over(&mut self, kind: Kind) -> anyhow::Result<()> {
+    async fn hand_over(&mut self, kind: TargetKind) -> anyhow::Result<()> {
         let had = same(&mut self.senders).await?;
         let is_killed = self.random.random_bool(0.7);
         self.events.push(format!(
@@ -143,10 +143,10 @@ impl History {
             self.kind,
             if is_killed { "killed" } else { "stopped" }
         ));
-        for place in self.places() {
+        for member in self.running_members() {
             match is_killed {
-                true => end(&mut self.cluster, place).await?,
-                false => self.cluster.stop(place).await?,
+                true => end(&mut self.cluster, member).await?,
+                false => self.cluster.stop(member).await?,
             }
         }
         self.kind = kind;
@@ -163,21 +163,21 @@ impl History {
     }
 
     async fn kill_one(&mut self) -> anyhow::Result<()> {
-        let place = self.one();
-        self.events.push(format!("member {place} is killed and comes back"));
-        end(&mut self.cluster, place).await?;
-        self.cluster.restart_as(place, self.kind).await
+        let member = self.random_member();
+        self.events.push(format!("member {member} is killed and comes back"));
+        end(&mut self.cluster, member).await?;
+        self.cluster.restart_as(member, self.kind).await
     }
 
     /// Kills a leader with entries in its log that the others replace.
     async fn kill_isolated_leader(&mut self) -> anyhow::Result<()> {
-        if self.places().len() < 3 || self.kind == Kind::Etcd(Release::V3_5) {
+        if self.running_members().len() < 3 || self.kind == TargetKind::Etcd(Release::V3_5) {
             return self.kill_one().await;
         }
         self.senders.disable_auth().await?;
         let leader = self.cluster.leader().await?;
         self.events.push(format!("leader {leader} is cut off and killed, and comes back later"));
-        let followers: Vec<usize> = self.places().into_iter().filter(|place| *place != leader).collect();
+        let followers: Vec<usize> = self.running_members().into_iter().filter(|member| *member != leader).collect();
         for follower in &followers {
             self.cluster.signal(*follower, "STOP")?;
         }
@@ -199,12 +199,12 @@ impl History {
 
     /// Adds a learner, and makes it a voter.
     async fn add_member(&mut self) -> anyhow::Result<()> {
-        if self.places().len() >= MEMBERS_MAX {
+        if self.running_members().len() >= MEMBERS_MAX {
             return self.remove_member().await;
         }
         self.senders.disable_auth().await?;
         self.senders.remove_learner().await?;
-        let by = self.one();
+        let by = self.random_member();
         let added = self.cluster.join(by, self.kind, true).await?;
         self.events.push(format!("member {added} joins as a learner"));
         // Other requests could remove it again.
@@ -213,34 +213,34 @@ impl History {
         let id = self.cluster.members[added].id().await?;
         self.cluster.promote(by, id).await?;
         self.events.push(format!("member {added}, {id:x}, is promoted"));
-        self.cluster.serving().await
+        self.cluster.wait_until_serving().await
     }
 
     async fn remove_member(&mut self) -> anyhow::Result<()> {
-        if self.places().len() < 2 {
+        if self.running_members().len() < 2 {
             return self.kill_one().await;
         }
         self.senders.disable_auth().await?;
-        let removed = self.one();
-        let by = *self.places().iter().find(|place| **place != removed).expect("there are two");
+        let removed = self.random_member();
+        let by = *self.running_members().iter().find(|member| **member != removed).expect("there are two");
         let id = self.cluster.members[removed].id().await?;
         self.events.push(format!("member {removed}, {id:x}, is removed"));
-        self.cluster.replace(by, removed, id).await?;
+        self.cluster.remove_stopped(by, removed, id).await?;
         self.cluster.kill(removed);
         self.cluster.leader().await.map(drop)
     }
 
     async fn defragment_offline(&mut self) -> anyhow::Result<()> {
-        let place = self.one();
+        let member = self.random_member();
         let release = self.release;
         let tools = [Tool::ours(&[]), Tool::etcd(&format!("{release}/etcdutl")), Tool::etcd("3.7/etcdutl")];
         let tools: Vec<Tool> = tools.into_iter().flatten().collect();
         let tool = tools.choose(&mut self.random).context("a tool is installed")?;
-        self.events.push(format!("member {place} is defragmented while it is stopped, by {tool:?}"));
-        self.cluster.stop(place).await?;
-        let data = self.cluster.data_dir(place);
+        self.events.push(format!("member {member} is defragmented while it is stopped, by {tool:?}"));
+        self.cluster.stop(member).await?;
+        let data = self.cluster.data_dir(member);
         tool.run(&["defrag", "--data-dir", data.to_str().context("the path is text")?])?;
-        self.cluster.restart_as(place, self.kind).await
+        self.cluster.restart_as(member, self.kind).await
     }
 
     /// Makes a new cluster of a snapshot.

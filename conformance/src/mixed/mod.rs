@@ -24,7 +24,7 @@ use self::{
 use crate::{
     cluster::{Cluster, LIMIT},
     peers::Release,
-    target::Kind,
+    target::TargetKind,
 };
 
 /// Actions between two comparisons.
@@ -38,11 +38,11 @@ const BATCHES_MIN: usize = 3;
 /// Has such a cluster work for so long, or for a few batches if that takes longer.
 pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
-    let etcd = Kind::Etcd(release);
+    let etcd = TargetKind::Etcd(release);
     // Either side may have the majority.
-    let third = if random.random_bool(0.5) { Kind::Server } else { etcd };
+    let third = if random.random_bool(0.5) { TargetKind::Server } else { etcd };
     let args = ["--strict-reconfig-check=false", "--bcrypt-cost=4"];
-    let mut cluster = Cluster::start(&[Kind::Server, etcd, third], &args).await?;
+    let mut cluster = Cluster::start(&[TargetKind::Server, etcd, third], &args).await?;
     let mut senders = Senders::new(release);
     senders.follow(cluster.running()).await?;
     senders.add_root().await?;
@@ -73,7 +73,7 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
 
 /// Kills a member. An etcd before 3.5.3 may lose or repeat entries by that, so it is stopped.
 async fn end(cluster: &mut Cluster, member: usize) -> anyhow::Result<()> {
-    if cluster.members[member].kind == Kind::Etcd(Release::V3_5) {
+    if cluster.members[member].kind == TargetKind::Etcd(Release::V3_5) {
         return cluster.stop(member).await;
     }
     cluster.kill(member);

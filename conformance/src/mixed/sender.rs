@@ -18,7 +18,7 @@ use super::{
     actions::Action,
     faults::{ClusterCondition, reason},
 };
-use crate::{cluster::Node, peers::Release, programs::Op, target::Kind};
+use crate::{cluster::ClusterMember, peers::Release, programs::Op, target::TargetKind};
 
 const ROOT: &str = "root";
 /// How long an answer is waited for.
@@ -102,8 +102,8 @@ impl Caller {
                 let id = self.learner().await?;
                 self.cluster().member_remove(self.request(MemberRemoveRequest { id })).await.map(drop)
             }
-            Action::Lead(place) => {
-                let wish = MoveLeaderRequest { target_id: ids[place % ids.len()] };
+            Action::Lead(index) => {
+                let wish = MoveLeaderRequest { target_id: ids[index % ids.len()] };
                 self.maintenance().move_leader(self.request(wish)).await.map(drop)
             }
         }
@@ -114,7 +114,7 @@ impl Caller {
 #[derive(Debug)]
 pub struct Senders {
     release: Release,
-    members: Vec<(Kind, Channel)>,
+    members: Vec<(TargetKind, Channel)>,
     ids: Vec<u64>,
     /// By member and user.
     tokens: HashMap<(usize, String), String>,
@@ -149,7 +149,7 @@ impl Senders {
     }
 
     /// Sends to these members from now on.
-    pub async fn follow<'n>(&mut self, members: impl Iterator<Item = &'n Node>) -> anyhow::Result<()> {
+    pub async fn follow<'n>(&mut self, members: impl Iterator<Item = &'n ClusterMember>) -> anyhow::Result<()> {
         self.members = members.map(|node| (node.kind, node.channel.clone())).collect();
         self.tokens.clear();
         self.ids.clear();
@@ -177,7 +177,7 @@ impl Senders {
     }
 
     /// How many members there are, and what they are.
-    pub fn kinds(&self) -> Vec<Kind> {
+    pub fn kinds(&self) -> Vec<TargetKind> {
         self.members.iter().map(|(kind, _)| *kind).collect()
     }
 
@@ -282,7 +282,7 @@ impl Senders {
                 hidden_alarm: self.has_hidden_alarm,
             };
             let reason = reason(self.release, &action, at);
-            let may = |member: &usize| reason.is_none() || self.members[*member].0 == Kind::Server;
+            let may = |member: &usize| reason.is_none() || self.members[*member].0 == TargetKind::Server;
             let members: Vec<usize> = (0..self.members.len()).filter(may).collect();
             self.counts[2] += usize::from(reason.is_some());
             let Some(&member) = members.choose(random) else {

@@ -15,9 +15,9 @@ use forebay_proto::etcdserverpb as pb;
 use crate::{
     diff::differences,
     outcome::Step,
-    runner::Pair,
+    runner::TargetPair,
     session::Session,
-    target::{Kind, Target},
+    target::{Target, TargetKind},
 };
 
 mod generate;
@@ -84,7 +84,7 @@ impl Op {
 const SHRINK_LIMIT: Duration = Duration::from_secs(30);
 
 /// Runs the program of a seed. Returns the text of the failure, if there is one.
-pub async fn check(kind: Kind, seed: u64, length: usize) -> anyhow::Result<Option<String>> {
+pub async fn check(kind: TargetKind, seed: u64, length: usize) -> anyhow::Result<Option<String>> {
     let program = generate(seed, length);
     let Some(first) = run(kind, &program).await? else { return Ok(None) };
     let (program, last) = shrink(kind, program, first).await?;
@@ -99,7 +99,7 @@ pub async fn check(kind: Kind, seed: u64, length: usize) -> anyhow::Result<Optio
 /// For each method, returns how many requests of the program the reference accepts, and how many there are. If it
 /// refuses all of them, the program compares nothing.
 pub async fn accepted(seed: u64, length: usize) -> anyhow::Result<BTreeMap<String, (usize, usize)>> {
-    let target = Target::start(Kind::REFERENCE, &[]).await?;
+    let target = Target::start(TargetKind::REFERENCE, &[]).await?;
     let mut session = Session::open(&target).await?;
     for op in generate(seed, length) {
         op.send(&mut session).await;
@@ -115,8 +115,8 @@ pub async fn accepted(seed: u64, length: usize) -> anyhow::Result<BTreeMap<Strin
 }
 
 /// Runs a program on new processes. Returns the first difference, if there is one.
-async fn run(kind: Kind, program: &[Op]) -> anyhow::Result<Option<String>> {
-    let mut pair = Pair::start(kind, &[]).await?;
+async fn run(kind: TargetKind, program: &[Op]) -> anyhow::Result<Option<String>> {
+    let mut pair = TargetPair::start(kind, &[]).await?;
     for op in program {
         if let Some(difference) = in_lock_step(&mut pair, op).await? {
             return Ok(Some(difference));
@@ -135,7 +135,7 @@ async fn run(kind: Kind, program: &[Op]) -> anyhow::Result<Option<String>> {
     Ok(None)
 }
 
-async fn in_lock_step(pair: &mut Pair, op: &Op) -> anyhow::Result<Option<String>> {
+async fn in_lock_step(pair: &mut TargetPair, op: &Op) -> anyhow::Result<Option<String>> {
     let (reference, target) = (&mut pair.reference.1, &mut pair.target.1);
     tokio::join!(op.send(reference), op.send(target));
     let last = |session: &Session| session.steps.last().cloned().context("an operation leaves a step");
@@ -148,7 +148,7 @@ async fn in_lock_step(pair: &mut Pair, op: &Op) -> anyhow::Result<Option<String>
 }
 
 /// Removes smaller and smaller parts of the program as long as it still fails.
-async fn shrink(kind: Kind, mut program: Vec<Op>, mut failure: String) -> anyhow::Result<(Vec<Op>, String)> {
+async fn shrink(kind: TargetKind, mut program: Vec<Op>, mut failure: String) -> anyhow::Result<(Vec<Op>, String)> {
     let started = Instant::now();
     let mut piece = program.len() / 2;
     while piece > 0 {

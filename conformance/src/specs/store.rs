@@ -12,8 +12,9 @@ use tonic::{
 use crate::{
     cluster::Cluster,
     gateways::Gateway,
+    process::START_LIMIT,
     programs::{Generator, Op},
-    target::{Kind, START_LIMIT, Target},
+    target::{Target, TargetKind},
 };
 
 /// Number of revisions that a compaction keeps.
@@ -46,14 +47,14 @@ pub(super) enum Fault {
 
 impl Store {
     /// Starts a store of one member.
-    pub async fn of_one(kind: Kind) -> anyhow::Result<Store> {
+    pub async fn of_one(kind: TargetKind) -> anyhow::Result<Store> {
         let target = Target::start(kind, &[]).await?;
         let gateway = Gateway::start(&[target.url()], &[]).await?;
         Ok(Store { members: Members::One(target.into()), gateway })
     }
 
     /// Starts a store of three members.
-    pub async fn of_three(kind: Kind) -> anyhow::Result<Store> {
+    pub async fn of_three(kind: TargetKind) -> anyhow::Result<Store> {
         let cluster = Cluster::start(&[kind; 3], &[]).await?;
         let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
         let gateway = Gateway::start(&upstream, &[]).await?;
@@ -182,8 +183,8 @@ impl Store {
     }
 
     /// Waits until the gateway answers from its mirror.
-    pub(super) async fn is_mirrored(&self) -> anyhow::Result<()> {
-        self.gateway.is_mirrored().await
+    pub(super) async fn wait_for_mirror(&self) -> anyhow::Result<()> {
+        self.gateway.wait_for_mirror().await
     }
 }
 

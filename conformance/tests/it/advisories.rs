@@ -3,24 +3,26 @@
 use forebay_conformance::{
     advisories::{self, EXPLOITS},
     peers::Release,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
     Light everything_that_is_said_to_work_on_etcd_3_4_does;
-    Light nothing_works_on_etcd_3_7 = finds_nothing(Kind::Etcd(Release::V3_7), advisories::tried);
-    Light nothing_works_on_the_server = finds_nothing(Kind::Server, advisories::tried);
-    Light nothing_works_through_the_gateway = finds_nothing(Kind::GatewayOverEtcd(Release::V3_7), advisories::tried);
-    Light nothing_works_through_the_gateway_over_the_server = finds_nothing(Kind::GatewayOverServer, advisories::tried);
+    Light nothing_works_on_etcd_3_7 = finds_nothing(TargetKind::Etcd(Release::V3_7), advisories::successful_exploits);
+    Light nothing_works_on_the_server = finds_nothing(TargetKind::Server, advisories::successful_exploits);
+    Light nothing_works_through_the_gateway =
+        finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), advisories::successful_exploits);
+    Light nothing_works_through_the_gateway_over_the_server =
+        finds_nothing(TargetKind::GatewayOverServer, advisories::successful_exploits);
     Light every_test_that_the_threat_model_names_is_there;
 }
 
 async fn everything_that_is_said_to_work_on_etcd_3_4_does() -> anyhow::Result<()> {
-    let kind = Kind::Etcd(Release::V3_4);
+    let kind = TargetKind::Etcd(Release::V3_4);
     require(&[kind])?;
-    let worked = advisories::tried(kind).await?;
+    let worked = advisories::successful_exploits(kind).await?;
     let expected = EXPLOITS.iter().filter(|exploit| exploit.works_on_3_4);
     let expected: Vec<String> = expected.map(|exploit| format!("{}: {}", exploit.id, exploit.about)).collect();
     assert_eq!(worked, expected);

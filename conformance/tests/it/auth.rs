@@ -7,7 +7,7 @@ use forebay_conformance::{
     cluster::Cluster,
     peers::Release,
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_proto::{
     Error,
@@ -30,7 +30,7 @@ tests! {
     Light a_signed_token_of_one_kind_is_read_by_the_other;
 }
 
-const ETCD: Kind = Kind::Etcd(Release::V3_7);
+const ETCD: TargetKind = TargetKind::Etcd(Release::V3_7);
 
 /// A user's connection to one member.
 struct UserSession {
@@ -39,26 +39,26 @@ struct UserSession {
 }
 
 impl UserSession {
-    fn nobody(channel: &Channel) -> UserSession {
+    fn anonymous(channel: &Channel) -> UserSession {
         UserSession { channel: channel.clone(), token: String::new() }
     }
 
     /// Logs in.
-    async fn at(channel: &Channel, name: &str, password: &str) -> Result<UserSession, Status> {
+    async fn log_in(channel: &Channel, name: &str, password: &str) -> Result<UserSession, Status> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         let token = AuthClient::new(channel.clone()).authenticate(request).await?.into_inner().token;
         Ok(UserSession { channel: channel.clone(), token })
     }
 
     /// Returns a session with the same token at another member.
-    fn moved(&self, channel: &Channel) -> UserSession {
+    fn via(&self, channel: &Channel) -> UserSession {
         UserSession { channel: channel.clone(), token: self.token.clone() }
     }
 
     /// Waits until these members know the token. Before that, etcd refuses it for everything but linearizable reads.
-    async fn known_at(self, channels: &[Channel]) -> Result<UserSession, Status> {
+    async fn wait_until_known(self, channels: &[Channel]) -> Result<UserSession, Status> {
         for channel in channels {
-            self.moved(channel).get("a").await?;
+            self.via(channel).get("a").await?;
         }
         Ok(self)
     }
@@ -102,7 +102,7 @@ impl UserSession {
     }
 
     /// Adds root, and alice who may read a..c. Then enables auth.
-    async fn make_people(&self) -> Result<(), Status> {
+    async fn enable_with_users(&self) -> Result<(), Status> {
         self.add_user("root", "toor").await?;
         self.grant("root", "root").await?;
         self.add_user("alice", "secret").await?;
@@ -113,58 +113,58 @@ impl UserSession {
     }
 
     /// Returns the auth status, users and roles as text. The session must be root's.
-    async fn everything(&self) -> Result<String, Status> {
+    async fn describe_auth(&self) -> Result<String, Status> {
         let status = self.auth().auth_status(self.sign(AuthStatusRequest {})).await?.into_inner();
         let users = self.auth().user_list(self.sign(AuthUserListRequest {})).await?.into_inner().users;
-        let mut told = format!("{} {} {users:?}", status.enabled, status.auth_revision);
+        let mut description = format!("{} {} {users:?}", status.enabled, status.auth_revision);
         for name in users {
             let roles = self.auth().user_get(self.sign(AuthUserGetRequest { name })).await?.into_inner().roles;
-            told += &format!(" {roles:?}");
+            description += &format!(" {roles:?}");
         }
         let role = AuthRoleGetRequest { role: "some".to_owned() };
         let permissions = self.auth().role_get(self.sign(role)).await?.into_inner().perm;
-        Ok(format!("{told} {permissions:?}"))
+        Ok(format!("{description} {permissions:?}"))
     }
 }
 
-fn is(answer: Result<i64, Status>, error: Error) -> bool {
+fn fails_with(answer: Result<i64, Status>, error: Error) -> bool {
     answer.is_err_and(|status| status.message() == error.message())
 }
 
-async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
+async fn mixed(kinds: &[TargetKind]) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(kinds, &[]).await?;
     let channels: Vec<Channel> = cluster.members.iter().map(|node| node.channel.clone()).collect();
-    UserSession::nobody(&channels[0]).make_people().await?;
+    UserSession::anonymous(&channels[0]).enable_with_users().await?;
 
     // A token from one member is valid at all members.
     for from in &channels {
-        let root = UserSession::at(from, "root", "toor").await?.known_at(&channels).await?;
-        let alice = UserSession::at(from, "alice", "secret").await?.known_at(&channels).await?;
+        let root = UserSession::log_in(from, "root", "toor").await?.wait_until_known(&channels).await?;
+        let alice = UserSession::log_in(from, "alice", "secret").await?.wait_until_known(&channels).await?;
         for (to, kind) in channels.iter().zip(kinds) {
-            let (root, alice) = (root.moved(to), alice.moved(to));
+            let (root, alice) = (root.via(to), alice.via(to));
             root.put("a").await.with_context(|| format!("root at {kind}"))?;
             ensure!(alice.get("a").await? == 1, "alice at {kind}");
-            ensure!(is(alice.get("c").await, Error::PermissionDenied), "alice at {kind} sees too much");
-            ensure!(is(alice.put("a").await.map(|()| 0), Error::PermissionDenied), "alice at {kind} writes");
+            ensure!(fails_with(alice.get("c").await, Error::PermissionDenied), "alice at {kind} sees too much");
+            ensure!(fails_with(alice.put("a").await.map(|()| 0), Error::PermissionDenied), "alice at {kind} writes");
         }
     }
     // All members report the changes that were made through any of them.
-    let root = UserSession::at(&channels[1], "root", "toor").await?.known_at(&channels).await?;
+    let root = UserSession::log_in(&channels[1], "root", "toor").await?.wait_until_known(&channels).await?;
     for (n, at) in channels.iter().enumerate() {
-        let root = root.moved(at);
+        let root = root.via(at);
         root.add_user(&format!("user{n}"), "x").await?;
         for (key, end) in [("x", ""), ("x", "z"), ("x", "y"), ("b", "\0")] {
             root.permit("some", n as i32 % 3, key, end).await?;
         }
     }
-    let mut told = Vec::new();
+    let mut description = Vec::new();
     for at in &channels {
         // It is ordered like a write, so nobody lags.
-        told.push(root.moved(at).everything().await?);
+        description.push(root.via(at).describe_auth().await?);
     }
-    ensure!(told.iter().all(|one| *one == told[0]), "{told:#?}");
+    ensure!(description.iter().all(|one| *one == description[0]), "{description:#?}");
     // A password change invalidates the user's tokens at all members.
-    let alice = UserSession::at(&channels[0], "alice", "secret").await?.known_at(&channels).await?;
+    let alice = UserSession::log_in(&channels[0], "alice", "secret").await?.wait_until_known(&channels).await?;
     let change = AuthUserChangePasswordRequest {
         name: "alice".to_owned(),
         password: "changed".to_owned(),
@@ -173,44 +173,44 @@ async fn mixed(kinds: &[Kind]) -> anyhow::Result<()> {
     root.auth().user_change_password(root.sign(change)).await?;
     for at in &channels {
         // After a linearizable read, the member has applied the change.
-        root.moved(at).get("a").await?;
-        ensure!(is(alice.moved(at).get("a").await, Error::InvalidAuthToken));
-        UserSession::at(at, "alice", "changed").await?;
+        root.via(at).get("a").await?;
+        ensure!(fails_with(alice.via(at).get("a").await, Error::InvalidAuthToken));
+        UserSession::log_in(at, "alice", "changed").await?;
     }
     // A member that catches up from a snapshot or the log enforces the same permissions.
     cluster.kill(2);
     // Retry, because the killed member may have been the leader.
     cluster.wait("a grant", async |_| Ok(root.permit("some", 1, "A", "").await.is_ok())).await?;
     cluster.restart_as(2, kinds[2]).await?;
-    let late = UserSession::at(&channels[2], "alice", "changed").await?;
+    let late = UserSession::log_in(&channels[2], "alice", "changed").await?;
     late.put("A").await?;
-    ensure!(is(late.get("A").await, Error::PermissionDenied));
+    ensure!(fails_with(late.get("A").await, Error::PermissionDenied));
 
-    root.moved(&channels[0]).auth().auth_disable(root.sign(AuthDisableRequest {})).await?;
+    root.via(&channels[0]).auth().auth_disable(root.sign(AuthDisableRequest {})).await?;
     cluster.agree().await.map(drop)
 }
 
 async fn a_cluster_of_both_judges_alike() -> anyhow::Result<()> {
-    require(&[ETCD, Kind::Server])?;
-    mixed(&[ETCD, Kind::Server, Kind::Server]).await?;
-    mixed(&[Kind::Server, ETCD, ETCD]).await?;
+    require(&[ETCD, TargetKind::Server])?;
+    mixed(&[ETCD, TargetKind::Server, TargetKind::Server]).await?;
+    mixed(&[TargetKind::Server, ETCD, ETCD]).await?;
     Ok(())
 }
 
 /// Uses fresh tokens of the leader at followers that lag behind. Returns the number of refused writes.
-async fn refused_far_away(kind: Kind) -> anyhow::Result<usize> {
-    let cluster = Cluster::start_apart(Duration::from_millis(20), &[kind; 3], &[]).await?;
+async fn count_refused_fresh_tokens(kind: TargetKind) -> anyhow::Result<usize> {
+    let cluster = Cluster::start_with_delay(Duration::from_millis(20), &[kind; 3], &[]).await?;
     let leader = cluster.leader().await?;
     let channels: Vec<Channel> = cluster.members.iter().map(|node| node.channel.clone()).collect();
-    UserSession::nobody(&channels[leader]).make_people().await?;
+    UserSession::anonymous(&channels[leader]).enable_with_users().await?;
     let mut refused = 0;
     for _ in 0..10 {
-        let root = UserSession::at(&channels[leader], "root", "toor").await?;
+        let root = UserSession::log_in(&channels[leader], "root", "toor").await?;
         for (n, channel) in channels.iter().enumerate() {
             if n == leader {
                 continue;
             }
-            match root.moved(channel).put("a").await {
+            match root.via(channel).put("a").await {
                 Err(status) if status.message() == Error::InvalidAuthToken.message() => refused += 1,
                 other => other?,
             }
@@ -220,60 +220,60 @@ async fn refused_far_away(kind: Kind) -> anyhow::Result<usize> {
 }
 
 async fn a_token_is_good_at_every_member_as_soon_as_it_is_given() -> anyhow::Result<()> {
-    require(&[ETCD, Kind::Server])?;
-    assert_eq!(refused_far_away(Kind::Server).await?, 0);
+    require(&[ETCD, TargetKind::Server])?;
+    assert_eq!(count_refused_fresh_tokens(TargetKind::Server).await?, 0);
     // Since 3.6, etcd's token has the index before the entry that creates it, and a member waits only for that index.
-    assert!(refused_far_away(ETCD).await? > 0, "etcd waits for what gives a token");
+    assert!(count_refused_fresh_tokens(ETCD).await? > 0, "etcd waits for what gives a token");
     Ok(())
 }
 
 /// What a member knows of users and keys.
 async fn content(root: &UserSession) -> anyhow::Result<(String, u32)> {
     let hash = MaintenanceClient::new(root.channel.clone()).hash_kv(root.sign(HashKvRequest::default())).await?;
-    Ok((root.everything().await?, hash.into_inner().hash))
+    Ok((root.describe_auth().await?, hash.into_inner().hash))
 }
 
-async fn takes_turns(args: &[&str]) -> anyhow::Result<()> {
+async fn move_directory(args: &[&str]) -> anyhow::Result<()> {
     let mut target = Target::start(ETCD, args).await?;
-    UserSession::nobody(&session::connect(&target).await?).make_people().await?;
+    UserSession::anonymous(&session::connect(&target).await?).enable_with_users().await?;
     let mut last: Option<(UserSession, (String, u32))> = None;
-    for (n, kind) in [ETCD, Kind::Server, ETCD, Kind::Server].into_iter().enumerate() {
+    for (n, kind) in [ETCD, TargetKind::Server, ETCD, TargetKind::Server].into_iter().enumerate() {
         if n > 0 {
             target.restart_as(kind, args).await?;
         }
         let channel = session::connect(&target).await?;
-        let root = UserSession::at(&channel, "root", "toor").await?;
-        if let Some((before, told)) = &last {
-            ensure!(content(&root).await? == *told, "{kind} knows what the one before knew");
+        let root = UserSession::log_in(&channel, "root", "toor").await?;
+        if let Some((before, description)) = &last {
+            ensure!(content(&root).await? == *description, "{kind} knows what the one before knew");
             // Signed tokens are good wherever the key is. The others may be known, if their entries were applied again.
             if before.token.split('.').count() == 3 {
-                let read = before.moved(&channel).get("a").await;
+                let read = before.via(&channel).get("a").await;
                 ensure!(read.is_ok(), "{kind} takes the token of the other kind: {read:?}");
             }
         }
-        let alice = UserSession::at(&channel, "alice", "secret").await?;
+        let alice = UserSession::log_in(&channel, "alice", "secret").await?;
         root.put("a").await?;
-        ensure!(alice.get("a").await? == 1 && is(alice.get("c").await, Error::PermissionDenied), "{kind}");
+        ensure!(alice.get("a").await? == 1 && fails_with(alice.get("c").await, Error::PermissionDenied), "{kind}");
         root.add_user(&format!("by {kind} in round {n}"), "x").await?;
-        let root = UserSession::at(&channel, "root", "toor").await?;
-        last = Some((root.moved(&channel), content(&root).await?));
+        let root = UserSession::log_in(&channel, "root", "toor").await?;
+        last = Some((root.via(&channel), content(&root).await?));
     }
     Ok(())
 }
 
 async fn a_directory_with_auth_on_moves_both_ways() -> anyhow::Result<()> {
-    require(&[ETCD, Kind::Server])?;
-    takes_turns(&[]).await?;
+    require(&[ETCD, TargetKind::Server])?;
+    move_directory(&[]).await?;
     // With these flags, most changes are only in the WAL when the process is killed.
-    takes_turns(&["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]).await?;
+    move_directory(&["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]).await?;
     Ok(())
 }
 
 async fn a_signed_token_of_one_kind_is_read_by_the_other() -> anyhow::Result<()> {
-    require(&[ETCD, Kind::Server])?;
+    require(&[ETCD, TargetKind::Server])?;
     let dir = tempfile::tempdir()?;
     let secret = dir.path().join("secret");
     std::fs::write(&secret, "what both know")?;
-    takes_turns(&[&format!("--auth-token=jwt,priv-key={},sign-method=HS256", secret.display())]).await?;
+    move_directory(&[&format!("--auth-token=jwt,priv-key={},sign-method=HS256", secret.display())]).await?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     http,
     peers::{self, Release},
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ tests! {
     Light exit_statuses_and_reports_are_what_was_asked_for;
 }
 
-const KINDS: [Kind; 2] = [Kind::Etcd(Release::V3_7), Kind::Server];
+const KINDS: [TargetKind; 2] = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
 
 fn bench(args: &[&str]) -> anyhow::Result<Command> {
     let mut command = Command::new(peers::forebay()?);
@@ -33,14 +33,14 @@ fn bench(args: &[&str]) -> anyhow::Result<Command> {
 }
 
 /// Checks that the command succeeded, and returns the first target of its report.
-fn reported(output: &Output) -> anyhow::Result<Value> {
+fn first_target(output: &Output) -> anyhow::Result<Value> {
     ensure!(output.status.success(), "{output:?}");
     let mut report: Value = serde_json::from_slice(&output.stdout)?;
     Ok(report["targets"][0].take())
 }
 
 /// The value of a series on a page of metrics.
-async fn counted(target: &Target, series: &str) -> anyhow::Result<u64> {
+async fn metric(target: &Target, series: &str) -> anyhow::Result<u64> {
     let page = http::Call::get("/metrics").send(target.member).await?.body_text();
     let line = page.lines().find_map(|line| line.strip_prefix(series));
     // A counter that is still zero may be absent.
@@ -48,30 +48,30 @@ async fn counted(target: &Target, series: &str) -> anyhow::Result<u64> {
 }
 
 /// Sends puts at a fixed rate. Returns their count and rate twice: from the report, and from the server's metrics.
-async fn at_a_rate(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
+async fn measure_puts(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
     let puts = r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
-    let before = counted(target, puts).await?;
+    let before = metric(target, puts).await?;
     let endpoint = format!("--endpoints={}", target.client);
     let mut load = bench(&["put", &endpoint, "--rate=800/s", "--duration=3s", "--output=json"])?.spawn()?;
-    let mut seen = Vec::new();
+    let mut samples = Vec::new();
     while load.try_wait()?.is_none() {
         let asked = Instant::now();
-        let count = counted(target, puts).await? - before;
+        let count = metric(target, puts).await? - before;
         // The counter was read at some time during the request, so slow requests are too imprecise.
         if (200..2200).contains(&count) && asked.elapsed() < Duration::from_millis(25) {
-            seen.push((asked + asked.elapsed() / 2, count));
+            samples.push((asked + asked.elapsed() / 2, count));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let report = reported(&load.wait_with_output()?)?;
+    let report = first_target(&load.wait_with_output()?)?;
     let put = &report["series"]["put"];
-    let total = counted(target, puts).await? - before;
-    let rate = match seen[..] {
+    let total = metric(target, puts).await? - before;
+    let rate = match samples[..] {
         [(began, first), .., (ended, last)] => (last - first) as f64 / (ended - began).as_secs_f64(),
         _ => f64::NAN,
     };
-    let told = (put["operations"].as_u64().context("operations")?, put["perSecond"].as_f64().context("perSecond")?);
-    Ok([told, (total, rate)])
+    let reported = (put["operations"].as_u64().context("operations")?, put["perSecond"].as_f64().context("perSecond")?);
+    Ok([reported, (total, rate)])
 }
 
 async fn what_is_reported_is_what_the_server_counted() -> anyhow::Result<()> {
@@ -83,9 +83,9 @@ async fn what_is_reported_is_what_the_server_counted() -> anyhow::Result<()> {
             let mut off = Vec::new();
             while off.last().is_none_or(|off: &f64| off.abs() > 0.01 || off.is_nan()) {
                 ensure!(off.len() < 25, "{kind}: the rate is never within 1 % of the server's own: {off:?}");
-                let [told, counted] = at_a_rate(&target).await?;
-                ensure!(told.0 == counted.0, "{kind}: {} are reported, {} were counted", told.0, counted.0);
-                off.push(told.1 / counted.1 - 1.0);
+                let [reported, counted] = measure_puts(&target).await?;
+                ensure!(reported.0 == counted.0, "{kind}: {} are reported, {} were counted", reported.0, counted.0);
+                off.push(reported.1 / counted.1 - 1.0);
             }
         }
         Ok(())
@@ -126,7 +126,7 @@ async fn every_load_runs_on_etcd_and_on_ours() -> anyhow::Result<()> {
             let endpoint = format!("--endpoints={}", target.client);
             for load in loads {
                 let args = [load, &[&endpoint, "--rate=50/s", "--duration=500ms", "--output=json"]].concat();
-                let report = reported(&bench(&args)?.output()?).with_context(|| format!("{kind}: {load:?}"))?;
+                let report = first_target(&bench(&args)?.output()?).with_context(|| format!("{kind}: {load:?}"))?;
                 let errors = report["errors"].as_array().context("errors")?;
                 let series = report["series"].as_object().context("series")?;
                 let answered = series.values().all(|one| one["operations"].as_u64() > Some(0));
@@ -139,7 +139,7 @@ async fn every_load_runs_on_etcd_and_on_ours() -> anyhow::Result<()> {
 }
 
 /// Returns true if a page loads no external resources.
-fn is_alone(page: &str) -> bool {
+fn is_self_contained(page: &str) -> bool {
     !["src=", "href=\"http", "url(", "@import", "fetch("].iter().any(|outside| page.contains(outside))
 }
 
@@ -171,7 +171,7 @@ async fn exit_statuses_and_reports_are_what_was_asked_for() -> anyhow::Result<()
         let read = |path: &String| fs::read_to_string(Path::new(path));
         let [html, json, hgrm, txt] = [read(&files[0])?, read(&files[1])?, read(&files[2])?, read(&files[3])?];
         ensure!(txt == text, "{txt}");
-        ensure!(html.starts_with("<!doctype html>") && html.contains("<svg") && is_alone(&html), "{html}");
+        ensure!(html.starts_with("<!doctype html>") && html.contains("<svg") && is_self_contained(&html), "{html}");
         let json: Value = serde_json::from_str(&json)?;
         ensure!(json["targets"].as_array().is_some_and(|targets| targets.len() == 2), "{json:#}");
         // The columns are value, percentile, cumulative count and 1/(1-percentile). The last count is the total.

@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     monitoring::{LIMIT, MonitoringStack, compared, folder, queries},
     peers,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::harness::tests;
@@ -46,7 +46,7 @@ fn run(command: &mut Command, input: &str) -> anyhow::Result<(bool, String)> {
 
 async fn every_panel_and_every_rule_has_data_from_a_cluster_under_load() -> anyhow::Result<()> {
     peers::monitoring("prometheus")?;
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let rules = [folder().join("rules.yaml").canonicalize()?, peers::monitoring("mixin-alerts.json")?];
     let monitored = MonitoringStack::start(&rules).await?;
     let mut open = queries(&[boards()?, vec![peers::monitoring("mixin-board.json")?]].concat())?;

@@ -5,27 +5,28 @@ use std::collections::BTreeSet;
 use forebay_conformance::{
     peers::Release,
     runner,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use forebay_proto::Error;
 
 use crate::harness::tests;
 
 tests! {
-    Light etcd_3_7_is_like_itself = like_the_reference(Kind::Etcd(Release::V3_7));
-    Light etcd_3_5_differs_only_as_listed = like_the_reference(Kind::Etcd(Release::V3_5));
-    Light etcd_3_4_differs_only_as_listed = like_the_reference(Kind::Etcd(Release::V3_4));
-    Light the_server_is_like_etcd = like_the_reference(Kind::Server);
-    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(Kind::GatewayOverServer);
-    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(Kind::GatewayOverEtcd(Release::V3_7));
-    Light the_gateway_without_a_mirror_is_like_etcd = like_the_reference(Kind::PassThroughOverEtcd(Release::V3_7));
+    Light etcd_3_7_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
+    Light etcd_3_5_differs_only_as_listed = like_the_reference(TargetKind::Etcd(Release::V3_5));
+    Light etcd_3_4_differs_only_as_listed = like_the_reference(TargetKind::Etcd(Release::V3_4));
+    Light the_server_is_like_etcd = like_the_reference(TargetKind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
+    Light the_gateway_without_a_mirror_is_like_etcd =
+        like_the_reference(TargetKind::PassThroughOverEtcd(Release::V3_7));
 }
 
-async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
-    require(&[Kind::REFERENCE, kind])?;
+async fn like_the_reference(kind: TargetKind) -> anyhow::Result<()> {
+    require(&[TargetKind::REFERENCE, kind])?;
     let report = runner::run_all(kind).await.expect("the cases can be run");
     assert!(report.text.is_empty(), "\n{}", report.text);
-    if kind == Kind::REFERENCE && std::env::var_os("CASE").is_none() {
+    if kind == TargetKind::REFERENCE && std::env::var_os("CASE").is_none() {
         every_error_was_asked_for(&report.errors);
     }
     Ok(())

@@ -8,20 +8,20 @@ use std::{
 use forebay_conformance::{
     diff::differences,
     peers::{self, Missing, Release},
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 
 use crate::{for_each_installed, harness::tests};
 
 tests! {
-    Light etcd_is_like_itself = like_the_reference(Kind::Etcd(Release::V3_7));
-    Light the_server_is_like_etcd = like_the_reference(Kind::Server);
-    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(Kind::GatewayOverServer);
-    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(Kind::GatewayOverEtcd(Release::V3_7));
+    Light etcd_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
+    Light the_server_is_like_etcd = like_the_reference(TargetKind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
 }
 
 /// What the script prints for a fresh target.
-async fn facts(kind: Kind, program: PathBuf, script: &str) -> Vec<String> {
+async fn facts(kind: TargetKind, program: PathBuf, script: &str) -> Vec<String> {
     let target = Target::start(kind, &[]).await.expect("the target starts");
     let mut command = Command::new(program);
     command.arg(peers::scripts().join(script));
@@ -36,8 +36,8 @@ async fn facts(kind: Kind, program: PathBuf, script: &str) -> Vec<String> {
     String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
 }
 
-async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
-    require(&[Kind::REFERENCE, kind])?;
+async fn like_the_reference(kind: TargetKind) -> anyhow::Result<()> {
+    require(&[TargetKind::REFERENCE, kind])?;
     let bash = Path::new("/bin/bash").to_owned();
     let curl =
         std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join("curl").is_file());
@@ -46,7 +46,7 @@ async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
     for_each_installed(clients, async |(program, script)| {
         let program = program?;
         let (theirs, ours) =
-            tokio::join!(facts(Kind::REFERENCE, program.clone(), script), facts(kind, program, script));
+            tokio::join!(facts(TargetKind::REFERENCE, program.clone(), script), facts(kind, program, script));
         assert!(theirs.len() > 10, "{script} says little: {theirs:?}");
         assert_eq!(theirs.len(), ours.len(), "{script} on {kind} ends early: {ours:?}");
         let (theirs, ours) = (serde_json::json!(theirs), serde_json::json!(ours));

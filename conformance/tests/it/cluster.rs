@@ -3,7 +3,7 @@
 use forebay_conformance::{
     cluster::Cluster,
     peers::{self, Release},
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use forebay_loadtest::{
     client::Target,
@@ -25,12 +25,12 @@ tests! {
     Light a_gateway_follows_while_all_members_are_replaced_and_no_call_fails;
 }
 
-const ETCD_3_4: Kind = Kind::Etcd(Release::V3_4);
-const ETCD_3_7: Kind = Kind::Etcd(Release::V3_7);
+const ETCD_3_4: TargetKind = TargetKind::Etcd(Release::V3_4);
+const ETCD_3_7: TargetKind = TargetKind::Etcd(Release::V3_7);
 
 async fn three_members_go_on_when_their_leader_is_killed() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await?;
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await?;
     let leader = cluster.leader().await?;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.put(follower, "a", "by a follower").await?;
@@ -38,7 +38,7 @@ async fn three_members_go_on_when_their_leader_is_killed() -> anyhow::Result<()>
     assert_eq!(read.kvs[0].value, "by a follower", "a linearizable read of another follower sees it");
     cluster.kill(leader);
     cluster.put(follower, "b", "without the leader").await?;
-    cluster.restart_as(leader, Kind::Server).await?;
+    cluster.restart_as(leader, TargetKind::Server).await?;
     let read = cluster.members[leader].get("b", false).await?;
     assert_eq!(read.kvs[0].value, "without the leader");
     cluster.agree().await?;
@@ -46,13 +46,13 @@ async fn three_members_go_on_when_their_leader_is_killed() -> anyhow::Result<()>
 }
 
 async fn joins(release: Release) -> anyhow::Result<()> {
-    let etcd = Kind::Etcd(release);
-    require(&[Kind::Server, etcd])?;
+    let etcd = TargetKind::Etcd(release);
+    require(&[TargetKind::Server, etcd])?;
     let mut cluster = Cluster::start(&[etcd; 3], &[]).await?;
     for n in 0..50 {
         cluster.put(n % 3, &format!("before/{n}"), "etcd").await?;
     }
-    let ours = cluster.join(0, Kind::Server, false).await?;
+    let ours = cluster.join(0, TargetKind::Server, false).await?;
     cluster.agree().await?;
     cluster.put(ours, "by us", "1").await?;
     cluster.move_leader(ours).await?;
@@ -69,13 +69,13 @@ async fn joins(release: Release) -> anyhow::Result<()> {
 }
 
 async fn etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined() -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD_3_4])?;
+    require(&[TargetKind::Server, ETCD_3_4])?;
     // Nothing reaches the db files, so etcd applies every entry that Forebay wrote.
     let mut cluster = Cluster::start(&[ETCD_3_4; 3], &["--backend-batch-interval=1h"]).await?;
     cluster.set_server_args(&["--hold-cluster-version"]);
     cluster.put(0, "before", "etcd").await?;
-    cluster.start_all_as(Kind::Server).await?;
-    let joined = cluster.join(0, Kind::Server, false).await?;
+    cluster.start_all_as(TargetKind::Server).await?;
+    let joined = cluster.join(0, TargetKind::Server, false).await?;
     cluster.put(joined, "joined", "forebay").await?;
     cluster.start_all_as(ETCD_3_4).await?;
     cluster.put(joined, "after", "etcd").await?;
@@ -84,9 +84,9 @@ async fn etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined() -> anyhow
 }
 
 async fn a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member() -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD_3_7])?;
+    require(&[TargetKind::Server, ETCD_3_7])?;
     let mut cluster = Cluster::start(&[ETCD_3_7; 3], &[]).await?;
-    for kind in [Kind::Server, ETCD_3_7] {
+    for kind in [TargetKind::Server, ETCD_3_7] {
         for member in 0..3 {
             cluster.stop(member).await?;
             cluster.put((member + 1) % 3, &format!("{kind}/{member}/while it is away"), "1").await?;
@@ -99,45 +99,45 @@ async fn a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member() -> any
 }
 
 async fn a_member_that_lags_far_behind_gets_a_snapshot() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let args = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
-    let mut cluster = Cluster::start(&[Kind::Server; 3], &args).await?;
+    let mut cluster = Cluster::start(&[TargetKind::Server; 3], &args).await?;
     let follower = (cluster.leader().await? + 1) % 3;
     for round in 0..3 {
         cluster.kill(follower);
         for n in 0..200 {
             cluster.put((follower + 1) % 3, &format!("{round}/{n}"), "value").await?;
         }
-        cluster.restart_as(follower, Kind::Server).await?;
+        cluster.restart_as(follower, TargetKind::Server).await?;
         cluster.agree().await?;
     }
     Ok(())
 }
 
 async fn a_learner_is_promoted_and_a_removed_member_ends_by_itself() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let mut cluster = Cluster::start(&[Kind::Server], &[]).await?;
-    let second = cluster.join(0, Kind::Server, true).await?;
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server], &[]).await?;
+    let second = cluster.join(0, TargetKind::Server, true).await?;
     let id = cluster.members[second].id().await?;
     let refused = cluster.members[second].put("a", "1").await.unwrap_err();
     assert!(refused.message().contains("rpc not supported for learner"), "{refused}");
     cluster.promote(0, id).await?;
-    cluster.serving().await?;
-    let third = cluster.join(second, Kind::Server, false).await?;
+    cluster.wait_until_serving().await?;
+    let third = cluster.join(second, TargetKind::Server, false).await?;
     cluster.put(third, "a", "1").await?;
     cluster.agree().await?;
 
     cluster.remove(0, id).await?;
-    assert!(cluster.ended(second).await?, "a removed member ends well");
+    assert!(cluster.wait_for_exit(second).await?, "a removed member ends well");
     cluster.put(third, "b", "2").await?;
     cluster.agree().await?;
     cluster.spawn(second)?;
-    assert!(!cluster.ended(second).await?, "and does not come back");
+    assert!(!cluster.wait_for_exit(second).await?, "and does not come back");
     Ok(())
 }
 
 async fn a_gateway_follows_while_all_members_are_replaced_and_no_call_fails() -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD_3_7])?;
+    require(&[TargetKind::Server, ETCD_3_7])?;
     let mut cluster = Cluster::start(&[ETCD_3_7; 3], &["--strict-reconfig-check=false"]).await?;
     let (at, endpoints) = (free_address()?, cluster.running().map(|node| node.url()).collect::<Vec<_>>().join(","));
     let args = ["gateway".into(), format!("--endpoints={endpoints}"), format!("--listen-client-urls=http://{at}")];
@@ -162,7 +162,7 @@ async fn a_gateway_follows_while_all_members_are_replaced_and_no_call_fails() ->
             cluster.move_leader(new).await?;
             drop(paused);
             cluster.stop(old).await?;
-            cluster.replace(new, old, id).await?;
+            cluster.remove_stopped(new, old, id).await?;
         }
         anyhow::Ok(())
     };

@@ -7,7 +7,7 @@ use forebay_conformance::{
     browser::{Page, chromium, flags},
     peers::{self, Missing},
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
@@ -57,8 +57,8 @@ fn service() -> Vec<u8> {
 
 async fn every_view_of_the_console_is_shown_without_a_complaint() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
-    require(&[Kind::GatewayOverServer])?;
-    let target = Target::start(Kind::GatewayOverServer, &[]).await?;
+    require(&[TargetKind::GatewayOverServer])?;
+    let target = Target::start(TargetKind::GatewayOverServer, &[]).await?;
     let mut kv = KvClient::new(session::connect(&target).await?);
     let hostile = "<img src=x onerror=console.error(1)>";
     for (key, value) in [
@@ -122,7 +122,7 @@ fn offers(text: &str) -> String {
 }
 
 /// Types the admin token into the dialog for it.
-async fn bring(page: &mut Page, token: &str) -> anyhow::Result<()> {
+async fn enter_token(page: &mut Page, token: &str) -> anyhow::Result<()> {
     let field = "document.querySelector('#dialog input[name=token]')";
     page.until(&format!("!!{field}")).await?;
     page.eval(&format!("{field}.value = '{token}'")).await?;
@@ -131,7 +131,7 @@ async fn bring(page: &mut Page, token: &str) -> anyhow::Result<()> {
 
 async fn who_brings_the_admin_token_may_change_things_and_nobody_else() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir()?;
     let (token, policy) = (scratch.path().join("token"), scratch.path().join("policy.yaml"));
     fs::write(&token, "s3cret\n")?;
@@ -148,9 +148,9 @@ async fn who_brings_the_admin_token_may_change_things_and_nobody_else() -> anyho
     page.until("document.body?.innerText.includes('needs the admin token') === true").await?;
     ensure!(page.eval(&offers("enforce")).await? == false, "somebody without the token may change a rule");
     page.eval(&press("operator")).await?;
-    bring(&mut page, "wrong").await?;
+    enter_token(&mut page, "wrong").await?;
     page.until("document.querySelector('#dialog').innerText.includes('not the token')").await?;
-    bring(&mut page, "s3cret").await?;
+    enter_token(&mut page, "s3cret").await?;
     page.until(&offers("enforce")).await?;
     page.eval(&press("enforce")).await?;
     page.until(&offers("Enforce this rule")).await?;
@@ -180,8 +180,8 @@ const PAINT_MS: f64 = 2000.0;
 
 async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
-    require(&[Kind::Server])?;
-    let target = Target::start(Kind::Server, &[]).await?;
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
     let url = format!("http://{}/console/", target.client);
     for (size, is_dark) in [((1280, 800), false), ((1280, 800), true), ((400, 800), false), ((400, 800), true)] {
         let mut fastest = f64::INFINITY;
@@ -217,11 +217,11 @@ async fn edit(page: &mut Page, from: &str, to: &str) -> anyhow::Result<()> {
 
 async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let (scratch, program) = (tempfile::tempdir()?, peers::forebay()?);
     let policy = scratch.path().join("policy.yaml");
     fs::write(&policy, Command::new(&program).args(["policy", "default", "--for", "kubernetes"]).output()?.stdout)?;
-    let (member, at) = (Target::start(Kind::Server, &[]).await?, free_address()?);
+    let (member, at) = (Target::start(TargetKind::Server, &[]).await?, free_address()?);
     let args = format!("gateway --endpoints={} --listen-client-urls=http://{at} --policy", member.client);
     let args: Vec<String> = args.split(' ').map(str::to_owned).chain([policy.display().to_string()]).collect();
     let _gateway = Process::start(&program, &args, at, scratch.path().join("log"))?;

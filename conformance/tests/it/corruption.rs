@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use forebay_conformance::{
     corruption,
     peers::Release,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::harness::tests;
@@ -15,11 +15,11 @@ tests! {
     Light a_member_that_differs_is_found_at_a_compaction = as_etcd_does(true);
 }
 
-const ETCD: Kind = Kind::Etcd(Release::V3_7);
+const ETCD: TargetKind = TargetKind::Etcd(Release::V3_7);
 
 async fn a_member_that_differs_is_refused_at_its_start() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let log = corruption::at_start(Kind::Server).await?;
+    require(&[TargetKind::Server])?;
+    let log = corruption::at_start(TargetKind::Server).await?;
     for part in ["found data inconsistency with peers", "remove this member"] {
         assert!(log.contains(part), "{part:?} is missing in {log}");
     }
@@ -27,9 +27,9 @@ async fn a_member_that_differs_is_refused_at_its_start() -> anyhow::Result<()> {
 }
 
 async fn as_etcd_does(is_at_compactions: bool) -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD])?;
+    require(&[TargetKind::Server, ETCD])?;
     let (ours, etcds) = tokio::join!(
-        corruption::while_running(Kind::Server, is_at_compactions),
+        corruption::while_running(TargetKind::Server, is_at_compactions),
         corruption::while_running(ETCD, is_at_compactions)
     );
     let (ours, etcds) = (ours?, etcds.context("etcd")?);

@@ -4,7 +4,7 @@ use forebay_conformance::{
     crash::{self, Termination},
     peers::{Missing, Release},
     power,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::{
@@ -13,16 +13,17 @@ use crate::{
 };
 
 tests! {
-    Light etcd_keeps_what_it_acknowledged = keeps_what_it_acknowledged(Kind::Etcd(Release::V3_7), Termination::Kill, 5);
-    Light the_server_keeps_what_it_acknowledged = keeps_what_it_acknowledged(Kind::Server, Termination::Kill, 80);
+    Light etcd_keeps_what_it_acknowledged =
+        keeps_what_it_acknowledged(TargetKind::Etcd(Release::V3_7), Termination::Kill, 5);
+    Light the_server_keeps_what_it_acknowledged = keeps_what_it_acknowledged(TargetKind::Server, Termination::Kill, 80);
     Light k3_etcd_keeps_what_it_acknowledged_when_the_power_of_its_disk_is_cut =
-        keeps_what_it_acknowledged(Kind::Etcd(Release::V3_7), Termination::PowerCut, 4);
+        keeps_what_it_acknowledged(TargetKind::Etcd(Release::V3_7), Termination::PowerCut, 4);
     Light k3_the_server_keeps_what_it_acknowledged_when_the_power_of_its_disk_is_cut =
-        keeps_what_it_acknowledged(Kind::Server, Termination::PowerCut, 24);
+        keeps_what_it_acknowledged(TargetKind::Server, Termination::PowerCut, 24);
     Light k3_a_server_that_does_not_sync_loses_what_it_acknowledged_when_the_power_is_cut;
 }
 
-async fn keeps_what_it_acknowledged(kind: Kind, ending: Termination, usual: u64) -> anyhow::Result<()> {
+async fn keeps_what_it_acknowledged(kind: TargetKind, ending: Termination, usual: u64) -> anyhow::Result<()> {
     require(&[kind])?;
     if ending == Termination::PowerCut {
         power::check_available().map_err(Missing::optional)?;
@@ -35,9 +36,9 @@ async fn keeps_what_it_acknowledged(kind: Kind, ending: Termination, usual: u64)
 
 /// The control for the other power cut tests: without fsync, acknowledged writes must be lost.
 async fn k3_a_server_that_does_not_sync_loses_what_it_acknowledged_when_the_power_is_cut() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     power::check_available().map_err(Missing::optional)?;
-    let lost = crash::run(Kind::Server, Termination::PowerCut, &["--unsafe-no-fsync"], seed(), 3).await;
+    let lost = crash::run(TargetKind::Server, Termination::PowerCut, &["--unsafe-no-fsync"], seed(), 3).await;
     let lost = format!("{:#}", lost.expect_err("what nobody synced is lost"));
     // The files come back either empty, so that the member refuses them, or not at all, so that writes are missing.
     assert!(["no valid meta page", "was seen before"].iter().any(|found| lost.contains(found)), "{lost}");

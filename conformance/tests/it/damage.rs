@@ -6,7 +6,7 @@ use forebay_conformance::{
     cluster::Cluster,
     peers::Release,
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
     tools::Tool,
 };
 use forebay_proto::etcdserverpb::{
@@ -18,10 +18,10 @@ use crate::{harness::tests, within};
 
 tests! {
     Light k11_a_member_with_a_flipped_bit_in_its_log_is_refused_and_heals_from_the_others =
-        within(heals(Kind::Server, true));
+        within(heals(TargetKind::Server, true));
     Light k12_a_member_with_a_flipped_bit_in_its_db_is_refused_and_heals_from_the_others =
-        within(heals(Kind::Server, false));
-    Light k11_a_member_of_a_cluster_of_etcds_heals_from_them = within(heals(Kind::Etcd(Release::V3_7), true));
+        within(heals(TargetKind::Server, false));
+    Light k11_a_member_of_a_cluster_of_etcds_heals_from_them = within(heals(TargetKind::Etcd(Release::V3_7), true));
     Light k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space;
 }
 
@@ -52,10 +52,10 @@ fn flip(path: &Path, is_log: bool) {
 }
 
 /// A member is damaged, refused, healed by one command, and started as before; the others may be etcd's.
-async fn heals(others: Kind, is_log: bool) -> anyhow::Result<()> {
+async fn heals(others: TargetKind, is_log: bool) -> anyhow::Result<()> {
     require(&[others])?;
     let heal = Tool::ours(&["heal"])?;
-    let mut cluster = Cluster::start(&[others, others, Kind::Server], &[]).await?;
+    let mut cluster = Cluster::start(&[others, others, TargetKind::Server], &[]).await?;
     for n in 0..50 {
         cluster.put(0, &format!("key {n}"), &"v".repeat(1000)).await?;
     }
@@ -72,7 +72,7 @@ async fn heals(others: Kind, is_log: bool) -> anyhow::Result<()> {
     cluster.spawn(2)?;
     // It says what is wrong, where, and what to do; and changes nothing.
     let damaged = fs::read(&path)?;
-    let log = cluster.refused(2).await?;
+    let log = cluster.wait_for_refusal(2).await?;
     for part in [path.to_str().expect("UTF-8"), "expected", "found", "forebay utl check", "forebay utl heal"] {
         assert!(log.contains(part), "{part:?} is missing in {log}");
     }
@@ -81,7 +81,7 @@ async fn heals(others: Kind, is_log: bool) -> anyhow::Result<()> {
     cluster.members[0].get("meanwhile", false).await?;
     let done = heal.run(&words)?;
     assert!(done.contains(&format!("which replaces {id:x}")), "{done}");
-    cluster.restart_as(2, Kind::Server).await?;
+    cluster.restart_as(2, TargetKind::Server).await?;
     assert_ne!(cluster.members[2].id().await?, id, "what was promised under the old id is not known any more");
     cluster.put(2, "again", "there are three").await?;
     cluster.agree().await?;
@@ -99,8 +99,8 @@ const PUTS_MAX: usize = 4000;
 
 async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space() -> anyhow::Result<()> {
     within(async {
-        require(&[Kind::Server])?;
-        let target = Target::on_small_disk(Kind::Server, 200, &["--log-level=warn"]).await?;
+        require(&[TargetKind::Server])?;
+        let target = Target::on_small_disk(TargetKind::Server, 200, &["--log-level=warn"]).await?;
         let channel = session::connect(&target).await?;
         let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
         let put = |n: usize| PutRequest {

@@ -15,7 +15,7 @@ use forebay_conformance::{
     cluster::Cluster,
     peers::{self, Release},
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{MemberAddRequest, PutRequest, cluster_client::ClusterClient, kv_client::KvClient};
@@ -82,13 +82,13 @@ async fn channel(url: String) -> Channel {
 
 /// The endpoints of all members of a cluster, as a flag.
 fn endpoints(cluster: &Cluster) -> String {
-    let urls: Vec<String> = cluster.members.iter().map(forebay_conformance::cluster::Node::url).collect();
+    let urls: Vec<String> = cluster.members.iter().map(forebay_conformance::cluster::ClusterMember::url).collect();
     format!("--endpoints={}", urls.join(","))
 }
 
 async fn a_member_that_died_is_missed_and_the_others_are_well() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await.unwrap();
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await.unwrap();
     cluster.leader().await.unwrap();
     let endpoints = endpoints(&cluster);
     let well = examine(&[&endpoints]).unwrap();
@@ -105,7 +105,7 @@ async fn a_member_that_died_is_missed_and_the_others_are_well() -> anyhow::Resul
 }
 
 async fn etcd_without_space_is_found_and_told_the_way_out() -> anyhow::Result<()> {
-    let kinds = [Kind::Etcd(Release::V3_7), Kind::Server];
+    let kinds = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
     require(&kinds)?;
     for kind in kinds {
         let target = Target::start(kind, &["--quota-backend-bytes", "2000000"]).await.unwrap();
@@ -129,7 +129,7 @@ async fn etcd_without_space_is_found_and_told_the_way_out() -> anyhow::Result<()
 }
 
 async fn old_etcds_and_gateways_are_examined_as_well() -> anyhow::Result<()> {
-    let kinds = [Kind::Etcd(Release::V3_4), Kind::Etcd(Release::V3_5), Kind::GatewayOverServer];
+    let kinds = [TargetKind::Etcd(Release::V3_4), TargetKind::Etcd(Release::V3_5), TargetKind::GatewayOverServer];
     require(&kinds)?;
     for kind in kinds {
         let target = Target::start(kind, &[]).await.unwrap();
@@ -138,8 +138,8 @@ async fn old_etcds_and_gateways_are_examined_as_well() -> anyhow::Result<()> {
         let running = if kind.is_gateway() { "2 of 2" } else { "1 of 1" };
         examined.expect("running", "PASS", running).context(kind.to_string()).unwrap();
         match kind {
-            Kind::Etcd(Release::V3_5) => examined.expect("versions", "WARN", "can corrupt data").unwrap(),
-            Kind::Etcd(_) => examined.expect("versions", "PASS", "3.4").unwrap(),
+            TargetKind::Etcd(Release::V3_5) => examined.expect("versions", "WARN", "can corrupt data").unwrap(),
+            TargetKind::Etcd(_) => examined.expect("versions", "PASS", "3.4").unwrap(),
             _ => {
                 examined.expect("members", "PASS", "1 voters").unwrap();
                 examined.expect("policy", "PASS", "is active").unwrap();
@@ -150,8 +150,8 @@ async fn old_etcds_and_gateways_are_examined_as_well() -> anyhow::Result<()> {
 }
 
 async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let mut target = Target::start(Kind::Server, &[]).await.unwrap();
+    require(&[TargetKind::Server])?;
+    let mut target = Target::start(TargetKind::Server, &[]).await.unwrap();
     let mut kv = KvClient::new(session::connect(&target).await.unwrap());
     kv.put(PutRequest { key: "a".into(), value: "b".into(), ..Default::default() }).await.unwrap();
     let dir = format!("--data-dir={}", target.data_dir().display());
@@ -170,8 +170,8 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow
 
 /// Three members that change their leader again and again, get one more that never starts, and lose two.
 async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let mut cluster = Cluster::start(&[Kind::Server; 3], &[]).await.unwrap();
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await.unwrap();
     for _ in 0..5 {
         let leader = cluster.leader().await.unwrap();
         cluster.move_leader((leader + 1) % 3).await.unwrap();
@@ -217,7 +217,7 @@ async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_fou
 
 /// A gateway refuses requests, and then its policy file becomes invalid. Only the admin token reveals this.
 async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let (token, policy) = (scratch.path().join("token"), scratch.path().join("policy.yaml"));
     fs::write(&token, "s3cret").unwrap();
@@ -278,7 +278,7 @@ spec:
 ";
 
 async fn logs_backups_and_policy_files_are_examined() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = scratch.path().join(name);

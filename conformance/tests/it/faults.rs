@@ -1,16 +1,15 @@
 //! Members of a cluster are killed, paused, partitioned and replaced. Each test's name begins with its row in
 //! `docs/FAULTS.md`. `CYCLES=50` repeats a fault more often, and `SEED=7` changes its timing.
 
-use std::future::Future;
-
 use forebay_conformance::{
-    failpoints, faults, network,
+    failpoints, faults, leases, network,
     peers::Missing,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use forebay_loadtest::check::Report;
 
 use crate::{
+    assert_enough_activity,
     harness::tests,
     settings::{cycles, seed},
 };
@@ -24,22 +23,22 @@ tests! {
     Light l1_leases_live_as_long_as_they_are_renewed_whoever_leads;
     Light l4_a_leader_takes_over_a_hundred_thousand_leases;
     Light n1_n2_ways_between_members_are_cut_in_both_directions_and_in_one;
-    Light n3_ways_between_members_are_slow_lossy_narrow_and_reset = survives(faults::weathers(cycles(1), seed()));
+    Light n3_ways_between_members_are_slow_lossy_narrow_and_reset = survives(faults::bad_networks(cycles(1), seed()));
     Light n4_leaders_are_stopped_and_go_on_when_others_lead = survives(faults::pauses(cycles(5), seed()));
     Light n5_the_leader_moves_all_the_time = survives(faults::moves(cycles(3), seed()));
-    Light n6_a_follower_with_watchers_gets_snapshots = survives(faults::laggards(cycles(3), seed()));
+    Light n6_a_follower_with_watchers_gets_snapshots = survives(faults::lagging_followers(cycles(3), seed()));
     Light n9_members_come_lead_and_leave_under_load = survives(faults::replacements(cycles(1), seed()));
 }
 
 async fn survives(run: impl Future<Output = anyhow::Result<Report>>) -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let report = run.await?;
-    assert!(report.operations > 100 && report.events > 100, "too little was done: {}", report.summary());
+    assert_enough_activity(&report);
     Ok(())
 }
 
 async fn k1_a_member_ends_at_its_failpoints_and_comes_back() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let names = failpoints::names().expect("the binary tells the names");
     assert!(names.len() >= 60, "there are only {names:?}");
     failpoints::run_new().await?;
@@ -49,19 +48,19 @@ async fn k1_a_member_ends_at_its_failpoints_and_comes_back() -> anyhow::Result<(
 }
 
 async fn l1_leases_live_as_long_as_they_are_renewed_whoever_leads() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let kept = faults::leases(cycles(2), seed()).await?;
+    require(&[TargetKind::Server])?;
+    let kept = leases::renew_during_elections(cycles(2), seed()).await?;
     assert!(kept.renewals > 0, "{kept:?}");
     Ok(())
 }
 
 async fn l4_a_leader_takes_over_a_hundred_thousand_leases() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    faults::many_leases(100_000).await?;
+    require(&[TargetKind::Server])?;
+    leases::take_over(100_000).await?;
     Ok(())
 }
 
 async fn n1_n2_ways_between_members_are_cut_in_both_directions_and_in_one() -> anyhow::Result<()> {
     network::check_available().map_err(Missing::optional)?;
-    survives(faults::cuts(cycles(1), seed())).await
+    survives(faults::partitions(cycles(1), seed())).await
 }

@@ -15,7 +15,7 @@ use forebay_conformance::{
     http::Call,
     peers::{self, Release},
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
     self as pb, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
@@ -37,24 +37,21 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 use crate::{harness::tests, settings::setting, within};
 
 tests! {
-    Light g1_watchers_outlive_a_killed_gateway_over_etcd = within(outlive(ETCD));
-    Light g1_watchers_outlive_a_killed_gateway_over_the_server = within(outlive(Kind::Server));
+    Light g1_watchers_outlive_a_killed_gateway_over_etcd = within(watchers_survive_a_kill(ETCD));
+    Light g1_watchers_outlive_a_killed_gateway_over_the_server = within(watchers_survive_a_kill(TargetKind::Server));
     Light g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old;
-    Light g6_rights_that_end_at_etcd_end_at_the_gateway_and_others_keep_theirs = within(rights_end(ETCD));
-    Light g6_rights_that_end_at_the_server_end_at_the_gateway_and_others_keep_theirs = within(rights_end(Kind::Server));
+    Light g6_rights_that_end_at_etcd_end_at_the_gateway_and_others_keep_theirs = within(revoke_rights(ETCD));
+    Light g6_rights_that_end_at_the_server_end_at_the_gateway_and_others_keep_theirs =
+        within(revoke_rights(TargetKind::Server));
     Light a_gateway_is_as_healthy_with_auth_as_without;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
     Light g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
     Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
 }
 
-const ETCD: Kind = Kind::Etcd(Release::V3_7);
+const ETCD: TargetKind = TargetKind::Etcd(Release::V3_7);
 /// The time limit for each expected event.
 const LIMIT: Duration = Duration::from_secs(60);
-
-fn channel(gateway: &Gateway) -> Channel {
-    Channel::from_shared(format!("http://{}", gateway.client)).expect("a URL").connect_lazy()
-}
 
 fn put(key: &str, value: impl ToString) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: value.to_string().into(), ..Default::default() }
@@ -65,7 +62,7 @@ fn get(key: &str) -> pb::RangeRequest {
 }
 
 /// Writes and returns the revision.
-async fn written(channel: &Channel, key: &str, value: impl ToString) -> anyhow::Result<i64> {
+async fn put_key(channel: &Channel, key: &str, value: impl ToString) -> anyhow::Result<i64> {
     let response = KvClient::new(channel.clone()).put(put(key, value)).await?.into_inner();
     Ok(response.header.context("a header")?.revision)
 }
@@ -145,25 +142,25 @@ async fn follow(
 }
 
 /// Kills and restarts a gateway with synced watchers, and with one that starts at a compacted revision.
-async fn outlive(kind: Kind) -> anyhow::Result<()> {
-    require(&[Kind::Server, kind])?;
+async fn watchers_survive_a_kill(kind: TargetKind) -> anyhow::Result<()> {
+    require(&[TargetKind::Server, kind])?;
     let watchers = setting("WATCHERS").unwrap_or(300);
     let target = Target::start(kind, &[]).await?;
     let direct = session::connect(&target).await?;
     let mut gateway = Gateway::start(&[target.url()], &[]).await?;
     let mut all = BTreeMap::new();
-    let first = written(&direct, "w", "first").await?;
+    let first = put_key(&direct, "w", "first").await?;
     all.insert(first, "first".to_owned());
     let (last, told) = watch::channel(None);
     // A connection has room for a thousand streams.
-    let channels: Vec<Channel> = (0..watchers.div_ceil(500)).map(|_| channel(&gateway)).collect();
+    let channels: Vec<Channel> = (0..watchers.div_ceil(500)).map(|_| gateway.channel()).collect();
     let mut following = JoinSet::new();
     for watcher in 0..watchers {
         following.spawn(follow(channels[watcher as usize % channels.len()].clone(), first, told.clone()));
     }
     let write = async |all: &mut BTreeMap<i64, String>| {
         for number in 0..20 {
-            all.insert(written(&direct, "w", number).await?, number.to_string());
+            all.insert(put_key(&direct, "w", number).await?, number.to_string());
         }
         anyhow::Ok(())
     };
@@ -198,14 +195,14 @@ async fn outlive(kind: Kind) -> anyhow::Result<()> {
 }
 
 /// A TCP proxy that forwards nothing while `held` is true.
-struct Link {
+struct PausableProxy {
     url: String,
     held: watch::Sender<bool>,
     _task: JoinSet<()>,
 }
 
-impl Link {
-    async fn to(upstream: std::net::SocketAddr) -> anyhow::Result<Link> {
+impl PausableProxy {
+    async fn to(upstream: std::net::SocketAddr) -> anyhow::Result<PausableProxy> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let held = watch::Sender::new(false);
@@ -225,7 +222,7 @@ impl Link {
                 });
             }
         });
-        Ok(Link { url, held, _task: task })
+        Ok(PausableProxy { url, held, _task: task })
     }
 }
 
@@ -239,23 +236,23 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut holds: watch:
 }
 
 async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD])?;
+    require(&[TargetKind::Server, ETCD])?;
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let direct = session::connect(&target).await?;
-        let link = Link::to(target.client).await?;
-        let gateway = Gateway::start(std::slice::from_ref(&link.url), &[]).await?;
-        let through = channel(&gateway);
+        let proxy = PausableProxy::to(target.client).await?;
+        let gateway = Gateway::start(std::slice::from_ref(&proxy.url), &[]).await?;
+        let through = gateway.channel();
         let ask = async |serializable| {
             let request = pb::RangeRequest { serializable, ..get("k") };
             timeout(Duration::from_secs(5), KvClient::new(through.clone()).range(request)).await
         };
         for round in 0..3 {
-            written(&direct, "k", round).await?;
+            put_key(&direct, "k", round).await?;
             ensure!(ask(false).await??.into_inner().kvs.len() == 1, "it serves");
 
             gateway.pause()?;
-            let paused = written(&direct, "k", format!("paused {round}")).await?;
+            let paused = put_key(&direct, "k", format!("paused {round}")).await?;
             let (read, ()) = tokio::join!(ask(false), async {
                 sleep(Duration::from_millis(200)).await;
                 gateway.resume().expect("it can be resumed");
@@ -266,8 +263,8 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
                     && read.header.is_some_and(|header| header.revision >= paused)
             );
 
-            link.held.send_replace(true);
-            written(&direct, "k", format!("cut {round}")).await?;
+            proxy.held.send_replace(true);
+            put_key(&direct, "k", format!("cut {round}")).await?;
             // Longer than a serializable read may be behind.
             sleep(Duration::from_millis(1200)).await;
             for serializable in [false, true] {
@@ -276,7 +273,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
                     ensure!(read == format!("cut {round}"), "read {read:?}, serializable: {serializable}");
                 }
             }
-            link.held.send_replace(false);
+            proxy.held.send_replace(false);
             let begun = Instant::now();
             while !matches!(ask(false).await, Ok(Ok(read)) if value(read.get_ref()) == format!("cut {round}")) {
                 ensure!(begun.elapsed() < LIMIT, "it does not come back");
@@ -322,14 +319,14 @@ impl Users {
     }
 }
 
-fn with<T>(token: &str, message: T) -> Request<T> {
+fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("token", token.parse().expect("a token is text"));
     request
 }
 
-async fn rights_end(kind: Kind) -> anyhow::Result<()> {
-    require(&[Kind::Server, kind])?;
+async fn revoke_rights(kind: TargetKind) -> anyhow::Result<()> {
+    require(&[TargetKind::Server, kind])?;
     let target = Target::start(kind, &[]).await?;
     let direct = session::connect(&target).await?;
     let password = target.scratch().join("gateway-password");
@@ -338,13 +335,13 @@ async fn rights_end(kind: Kind) -> anyhow::Result<()> {
     let gateway =
         Gateway::start(&[target.url()], &["--upstream-user=root", "--upstream-password-file", &password]).await?;
     for key in ["a", "b"] {
-        written(&direct, key, "v").await?;
+        put_key(&direct, key, "v").await?;
     }
     let mut users = Users::enable(&direct).await?;
     let begun = Instant::now();
-    let through = channel(&gateway);
+    let through = gateway.channel();
     let (alice, bob) = (Users::log_in(through.clone(), "alice").await?, Users::log_in(through.clone(), "bob").await?);
-    let read = async |token: &str, key| KvClient::new(through.clone()).range(with(token, get(key))).await;
+    let read = async |token: &str, key| KvClient::new(through.clone()).range(with_token(token, get(key))).await;
     while gateway.metric("forebay_mirror_serving").await? != Some(1.0) || read(&alice, "a").await.is_err() {
         ensure!(begun.elapsed() < LIMIT, "there is no mirror again");
         sleep(Duration::from_millis(50)).await;
@@ -358,17 +355,17 @@ async fn rights_end(kind: Kind) -> anyhow::Result<()> {
     ensure!(read(&alice, "b").await.is_err_and(|status| status.code() == Code::PermissionDenied), "not hers");
 
     let revoke = pb::AuthUserRevokeRoleRequest { name: "alice".into(), role: "reads-a".into() };
-    users.auth.user_revoke_role(with(&users.root, revoke)).await?;
+    users.auth.user_revoke_role(with_token(&users.root, revoke)).await?;
     ensure!(read(&alice, "a").await.is_err(), "no cached answer after that");
     let ended = timeout(LIMIT, alices.message()).await.context("her watch goes on")?;
     ensure!(ended.is_err_and(|status| status.code() == Code::Unavailable), "her watch ends so that she comes back");
     let mut again = watch(through.clone(), of("a"), Some(&alice)).await?;
     ensure!(again.message().await?.is_some_and(|message| message.canceled), "and is refused");
 
-    users.auth.user_delete(with(&users.root, pb::AuthUserDeleteRequest { name: "alice".into() })).await?;
+    users.auth.user_delete(with_token(&users.root, pb::AuthUserDeleteRequest { name: "alice".into() })).await?;
     ensure!(read(&alice, "a").await.is_err(), "nor for who is not there any more");
     // Auth changed, and with it the revision that tokens are checked against.
-    KvClient::new(direct.clone()).put(with(&users.root, put("b", "more"))).await?;
+    KvClient::new(direct.clone()).put(with_token(&users.root, put("b", "more"))).await?;
     let event = timeout(LIMIT, bobs.message()).await.context("his watch is silent")?;
     ensure!(event?.is_some_and(|message| message.events.len() == 1), "on the stream that he had");
     ensure!(value(&read(&bob, "b").await?.into_inner()) == "more", "and his token is as good");
@@ -377,27 +374,27 @@ async fn rights_end(kind: Kind) -> anyhow::Result<()> {
 
 /// Since 3.7, etcd with auth enabled answers Status only for authenticated users.
 async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD])?;
+    require(&[TargetKind::Server, ETCD])?;
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let password = target.scratch().join("gateway-password");
         std::fs::write(&password, "root")?;
         let user = ["--upstream-user=root", "--upstream-password-file", password.to_str().context("UTF-8")?];
-        let somebody = Gateway::start(&[target.url()], &user).await?;
-        let nobody = Gateway::start(&[target.url()], &[]).await?;
+        let with_user = Gateway::start(&[target.url()], &user).await?;
+        let without_user = Gateway::start(&[target.url()], &[]).await?;
         let page = async |gateway: &Gateway, path| anyhow::Ok(Call::get(path).send(gateway.client).await?.body_text());
-        let version = page(&somebody, "/version").await?;
+        let version = page(&with_user, "/version").await?;
         ensure!(version.contains(r#""etcdserver":"3.7."#), "{version}");
         Users::enable(&session::connect(&target).await?).await?;
         // The gateway checks the health of its endpoints every 5 s.
         sleep(Duration::from_secs(6)).await;
-        for gateway in [&somebody, &nobody] {
+        for gateway in [&with_user, &without_user] {
             let health = page(gateway, "/health").await?;
             ensure!(health == r#"{"health":"true","reason":""}"#, "{health}");
         }
         // A gateway with an upstream user still learns the version.
         let asked = Instant::now();
-        while page(&somebody, "/version").await? != version {
+        while page(&with_user, "/version").await? != version {
             ensure!(asked.elapsed() < LIMIT, "the version is not known any more");
             sleep(Duration::from_millis(100)).await;
         }
@@ -408,15 +405,15 @@ async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
 
 async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() -> anyhow::Result<()> {
     const TTL: i64 = 6;
-    require(&[Kind::Server, ETCD])?;
+    require(&[TargetKind::Server, ETCD])?;
     within(async {
         let target = Target::start(ETCD, &[]).await?;
         let mut direct = LeaseClient::new(session::connect(&target).await?);
         let gateway = Gateway::start(&[target.url()], &[]).await?;
         direct.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: TTL }).await?;
-        let link = Link::to(gateway.client).await?;
+        let proxy = PausableProxy::to(gateway.client).await?;
         let client = tokio::spawn({
-            let connection = Channel::from_shared(link.url.clone())?.connect_lazy();
+            let connection = Channel::from_shared(proxy.url.clone())?.connect_lazy();
             async move {
                 let mut client = LeaseClient::new(connection);
                 let renewals = stream::unfold((), |()| async {
@@ -433,7 +430,7 @@ async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() -> any
         sleep(Duration::from_secs(3)).await;
         ensure!(!client.is_finished(), "the lease is kept: {:?}", client.await);
         // Simulate the loss of the client's machine. A client that is only dropped would keep sending its renewals.
-        drop(link);
+        drop(proxy);
         let died = Instant::now();
         while direct.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: false }).await?.into_inner().ttl > 0 {
             // Expiry takes one TTL and etcd's check interval. The rest is an allowance for busy machines.
@@ -447,7 +444,7 @@ async fn g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway() -> any
 
 async fn g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail() -> anyhow::Result<()> {
     let benchmark = peers::require_tool("tools/benchmark")?;
-    require(&[Kind::Server, ETCD])?;
+    require(&[TargetKind::Server, ETCD])?;
     within(async {
         let clients = setting("CLIENTS").unwrap_or(200);
         let target = Target::start(ETCD, &[]).await?;
@@ -480,12 +477,12 @@ async fn g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call
 }
 
 async fn g14_a_cluster_of_both_kinds_is_mirrored_as_one() -> anyhow::Result<()> {
-    require(&[Kind::Server, ETCD])?;
+    require(&[TargetKind::Server, ETCD])?;
     within(async {
-        let cluster = Cluster::start(&[ETCD, Kind::Server, ETCD], &[]).await?;
+        let cluster = Cluster::start(&[ETCD, TargetKind::Server, ETCD], &[]).await?;
         let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
         let gateway = Gateway::start(&upstream, &[]).await?;
-        let through = channel(&gateway);
+        let through = gateway.channel();
         let of_all = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
         let mut messages = watch(through.clone(), of_all, None).await?;
         ensure!(messages.message().await?.is_some_and(|message| message.created), "a watch");

@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use forebay_conformance::{
     hostile::{self, ATTEMPTS},
     peers::{self, Release},
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use forebay_loadtest::{
     abuse::{self, Abuse, Plan},
@@ -18,18 +18,20 @@ use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
     Light what_is_said_to_work_on_etcd_3_4_does;
-    Light nothing_works_on_the_server = finds_nothing(Kind::Server, hostile::tried);
-    Light nothing_works_through_the_gateway = finds_nothing(Kind::GatewayOverEtcd(Release::V3_7), hostile::tried);
-    Light nothing_works_through_the_gateway_over_the_server = finds_nothing(Kind::GatewayOverServer, hostile::tried);
+    Light nothing_works_on_the_server = finds_nothing(TargetKind::Server, hostile::successful_attacks);
+    Light nothing_works_through_the_gateway =
+        finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), hostile::successful_attacks);
+    Light nothing_works_through_the_gateway_over_the_server =
+        finds_nothing(TargetKind::GatewayOverServer, hostile::successful_attacks);
     Light the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4;
     Light h1_streams_without_end_take_the_memory_of_etcd_3_4;
     Light h4_idle_sockets_under_tls_stay_at_etcd_3_4;
 }
 
 async fn what_is_said_to_work_on_etcd_3_4_does() -> anyhow::Result<()> {
-    let kind = Kind::Etcd(Release::V3_4);
+    let kind = TargetKind::Etcd(Release::V3_4);
     require(&[kind])?;
-    let worked = hostile::tried(kind).await?;
+    let worked = hostile::successful_attacks(kind).await?;
     let expected = ATTEMPTS.iter().filter(|attempt| attempt.works_on_3_4);
     let expected: Vec<String> = expected.map(|attempt| format!("{}: {}", attempt.row, attempt.about)).collect();
     assert_eq!(worked, expected);

@@ -17,8 +17,8 @@ async fn the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plan
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes/policy.sh");
     let output = Command::new("bash").arg(script).env("FOREBAY_BIN", forebay).output().expect("bash runs");
-    let told = [output.stdout, output.stderr].concat();
-    let told = String::from_utf8_lossy(&told);
-    assert!(output.status.success() && told.contains("ok: the policy for Kubernetes"), "{told}");
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    assert!(output.status.success() && text.contains("ok: the policy for Kubernetes"), "{text}");
     Ok(())
 }

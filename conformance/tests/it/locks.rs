@@ -13,17 +13,17 @@ use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     content::{content, write},
     peers::{self, Missing, Release},
-    target::{Kind, NAME, Target, require},
+    target::{NAME, Target, TargetKind, require},
 };
 use forebay_loadtest::process::free_address;
 
 use crate::{for_each_installed, harness::tests, within};
 
 tests! {
-    Light the_directory_of_a_running_etcd_3_4_is_left_alone = within(is_left_alone(Kind::Etcd(Release::V3_4)));
-    Light the_directory_of_a_running_etcd_3_5_is_left_alone = within(is_left_alone(Kind::Etcd(Release::V3_5)));
-    Light the_directory_of_a_running_etcd_3_7_is_left_alone = within(is_left_alone(Kind::Etcd(Release::V3_7)));
-    Light the_directory_of_a_running_member_of_ours_is_left_alone = within(is_left_alone(Kind::Server));
+    Light the_directory_of_a_running_etcd_3_4_is_left_alone = within(is_left_alone(TargetKind::Etcd(Release::V3_4)));
+    Light the_directory_of_a_running_etcd_3_5_is_left_alone = within(is_left_alone(TargetKind::Etcd(Release::V3_5)));
+    Light the_directory_of_a_running_etcd_3_7_is_left_alone = within(is_left_alone(TargetKind::Etcd(Release::V3_7)));
+    Light the_directory_of_a_running_member_of_ours_is_left_alone = within(is_left_alone(TargetKind::Server));
     Light a_running_member_of_ours_keeps_etcd_and_its_tools_out = within(keeps_etcd_out());
 }
 
@@ -63,46 +63,46 @@ fn commands(target: &Target) -> anyhow::Result<Vec<(Vec<String>, bool)>> {
     let (db, log) = (format!("{dir}/member/snap/db"), format!("{dir}/member/wal"));
     let snapshot = target.scratch().join("snapshot").to_str().context("UTF-8")?.to_owned();
     let endpoints = format!("--endpoints={}", target.client);
-    let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+    let split = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
     let member = member_flags(target, &dir)?;
     let elsewhere = target.scratch().join("elsewhere").to_str().context("UTF-8")?.to_owned();
     let mut other_dir = member_flags(target, &elsewhere)?;
     other_dir.push(format!("--wal-dir={log}"));
     let tls = member.iter().map(|flag| flag.replace("listen-client-urls=http:", "listen-client-urls=https:")).collect();
     let changing = [
-        [words("server"), member.clone()].concat(),
-        [words("server --auto-tls"), tls].concat(),
-        [words("server --force-new-cluster"), member.clone()].concat(),
-        [words("server"), other_dir].concat(),
-        [words("up"), member].concat(),
-        words(&format!("utl defrag --timeout=100ms --data-dir={dir}")),
-        words(&format!("utl defrag --timeout=100ms --data-dir={db}")),
-        words(&format!("utl migrate --timeout=100ms --target-version=3.5 --force --data-dir={dir}")),
-        words(&format!("utl heal --timeout=100ms --force --data-dir={dir} {endpoints}")),
-        words(&format!("utl snapshot restore {snapshot} --data-dir={dir}")),
-        words(&format!("utl snapshot restore {snapshot} --data-dir={elsewhere}.etcd --wal-dir={log}")),
+        [split("server"), member.clone()].concat(),
+        [split("server --auto-tls"), tls].concat(),
+        [split("server --force-new-cluster"), member.clone()].concat(),
+        [split("server"), other_dir].concat(),
+        [split("up"), member].concat(),
+        split(&format!("utl defrag --timeout=100ms --data-dir={dir}")),
+        split(&format!("utl defrag --timeout=100ms --data-dir={db}")),
+        split(&format!("utl migrate --timeout=100ms --target-version=3.5 --force --data-dir={dir}")),
+        split(&format!("utl heal --timeout=100ms --force --data-dir={dir} {endpoints}")),
+        split(&format!("utl snapshot restore {snapshot} --data-dir={dir}")),
+        split(&format!("utl snapshot restore {snapshot} --data-dir={elsewhere}.etcd --wal-dir={log}")),
     ];
     let reading = [
-        words(&format!("utl check --timeout=100ms {dir}")),
-        words(&format!("utl hashkv --timeout=100ms {db}")),
-        words(&format!("utl space {db}")),
-        words(&format!("utl snapshot status {db}")),
-        words(&format!("utl dump-logs {dir}")),
-        words(&format!("utl dump-db list-bucket {db} --timeout=100ms")),
-        words(&format!("doctor --data-dir={dir}")),
+        split(&format!("utl check --timeout=100ms {dir}")),
+        split(&format!("utl hashkv --timeout=100ms {db}")),
+        split(&format!("utl space {db}")),
+        split(&format!("utl snapshot status {db}")),
+        split(&format!("utl dump-logs {dir}")),
+        split(&format!("utl dump-db list-bucket {db} --timeout=100ms")),
+        split(&format!("doctor --data-dir={dir}")),
     ];
-    let changing = changing.into_iter().map(|words| (words, true));
-    Ok(changing.chain(reading.into_iter().map(|words| (words, false))).collect())
+    let changing = changing.into_iter().map(|args| (args, true));
+    Ok(changing.chain(reading.into_iter().map(|args| (args, false))).collect())
 }
 
 /// A child process that is killed on drop, because it may wait for a lock for ever.
 struct TimeLimitedChild(Child);
 
 impl TimeLimitedChild {
-    fn start(program: &Path, words: &[String], log: &Path) -> anyhow::Result<TimeLimitedChild> {
+    fn start(program: &Path, args: &[String], log: &Path) -> anyhow::Result<TimeLimitedChild> {
         let log = fs::File::create(log)?;
         let mut command = Command::new(program);
-        command.args(words).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command.args(args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Ok(TimeLimitedChild(command.spawn().with_context(|| format!("cannot run {command:?}"))?))
     }
 
@@ -128,12 +128,12 @@ impl Drop for TimeLimitedChild {
 }
 
 /// Starts a member and then every command of ours on its directory.
-async fn is_left_alone(kind: Kind) -> anyhow::Result<()> {
-    require(&[kind, Kind::Server])?;
+async fn is_left_alone(kind: TargetKind) -> anyhow::Result<()> {
+    require(&[kind, TargetKind::Server])?;
     let forebay = peers::forebay()?;
     let target = Target::start(kind, &["--snapshot-count=20"]).await?;
     write(&target, "before").await?;
-    let had = content(&target).await?;
+    let expected = content(&target).await?;
     target.save(&target.scratch().join("snapshot")).await?;
     // Temporary files that a starting member would remove from an unlocked directory.
     for leftover in ["snap/db.tmp.7", "snap/tmp7.snap", "snap/0000000000000007.snap.db", "wal/7.tmp"] {
@@ -143,28 +143,28 @@ async fn is_left_alone(kind: Kind) -> anyhow::Result<()> {
     target.signal("STOP")?;
     let before = state(&target.data_dir())?;
     let log = target.scratch().join("command.log");
-    for (words, changes) in commands(&target)? {
-        let mut command = TimeLimitedChild::start(&forebay, &words, &log)?;
+    for (args, changes) in commands(&target)? {
+        let mut command = TimeLimitedChild::start(&forebay, &args, &log)?;
         let succeeded = command.succeeded(Duration::from_secs(30)).await?;
         drop(command);
-        let said = fs::read_to_string(&log)?;
-        ensure!(state(&target.data_dir())? == before, "{words:?} changed the directory of a running {kind}:\n{said}");
-        ensure!(!changes || succeeded == Some(false), "{words:?} was not refused ({succeeded:?}):\n{said}");
-        let is_restore = words.contains(&"restore".to_owned());
-        ensure!(!changes || is_restore || said.contains("locked by another process"), "{words:?}:\n{said}");
+        let output = fs::read_to_string(&log)?;
+        ensure!(state(&target.data_dir())? == before, "{args:?} changed the directory of a running {kind}:\n{output}");
+        ensure!(!changes || succeeded == Some(false), "{args:?} was not refused ({succeeded:?}):\n{output}");
+        let is_restore = args.contains(&"restore".to_owned());
+        ensure!(!changes || is_restore || output.contains("locked by another process"), "{args:?}:\n{output}");
     }
     target.signal("CONT")?;
-    assert_eq!(content(&target).await?, had);
+    assert_eq!(content(&target).await?, expected);
     write(&target, "after").await?;
     Ok(())
 }
 
 /// Starts our member, and then an etcd and etcd's tools on its directory.
 async fn keeps_etcd_out() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let mut target = Target::start(Kind::Server, &["--snapshot-count=20"]).await?;
+    require(&[TargetKind::Server])?;
+    let mut target = Target::start(TargetKind::Server, &["--snapshot-count=20"]).await?;
     write(&target, "before").await?;
-    let had = content(&target).await?;
+    let expected = content(&target).await?;
     let dir = target.data_dir().to_str().context("UTF-8")?.to_owned();
     let db = format!("{dir}/member/snap/db");
     let mut others = vec![
@@ -179,13 +179,13 @@ async fn keeps_etcd_out() -> anyhow::Result<()> {
     let inode = |path: &str| anyhow::Ok(std::os::unix::fs::MetadataExt::ino(&fs::metadata(path)?));
     let was = inode(&db)?;
     let log = target.scratch().join("command.log");
-    let attempts = for_each_installed(others, async |(program, words)| {
+    let attempts = for_each_installed(others, async |(program, args)| {
         let path = peers::require_tool(program)?;
-        let mut command = TimeLimitedChild::start(&path, &words, &log)?;
+        let mut command = TimeLimitedChild::start(&path, &args, &log)?;
         let succeeded = command.succeeded(Duration::from_secs(2)).await?;
         drop(command);
-        ensure!(succeeded != Some(true), "{program} {words:?} had its way:\n{}", fs::read_to_string(&log)?);
-        ensure!(inode(&db)? == was, "{program} {words:?} put another db file there");
+        ensure!(succeeded != Some(true), "{program} {args:?} had its way:\n{}", fs::read_to_string(&log)?);
+        ensure!(inode(&db)? == was, "{program} {args:?} put another db file there");
         Ok(())
     })
     .await;
@@ -193,10 +193,10 @@ async fn keeps_etcd_out() -> anyhow::Result<()> {
     if attempts.as_ref().is_err_and(|error| !error.is::<Missing>()) {
         return attempts;
     }
-    assert_eq!(content(&target).await?, had);
+    assert_eq!(content(&target).await?, expected);
     write(&target, "after").await?;
-    let had = content(&target).await?;
+    let expected = content(&target).await?;
     target.restart().await?;
-    assert_eq!(content(&target).await?, had);
+    assert_eq!(content(&target).await?, expected);
     attempts
 }

@@ -41,13 +41,17 @@ mod swap;
 mod tools;
 mod watches;
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    process::{Command, ExitCode, Stdio},
+    time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     peers::Missing,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
+use forebay_loadtest::check::Report;
 
 fn main() -> ExitCode {
     harness::run(&[
@@ -116,11 +120,24 @@ async fn for_each_installed<T>(
 
 /// Checks that a search for weaknesses finds none in a target of this kind.
 async fn finds_nothing<F: IntoIterator<Item = String>>(
-    kind: Kind,
-    search: impl AsyncFnOnce(Kind) -> anyhow::Result<F>,
+    kind: TargetKind,
+    search: impl AsyncFnOnce(TargetKind) -> anyhow::Result<F>,
 ) -> anyhow::Result<()> {
     require(&[kind])?;
     let findings: Vec<String> = search(kind).await?.into_iter().collect();
     ensure!(findings.is_empty(), "{findings:#?}");
     Ok(())
+}
+
+/// Checks that a recorded history is long enough to prove something.
+#[track_caller]
+fn assert_enough_activity(report: &Report) {
+    assert!(report.operations > 100 && report.events > 100, "too little was done: {}", report.summary());
+}
+
+/// Returns true if the program can be run and exits with status 0. Its output is discarded.
+fn command_succeeds(program: &str, args: &[&str]) -> bool {
+    let mut command = Command::new(program);
+    command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
 }

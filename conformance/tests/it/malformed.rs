@@ -4,26 +4,26 @@
 use forebay_conformance::{
     malformed,
     peers::Release,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::{finds_nothing, harness::tests};
 
 tests! {
     Light some_end_an_etcd;
-    Light none_ends_the_server = finds_nothing(Kind::Server, malformed::deadly);
+    Light none_ends_the_server = finds_nothing(TargetKind::Server, malformed::crash_causes);
     Light none_ends_an_etcd_3_4_behind_the_gateway =
-        finds_nothing(Kind::PassThroughOverEtcd(Release::V3_4), malformed::deadly);
+        finds_nothing(TargetKind::PassThroughOverEtcd(Release::V3_4), malformed::crash_causes);
     Light none_ends_an_etcd_3_5_behind_the_gateway =
-        finds_nothing(Kind::PassThroughOverEtcd(Release::V3_5), malformed::deadly);
+        finds_nothing(TargetKind::PassThroughOverEtcd(Release::V3_5), malformed::crash_causes);
     Light none_ends_an_etcd_3_7_behind_the_gateway =
-        finds_nothing(Kind::GatewayOverEtcd(Release::V3_7), malformed::deadly);
+        finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), malformed::crash_causes);
 }
 
 async fn some_end_an_etcd() -> anyhow::Result<()> {
-    let kind = Kind::Etcd(Release::V3_4);
+    let kind = TargetKind::Etcd(Release::V3_4);
     require(&[kind])?;
-    let old = malformed::deadly(kind).await?;
+    let old = malformed::crash_causes(kind).await?;
     let expected = [
         "action of /etcdserverpb.Maintenance/Alarm",
         "perm of /etcdserverpb.Auth/RoleGrantPermission",
@@ -31,9 +31,9 @@ async fn some_end_an_etcd() -> anyhow::Result<()> {
         "sort_target of /etcdserverpb.KV/Txn",
     ];
     assert!(old.iter().eq(expected), "{old:#?}");
-    let kind = Kind::REFERENCE;
+    let kind = TargetKind::REFERENCE;
     require(&[kind])?;
-    let new = malformed::deadly(kind).await?;
+    let new = malformed::crash_causes(kind).await?;
     assert!(new.iter().eq(&expected[..1]), "{new:#?}");
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use forebay_conformance::{
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
     tools::Tool,
 };
 use forebay_proto::Error;
@@ -111,9 +111,9 @@ async fn check_watch(channel: &Channel) -> anyhow::Result<()> {
 }
 
 async fn a_member_serves_more_data_than_it_may_keep_in_memory() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     within(async {
-        let mut target = Target::start(Kind::Server, &[LIMIT]).await?;
+        let mut target = Target::start(TargetKind::Server, &[LIMIT]).await?;
         let channel = session::connect(&target).await?;
         for version in 0..VERSIONS {
             // In order, because the revision of each put is known.
@@ -129,7 +129,7 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() -> anyhow::Resul
         check_watch(&channel).await?;
         let before = hash(&channel).await?;
 
-        target.restart_as(Kind::Server, &[LIMIT]).await?;
+        target.restart_as(TargetKind::Server, &[LIMIT]).await?;
         let used = target.anonymous_memory()?;
         assert!(used <= LIMIT_BYTES, "{used} bytes after a restart");
         let channel = session::connect(&target).await?;
@@ -139,7 +139,7 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() -> anyhow::Resul
         let used = target.anonymous_memory()?;
         assert!(used <= LIMIT_BYTES, "{used} bytes after everything was read");
 
-        let snapshot = target.dir().join("snapshot");
+        let snapshot = target.scratch().join("snapshot");
         target.save(&snapshot).await?;
         let saved = Tool::ours(&["hashkv"])?.run(&[snapshot])?;
         assert!(saved.starts_with(&format!("{before},")), "a snapshot has the evicted values: {saved}");
@@ -157,8 +157,8 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() -> anyhow::Resul
 
 /// Starts a member and connects to it.
 async fn member(args: &[&str]) -> anyhow::Result<(Target, KvClient<Channel>)> {
-    require(&[Kind::Server])?;
-    let target = Target::start(Kind::Server, args).await?;
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, args).await?;
     let kv = KvClient::new(session::connect(&target).await?);
     Ok((target, kv))
 }
@@ -215,9 +215,9 @@ async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() -> any
         examine(&[&format!("--endpoints={}", target.url())])?.expect("memory", "FAIL", "new data is refused")?;
 
         let refused =
-            target.restart_as(Kind::Server, &["--memory-limit=128MiB"]).await.expect_err("the keys need more");
+            target.restart_as(TargetKind::Server, &["--memory-limit=128MiB"]).await.expect_err("the keys need more");
         assert!(format!("{refused:#}").contains("MiB of memory, but the limit is 128 MiB"), "{refused:#}");
-        target.restart_as(Kind::Server, &args).await?;
+        target.restart_as(TargetKind::Server, &args).await?;
         let mut kv = KvClient::new(session::connect(&target).await?);
         let some = DeleteRangeRequest { key: "0".into(), range_end: format!("{:08000}", 4000).into(), prev_kv: false };
         let revision = kv.delete_range(some).await?.into_inner().header.unwrap_or_default().revision;

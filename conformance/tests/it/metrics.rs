@@ -6,7 +6,7 @@ use forebay_conformance::{
     metrics::{self, Family},
     peers::Release,
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest,
@@ -61,16 +61,16 @@ async fn exercise(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn page(kind: Kind, args: &[&str]) -> anyhow::Result<BTreeMap<String, Family>> {
+async fn page(kind: TargetKind, args: &[&str]) -> anyhow::Result<BTreeMap<String, Family>> {
     let target = Target::start(kind, args).await?;
     exercise(&target).await?;
     metrics::families(&target).await
 }
 
 async fn compare(args: &[&str]) -> anyhow::Result<()> {
-    let etcd = Kind::Etcd(Release::V3_7);
-    require(&[etcd, Kind::Server])?;
-    let (theirs, ours) = (page(etcd, args).await?, page(Kind::Server, args).await?);
+    let etcd = TargetKind::Etcd(Release::V3_7);
+    require(&[etcd, TargetKind::Server])?;
+    let (theirs, ours) = (page(etcd, args).await?, page(TargetKind::Server, args).await?);
     let mut wrong = Vec::new();
     for (name, family) in &theirs {
         match ours.get(name) {

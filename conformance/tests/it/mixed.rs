@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use forebay_conformance::{
     mixed,
     peers::Release,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::{
@@ -24,7 +24,7 @@ tests! {
 
 /// Runs at least three batches. `MIXED` sets a duration in seconds, and `SEED` another seed.
 async fn stay_alike(release: Release) -> anyhow::Result<()> {
-    require(&[Kind::Server, Kind::Etcd(release)])?;
+    require(&[TargetKind::Server, TargetKind::Etcd(release)])?;
     let seed = seed();
     let length = Duration::from_secs(setting("MIXED").unwrap_or(0));
     mixed::check(release, seed, length).await.with_context(|| format!("with SEED={seed}"))

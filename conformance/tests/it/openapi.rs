@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use forebay_conformance::{
     peers,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 
 use crate::harness::tests;
@@ -14,14 +14,14 @@ tests! {
 }
 
 /// Leaves out endless streams, and calls that stop the member, change the membership, or raise an alarm.
-const TRIED: &str = "/v3/(kv|lease|maintenance/(status|hash|hashkv|defragment)|cluster/member/list)";
-const LEFT_OUT: &str = "keepalive";
+const INCLUDED_PATHS: &str = "/v3/(kv|lease|maintenance/(status|hash|hashkv|defragment)|cluster/member/list)";
+const EXCLUDED_PATHS: &str = "keepalive";
 const CHECKS: &str = "not_a_server_error,response_schema_conformance,content_type_conformance,status_code_conformance";
 
 async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell() -> anyhow::Result<()> {
     let schemathesis = peers::require_tool("schemathesis/bin/schemathesis")?;
-    require(&[Kind::Server])?;
-    let target = Target::start(Kind::Server, &[]).await?;
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
     // schemathesis writes files into its working directory.
     let dir = tempfile::TempDir::with_prefix("conformance-openapi-")?;
     let output = Command::new(schemathesis)
@@ -29,7 +29,7 @@ async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_te
         .arg("run")
         .arg(format!("{}/openapi.json", target.url()))
         .args(["--url", &target.url(), "--phases", "fuzzing", "--max-examples", "10", "--seed", "1", "--no-color"])
-        .args(["--include-path-regex", TRIED, "--exclude-path-regex", LEFT_OUT, "--checks", CHECKS])
+        .args(["--include-path-regex", INCLUDED_PATHS, "--exclude-path-regex", EXCLUDED_PATHS, "--checks", CHECKS])
         .stdin(Stdio::null())
         .output()?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));

@@ -10,11 +10,11 @@ use std::{
 
 use forebay_conformance::{
     peers::{self, Missing},
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use forebay_loadtest::process::{etcd_flags, free_address};
 
-use crate::harness::tests;
+use crate::{command_succeeds, harness::tests};
 
 tests! {
     Light systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends;
@@ -24,21 +24,14 @@ tests! {
     Light zsh_completes_commands_flags_and_choices;
 }
 
-/// Whether this can be run; it prints nothing.
-fn works(program: &str, args: &[&str]) -> bool {
-    let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().is_ok_and(|status| status.success())
-}
-
 /// Checks that `forebay` is built, and that an optional program can be run.
 fn require_program(program: &str, args: &[&str], install: &str) -> Result<(), Missing> {
     peers::forebay()?;
-    if works(program, args) { Ok(()) } else { Err(Missing::optional(install)) }
+    if command_succeeds(program, args) { Ok(()) } else { Err(Missing::optional(install)) }
 }
 
 /// Returns the standard output of a command, which must succeed.
-fn printed(command: &mut Command) -> String {
+fn stdout_of(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert!(output.status.success(), "{command:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -49,9 +42,9 @@ fn forebay() -> Command {
 }
 
 /// A child process that is killed on drop.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // Either fails only for a child that is gone already.
         let _ = self.0.kill();
@@ -60,7 +53,7 @@ impl Drop for Running {
 }
 
 async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
+    require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let (client, peer, front) = (free_address().unwrap(), free_address().unwrap(), free_address().unwrap());
     let start = |role: &str, args: &[String]| {
@@ -71,26 +64,26 @@ async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> an
         command.arg(role).args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // The watchdog timeout is 300 ms.
         command.env("NOTIFY_SOCKET", &at).env("WATCHDOG_USEC", "300000");
-        (Running(command.spawn().unwrap()), socket)
+        (KillOnDrop(command.spawn().unwrap()), socket)
     };
-    let hear = |socket: &UnixDatagram| {
+    let receive = |socket: &UnixDatagram| {
         let mut buffer = [0; 4096];
         let count = socket.recv(&mut buffer).expect("it says something within a minute");
         String::from_utf8(buffer[..count].to_vec()).unwrap()
     };
     let server = start("server", &etcd_flags(&scratch.path().join("data"), "http", client, peer));
-    let ready = hear(&server.1);
+    let ready = receive(&server.1);
     assert!(ready.starts_with("READY=1\n") && ready.contains(&format!("MAINPID={}", server.0.0.id())), "{ready}");
     // After READY, the port must accept connections.
     std::net::TcpStream::connect(client).unwrap();
     let args = [format!("--endpoints={client}"), format!("--listen-client-urls=http://{front}")];
     let gateway = start("gateway", &args);
-    assert!(hear(&gateway.1).starts_with("READY=1\n"));
+    assert!(receive(&gateway.1).starts_with("READY=1\n"));
     std::net::TcpStream::connect(front).unwrap();
     for (mut role, socket) in [gateway, server] {
-        assert!((0..2).all(|_| hear(&socket) == "WATCHDOG=1"));
-        assert!(works("kill", &["-TERM", &role.0.id().to_string()]));
-        while !hear(&socket).starts_with("STOPPING=1\n") {}
+        assert!((0..2).all(|_| receive(&socket) == "WATCHDOG=1"));
+        assert!(command_succeeds("kill", &["-TERM", &role.0.id().to_string()]));
+        while !receive(&socket).starts_with("STOPPING=1\n") {}
         role.0.wait().unwrap();
     }
     Ok(())
@@ -122,7 +115,7 @@ async fn the_man_pages_have_no_remark_of_mandoc() -> anyhow::Result<()> {
     // mandoc has no version flag, so it is given an empty page.
     require_program("sh", &["-c", "mandoc -Tascii </dev/null"], "no mandoc; apt-get install mandoc")?;
     let scratch = tempfile::tempdir().unwrap();
-    let pages = printed(forebay().args(["man", "--dir"]).arg(scratch.path()));
+    let pages = stdout_of(forebay().args(["man", "--dir"]).arg(scratch.path()));
     let output = Command::new("mandoc").args(["-Tlint", "-Wwarning"]).args(pages.lines()).output().unwrap();
     let said = String::from_utf8(output.stdout).unwrap();
     // The pages have no date, so that they are reproducible.
@@ -140,11 +133,11 @@ async fn fish_completes_commands_flags_choices_and_files() -> anyhow::Result<()>
     std::os::unix::fs::symlink(peers::forebay().unwrap().canonicalize().unwrap(), scratch.path().join("forebay"))
         .unwrap();
     let path = format!("{}:{}", scratch.path().display(), std::env::var("PATH").unwrap());
-    fs::write(folder.join("forebay.fish"), printed(forebay().args(["completion", "fish"]))).unwrap();
+    fs::write(folder.join("forebay.fish"), stdout_of(forebay().args(["completion", "fish"]))).unwrap();
     let complete = |line: &str| {
         let mut fish = Command::new("fish");
         fish.env("XDG_CONFIG_HOME", scratch.path()).env("PATH", &path);
-        let page = printed(fish.args(["-c", &format!("complete -C '{line}'")]));
+        let page = stdout_of(fish.args(["-c", &format!("complete -C '{line}'")]));
         page.lines().map(|line| line.split('\t').next().unwrap_or_default().to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(complete("forebay gat"), ["gateway"]);
@@ -161,7 +154,7 @@ async fn fish_completes_commands_flags_choices_and_files() -> anyhow::Result<()>
 async fn zsh_completes_commands_flags_and_choices() -> anyhow::Result<()> {
     require_program("zsh", &["-fc", "zmodload zsh/zpty"], "no zsh; apt-get install zsh")?;
     let scratch = tempfile::tempdir().unwrap();
-    fs::write(scratch.path().join("_forebay"), printed(forebay().args(["completion", "zsh"]))).unwrap();
+    fs::write(scratch.path().join("_forebay"), stdout_of(forebay().args(["completion", "zsh"]))).unwrap();
     // Starts zsh on a pseudo-terminal, where `forebay` is a function that prints its arguments.
     let script = r#"
         zmodload zsh/zpty
@@ -175,7 +168,7 @@ async fn zsh_completes_commands_flags_and_choices() -> anyhow::Result<()> {
         zpty -d shell"#;
     let typed = ["gat", "doctor --output j", "doctor --output=j", "policy ex", "--listen-m", "bench storm --ass"];
     let mut zsh = Command::new("timeout");
-    let page = printed(zsh.args(["60", "zsh", "-fc", script, "zsh"]).arg(scratch.path()).args(typed));
+    let page = stdout_of(zsh.args(["60", "zsh", "-fc", script, "zsh"]).arg(scratch.path()).args(typed));
     let wanted = ["gateway", "doctor --output json", "doctor --output=json", "policy explain", "--listen-metrics-urls"];
     let wanted = [&wanted[..], &["bench storm --assert"]].concat();
     assert_eq!(page.lines().map(str::trim_end).collect::<Vec<_>>(), wanted);

@@ -4,7 +4,7 @@
 use forebay_conformance::{
     peers::Release,
     programs,
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use futures::{StreamExt as _, stream};
 
@@ -16,15 +16,16 @@ use crate::{
 tests! {
     Light most_of_a_program_is_accepted;
     Light a_difference_is_found_and_its_program_shrunk;
-    Light etcd_is_like_itself = like_the_reference(Kind::Etcd(Release::V3_7));
-    Light the_server_is_like_etcd = like_the_reference(Kind::Server);
-    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(Kind::GatewayOverServer);
-    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(Kind::GatewayOverEtcd(Release::V3_7));
-    Light the_gateway_without_a_mirror_is_like_etcd = like_the_reference(Kind::PassThroughOverEtcd(Release::V3_7));
+    Light etcd_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
+    Light the_server_is_like_etcd = like_the_reference(TargetKind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
+    Light the_gateway_without_a_mirror_is_like_etcd =
+        like_the_reference(TargetKind::PassThroughOverEtcd(Release::V3_7));
 }
 
-async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
-    require(&[Kind::REFERENCE, kind])?;
+async fn like_the_reference(kind: TargetKind) -> anyhow::Result<()> {
+    require(&[TargetKind::REFERENCE, kind])?;
     let length = usize::try_from(setting("OPS").unwrap_or(250)).expect("a length fits");
     let failures: Vec<Option<String>> = stream::iter(seeds(6))
         .map(|seed| async move { programs::check(kind, seed, length).await.expect("the program can be run") })
@@ -37,7 +38,7 @@ async fn like_the_reference(kind: Kind) -> anyhow::Result<()> {
 }
 
 async fn most_of_a_program_is_accepted() -> anyhow::Result<()> {
-    require(&[Kind::REFERENCE])?;
+    require(&[TargetKind::REFERENCE])?;
     let methods = programs::accepted(1, 400).await.expect("the program can be run");
     assert_eq!(methods.len(), 12, "every method has its turn: {methods:?}");
     for (method, (accepted, all)) in &methods {
@@ -48,8 +49,8 @@ async fn most_of_a_program_is_accepted() -> anyhow::Result<()> {
 
 /// etcd 3.5 has no `hash_revision`, which shows in the first hash asked for, and without any operation at the end.
 async fn a_difference_is_found_and_its_program_shrunk() -> anyhow::Result<()> {
-    let kind = Kind::Etcd(Release::V3_5);
-    require(&[Kind::REFERENCE, kind])?;
+    let kind = TargetKind::Etcd(Release::V3_5);
+    require(&[TargetKind::REFERENCE, kind])?;
     let failure = programs::check(kind, 1, 100).await.expect("the program can be run").expect("3.5 is not like 3.7");
     assert!(failure.contains("hash_revision") && failure.contains("shrunk to 0 of 100"), "{failure}");
     Ok(())

@@ -4,16 +4,16 @@
 use forebay_conformance::{
     peers::{self, Release},
     specs::{self, Store},
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 
 use crate::{harness::tests, settings::setting};
 
 tests! {
-    Light g5_an_etcd_that_is_killed_and_restored = same_both_ways(Kind::Etcd(Release::V3_7), Store::of_one);
-    Light g5_a_server_that_is_killed_and_restored = same_both_ways(Kind::Server, Store::of_one);
-    Light g5_etcds_whose_leader_is_killed_and_moved = same_both_ways(Kind::Etcd(Release::V3_7), Store::of_three);
-    Light g5_servers_whose_leader_is_killed_and_moved = same_both_ways(Kind::Server, Store::of_three);
+    Light g5_an_etcd_that_is_killed_and_restored = same_both_ways(TargetKind::Etcd(Release::V3_7), Store::of_one);
+    Light g5_a_server_that_is_killed_and_restored = same_both_ways(TargetKind::Server, Store::of_one);
+    Light g5_etcds_whose_leader_is_killed_and_moved = same_both_ways(TargetKind::Etcd(Release::V3_7), Store::of_three);
+    Light g5_servers_whose_leader_is_killed_and_moved = same_both_ways(TargetKind::Server, Store::of_three);
 }
 
 /// The number of requests for each history.
@@ -22,8 +22,11 @@ const WATCHES: u64 = 250;
 /// Each fault happens once.
 const ROUNDS_MIN: u64 = 2;
 
-async fn same_both_ways(kind: Kind, start: impl AsyncFn(Kind) -> anyhow::Result<Store>) -> anyhow::Result<()> {
-    require(&[kind, Kind::Server])?;
+async fn same_both_ways(
+    kind: TargetKind,
+    start: impl AsyncFn(TargetKind) -> anyhow::Result<Store>,
+) -> anyhow::Result<()> {
+    require(&[kind, TargetKind::Server])?;
     peers::require_tool("3.7/etcdutl")?;
     let rounds = setting("SPECS").map_or(ROUNDS_MIN, |specs| specs.div_ceil(RANGES + WATCHES));
     let seeds = setting("SEED").map_or(1..=rounds, |seed| seed..=seed);

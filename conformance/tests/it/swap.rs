@@ -9,7 +9,7 @@ use forebay_conformance::{
     mixed::history,
     peers::Release,
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, PutRequest,
@@ -18,15 +18,16 @@ use forebay_proto::etcdserverpb::{
 };
 
 use crate::{
+    assert_enough_activity,
     harness::tests,
     settings::{seed, setting},
     within,
 };
 
 tests! {
-    Light the_server_goes_on_where_etcd_3_4_was_killed = within(moves(Release::V3_4, false));
-    Light etcd_3_5_and_the_server_take_turns = within(moves(Release::V3_5, true));
-    Light etcd_3_7_and_the_server_take_turns = within(moves(Release::V3_7, true));
+    Light the_server_goes_on_where_etcd_3_4_was_killed = within(move_directory(Release::V3_4, false));
+    Light etcd_3_5_and_the_server_take_turns = within(move_directory(Release::V3_5, true));
+    Light etcd_3_7_and_the_server_take_turns = within(move_directory(Release::V3_7, true));
     Light the_server_goes_on_from_a_snapshot_of_etcd_3_4;
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
     Light random_histories_of_etcd_3_4_23 = histories(Release::V3_4, 121);
@@ -40,23 +41,26 @@ tests! {
     Light random_histories_of_etcd_3_7_1 = histories(Release::V3_7, 1);
     Light a_loaded_cluster_of_etcd_3_7_1_moves_here_and_back = moves_under_load(Release::V3_7);
     Light a_compaction_goes_on_after_a_restart_and_says_when_it_is_finished =
-        within(compaction_goes_on(Kind::Server, Kind::Server));
-    Light the_server_finishes_a_compaction_of_etcd = within(compaction_goes_on(Kind::REFERENCE, Kind::Server));
-    Light etcd_finishes_a_compaction_of_the_server = within(compaction_goes_on(Kind::Server, Kind::REFERENCE));
+        within(compaction_goes_on(TargetKind::Server, TargetKind::Server));
+    Light the_server_finishes_a_compaction_of_etcd =
+        within(compaction_goes_on(TargetKind::REFERENCE, TargetKind::Server));
+    Light etcd_finishes_a_compaction_of_the_server =
+        within(compaction_goes_on(TargetKind::Server, TargetKind::REFERENCE));
 }
 
 /// Flags that delay backend commits, so that all changes are only in the WAL.
-const NOTHING_TO_THE_DB: &[&str] = &["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
+const WAL_ONLY: &[&str] = &["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
 
 /// The same, and the cluster version is not raised. Otherwise an older etcd would refuse the directory afterwards.
-const AND_HELD: &[&str] = &["--backend-batch-interval=1h", "--backend-batch-limit=1000000", "--hold-cluster-version"];
+const WAL_ONLY_AND_HELD_VERSION: &[&str] =
+    &["--backend-batch-interval=1h", "--backend-batch-limit=1000000", "--hold-cluster-version"];
 
-async fn had(target: &Target) -> anyhow::Result<(Content, Progress)> {
+async fn read_state(target: &Target) -> anyhow::Result<(Content, Progress)> {
     Ok((content(target).await?, progress(target).await?))
 }
 
 /// Checks that the content is unchanged, and that raft's term and index did not go back.
-async fn has(target: &Target, (had, was): (Content, Progress), who: &str) -> anyhow::Result<()> {
+async fn assert_state_kept(target: &Target, (had, was): (Content, Progress), who: &str) -> anyhow::Result<()> {
     assert_eq!(content(target).await?, had, "{who}");
     let is = progress(target).await?;
     assert!(is.term > was.term && is.index >= was.index, "{who}: {was:?}, then {is:?}");
@@ -72,42 +76,42 @@ async fn add_identities(target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn moves(release: Release, and_back: bool) -> anyhow::Result<()> {
-    let etcd = Kind::Etcd(release);
-    require(&[etcd, Kind::Server])?;
-    let mut target = Target::start(etcd, NOTHING_TO_THE_DB).await?;
+async fn move_directory(release: Release, and_back: bool) -> anyhow::Result<()> {
+    let etcd = TargetKind::Etcd(release);
+    require(&[etcd, TargetKind::Server])?;
+    let mut target = Target::start(etcd, WAL_ONLY).await?;
     add_identities(&target).await?;
     write(&target, "by etcd").await?;
-    let (before, named) = (had(&target).await?, identities(&target).await?);
-    target.restart_as(Kind::Server, AND_HELD).await?;
-    has(&target, before, &format!("what etcd {release} left is what we found")).await?;
+    let (before, named) = (read_state(&target).await?, identities(&target).await?);
+    target.restart_as(TargetKind::Server, WAL_ONLY_AND_HELD_VERSION).await?;
+    assert_state_kept(&target, before, &format!("what etcd {release} left is what we found")).await?;
     write(&target, "by forebay").await?;
-    let before = had(&target).await?;
+    let before = read_state(&target).await?;
     if let Some(found) = identities(&target).await? {
         assert_eq!(Some(found), named);
     }
     if and_back {
-        target.restart_as(etcd, NOTHING_TO_THE_DB).await?;
-        has(&target, before, &format!("what we left is what etcd {release} found")).await?;
+        target.restart_as(etcd, WAL_ONLY).await?;
+        assert_state_kept(&target, before, &format!("what we left is what etcd {release} found")).await?;
         assert_eq!(identities(&target).await?, named, "users and roles went through our hands");
         write(&target, "by etcd again").await?;
-        let before = had(&target).await?;
-        target.restart_as(Kind::Server, &[]).await?;
-        has(&target, before, "and once more").await?;
+        let before = read_state(&target).await?;
+        target.restart_as(TargetKind::Server, &[]).await?;
+        assert_state_kept(&target, before, "and once more").await?;
     }
     Ok(())
 }
 
 async fn the_server_goes_on_from_a_snapshot_of_etcd_3_4() -> anyhow::Result<()> {
     within(async {
-        let etcd = Kind::Etcd(Release::V3_4);
-        require(&[etcd, Kind::Server])?;
+        let etcd = TargetKind::Etcd(Release::V3_4);
+        require(&[etcd, TargetKind::Server])?;
         let mut target = Target::start(etcd, &["--snapshot-count=20"]).await?;
         write(&target, "before the snapshot").await?;
         write(&target, "after it").await?;
-        let before = had(&target).await?;
-        target.restart_as(Kind::Server, &[]).await?;
-        has(&target, before, "the log alone does not tell who votes").await
+        let before = read_state(&target).await?;
+        target.restart_as(TargetKind::Server, &[]).await?;
+        assert_state_kept(&target, before, "the log alone does not tell who votes").await
     })
     .await
 }
@@ -125,9 +129,9 @@ async fn storage_becomes(target: &Target, version: &str) -> anyhow::Result<()> {
 
 async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back() -> anyhow::Result<()> {
     within(async {
-        let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(Kind::Etcd);
+        let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(TargetKind::Etcd);
         require(&etcds)?;
-        require(&[Kind::Server])?;
+        require(&[TargetKind::Server])?;
         // Without a snapshot after them, etcd 3.6 and 3.7 stop at the v2 requests in the logs of older releases.
         let mut target = Target::start(etcds[0], &["--snapshot-count=20"]).await?;
         for (etcd, storage) in etcds[1..].iter().zip(["", "3.6.0", "3.7.0"]) {
@@ -139,10 +143,10 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
         let downgrade = DowngradeRequest { action: DowngradeAction::Enable as i32, version: "3.6.0".into() };
         MaintenanceClient::new(session::connect(&target).await?).downgrade(downgrade).await?;
         storage_becomes(&target, "3.6.0").await?;
-        for (kind, args) in [(etcds[2], &[][..]), (Kind::Server, AND_HELD), (etcds[2], &[])] {
-            let before = had(&target).await?;
+        for (kind, args) in [(etcds[2], &[][..]), (TargetKind::Server, WAL_ONLY_AND_HELD_VERSION), (etcds[2], &[])] {
+            let before = read_state(&target).await?;
             target.restart_as(kind, args).await?;
-            has(&target, before, &format!("{kind} after the downgrade")).await?;
+            assert_state_kept(&target, before, &format!("{kind} after the downgrade")).await?;
             write(&target, &format!("by {kind} in term {}", progress(&target).await?.term)).await?;
         }
         Ok(())
@@ -153,7 +157,7 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
 /// Moves random clusters of one release to Forebay and back. `HISTORIES` sets a duration in seconds, and `SEED` another
 /// first seed.
 async fn histories(release: Release, seed: u64) -> anyhow::Result<()> {
-    require(&[Kind::Server, Kind::Etcd(release)])?;
+    require(&[TargetKind::Server, TargetKind::Etcd(release)])?;
     let seed = setting("SEED").unwrap_or(seed);
     let length = Duration::from_secs(setting("HISTORIES").unwrap_or(0));
     history::check(release, seed, length).await.with_context(|| format!("with SEED={seed}"))
@@ -161,30 +165,30 @@ async fn histories(release: Release, seed: u64) -> anyhow::Result<()> {
 
 /// Moves a cluster under load to Forebay and back.
 async fn moves_under_load(release: Release) -> anyhow::Result<()> {
-    require(&[Kind::Server, Kind::Etcd(release)])?;
+    require(&[TargetKind::Server, TargetKind::Etcd(release)])?;
     let report = faults::swaps(release, seed()).await?;
-    assert!(report.operations > 100 && report.events > 100, "too little was done: {}", report.summary());
+    assert_enough_activity(&report);
     Ok(())
 }
 
 /// A compaction that takes a minute.
-const SLOW: &[&str] = &["--compaction-batch-limit=10", "--compaction-sleep-interval=3s"];
+const SLOW_COMPACTION: &[&str] = &["--compaction-batch-limit=10", "--compaction-sleep-interval=3s"];
 
 /// Kills a member during a compaction, and starts one that has to finish it.
-async fn compaction_goes_on(from: Kind, to: Kind) -> anyhow::Result<()> {
+async fn compaction_goes_on(from: TargetKind, to: TargetKind) -> anyhow::Result<()> {
     require(&[from, to])?;
-    let mut target = Target::start(from, SLOW).await?;
+    let mut target = Target::start(from, SLOW_COMPACTION).await?;
     let mut kv = KvClient::new(session::connect(&target).await?);
     for n in 0..200 {
         kv.put(PutRequest { key: "key".into(), value: format!("{n}").into(), ..Default::default() }).await?;
     }
     kv.compact(CompactionRequest { revision: 190, physical: false }).await?;
-    let before = had(&target).await?;
+    let before = read_state(&target).await?;
     target.restart_as(to, &["--log-level=info"]).await?;
     let began = Instant::now();
     while !target.logs().lines().any(|line| line.contains("finished scheduled compaction") && line.contains("190")) {
         anyhow::ensure!(began.elapsed() < Duration::from_secs(30), "the compaction is not finished:\n{}", target.log());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    has(&target, before, "what is compacted was so before").await
+    assert_state_kept(&target, before, "what is compacted was so before").await
 }

@@ -12,7 +12,7 @@ use forebay_conformance::{
     content::{self, Content},
     peers::{self, Missing, Release},
     session,
-    target::{Kind, NAME, Target, require},
+    target::{NAME, Target, TargetKind, require},
     tools::Tool,
 };
 use forebay_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
@@ -21,14 +21,17 @@ use tokio::task::JoinHandle;
 use crate::{harness::tests, within};
 
 tests! {
-    Light etcds_tools_read_our_files_as_ours_do = within(files_of(Kind::Server));
-    Light our_tools_read_files_of_etcd_3_7_as_etcds_do = within(files_of(Kind::Etcd(Release::V3_7)));
-    Light our_tools_read_files_of_etcd_3_5_as_etcds_do = within(files_of(Kind::Etcd(Release::V3_5)));
-    Light auger_extracts_from_our_files_what_space_prints = within(extracted_from(Kind::Server));
-    Light space_prints_of_files_of_etcd_3_7_what_auger_does = within(extracted_from(Kind::Etcd(Release::V3_7)));
-    Light space_prints_of_files_of_etcd_3_5_what_auger_does = within(extracted_from(Kind::Etcd(Release::V3_5)));
-    Light our_snapshots_are_restored_by_either_side = within(snapshots_of(Kind::Server, &BOTH_WAYS));
-    Light etcds_snapshots_are_restored_by_either_side = within(snapshots_of(Kind::Etcd(Release::V3_7), &BOTH_WAYS));
+    Light etcds_tools_read_our_files_as_ours_do = within(compare_tools(TargetKind::Server));
+    Light our_tools_read_files_of_etcd_3_7_as_etcds_do = within(compare_tools(TargetKind::Etcd(Release::V3_7)));
+    Light our_tools_read_files_of_etcd_3_5_as_etcds_do = within(compare_tools(TargetKind::Etcd(Release::V3_5)));
+    Light auger_extracts_from_our_files_what_space_prints = within(compare_with_auger(TargetKind::Server));
+    Light space_prints_of_files_of_etcd_3_7_what_auger_does =
+        within(compare_with_auger(TargetKind::Etcd(Release::V3_7)));
+    Light space_prints_of_files_of_etcd_3_5_what_auger_does =
+        within(compare_with_auger(TargetKind::Etcd(Release::V3_5)));
+    Light our_snapshots_are_restored_by_either_side = within(restore_snapshots(TargetKind::Server, &RESTORE_CASES));
+    Light etcds_snapshots_are_restored_by_either_side =
+        within(restore_snapshots(TargetKind::Etcd(Release::V3_7), &RESTORE_CASES));
     Light snapshots_of_etcd_3_5_are_restored_by_either_side;
     Light a_snapshot_is_one_state_while_writes_go_on = within(saved_while_written());
 }
@@ -72,9 +75,9 @@ const ENTRY_TYPES: [&str; 12] = [
 ];
 
 /// Runs both tools, and checks that their simplified outputs are equal. Returns that output.
-fn alike(tools: &[Tool; 2], words: &[&str], simplify: fn(&str) -> String) -> anyhow::Result<String> {
-    let [theirs, ours] = [simplify(&tools[0].run(words)?), simplify(&tools[1].run(words)?)];
-    anyhow::ensure!(theirs == ours, "{words:?}: etcd's prints\n{theirs}\nours prints\n{ours}");
+fn compare_output(tools: &[Tool; 2], args: &[&str], simplify: fn(&str) -> String) -> anyhow::Result<String> {
+    let [theirs, ours] = [simplify(&tools[0].run(args)?), simplify(&tools[1].run(args)?)];
+    anyhow::ensure!(theirs == ours, "{args:?}: etcd's prints\n{theirs}\nours prints\n{ours}");
     Ok(ours)
 }
 
@@ -100,27 +103,27 @@ fn hash_and_revision(status: &str) -> String {
 }
 
 /// Compares all commands that read the files of a stopped member.
-fn read_alike(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Result<()> {
+fn compare_readers(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Result<()> {
     let dir = data_dir.to_str().expect("a temporary directory is UTF-8");
     let db = format!("{dir}/member/snap/db");
     for shape in ["simple", "table", "json", "fields"] {
-        alike(&tools.etcdutl, &["snapshot", "status", &db, "-w", shape], as_it_is)?;
+        compare_output(&tools.etcdutl, &["snapshot", "status", &db, "-w", shape], as_it_is)?;
     }
     let of_3_5 = [tools.etcdutl_3_5.clone(), tools.etcdutl[1].clone()];
-    alike(&of_3_5, &["snapshot", "status", &db, "-w", "json"], hash_and_revision)?;
-    for bucket in alike(&tools.dump_db, &["list-bucket", &db], as_it_is)?.lines() {
-        alike(&tools.dump_db, &["iterate-bucket", &db, bucket], as_it_is)?;
-        alike(&tools.dump_db, &["iterate-bucket", &db, bucket, "--decode"], as_it_is)?;
-        alike(&tools.dump_db, &["iterate-bucket", &db, bucket, "--limit", "2"], as_it_is)?;
+    compare_output(&of_3_5, &["snapshot", "status", &db, "-w", "json"], hash_and_revision)?;
+    for bucket in compare_output(&tools.dump_db, &["list-bucket", &db], as_it_is)?.lines() {
+        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket], as_it_is)?;
+        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket, "--decode"], as_it_is)?;
+        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket, "--limit", "2"], as_it_is)?;
     }
-    alike(&tools.dump_db, &["hash", &db], as_it_is)?;
+    compare_output(&tools.dump_db, &["hash", &db], as_it_is)?;
     for types in ENTRY_TYPES {
         let flag = format!("-entry-type={types}");
-        alike(&tools.dump_logs, &[&flag, dir], without_text)?;
+        compare_output(&tools.dump_logs, &[&flag, dir], without_text)?;
         // On logs of etcd 3.7 this one crashes.
         if is_ours {
             let of_3_7 = [tools.dump_logs_3_7.clone(), tools.dump_logs[1].clone()];
-            alike(&of_3_7, &[&flag, "-start-index=7", "-end-index=21", dir], count)?;
+            compare_output(&of_3_7, &[&flag, "-start-index=7", "-end-index=21", dir], count)?;
         }
     }
     let raw = tools.dump_logs[1].run(&["-raw", dir])?;
@@ -128,20 +131,20 @@ fn read_alike(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Result<(
     anyhow::ensure!(tools.bbolt.run(&["check", &db])?.trim() == "OK");
     tools.etcdutl[1].run(&["check", dir])?;
     // Last, since etcdutl finishes a compaction that it finds begun.
-    alike(&tools.etcdutl, &["hashkv", &db, "-w", "json"], as_it_is)?;
+    compare_output(&tools.etcdutl, &["hashkv", &db, "-w", "json"], as_it_is)?;
     Ok(())
 }
 
-async fn files_of(kind: Kind) -> anyhow::Result<()> {
+async fn compare_tools(kind: TargetKind) -> anyhow::Result<()> {
     let tools = tools()?;
     require(&[kind])?;
-    let is_ours = kind == Kind::Server;
+    let is_ours = kind == TargetKind::Server;
     let mut target = Target::start(kind, &[]).await?;
     content::write(&target, "first").await?;
     content::write(&target, "second").await?;
     let before = content::content(&target).await?;
     target.stop().await?;
-    read_alike(&tools, &target.data_dir(), is_ours)?;
+    compare_readers(&tools, &target.data_dir(), is_ours)?;
     // etcd's defragmentation of our file, and ours of etcd's: the member goes on with it.
     let data_dir = target.data_dir();
     let dir = data_dir.to_str().expect("a temporary directory is UTF-8");
@@ -159,7 +162,7 @@ async fn files_of(kind: Kind) -> anyhow::Result<()> {
 }
 
 /// Runs `auger extract` with several field lists, and compares the longest with `forebay utl space --auger`.
-async fn extracted_from(kind: Kind) -> anyhow::Result<()> {
+async fn compare_with_auger(kind: TargetKind) -> anyhow::Result<()> {
     let auger = Tool::etcd("tools/auger").map_err(|_| Missing::optional(peers::INSTALL_AUGER))?;
     let space = Tool::ours(&["space"])?;
     require(&[kind])?;
@@ -185,34 +188,36 @@ fn kept(content: Content) -> Content {
 }
 
 /// Who restores a snapshot (0 for etcdutl, 1 for ours), who serves it then, and with which flag.
-type FaultyProxy = (usize, Kind, &'static str);
+type RestoreCase = (usize, TargetKind, &'static str);
 
 /// A snapshot of `from`, restored by either side's tool, and served by either side.
-async fn snapshots_of(from: Kind, ways: &[FaultyProxy]) -> anyhow::Result<()> {
+async fn restore_snapshots(from: TargetKind, cases: &[RestoreCase]) -> anyhow::Result<()> {
     let tools = tools()?;
-    require(&[from, Kind::Server])?;
+    require(&[from, TargetKind::Server])?;
     let target = Target::start(from, &[]).await?;
     content::write(&target, "before").await?;
     let before = content::content(&target).await?;
     let file = target.scratch().join("snapshot.db");
     let file = file.to_str().expect("a temporary directory is UTF-8");
     tools.etcdutl[1].run(&["snapshot", "save", file, "--endpoints", &target.url()])?;
-    alike(&tools.etcdutl, &["snapshot", "status", file, "-w", "json"], as_it_is)?;
+    compare_output(&tools.etcdutl, &["snapshot", "status", file, "-w", "json"], as_it_is)?;
     tools.etcdutl[1].run(&["snapshot", "verify", file])?;
     let restorer = match from {
-        Kind::Etcd(Release::V3_5) => [Tool::etcd("3.5/etcdutl").expect("it comes with etcd"), tools.etcdutl[1].clone()],
+        TargetKind::Etcd(Release::V3_5) => {
+            [Tool::etcd("3.5/etcdutl").expect("it comes with etcd"), tools.etcdutl[1].clone()]
+        }
         _ => tools.etcdutl.clone(),
     };
-    for (tool, to, bump) in ways.iter().copied() {
-        let restored = Target::prepared(to, &[], &|data_dir, peer| {
+    for (tool, to, bump) in cases.iter().copied() {
+        let restored = Target::start_prepared(to, &[], &|data_dir, peer| {
             let data_dir = data_dir.to_str().expect("a temporary directory is UTF-8");
             let cluster = format!("{NAME}={peer}");
-            let mut words = vec!["snapshot", "restore", file, "--data-dir", data_dir, "--name", NAME];
-            words.extend(["--initial-cluster", &cluster, "--initial-advertise-peer-urls", peer]);
+            let mut args = vec!["snapshot", "restore", file, "--data-dir", data_dir, "--name", NAME];
+            args.extend(["--initial-cluster", &cluster, "--initial-advertise-peer-urls", peer]);
             if !bump.is_empty() {
-                words.extend([bump, "--mark-compacted"]);
+                args.extend([bump, "--mark-compacted"]);
             }
-            restorer[tool].run(&words).map(drop)
+            restorer[tool].run(&args).map(drop)
         })
         .await?;
         let after = content::content(&restored).await?;
@@ -235,30 +240,30 @@ async fn snapshots_of(from: Kind, ways: &[FaultyProxy]) -> anyhow::Result<()> {
 }
 
 /// etcd 3.5 does not start on what 3.7 has written; ours writes as 3.7.
-const BOTH_WAYS: [FaultyProxy; 5] = [
-    (0, Kind::Server, ""),
-    (1, Kind::Etcd(Release::V3_7), ""),
-    (1, Kind::Server, "--bump-revision=1000"),
-    (0, Kind::Server, "--bump-revision=1000"),
-    (1, Kind::Etcd(Release::V3_7), "--bump-revision=1000"),
+const RESTORE_CASES: [RestoreCase; 5] = [
+    (0, TargetKind::Server, ""),
+    (1, TargetKind::Etcd(Release::V3_7), ""),
+    (1, TargetKind::Server, "--bump-revision=1000"),
+    (0, TargetKind::Server, "--bump-revision=1000"),
+    (1, TargetKind::Etcd(Release::V3_7), "--bump-revision=1000"),
 ];
 
 async fn snapshots_of_etcd_3_5_are_restored_by_either_side() -> anyhow::Result<()> {
     // Its tool cannot bump a revision yet.
-    let ways = [
-        (0, Kind::Server, ""),
-        (1, Kind::Etcd(Release::V3_5), ""),
-        (1, Kind::Server, ""),
-        (1, Kind::Etcd(Release::V3_5), "--bump-revision=1000"),
+    let cases = [
+        (0, TargetKind::Server, ""),
+        (1, TargetKind::Etcd(Release::V3_5), ""),
+        (1, TargetKind::Server, ""),
+        (1, TargetKind::Etcd(Release::V3_5), "--bump-revision=1000"),
     ];
-    within(snapshots_of(Kind::Etcd(Release::V3_5), &ways)).await
+    within(restore_snapshots(TargetKind::Etcd(Release::V3_5), &cases)).await
 }
 
 /// Saves snapshots during writes. Each must be consistent, at a revision between its start and its end.
 async fn saved_while_written() -> anyhow::Result<()> {
     let tools = tools()?;
-    require(&[Kind::Server])?;
-    let target = Target::start(Kind::Server, &[]).await?;
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
     let written = Arc::new(AtomicI64::new(0));
     let channel = session::connect(&target).await?;
     let counter = Arc::clone(&written);
@@ -283,7 +288,7 @@ async fn saved_while_written() -> anyhow::Result<()> {
         let (save, url, path) = (tools.etcdutl[1].clone(), target.url(), file.clone());
         tokio::task::spawn_blocking(move || save.run(&["snapshot", "save", &path, "--endpoints", &url])).await??;
         let after = written.load(Ordering::SeqCst) + 1;
-        let status = alike(&tools.etcdutl, &["snapshot", "status", &file, "-w", "json"], as_it_is)?;
+        let status = compare_output(&tools.etcdutl, &["snapshot", "status", &file, "-w", "json"], as_it_is)?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
         last = status["revision"].as_i64().expect("a status has a revision");
         assert!((before..=after).contains(&last), "{last} is not between {before} and {after}");

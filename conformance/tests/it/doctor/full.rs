@@ -7,7 +7,7 @@ use forebay_conformance::{
     corruption,
     peers::{self, Release},
     session,
-    target::{Kind, Target, require},
+    target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, StatusRequest, kv_client::KvClient,
@@ -25,7 +25,7 @@ tests! {
     Light a_history_that_nobody_compacts_is_found;
 }
 
-const KINDS: [Kind; 2] = [Kind::Etcd(Release::V3_7), Kind::Server];
+const KINDS: [TargetKind; 2] = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
 
 async fn put(kv: &mut KvClient<Channel>, number: u32, bytes: usize) -> i64 {
     let put = PutRequest { key: format!("k{number}").into(), value: vec![b'x'; bytes].into(), ..Default::default() };
@@ -35,7 +35,7 @@ async fn put(kv: &mut KvClient<Channel>, number: u32, bytes: usize) -> i64 {
 async fn members_that_hold_different_keys_are_told_where_to_look() -> anyhow::Result<()> {
     require(&KINDS)?;
     for kind in KINDS {
-        let (cluster, _) = corruption::found(kind, false).await.context(kind)?;
+        let (cluster, _) = corruption::cluster_with_alarm(kind, false).await.context(kind)?;
         let ill = examine(&[&endpoints(&cluster)]).unwrap();
         ill.expect("space", "FAIL", "CORRUPT").unwrap();
         assert_eq!(ill.status, 2);
@@ -81,7 +81,7 @@ async fn a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_t
         loop {
             let examined = examine(&[&endpoint]).unwrap();
             let found = match kind {
-                Kind::Etcd(_) => examined.expect("space", "WARN", "in use"),
+                TargetKind::Etcd(_) => examined.expect("space", "WARN", "in use"),
                 _ => match MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await.unwrap().into_inner()
                 {
                     status if status.db_size < 50 << 20 => examined.expect("space", "PASS", "in use"),
@@ -101,7 +101,7 @@ async fn a_history_that_nobody_compacts_is_found() -> anyhow::Result<()> {
     require(&KINDS)?;
     let etcd = Target::start(KINDS[0], &[]).await.unwrap();
     examine(&[&format!("--endpoints={}", etcd.client)]).unwrap().expect("data", "PASS", "no compaction yet").unwrap();
-    let target = Target::start(Kind::Server, &[]).await.unwrap();
+    let target = Target::start(TargetKind::Server, &[]).await.unwrap();
     let endpoint = format!("--endpoints={}", target.client);
     examine(&[&endpoint]).unwrap().expect("data", "PASS", "no compaction yet").unwrap();
     let put = Command::new(peers::forebay().unwrap())

@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::Path,
-    process::{Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -11,14 +11,14 @@ use anyhow::Context as _;
 use forebay_conformance::{
     cluster::Cluster,
     peers::{self, Missing, Release},
-    target::{Kind, require},
+    target::{TargetKind, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use serde_json::Value;
 
 use super::{PATIENCE, channel, endpoints, examine};
-use crate::harness::tests;
+use crate::{command_succeeds, harness::tests};
 
 tests! {
     Light a_disk_that_is_slow_to_sync_is_found;
@@ -26,16 +26,10 @@ tests! {
     Light a_machine_without_time_or_memory_is_found;
 }
 
-/// Whether this runs to its end; it prints nothing.
-fn works(program: &str, args: &[&str]) -> bool {
-    let status = Command::new(program).args(args).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    status.is_ok_and(|status| status.success())
-}
-
 async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
-    let kinds = [Kind::Etcd(Release::V3_7), Kind::Server];
+    let kinds = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
     require(&kinds)?;
-    if !works("strace", &["-o", "/dev/null", "true"]) {
+    if !command_succeeds("strace", &["-o", "/dev/null", "true"]) {
         anyhow::bail!(Missing::optional("strace cannot be run; apt-get install strace"));
     }
     for kind in kinds {
@@ -65,8 +59,8 @@ async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
 }
 
 async fn members_far_from_each_other_are_found_with_what_that_costs() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    let cluster = Cluster::start_apart(Duration::from_millis(60), &[Kind::Server; 3], &[]).await.unwrap();
+    require(&[TargetKind::Server])?;
+    let cluster = Cluster::start_with_delay(Duration::from_millis(60), &[TargetKind::Server; 3], &[]).await.unwrap();
     cluster.leader().await.unwrap();
     let began = Instant::now();
     loop {
@@ -82,8 +76,8 @@ async fn members_far_from_each_other_are_found_with_what_that_costs() -> anyhow:
 }
 
 async fn a_machine_without_time_or_memory_is_found() -> anyhow::Result<()> {
-    require(&[Kind::Server])?;
-    if !works("unshare", &["--mount", "--map-root-user", "true"]) {
+    require(&[TargetKind::Server])?;
+    if !command_succeeds("unshare", &["--mount", "--map-root-user", "true"]) {
         anyhow::bail!(Missing::optional("this user may not make a mount namespace"));
     }
     let scratch = tempfile::tempdir().unwrap();

@@ -101,7 +101,7 @@ async fn a_damaged_page_fails_only_the_requests_that_need_it() -> anyhow::Result
         let (mut target, kv) = member(&[LIMIT]).await?;
         put_all(&kv, (0..COUNT).map(key), VALUE_BYTES).await?;
         target.stop().await?;
-        target.restart_as(Kind::Server, &[LIMIT]).await?;
+        target.restart_as(TargetKind::Server, &[LIMIT]).await?;
         target.signal("STOP")?;
         damage(&target.data_dir())?;
         target.signal("CONT")?;
@@ -129,13 +129,13 @@ async fn a_damaged_page_fails_only_the_requests_that_need_it() -> anyhow::Result
 async fn a_member_with_unreadable_values_heals_from_the_others() -> anyhow::Result<()> {
     let heal = Tool::ours(&["heal"])?;
     within(async {
-        let mut cluster = Cluster::start(&[Kind::Server; 3], &[LIMIT, "--election-timeout=3000"]).await?;
+        let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[LIMIT, "--election-timeout=3000"]).await?;
         let leader = cluster.leader().await?;
         let damaged = (leader + 1) % 3;
         put_all(&cluster.members[leader].kv(), (0..COUNT).map(key), VALUE_BYTES).await?;
         cluster.agree().await?;
         cluster.stop(damaged).await?;
-        cluster.restart_as(damaged, Kind::Server).await?;
+        cluster.restart_as(damaged, TargetKind::Server).await?;
         cluster.signal(damaged, "STOP")?;
         damage(&cluster.data_dir(damaged))?;
         cluster.signal(damaged, "CONT")?;
@@ -145,7 +145,7 @@ async fn a_member_with_unreadable_values_heals_from_the_others() -> anyhow::Resu
         let data_dir = format!("--data-dir={}", cluster.data_dir(damaged).display());
         heal.run(&[data_dir, format!("--endpoints={}", cluster.members[leader].url())])?;
         // The leader keeps only a part of its log in memory, so it sends a snapshot.
-        cluster.restart_as(damaged, Kind::Server).await?;
+        cluster.restart_as(damaged, TargetKind::Server).await?;
         cluster.agree().await?;
         let healed = cluster.members[damaged].get(&key(DAMAGED[2]), true).await?;
         assert!(healed.kvs[0].value == vec![7; VALUE_BYTES]);

@@ -1,0 +1,153 @@
+//! Starts, watches and stops the process of a server.
+
+use std::{
+    fs::File,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::{Child, Command, ExitStatus, Stdio},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, bail, ensure};
+
+use crate::http;
+
+/// How long a process may take until it serves.
+pub(crate) const START_LIMIT: Duration = Duration::from_secs(20);
+
+/// A child process. It is killed and reaped when the value is dropped.
+#[derive(Debug)]
+pub(crate) struct Process {
+    command: Command,
+    serves_at: SocketAddr,
+    log: PathBuf,
+    child: Child,
+}
+
+impl Process {
+    pub(crate) async fn start(command: Command, serves_at: SocketAddr, log: PathBuf) -> anyhow::Result<Process> {
+        let mut process = Process::spawn(command, serves_at, log)?;
+        process.wait_until_serving().await?;
+        Ok(process)
+    }
+
+    /// Starts the process without waiting, because the members of a new cluster need each other to serve.
+    pub(crate) fn spawn(mut command: Command, serves_at: SocketAddr, log: PathBuf) -> anyhow::Result<Process> {
+        let child = spawn(&mut command, &log)?;
+        Ok(Process { command, serves_at, log, child })
+    }
+
+    /// Waits until a GET of `path` succeeds. This is for processes that are not members.
+    pub(crate) async fn wait_for_page(&mut self, path: &str) -> anyhow::Result<()> {
+        let started = Instant::now();
+        while !http::Call::get(path).send(self.serves_at).await.is_ok_and(|response| response.status == 200) {
+            let ended = self.child.try_wait()?;
+            ensure!(ended.is_none() && started.elapsed() < START_LIMIT, "no {path} ({ended:?}):\n{}", tail(&self.log));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the process exits by itself.
+    pub(crate) async fn wait_for_exit(&mut self) -> anyhow::Result<ExitStatus> {
+        let started = Instant::now();
+        loop {
+            if let Some(status) = self.child.try_wait()? {
+                return Ok(status);
+            }
+            ensure!(started.elapsed() < START_LIMIT, "{:?} goes on; log:\n{}", self.command, tail(&self.log));
+            tokio::time::sleep(Duration::from_millis(15)).await;
+        }
+    }
+
+    /// Sends SIGTERM, and waits until the process has exited.
+    pub(crate) async fn terminate(&mut self) -> anyhow::Result<()> {
+        self.signal("TERM")?;
+        self.wait_for_exit().await.map(drop)
+    }
+
+    /// Sends it a signal, by its name.
+    pub(crate) fn signal(&self, signal: &str) -> anyhow::Result<()> {
+        let status = Command::new("kill").args(["-s", signal, &self.child.id().to_string()]).status()?;
+        ensure!(status.success(), "cannot signal {:?}", self.command);
+        Ok(())
+    }
+
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Returns the exit status, if the process has exited.
+    pub(crate) fn exit(&mut self) -> anyhow::Result<Option<ExitStatus>> {
+        Ok(self.child.try_wait()?)
+    }
+
+    /// Returns the end of the log.
+    pub(crate) fn log(&self) -> String {
+        tail(&self.log)
+    }
+
+    pub(crate) async fn restart(&mut self) -> anyhow::Result<()> {
+        self.kill();
+        self.child = spawn(&mut self.command, &self.log)?;
+        self.wait_until_serving().await
+    }
+
+    pub(crate) fn kill(&mut self) {
+        // Either fails only for a child that is gone already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    /// Waits until the cluster version is known and the member can read and write.
+    pub(crate) async fn wait_until_serving(&mut self) -> anyhow::Result<()> {
+        let started = Instant::now();
+        loop {
+            if let Some(status) = self.child.try_wait()? {
+                bail!("{:?} ended with {status}:\n{}", self.command, tail(&self.log));
+            }
+            let Err(last) = is_serving(self.serves_at).await else { return Ok(()) };
+            if started.elapsed() > START_LIMIT {
+                let log = tail(&self.log);
+                bail!("{:?} does not serve after {START_LIMIT:?}; last answer: {last:#}; log:\n{log}", self.command);
+            }
+            tokio::time::sleep(Duration::from_millis(15)).await;
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn spawn(command: &mut Command, log: &Path) -> anyhow::Result<Child> {
+    let log = File::options().create(true).append(true).open(log)?;
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    // Variables such as ETCD_NAME would be read as flags.
+    for (name, _) in std::env::vars_os() {
+        if ["ETCD", "FOREBAY_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    command.spawn().with_context(|| format!("cannot run {command:?}"))
+}
+
+async fn is_serving(at: SocketAddr) -> anyhow::Result<()> {
+    // A member with one of these alarms still answers, which is enough here.
+    for path in ["/version", "/health?exclude=NOSPACE&exclude=CORRUPT"] {
+        let response = http::Call::get(path).send(at).await.with_context(|| format!("GET {path}"))?;
+        let (status, body) = (response.status, response.body_text());
+        ensure!(status == 200 && !body.contains("not_decided"), "GET {path}: {status} {body}");
+    }
+    Ok(())
+}
+
+fn tail(log: &Path) -> String {
+    // A panic of etcd may print keys.
+    let bytes = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(20)..].join("\n")
+}
