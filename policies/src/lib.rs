@@ -29,7 +29,6 @@ mod sizes;
 mod watch_counts;
 
 pub mod adaptive;
-pub mod memory;
 pub mod shed;
 pub mod throttle;
 

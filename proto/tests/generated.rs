@@ -8,7 +8,18 @@ use prost::Message as _;
 use prost_build::{Service, ServiceGenerator};
 
 const FILES: [&str; 12] = [
-    "mvcc", "auth", "membership", "rpc", "raft_internal", "metadata", "lock", "election", "lease", "raft", "wal", "snap",
+    "mvcc",
+    "auth",
+    "membership",
+    "rpc",
+    "raft_internal",
+    "metadata",
+    "lock",
+    "election",
+    "lease",
+    "raft",
+    "wal",
+    "snap",
 ];
 
 /// Generates a tonic client for every service, and a server only for KV, which tests imitate. Forebay's own servers do
