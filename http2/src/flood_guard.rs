@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn frames_that_say_nothing_have_a_bound_and_others_have_none() {
+    async fn only_frames_that_make_no_progress_are_limited() {
         for (kind, len) in [(DATA, 0), (2, 5), (3, 4), (4, 0), (6, 8), (8, 4), (9, 100), (77, 0)] {
             let taken = taken(kind, len, None);
             assert!((2_000..30_000).contains(&taken), "{taken} of kind {kind}");

@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_weighs_what_it_holds_while_nobody_takes_it() {
+    async fn an_unread_response_reserves_the_memory_that_it_holds() {
         for (keys, value_bytes) in [(1, 300 << 10), (20, 1 << 20), (4000, 1000)] {
             let reader = keyspace(keys, value_bytes).reader();
             let result = reader.evaluate(|snapshot| eval::range(snapshot, &everything())).unwrap();
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_that_holds_its_keys_has_room_for_its_chunks_and_waits_for_nothing() {
+    async fn a_stream_that_reserves_its_memory_at_the_start_never_waits_for_more() {
         const CHUNK: usize = 100 << 10;
         let keyspace = keyspace(3000, 1000);
         let mirror = mirror_of(&keyspace);

@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn k13_keys_that_were_written_last_and_are_gone_are_missed() {
+    fn k13_the_loss_of_the_last_written_keys_is_detected() {
         let (_dir, db) = scratch();
         let change = |change: &dyn Fn(&mut WriteTxn<'_>)| {
             let mut txn = db.begin_write().unwrap();

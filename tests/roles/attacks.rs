@@ -97,7 +97,7 @@ async fn h1_floods_of_streams_and_frames_take_little_memory_and_no_lease() {
 const UNREAD_MAX: u64 = 256 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h8_answers_and_streams_that_nobody_reads_take_no_more_than_their_budget() {
+async fn h8_unread_responses_and_streams_stay_within_the_memory_budget() {
     const VALUES: usize = 16;
     let dir = tempfile::tempdir().unwrap();
     let server = Arc::new(server(dir.path()));
@@ -190,7 +190,7 @@ async fn guess(target: Target, callers: usize, guesses: Arc<Guesses>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h10_who_guesses_passwords_is_held_back_and_a_client_beside_him_is_served() {
+async fn h10_password_guessing_is_limited_while_another_client_is_served() {
     const CALLERS: usize = 20;
     let dir = tempfile::tempdir().unwrap();
     let server = server(dir.path());
@@ -227,7 +227,7 @@ async fn h10_who_guesses_passwords_is_held_back_and_a_client_beside_him_is_serve
 const IDLE: usize = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h4_idle_sockets_under_tls_are_gone_soon_and_a_client_beside_them_is_served() {
+async fn h4_idle_tls_sockets_are_closed_soon_and_another_client_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let server = tls::server(dir.path(), &data);

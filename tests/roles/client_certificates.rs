@@ -145,7 +145,7 @@ fn len(bytes: &[u8]) -> [u8; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_port_lets_in_the_same_and_refuses_the_same() {
+async fn every_port_accepts_and_refuses_the_same_clients() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     ours.revoke(&[REVOKED]);

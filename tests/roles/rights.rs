@@ -164,7 +164,7 @@ async fn log_in(role: &Role, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_method_lets_in_whom_it_should_whichever_way_they_come() {
+async fn each_method_checks_permissions_on_every_access_path() {
     table::check();
     let dir = tempfile::tempdir().unwrap();
     let [server, gateway] = start(dir.path()).await;

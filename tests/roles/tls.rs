@@ -83,7 +83,7 @@ async fn a_gateway_makes_a_certificate_of_its_own_and_keeps_it() {
 }
 
 #[tokio::test]
-async fn a_gateway_does_not_believe_an_endpoint_that_it_cannot_verify() {
+async fn a_gateway_does_not_trust_an_endpoint_that_it_cannot_verify() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let server = server(dir.path(), &data);

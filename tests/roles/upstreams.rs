@@ -41,7 +41,7 @@ async fn endpoint(identity: KeyPair, what: &'static str, told: mpsc::UnboundedSe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_says_nothing_to_an_endpoint_that_is_not_who_it_should_be() {
+async fn a_gateway_sends_nothing_to_an_endpoint_with_the_wrong_identity() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (Authority::new(dir.path(), "ours"), Authority::new(dir.path(), "theirs"));
     let good = CertificateSpec::good("");

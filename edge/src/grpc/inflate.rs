@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_too_long_or_broken_is_refused_with_etcds_codes() {
+    async fn oversized_and_malformed_messages_are_refused_with_etcds_codes() {
         let bomb = flagged(1, &zipped(&vec![0; 1 << 20]));
         let refused = read(&bomb, 100, 1 << 19).await.unwrap_err();
         let text = "grpc: received message after decompression larger than max 524288";

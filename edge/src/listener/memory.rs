@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_large_and_what_waits_for_it_leave_half_to_those_who_ask_for_less() {
+    async fn large_reservations_leave_half_of_the_memory_to_small_ones() {
         const LITTLE: usize = 256 << 10;
         let memory = RequestMemory::with_budget(2 << 20);
         let all = memory.try_hold(1 << 30).unwrap();
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_holds_much_and_moves_little_of_it_is_cut_and_who_takes_it_within_minutes_is_not() {
+    async fn a_client_that_holds_much_memory_is_disconnected_only_if_it_is_too_slow() {
         const HELD: usize = 512 << 10;
         // To finish within 300 s, the client must move 874 bytes in half a second.
         for (step, is_cut) in [(500, true), (1000, false)] {

@@ -64,7 +64,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_stops_within_the_preface_is_given_up() {
+    async fn an_incomplete_preface_times_out() {
         for sent in [0, 1, PREFACE.len() - 1] {
             let (mut client, server) = duplex(1024);
             client.write_all(&PREFACE[..sent]).await.unwrap();

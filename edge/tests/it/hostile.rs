@@ -165,7 +165,7 @@ async fn ends_within(time: Duration, stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_stop_within_their_beginning_are_gone_after_the_deadline() {
+async fn connections_that_stall_while_opening_are_closed_after_the_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let pair = self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
     let acceptor = Acceptor::new(ServerOptions::new(pair)).unwrap();
@@ -210,7 +210,7 @@ async fn idle_connections_stay_open_and_make_room_for_others() {
 }
 
 #[tokio::test]
-async fn a_client_that_shakes_hands_and_then_stays_silent_is_gone_too() {
+async fn a_client_that_is_silent_after_the_handshake_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let pair = self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
     let options = ClientOptions {
@@ -230,7 +230,7 @@ async fn a_client_that_shakes_hands_and_then_stays_silent_is_gone_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn floods_of_frames_end_their_own_connection_and_nobody_elses() {
+async fn a_frame_flood_closes_only_its_own_connection() {
     let address = listen(Limits::default(), None).await;
     let mut normal = NormalClient::connect(address).await;
     let long_field = [vec![0x00, 0x01, b'x', 0x7f, 0x81, 0x07], vec![b'y'; 1024]].concat();
@@ -385,7 +385,7 @@ async fn a_source_has_no_more_connections_than_its_bound() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
+async fn open_streams_are_limited_and_other_clients_are_served() {
     const BOUND: usize = 50;
     static OPEN: AtomicUsize = AtomicUsize::new(0);
     static MOST: AtomicUsize = AtomicUsize::new(0);
@@ -442,7 +442,7 @@ async fn streams_without_end_are_held_at_their_bound_and_others_are_served() {
 }
 
 #[tokio::test]
-async fn heads_that_come_slowly_are_given_up() {
+async fn slow_request_headers_time_out() {
     let limits = Limits { header_timeout: Duration::from_secs(1), ..Limits::default() };
     let address = listen(limits, None).await;
     let started = Instant::now();
@@ -457,7 +457,7 @@ async fn heads_that_come_slowly_are_given_up() {
 }
 
 #[tokio::test]
-async fn a_request_that_names_two_hosts_is_refused_and_the_host_that_counts_is_one() {
+async fn a_request_must_name_one_unambiguous_host() {
     let hosts = vec!["good".to_owned()];
     let options = HttpOptions { hosts, ..HttpOptions::default() };
     let front = HttpHandler::new(Api::new(JsonPutService), Arc::new(HealthyProbes), options, &Registry::new()).unwrap();
@@ -519,7 +519,7 @@ async fn a_call_is_served_whatever_host_it_names() {
 }
 
 #[tokio::test]
-async fn heads_that_are_too_long_are_refused_and_the_next_is_answered() {
+async fn oversized_headers_are_refused_and_the_next_request_is_served() {
     let address = listen(Limits::default(), None).await;
     let mut normal = NormalClient::connect(address).await;
     let huge = http::Request::post(format!("http://edge{PUT}"))

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_passes_each_gateway_once_and_only_so_many() {
+    fn a_call_passes_each_gateway_once_and_its_hops_are_limited() {
         let [a, b, c] = [1, 2, 3].map(|id| LoopGuardLayer::new((), GatewayId(id), 2, true));
         let first = a.via(None).unwrap();
         let second = b.via(Some(&first)).unwrap();

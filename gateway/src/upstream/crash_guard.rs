@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_ends_an_etcd_is_refused_and_all_else_goes_on_as_it_is() {
+    async fn requests_that_crash_etcd_are_refused_and_others_are_forwarded_unchanged() {
         let alarm = |action, alarm| AlarmRequest { action, member_id: 7, alarm }.encode_to_vec();
         for (action, kind) in [(0, 99), (1, 0), (1, 2), (2, 99)] {
             assert_eq!(sent(ALARM, alarm(action, kind)).await, Ok(alarm(action, kind)));

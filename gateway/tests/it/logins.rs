@@ -28,7 +28,7 @@ fn status_of(error: Error) -> (i32, String) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn h10_who_guesses_passwords_is_held_back_before_the_upstream_has_to_look() {
+async fn h10_password_guessing_is_limited_before_it_reaches_the_upstream() {
     let setup = Setup::new(1).await;
     let upstream = &setup.fakes[0];
     let forwarded = || upstream.received().iter().filter(|seen| seen.path == AUTHENTICATE).count();
@@ -55,7 +55,7 @@ async fn h10_who_guesses_passwords_is_held_back_before_the_upstream_has_to_look(
 }
 
 #[tokio::test(start_paused = true)]
-async fn h10_guesses_that_come_at_once_are_not_all_tried() {
+async fn h10_concurrent_password_guesses_are_limited() {
     let setup = Setup::new(1).await;
     let upstream = &setup.fakes[0];
     for _ in 0..100 {

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_for_much_waits_and_others_take_their_turns() {
+    async fn a_heavy_client_is_queued_and_light_clients_are_not() {
         let workers = PasswordWorkers::default();
         let (hold, held) = std::sync::mpsc::channel::<()>();
         let held = Arc::new(Mutex::new(held));

@@ -418,7 +418,7 @@ mod tests {
         assert_eq!(lessor.expired(now + seconds(1000), 10), [0i64; 0]);
     }
     #[test]
-    fn what_is_left_of_a_checkpointed_lease_never_grows_with_leaders() {
+    fn a_leader_change_never_extends_a_checkpointed_lease() {
         let rules = LeaseRules { min_ttl: 2, checkpoint_interval: Some(seconds(300)), ..LeaseRules::default() };
         let mut now = start();
         let mut lessor = Lessor::new(rules);

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_txn_costs_its_dearer_branch_at_every_depth() {
+    fn a_txn_costs_as_much_as_its_more_expensive_branch_at_every_depth() {
         let put = |value: usize| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
                 key: "k".into(),

@@ -175,7 +175,7 @@ mod tests {
     const PROMOTE: &str = r#"{"id":ID,"peerURLs":null,"isPromote":true}"#;
 
     #[test]
-    fn the_log_tells_who_is_a_member_and_who_votes() {
+    fn voters_and_learners_are_read_from_the_log() {
         use ConfChangeType::{ConfChangeAddLearnerNode as AddLearner, ConfChangeAddNode as Add};
         let log = [
             change(4, AddLearner, 2, LEARNER),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_db_file_is_repaired_by_what_the_log_tells() {
+    fn the_members_in_a_db_file_are_repaired_from_the_log() {
         let from_log = Membership { members: vec![member(1, false), member(2, false)], ..Membership::default() };
         let unnamed = MemberRecord { name: String::new(), client_urls: vec![], ..member(1, false) };
         let mut state = StoredState::empty();

@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stated_length_takes_no_memory_and_a_cut_is_an_error() {
+    async fn a_declared_length_allocates_nothing_and_truncation_is_an_error() {
         for (kind, bytes, refused) in [
             (Kind::Message, &b"\xff\xff\xff\xff\xff\xff\xff\xff"[..], "bytes or entries"),
             (Kind::MsgApp, b"\x01\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),

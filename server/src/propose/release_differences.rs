@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_in_doubt_is_wrapped() {
+    fn only_txns_that_may_diverge_are_wrapped() {
         let of = |success: Vec<RequestOp>| may_diverge(&TxnRequest { success, ..Default::default() });
         assert!(!of(vec![put("a"), range(0)]));
         assert!(of(vec![put("a"), range(7)]) && of(vec![op(Request::RequestTxn(TxnRequest::default()))]));

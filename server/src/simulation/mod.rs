@@ -168,7 +168,7 @@ fn a_run_is_decided_by_its_seed() {
 }
 
 #[test]
-fn a_member_may_end_at_every_failpoint() {
+fn a_member_recovers_from_a_crash_at_every_failpoint() {
     if let Some(seed) = number("SEED") {
         println!("{:?}", run(seed as u64, Plan::with_failpoints(seed as u64)));
         return;

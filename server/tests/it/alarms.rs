@@ -260,7 +260,7 @@ impl Disk for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn before_the_disk_is_full_the_alarm_is_raised_and_what_frees_space_goes_on() {
+async fn a_nearly_full_disk_raises_the_alarm_and_space_can_still_be_freed() {
     let disk = Arc::new(SmallDisk::default());
     let node = Node::on_disk(disk.clone()).await;
     let revision = node.put(put("a", "1")).await.unwrap().header.unwrap().revision;

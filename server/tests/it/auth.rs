@@ -165,7 +165,7 @@ async fn a_watch_ends_when_its_user_may_not_see_its_keys_any_more() {
 }
 
 #[tokio::test]
-async fn a_watch_of_nobody_ends_when_auth_is_enabled() {
+async fn an_anonymous_watch_ends_when_auth_is_enabled() {
     let node = Node::start().await;
     let mut watch = node.watcher(watching("a")).await;
     set_up_auth(&node).await;
@@ -304,7 +304,7 @@ async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
 }
 
 #[tokio::test]
-async fn no_password_and_no_token_stands_in_the_log_of_a_member() {
+async fn passwords_and_jwts_do_not_appear_in_the_wal() {
     let node = Node::start().await;
     let password = "correct horse battery staple";
     node.user_add(user("clear", password)).await.unwrap();
@@ -332,7 +332,7 @@ async fn log_in_from(node: &Node, address: [u8; 4], name: String, password: &str
 }
 
 #[tokio::test]
-async fn h10_who_guesses_is_held_back_and_nobody_beside_notices() {
+async fn h10_password_guessing_is_limited_without_affecting_other_clients() {
     const THERE: [u8; 4] = [192, 0, 2, 1];
     const ELSEWHERE: [u8; 4] = [192, 0, 2, 2];
     let node = Node::start().await;
@@ -367,7 +367,7 @@ async fn h10_who_guesses_is_held_back_and_nobody_beside_notices() {
 }
 
 #[tokio::test]
-async fn a_new_password_has_the_least_length_that_was_set_and_an_old_one_stays_good() {
+async fn the_minimum_length_applies_only_to_new_passwords() {
     let node = Node::with(|config| config.bcrypt_cost = 4).await;
     set_up_auth(&node).await;
     let node = node.restart_with(|config| config.password_min_length = 8).await;

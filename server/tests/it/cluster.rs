@@ -271,7 +271,7 @@ async fn leadership_is_transferred_to_the_requested_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_joins_serves_what_a_learner_may_and_is_promoted_by_way_of_a_follower() {
+async fn a_learner_joins_serves_limited_requests_and_is_promoted_through_a_follower() {
     let mut cluster = Cluster::start(2, |_| {}).await;
     for n in 0..20 {
         cluster.nodes[0].put(put(&format!("k{n}"), "1")).await.unwrap();
@@ -318,7 +318,7 @@ async fn a_learner_joins_serves_what_a_learner_may_and_is_promoted_by_way_of_a_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_auth_on_a_learner_is_promoted_by_way_of_a_follower_for_an_admin_alone() {
+async fn only_an_admin_can_promote_a_learner_through_a_follower() {
     let cluster = Cluster::start(2, |_| {}).await;
     let leader = cluster.leader().await;
     set_up_auth(&cluster.nodes[0]).await;
@@ -524,7 +524,7 @@ async fn a_removed_member_ends_and_does_not_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_of_three_becomes_a_cluster_of_its_own_when_it_is_forced_to() {
+async fn force_new_cluster_turns_one_of_three_members_into_a_cluster() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.nodes[0].put(put("a", "1")).await.unwrap();
     cluster.agree().await;

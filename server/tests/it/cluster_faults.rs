@@ -44,7 +44,7 @@ async fn put_with_retries(node: &Node, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
+async fn k17_a_slow_disk_delays_only_requests_that_need_it_and_expires_no_lease() {
     const SYNC: Duration = Duration::from_millis(500);
     const PUTS: usize = 60;
     let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
@@ -90,7 +90,7 @@ async fn k17_a_slow_disk_holds_nobody_up_but_who_needs_it_and_ends_no_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n7_a_watch_of_the_future_on_a_member_that_lags_begins_there_whoever_leads() {
+async fn n7_a_future_watch_on_a_lagging_member_starts_at_its_revision_under_any_leader() {
     let mut cluster = Cluster::start(3, small).await;
     let place = (cluster.leader().await + 1) % 3;
     let lagging = cluster.nodes.remove(place).stopped().await;
@@ -178,7 +178,7 @@ async fn l2_no_renewal_succeeds_once_a_lease_is_revoked_or_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a1_rights_change_under_load_and_every_member_judges_alike_those_that_join_too() {
+async fn a1_old_and_new_members_agree_on_permissions_that_change_under_load() {
     let mut cluster = Cluster::start(3, small).await;
     set_up_auth(&cluster.nodes[0]).await;
     let root = log_in(&cluster.nodes[0], "root").await;

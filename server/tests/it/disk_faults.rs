@@ -80,7 +80,7 @@ async fn assert_recovers(dir: &Arc<TempDir>, disk: &SimDisk, acknowledged: u64, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k15_wherever_the_disk_fails_a_member_ends_with_a_reason_or_goes_on_and_loses_nothing() {
+async fn k15_a_disk_failure_loses_no_write_and_any_exit_has_a_reason() {
     for place in PLACES {
         let mut ended = Vec::new();
         for call in 0..faults() {
@@ -110,7 +110,7 @@ async fn k15_wherever_the_disk_fails_a_member_ends_with_a_reason_or_goes_on_and_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k15_a_start_that_the_disk_cuts_short_says_where_and_the_next_one_finds_everything() {
+async fn k15_a_disk_failure_at_start_names_the_file_and_loses_nothing() {
     let dir = Arc::new(new_dir());
     let disk = new_disk(&dir);
     let node = start(&dir, &disk).await.unwrap();
@@ -136,7 +136,7 @@ async fn k15_a_start_that_the_disk_cuts_short_says_where_and_the_next_one_finds_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k18_on_a_file_system_that_becomes_read_only_a_member_ends_and_says_so_and_goes_on_when_it_is_not() {
+async fn k18_a_read_only_file_system_stops_the_member_until_it_is_writable() {
     let dir = Arc::new(new_dir());
     let disk = new_disk(&dir);
     let node = start(&dir, &disk).await.unwrap();

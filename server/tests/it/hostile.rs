@@ -64,7 +64,7 @@ async fn assert_still_works(node: Node) {
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_message_are_refused_by_every_method() {
+async fn undecodable_messages_are_refused_by_every_method() {
     let node = Node::start().await;
     for malformed in [
         // A length beyond the end, an overlong varint, tag 0, an unknown wire type, and an end-group tag.
@@ -194,7 +194,7 @@ async fn txns_nested_to_any_depth_are_answered_and_survived() {
 }
 
 #[tokio::test]
-async fn numbers_that_are_no_enum_value_are_answered_as_etcd_does() {
+async fn unknown_enum_values_are_handled_as_in_etcd() {
     let node = Node::start().await;
     node.put(put("a", "1")).await.unwrap();
     for odd in [-1, 99, i32::MIN, i32::MAX] {

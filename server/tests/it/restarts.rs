@@ -180,7 +180,7 @@ async fn the_state_survives_a_crash_with_all_of_it_in_the_db_file() {
 }
 
 #[tokio::test]
-async fn nothing_is_lost_where_snapshots_are_made_all_the_time() {
+async fn frequent_snapshots_lose_nothing() {
     let often = |config: &mut Config| {
         config.snapshot_count = 50;
         config.snapshot_catchup_entries = 5;
@@ -243,7 +243,7 @@ async fn a_log_of_many_segments_is_read_from_where_it_is_needed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_before_a_crash_under_load_is_there_and_nothing_is_torn() {
+async fn a_crash_under_load_keeps_acknowledged_writes_and_txns_stay_atomic() {
     const WRITERS: usize = 4;
     let config = |config: &mut Config| {
         lazy_backend(config);
@@ -477,7 +477,7 @@ async fn a_directory_that_others_may_enter_is_used_and_its_files_are_private() {
 }
 
 #[tokio::test]
-async fn a_member_goes_on_behind_its_db_file_if_the_log_has_lost_its_end() {
+async fn a_member_continues_from_its_db_file_if_the_log_has_lost_its_end() {
     let node = Node::start().await;
     node.put(put("a", "1")).await.unwrap();
     let (log, older_log) = (node.path().join("member/wal"), new_dir());

@@ -15,7 +15,7 @@ const WALL_CLOCK_READERS: [(&str, usize, &str); 7] = [
 ];
 
 #[test]
-fn n8_only_these_places_ask_the_wall_clock_and_no_ttl_is_among_them() {
+fn n8_only_the_listed_files_read_the_wall_clock() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let (mut dirs, mut found) = (vec![src.clone()], Vec::new());
     while let Some(dir) = dirs.pop() {
@@ -40,7 +40,7 @@ fn n8_only_these_places_ask_the_wall_clock_and_no_ttl_is_among_them() {
 /// Leases, elections and simple tokens use [`std::time::Instant`], which never jumps. Apply and the crates below the
 /// member get the time passed in.
 #[test]
-fn n8_what_is_below_a_member_never_asks_it() {
+fn n8_lower_crates_never_read_the_wall_clock() {
     for below in ["keyspace", "storage", "policies", "proto"] {
         let mut dirs = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(below).join("src")];
         while let Some(dir) = dirs.pop() {

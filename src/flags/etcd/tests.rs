@@ -255,7 +255,7 @@ fn retention_is_hours_a_duration_or_revisions() {
 }
 
 #[test]
-fn every_wrong_thing_is_said_at_once() {
+fn all_errors_are_reported_at_once() {
     let (status, texts) = outcome(load(
         &strings(&["--heartbeat-interval=0", "--log-format=xml", "--tls-min-version=x", "--auto-compaction-mode=x"]),
         &[],

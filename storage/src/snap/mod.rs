@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn k13_a_snapshot_file_of_which_a_read_is_short_or_old_is_not_set_aside() {
+    fn k13_a_short_or_stale_read_does_not_mark_a_snapshot_file_as_broken() {
         let disk = SimDisk::new();
         disk.remember(512);
         let snapshots = opened(&disk);

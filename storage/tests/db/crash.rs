@@ -138,7 +138,7 @@ fn k16_a_failed_write_or_fsync_ends_writing_but_not_reading() {
 }
 
 #[test]
-fn k16_a_meta_page_that_a_failed_fsync_left_in_memory_is_not_believed_by_the_next_process() {
+fn k16_a_cached_meta_page_of_a_failed_fsync_is_not_trusted_after_a_restart() {
     let (disk, db) = prepared();
     put(&db, b"second").unwrap();
     // The four calls: write data pages, fsync, write the meta page, fsync.
@@ -160,7 +160,7 @@ fn k16_a_meta_page_that_a_failed_fsync_left_in_memory_is_not_believed_by_the_nex
 }
 
 #[test]
-fn k16_a_process_after_one_that_failed_makes_durable_what_it_builds_on() {
+fn k16_a_restart_after_a_failure_syncs_the_recovered_state() {
     for seed in 0..100 {
         let mut rng = StdRng::seed_from_u64(seed);
         let disk = disk();

@@ -238,7 +238,7 @@ fn reopen(disk: &SimDisk, leaf: &mut dyn FnMut(Leaf)) -> Result<Db, Error> {
 /// Includes meta pages that are read with their content from before the last write. Other pages are not tested like
 /// this: they have no checksum, so old content in them cannot always be recognised.
 #[test]
-fn k13_a_db_of_which_a_read_is_short_or_a_meta_page_old_is_refused_or_as_it_was() {
+fn k13_after_a_short_read_or_a_stale_meta_page_a_db_is_refused_or_intact() {
     let (mut refused, mut present, mut previous) = (0, 0, 0);
     for seed in 0..6 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -286,7 +286,7 @@ fn k13_a_db_of_which_a_read_is_short_or_a_meta_page_old_is_refused_or_as_it_was(
 /// A file is created again if its creation was interrupted. One wrong read must not make a file with data look like
 /// that.
 #[test]
-fn k13_a_file_that_seems_to_be_empty_is_not_made_anew() {
+fn k13_a_file_that_seems_empty_is_not_recreated() {
     for read in 0..3 {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new("/d")).unwrap();

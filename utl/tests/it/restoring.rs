@@ -68,7 +68,7 @@ fn of_concurrent_restores_into_one_directory_one_succeeds_and_keeps_its_files() 
 }
 
 #[test]
-fn a_bumped_revision_is_compacted_at() {
+fn a_bumped_revision_is_marked_as_compacted() {
     let dir = tempfile::tempdir().unwrap();
     let restore = Restore { bump_revision: 1000, ..restore(&snapshot(dir.path(), &[])) };
     assert_eq!(restore.run().unwrap().revision, 1306);

@@ -17,7 +17,7 @@ async fn every_response_carries_the_cors_fields_if_any_page_may_read_it() {
 }
 
 #[tokio::test]
-async fn of_listed_origins_only_these_may_use_the_api() {
+async fn only_the_listed_origins_may_use_the_api() {
     let origins = Origins::Listed(vec!["https://ui.example".to_owned()]);
     let (front, echo) = front_with(HttpOptions { origins, ..HttpOptions::default() }, FakeProbes::default());
     let listed = with_header(post("/v3/kv/range", r#"{"key":"YQ=="}"#), "origin", "https://ui.example");
@@ -58,7 +58,7 @@ async fn of_listed_origins_only_these_may_use_the_api() {
 }
 
 #[tokio::test]
-async fn a_foreign_host_name_is_refused_in_clear() {
+async fn a_foreign_host_name_is_refused_without_tls() {
     let hosts = vec!["etcd.example".to_owned(), "::1".to_owned()];
     let (front, _) = front_with(HttpOptions { hosts, ..HttpOptions::default() }, FakeProbes::default());
     let named = |host: &str| ::http::Request::get("/version").header("host", host).body(Body::empty()).unwrap();
@@ -80,7 +80,7 @@ async fn a_foreign_host_name_is_refused_in_clear() {
 }
 
 #[tokio::test]
-async fn a_user_by_certificate_is_told_that_json_does_not_know_it() {
+async fn the_json_api_refuses_a_certificate_user_with_a_reason() {
     let options = HttpOptions { client_cert_auth: true, ..HttpOptions::default() };
     let (front, _) = front_with(options, FakeProbes { auth: true, ..FakeProbes::default() });
     let with_name = |path: &str, name: Option<&str>| {
@@ -123,7 +123,7 @@ fn from(peer: &str, host: &str) -> Request {
 }
 
 #[test]
-fn only_this_machine_under_its_own_name_and_for_itself_is_local() {
+fn only_a_direct_loopback_request_with_a_local_host_name_is_local() {
     for host in ["127.0.0.1:2379", "localhost:2379", "localhost", "[::1]:2379", "[::1]"] {
         assert!(is_local(&from("127.0.0.1:9", host)), "{host}");
         assert!(is_local(&from("[::1]:9", host)) && is_local(&from("[::ffff:127.0.0.1]:9", host)), "{host}");
@@ -138,7 +138,7 @@ fn only_this_machine_under_its_own_name_and_for_itself_is_local() {
 }
 
 #[tokio::test]
-async fn who_does_what_is_told_on_metrics_ports_and_to_this_machine_alone() {
+async fn client_activity_is_served_only_on_metrics_ports_and_to_local_clients() {
     let options = HttpOptions::default();
     let busy = prometheus::IntGauge::new("busy", "Names somebody.").unwrap();
     options.names.register(Box::new(busy)).unwrap();

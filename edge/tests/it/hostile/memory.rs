@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_reads_take_no_more_than_their_budget() {
+async fn unread_responses_stay_within_the_memory_budget() {
     let limits = Limits { max_answer_bytes: 3 * LONG, answer_timeout: Duration::from_secs(2), ..Limits::default() };
     let address = listen(limits, None).await;
     let mut greedy = by_hand(address, &NO_WINDOW).await;
@@ -55,7 +55,7 @@ async fn answer_brings(stream: &mut TcpStream, id: u32, len: usize) -> bool {
 }
 
 #[tokio::test]
-async fn answers_of_which_a_byte_is_not_read_take_their_memory_all_the_same() {
+async fn a_response_with_one_unread_byte_still_holds_its_memory() {
     let patience = Duration::from_secs(60);
     let address =
         listen(Limits { max_answer_bytes: 8 * LONG, answer_timeout: patience, ..Limits::default() }, None).await;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_crowd_that_lists_the_same_gets_one_answer_in_pages() {
+async fn identical_lists_share_one_paged_read() {
     let store = Store::new(12_345, 300, Duration::from_millis(20));
     let setup = Setup::new(store, Policy::builtin());
     let want = setup.store.range(&list());

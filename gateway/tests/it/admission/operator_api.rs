@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn who_does_what_is_told_to_this_machine_or_if_there_is_a_token_to_who_brings_it() {
+async fn client_activity_needs_a_local_client_or_the_token_if_one_is_set() {
     let asked = async |admin_token: Option<&str>, address: &str, field: Option<(&'static str, &str)>| {
         let admin_token = admin_token.and_then(AdminToken::new);
         let admission = AdmissionConfig { admin_token, ..AdmissionConfig::default() };

@@ -76,7 +76,7 @@ fn watches(limits: &str) -> Policy {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_too_many_is_refused_as_etcd_refuses_one_and_the_others_live() {
+async fn a_watch_over_the_limit_is_refused_as_in_etcd_and_the_others_continue() {
     let setup = Setup::new(Store::default(), watches("watches: 2"));
     let mut stream = WatchClient::open(&setup).await;
     assert_eq!((stream.next().await.watch_id, stream.create().await.watch_id), (0, 1));
@@ -132,7 +132,7 @@ impl Service for EagerWatchUpstream {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_does_not_listen_keeps_no_seat_and_the_upstream_hears_one_create_of_it() {
+async fn a_client_that_does_not_read_holds_no_seat_and_only_one_create_is_forwarded() {
     let upstream = EagerWatchUpstream::default();
     let (gateway, registry) = local_gateway(&Config::default(), upstream.clone());
     let (requests, body) = Writer::new();

@@ -208,7 +208,7 @@ fn large(key: &'static str) -> Op {
 }
 
 #[test]
-fn b10_a_large_response_is_fragmented_for_those_who_asked_and_nothing_comes_between() {
+fn b10_a_large_response_is_fragmented_on_request_and_not_interleaved() {
     let world = World::new();
     let mut client = world.open();
     client.watch(WatchCreateRequest { fragment: true, ..on_all() });

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn b13_progress_is_told_when_every_watcher_is_synced_and_has_begun() {
+fn b13_progress_is_sent_when_every_watcher_is_synced_and_has_started() {
     let world = World::new();
     let mut client = world.open();
     client.stream.request_progress();

@@ -160,7 +160,7 @@ fn only_the_first_permission_with_the_same_start_key_is_updated_in_place() {
 }
 
 #[test]
-fn a_caller_of_an_older_revision_may_do_nothing_with_keys() {
+fn a_caller_with_an_old_auth_revision_cannot_access_keys() {
     let fixture = Fixture::with_people();
     let authorize = |caller: &Caller| {
         let rights = Rights::of(&fixture.store, caller).unwrap();
@@ -242,7 +242,7 @@ fn users_may_read_their_own_user_and_roles() {
 }
 
 #[test]
-fn what_is_read_back_from_the_file_judges_alike() {
+fn a_store_loaded_from_the_file_grants_the_same_permissions() {
     let fixture = Fixture::with_people();
     let store = fixture.reread();
     let caller = Caller::new("alice", store.revision());

@@ -95,7 +95,7 @@ fn k15_a_failing_call_is_final_and_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn k16_what_a_failed_fsync_left_in_memory_is_not_believed_by_the_next_process() {
+fn k16_cached_data_of_a_failed_fsync_is_not_trusted_after_a_restart() {
     let (disk, dir) = simulated();
     let mut wal = create(&disk, dir, SMALL);
     wal.append(None, &[entry(1, 1, b"durable")], true).unwrap();
@@ -113,7 +113,7 @@ fn k16_what_a_failed_fsync_left_in_memory_is_not_believed_by_the_next_process() 
 }
 
 #[test]
-fn k16_a_process_after_one_that_failed_makes_durable_what_it_builds_on() {
+fn k16_a_restart_after_a_failure_syncs_the_recovered_state() {
     for after in 0..80 {
         let mut rng = StdRng::seed_from_u64(after);
         let (disk, dir) = simulated();

@@ -144,7 +144,7 @@ fn k10_appends_that_arrived_in_another_order_end_the_log_or_are_refused() {
 
 /// Simulates a disk that reports success but wrote or read something else. The log must not accept such data.
 #[test]
-fn k13_writes_that_were_lost_or_went_elsewhere_are_noticed() {
+fn k13_lost_and_misdirected_writes_are_detected() {
     let (disk, dir, path, bytes, ends) = sample();
     let whole = reopen(&disk, dir, &path, bytes.clone()).unwrap();
     let mut noticed = 0;
@@ -176,7 +176,7 @@ fn k13_writes_that_were_lost_or_went_elsewhere_are_noticed() {
 /// Simulates a read that ends early or returns old data. The start either fails with an error or finds everything that
 /// was acknowledged. The next start reads correctly and finds everything.
 #[test]
-fn k13_a_log_of_which_a_read_is_short_or_old_is_refused_or_whole() {
+fn k13_after_a_short_or_stale_read_a_log_is_refused_or_complete() {
     let (mut refused, mut whole) = (0, 0);
     for unit in [512, 4096] {
         let (disk, dir) = simulated();
