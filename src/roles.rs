@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use forebay_edge::{
     Api,
     http::{HttpHandler, HttpOptions, Probes},
-    listener::Limits,
+    listener::ListenerLimits,
     metrics::MeteredApi,
     tls::{Acceptor, ClientOptions},
 };
@@ -290,7 +290,7 @@ fn serve(
     probes: Arc<dyn Probes>,
     registry: &Registry,
     options: HttpOptions,
-    limits: &Limits,
+    limits: &ListenerLimits,
 ) -> anyhow::Result<Ports> {
     if let Some(admission) = &admission {
         admission.register(&options.names)?;

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use forebay_loadtest::{
     check::{self, Report},
-    history::{Recording, Setup},
+    history::{Recording, RecordingConfig},
 };
 use forebay_proto::{
     authpb::{Permission, UserAddOptions},
@@ -97,7 +97,8 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
     let (mut missed, mut report) = (Vec::new(), Report::default());
     let names: Vec<&String> = names.iter().filter(|name| !OF_A_NEW_MEMBER.contains(&name.as_str())).collect();
     for names in names.chunks(RECORDED) {
-        let setup = Setup { seed, compacts: true, timeout: Duration::from_secs(2), ..Setup::default() };
+        let setup =
+            RecordingConfig { seed, compacts: true, timeout: Duration::from_secs(2), ..RecordingConfig::default() };
         let recording = Recording::begin(setup, &faults::connections(&cluster).await?).await?;
         for name in names {
             for repetition in 1..=repetitions {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use forebay_loadtest::{
     check::{self, Report},
     client::{Connection, Target as Client},
-    history::{Recording, Setup},
+    history::{Recording, RecordingConfig},
 };
 use forebay_proto::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -40,7 +40,13 @@ pub async fn connections(cluster: &Cluster) -> anyhow::Result<Vec<Connection>> {
 
 /// Begins to record what clients of all members see; nobody else writes.
 pub async fn record(cluster: &Cluster, seed: u64) -> anyhow::Result<Recording> {
-    let setup = Setup { seed, exclusive: true, compacts: true, timeout: Duration::from_secs(2), ..Setup::default() };
+    let setup = RecordingConfig {
+        seed,
+        exclusive: true,
+        compacts: true,
+        timeout: Duration::from_secs(2),
+        ..RecordingConfig::default()
+    };
     Recording::begin(setup, &connections(cluster).await?).await
 }
 
@@ -50,7 +56,7 @@ pub async fn check_history(cluster: &Cluster, recording: Recording) -> anyhow::R
 }
 
 async fn check_history_except(
-    allowed: &[check::Kind],
+    allowed: &[check::ViolationKind],
     cluster: &Cluster,
     recording: Recording,
 ) -> anyhow::Result<Report> {
@@ -180,7 +186,7 @@ pub async fn swaps(release: Release, seed: u64) -> anyhow::Result<Report> {
         }
     }
     // Before 3.5.8, an etcd tells of progress before it has sent the events.
-    let allowed = [check::Kind::Disordered, check::Kind::FalseProgress];
+    let allowed = [check::ViolationKind::Disordered, check::ViolationKind::FalseProgress];
     check_history_except(if release <= Release::V3_5 { &allowed } else { &[] }, &cluster, recording).await
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use forebay_loadtest::{
     check::{self, Report},
     client::{Connection, Target as Client},
-    history::{Recording, Setup},
+    history::{Recording, RecordingConfig},
 };
 use forebay_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient, watch_request::RequestUnion,
@@ -56,8 +56,14 @@ fn urls(gateways: &[Gateway]) -> Vec<String> {
 }
 
 /// The settings of a recording. No other client writes, so the check must be able to explain every revision.
-fn setup(seed: u64) -> Setup {
-    Setup { seed, exclusive: true, compacts: true, timeout: Duration::from_secs(2), ..Setup::default() }
+fn setup(seed: u64) -> RecordingConfig {
+    RecordingConfig {
+        seed,
+        exclusive: true,
+        compacts: true,
+        timeout: Duration::from_secs(2),
+        ..RecordingConfig::default()
+    }
 }
 
 async fn checked(recording: Recording) -> anyhow::Result<Report> {

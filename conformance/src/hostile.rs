@@ -224,7 +224,7 @@ impl Fixture {
     /// Returns true if the server still responds on a connection that was flooded.
     async fn floods(&self, flood: Flood) -> anyhow::Result<bool> {
         let target = client::Target::at(self.target.client);
-        time::timeout(LIMIT, abuse::is_borne(&target, flood, 200_000))
+        time::timeout(LIMIT, abuse::is_tolerated(&target, flood, 200_000))
             .await
             .context("the connection neither ends nor goes on")?
     }

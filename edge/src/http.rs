@@ -98,7 +98,7 @@ pub struct HttpHandler {
 
 /// Marks a response whose body is sent as it is made. It must account for its own memory.
 #[derive(Clone, Copy, Debug)]
-pub struct Streamed;
+pub struct StreamingResponse;
 
 struct HttpState {
     api: Api,
@@ -146,12 +146,12 @@ impl HttpHandler {
     }
 }
 
-/// Lets a router respond. Unless the body is [`Streamed`], it is collected, so that the listener can account for its
+/// Lets a router respond. Unless the body is [`StreamingResponse`], it is collected, so that the listener can account for its
 /// memory.
 pub async fn serve(router: &Router, request: Request) -> Response {
     let Ok(response) = router.clone().call(request).await;
     let (mut head, body) = response.into_parts();
-    if head.extensions.get::<Streamed>().is_some() {
+    if head.extensions.get::<StreamingResponse>().is_some() {
         head.headers.remove(CONTENT_LENGTH);
         return Response::from_parts(head, Body::new(body));
     }
@@ -229,7 +229,7 @@ async fn json(State(shared): State<Arc<HttpState>>, uri: Uri, request: PageReque
         false => shared.json(uri.path(), request).await,
     };
     if response.body().uncounted() == 0 {
-        response.extensions_mut().insert(Streamed);
+        response.extensions_mut().insert(StreamingResponse);
     }
     response
 }

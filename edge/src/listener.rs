@@ -45,7 +45,7 @@ pub(crate) use self::{
     memory::{RequestBuffer, with_guard},
 };
 pub use self::{
-    limits::Limits,
+    limits::ListenerLimits,
     memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount},
     request::{Peer, is_grpc},
 };
@@ -150,18 +150,24 @@ impl Drain {
 pub fn serve(
     port: impl Into<Port>,
     service: impl Service,
-    limits: Limits,
+    limits: ListenerLimits,
     drain: Drain,
     grace: Duration,
 ) -> BoxFuture<'static, ()> {
     // Without type parameters and in a box, the protocols are compiled once, in this crate.
-    fn boxed(port: Port, service: Api, limits: Limits, drain: Drain, grace: Duration) -> BoxFuture<'static, ()> {
+    fn boxed(
+        port: Port,
+        service: Api,
+        limits: ListenerLimits,
+        drain: Drain,
+        grace: Duration,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(accept_connections(port, service, limits, drain, grace))
     }
     boxed(port.into(), Api::new(service), limits, drain, grace)
 }
 
-async fn accept_connections(port: Port, service: Api, limits: Limits, drain: Drain, grace: Duration) {
+async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, drain: Drain, grace: Duration) {
     let Port { listener, tls } = port;
     let server =
         ListenerContext { service, http2: http2_settings(&limits), header_timeout: limits.header_timeout, tls, drain };
@@ -221,7 +227,7 @@ async fn accept(
     listener.accept(ping_batcher).await
 }
 
-fn http2_settings(limits: &Limits) -> ServerSettings {
+fn http2_settings(limits: &ListenerLimits) -> ServerSettings {
     ServerSettings {
         max_concurrent_streams: limits.max_concurrent_streams,
         max_header_bytes: limits.max_header_bytes,
@@ -230,7 +236,7 @@ fn http2_settings(limits: &Limits) -> ServerSettings {
         keepalive_interval: limits.keepalive_interval,
         keepalive_timeout: limits.keepalive_timeout,
         // A ping that has waited for its batch seems that much closer to the next one.
-        pings_apart: limits.keepalive_min_time.saturating_sub(SLOT),
+        ping_interval_min: limits.keepalive_min_time.saturating_sub(SLOT),
         // gRPC requests may break rules of RFC 9113 that no call depends on. etcd accepts them too, because its gRPC
         // library reads only what a call needs.
         may_be_irregular: content_type_is_grpc,

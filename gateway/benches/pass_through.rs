@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use forebay_edge::{
     Api, Body, Request, Response, Service, grpc,
-    listener::{Drain, Limits, serve},
+    listener::{Drain, ListenerLimits, serve},
 };
 use forebay_gateway::{
     Config, Gateway, Metrics, PoolConfig, Upstream,
@@ -125,7 +125,7 @@ impl Service for FixedResponse {
 async fn listen(service: impl Service) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let authority = listener.local_addr()?.to_string();
-    tokio::spawn(serve(listener, service, Limits::default(), Drain::default(), Duration::ZERO));
+    tokio::spawn(serve(listener, service, ListenerLimits::default(), Drain::default(), Duration::ZERO));
     Ok(authority)
 }
 

@@ -39,7 +39,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use forebay_policies::{
-    Accounts, Policy, SizeEstimates, WatchCounts, accounting::Accounting, guesses::FailedLoginLimiter,
+    Accounts, Policy, SizeEstimates, WatchCounts, accounting::Accounting, failed_logins::FailedLoginLimiter,
 };
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;

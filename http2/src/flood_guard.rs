@@ -43,14 +43,14 @@ pub(crate) struct FloodGuard {
     bucket_bytes: u64,
     drained_at: Instant,
     /// Minimum time between two pings.
-    pings_apart: Duration,
+    ping_interval_min: Duration,
     last_ping: Option<Instant>,
     strikes: u8,
 }
 
 impl FloodGuard {
-    pub(crate) fn new(now: Instant, pings_apart: Duration) -> FloodGuard {
-        FloodGuard { bucket_bytes: 0, drained_at: now, pings_apart, last_ping: None, strikes: 0 }
+    pub(crate) fn new(now: Instant, ping_interval_min: Duration) -> FloodGuard {
+        FloodGuard { bucket_bytes: 0, drained_at: now, ping_interval_min, last_ping: None, strikes: 0 }
     }
 
     /// Checks a received frame. It fails if the frame is part of a flood.
@@ -60,7 +60,7 @@ impl FloodGuard {
             self.charge((HEADER + head.len) as u64, now)?;
         }
         if head.kind == PING && !head.has(ACK) {
-            let is_early = self.last_ping.is_some_and(|last| now < last + self.pings_apart);
+            let is_early = self.last_ping.is_some_and(|last| now < last + self.ping_interval_min);
             self.strikes = self.strikes.saturating_add(u8::from(is_early));
             self.last_ping = Some(now);
             if self.strikes > STRIKES {

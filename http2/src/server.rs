@@ -59,7 +59,7 @@ pub struct ServerSettings {
     /// The time that the client has to respond to a keepalive ping.
     pub keepalive_timeout: Duration,
     /// Minimum time between two pings of the client.
-    pub pings_apart: Duration,
+    pub ping_interval_min: Duration,
     /// Returns true if a request with these header fields is accepted although it breaks minor rules of RFC 9113: it
     /// has no scheme, it has fields about an HTTP/1.1 connection, or its content length is wrong.
     pub may_be_irregular: fn(&HeaderMap) -> bool,
@@ -160,7 +160,7 @@ where
             keepalive_interval: settings.keepalive_interval,
             keepalive_timeout: settings.keepalive_timeout,
         };
-        let flood_guard = FloodGuard::new(Instant::now(), settings.pings_apart);
+        let flood_guard = FloodGuard::new(Instant::now(), settings.ping_interval_min);
         let ours = [(setting::MAX_CONCURRENT_STREAMS, settings.max_concurrent_streams)];
         Connection {
             wire: Wire::new(stream, &[], ahead, options, &ours, Some(flood_guard)),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use forebay_keyspace::mirror::{Limits, Mirror, MirrorLoader, Ranges};
+use forebay_keyspace::mirror::{Mirror, MirrorLoader, Ranges, WindowLimits};
 use forebay_keyspace::watch::{FeedCommand, FeedItem, HeaderBase, History, Hub, StreamPoll, WatchStream};
 use forebay_keyspace::{Batch, Change, Put, Revision, Version};
 use forebay_proto::etcdserverpb::WatchCreateRequest;
@@ -227,7 +227,7 @@ fn settle(stream: &mut WatchStream, floor: i64, out: &mut BytesMut) -> usize {
             StreamPoll::Yield => {}
             StreamPoll::Long(_) => stream.allow_long_blocking(),
             StreamPoll::Idle | StreamPoll::Over => match stream.take_feed_command() {
-                Some(FeedCommand::Open(catch_up)) => stream.feed(catch_up.ticket, FeedItem::Progress(floor)),
+                Some(FeedCommand::Open(catch_up)) => stream.feed(catch_up.feed_id, FeedItem::Progress(floor)),
                 Some(_) => {}
                 None => return written,
             },
@@ -245,7 +245,7 @@ fn scale(count: u64) {
     for key in &keys {
         load.add(&KeyValue { key: key.clone().into(), ..record(1, 1) }).expect("it is a record");
     }
-    let limits = Limits { bytes: 64 << 20, revisions: WINDOW as u64 };
+    let limits = WindowLimits { bytes: 64 << 20, revisions: WINDOW as u64 };
     let mut mirror = Mirror::new(load, limits, 1536 << 10).expect("the keys differ");
     // Put a new version of an existing key.
     let change = |mirror: &mut Mirror, at: usize| {

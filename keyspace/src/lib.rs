@@ -23,5 +23,5 @@ pub use compact::CompactStep;
 pub use hash::{HashJob, RevisionHash};
 pub use reader::{Reader, Snapshot, View};
 pub use record::{Batch, Change, Put, RecordError, RecordForm, Revision, Version};
-pub use restore::{Piece, Restore};
+pub use restore::{Restore, RestorePiece};
 pub use store::{Keyspace, WriteTxn};

@@ -22,7 +22,7 @@ const BATCH_LEN: usize = 1024;
 
 /// Some consecutive entries of bucket `key`. Several pieces can be read in parallel and then joined in order.
 #[derive(Debug, Default)]
-pub struct Piece {
+pub struct RestorePiece {
     first: Option<Revision>,
     last: Option<Revision>,
     /// The versions in the order of revisions.
@@ -33,10 +33,10 @@ pub struct Piece {
     has_cold: bool,
 }
 
-impl Piece {
+impl RestorePiece {
     /// Creates a piece that loads only these values, and leaves the others in the file.
-    pub fn cold(kept: KeptValues) -> Piece {
-        Piece { kept: Some(kept), ..Piece::default() }
+    pub fn cold(kept: KeptValues) -> RestorePiece {
+        RestorePiece { kept: Some(kept), ..RestorePiece::default() }
     }
 
     /// Adds the next entry. Entries must come in ascending order of revision, as in the file.
@@ -67,7 +67,7 @@ impl Piece {
     }
 
     /// Adds the entries of the following piece.
-    fn append(&mut self, mut next: Piece) -> Result<(), RecordError> {
+    fn append(&mut self, mut next: RestorePiece) -> Result<(), RecordError> {
         if let (Some(last), Some(first)) = (self.last, next.first)
             && last >= first
         {
@@ -86,7 +86,7 @@ impl Piece {
 #[derive(Debug)]
 pub struct Restore {
     compacted: i64,
-    entries: Piece,
+    entries: RestorePiece,
 }
 
 impl Restore {
@@ -94,7 +94,7 @@ impl Restore {
     /// scheduled, call [`Keyspace::compact`] after the restore. Drop its hash job, because some of the versions may
     /// already be removed.
     pub fn new(compacted: Option<i64>) -> Restore {
-        Restore { compacted: compacted.unwrap_or(NEVER_COMPACTED), entries: Piece::default() }
+        Restore { compacted: compacted.unwrap_or(NEVER_COMPACTED), entries: RestorePiece::default() }
     }
 
     /// Adds the next entry. Entries must come in ascending order of revision, as in the file.
@@ -103,13 +103,13 @@ impl Restore {
     }
 
     /// Adds the next piece of entries.
-    pub fn piece(&mut self, piece: Piece) -> Result<(), RecordError> {
+    pub fn piece(&mut self, piece: RestorePiece) -> Result<(), RecordError> {
         self.entries.append(piece)
     }
 
     /// Builds the keyspace and publishes it. Its revision is `revision`, or that of the last entry if this is higher.
     pub fn finish(self, revision: i64) -> Keyspace {
-        let Restore { compacted, entries: Piece { last, versions, placeholders, has_cold, .. } } = self;
+        let Restore { compacted, entries: RestorePiece { last, versions, placeholders, has_cold, .. } } = self;
         let revision = revision.max(FIRST_REVISION).max(last.map_or(0, |last| last.main));
         let mut before = vec![None; versions.len()];
         let chains = chains(&versions, &mut before);
@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn pieces_are_put_together_in_their_order() {
         let piece = |revisions: &[i64]| {
-            let mut piece = Piece::default();
+            let mut piece = RestorePiece::default();
             for main in revisions {
                 piece.record(Revision { main: *main, sub: 0 }, true, b"\x0a\x01k").unwrap();
             }

@@ -29,7 +29,7 @@ use crate::{
 
 /// The settings of a recording.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct RecordingConfig {
     /// The prefix of all keys. No other client may write under it.
     pub prefix: String,
     /// The number of keys. With fewer keys, clients more often use the same key.
@@ -48,9 +48,9 @@ pub struct Setup {
     pub seed: u64,
 }
 
-impl Default for Setup {
-    fn default() -> Setup {
-        Setup {
+impl Default for RecordingConfig {
+    fn default() -> RecordingConfig {
+        RecordingConfig {
             prefix: "check/".to_owned(),
             keys: 8,
             clients: 8,
@@ -67,7 +67,7 @@ impl Default for Setup {
 /// State that all clients and watchers share.
 #[derive(Debug)]
 struct Recorder {
-    setup: Setup,
+    setup: RecordingConfig,
     began: Instant,
     is_over: AtomicBool,
     /// True when all clients have ended, so no further writes follow.
@@ -116,7 +116,7 @@ const SETTLE: Duration = Duration::from_secs(20);
 
 impl Recording {
     /// Reads the current keys, then starts the clients and watchers. They are distributed over the connections.
-    pub async fn begin(setup: Setup, connections: &[Connection]) -> anyhow::Result<Recording> {
+    pub async fn begin(setup: RecordingConfig, connections: &[Connection]) -> anyhow::Result<Recording> {
         let mut client = KvClient::new(connections[0].clone()).max_decoding_message_size(MAX_ANSWER);
         let (key, range_end) = (setup.prefix.clone().into(), prefix_end(&setup.prefix));
         let answer = client.range(RangeRequest { key, range_end, ..Default::default() }).await;

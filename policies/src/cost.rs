@@ -6,7 +6,7 @@
 
 use forebay_proto::KeyRange;
 
-use crate::{Answer, Request, Rpc, Work};
+use crate::{RangeContent, Request, Rpc, Work};
 
 /// The cost of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,9 +88,9 @@ impl Cost {
                 let limit = if request.limit == 0 { u64::MAX } else { request.limit };
                 let objects = found.objects.min(limit);
                 let actual = match request.answer {
-                    Answer::Objects => ActualCost { objects, bytes: objects.saturating_mul(found.object_bytes) },
-                    Answer::Keys => ActualCost { objects, bytes: objects.saturating_mul(KEY_BYTES) },
-                    Answer::Count => ActualCost::default(),
+                    RangeContent::Objects => ActualCost { objects, bytes: objects.saturating_mul(found.object_bytes) },
+                    RangeContent::Keys => ActualCost { objects, bytes: objects.saturating_mul(KEY_BYTES) },
+                    RangeContent::Count => ActualCost::default(),
                 };
                 Cost::of(request, actual, found.objects)
             }
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_count_costs_a_scan_and_no_payload() {
         let (client, keys) = (Client::default(), [prefix::range(b"/registry/jobs/")]);
-        let request = Request { answer: Answer::Count, ..list(&client, &keys, 0) };
+        let request = Request { answer: RangeContent::Count, ..list(&client, &keys, 0) };
         let cost = Cost::predict(&request, Some(ExpectedObjects { objects: 5_000, object_bytes: 1_000 }));
         assert_eq!(cost, Cost { objects: 0, load: 0, units: 125 + 5_000, seats: 1 });
     }

@@ -34,7 +34,7 @@ pub mod throttle;
 
 pub mod accounting;
 pub mod explain;
-pub mod guesses;
+pub mod failed_logins;
 pub mod quota;
 pub mod recording;
 pub mod replay;
@@ -54,7 +54,7 @@ pub use crate::{
     limits::{Accounts, Charge, ChargeDecision, Limit, LimitRefusal, Receipt, Share},
     policy::{Codel, HardLimits, Level, LevelId, Limits, Match, Namespace, Policy, Quota, Rule, RuleId},
     recording::Recording,
-    request::{Answer, Request},
+    request::{RangeContent, Request},
     sizes::SizeEstimates,
     watch_counts::WatchCounts,
 };

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use forebay_proto::KeyRange;
 use smallvec::SmallVec;
 
-use crate::{ActualCost, Answer, Client, Request, Rpc};
+use crate::{ActualCost, Client, RangeContent, Request, Rpc};
 
 /// The part of a request that stays the same when a client repeats it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -18,7 +18,7 @@ pub struct RequestShape {
     pub ops: u32,
     pub writes: u32,
     pub limit: u64,
-    pub answer: Answer,
+    pub answer: RangeContent,
     pub elects: bool,
     /// True if the response shows how many objects there are, so that [`SizeEstimates`](crate::Sizes) learns from it.
     pub reveals_sizes: bool,

@@ -21,7 +21,7 @@ pub struct Request<'a> {
     /// The limit of a range; 0 for none.
     pub limit: u64,
     /// The kind of response to a range.
-    pub answer: Answer,
+    pub answer: RangeContent,
     /// True if the request writes only the key of a lock or an election: a key with a lease, whose last segment is the
     /// lease's ID. The concurrency packages of etcd's clients use such names.
     pub elects: bool,
@@ -40,7 +40,7 @@ impl<'a> Request<'a> {
             ops: 1,
             writes: 0,
             limit: 0,
-            answer: Answer::Objects,
+            answer: RangeContent::Objects,
             elects: false,
             watchers: 0,
         }
@@ -59,7 +59,7 @@ impl<'a> Request<'a> {
 
 /// The content of a response to a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Answer {
+pub enum RangeContent {
     Objects,
     Keys,
     Count,

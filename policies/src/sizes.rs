@@ -6,7 +6,7 @@
 use foldhash::HashMap;
 use forebay_proto::KeyRange;
 
-use crate::{ActualCost, Answer, ExpectedObjects, Request, prefix};
+use crate::{ActualCost, ExpectedObjects, RangeContent, Request, prefix};
 
 /// The counts and mean sizes of recently read prefixes. Every read looks up its prefix, so this is not a cache of
 /// `moka`, in which a lookup takes 0.2 µs.
@@ -58,8 +58,8 @@ impl SizeEstimates {
         let [keys] = request.keys else { return };
         let Some(stored_under) = storage_prefix(keys) else { return };
         self.clock += 1;
-        let mean = actual.bytes.checked_div(actual.objects).filter(|_| request.answer == Answer::Objects);
-        let complete = (request.limit == 0 && request.answer != Answer::Count).then_some(actual.objects);
+        let mean = actual.bytes.checked_div(actual.objects).filter(|_| request.answer == RangeContent::Objects);
+        let complete = (request.limit == 0 && request.answer != RangeContent::Count).then_some(actual.objects);
         let objects = if matches!(keys, KeyRange::Key(_)) { None } else { count.or(complete) };
         if mean.is_none() && objects.is_none() {
             return;
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(sizes.expected(&read(&client, &pods)), Some(ExpectedObjects { objects: 5_000, object_bytes: 100 }));
         let rest = [KeyRange::Range(Bytes::from_static(b"/r/pods/m\0"), Bytes::from_static(b"/r/pods0"))];
         assert_eq!(sizes.expected(&read(&client, &rest)), Some(ExpectedObjects { objects: 5_000, object_bytes: 100 }));
-        let count = Request { answer: Answer::Count, ..read(&client, &pods) };
+        let count = Request { answer: RangeContent::Count, ..read(&client, &pods) };
         sizes.learn(&count, ActualCost::default(), Some(6_000));
         assert_eq!(sizes.expected(&read(&client, &pods)), Some(ExpectedObjects { objects: 6_000, object_bytes: 100 }));
     }

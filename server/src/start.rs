@@ -12,7 +12,7 @@ use std::{
 };
 
 use forebay_edge::{
-    listener::{self, Drain, Limits, Listener, Port},
+    listener::{self, Drain, Listener, ListenerLimits, Port},
     tls::Connector,
 };
 use forebay_keyspace::watch::Hub;
@@ -351,7 +351,7 @@ fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, memb
             tracing::warn!(%error, "cannot set timeouts on the peer port; unresponsive members will be detected late");
         }
         let closing = member.0.peers_closing.clone();
-        tokio::spawn(listener::serve(port, service.clone(), Limits::default(), closing, PEER_GRACE));
+        tokio::spawn(listener::serve(port, service.clone(), ListenerLimits::default(), closing, PEER_GRACE));
     }
 }
 

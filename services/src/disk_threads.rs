@@ -1,4 +1,5 @@
-//! The threads that read cold values for responses. Sorts and compares of whole ranges use [`crate::range::in_turn`].
+//! The threads that read cold values for responses. Sorts and compares of whole ranges use
+//! [`crate::range::evaluate_blocking`].
 //!
 //! Their number is fixed, because the allocator keeps about a megabyte for each thread that has loaded values. The
 //! runtime's own pool would start hundreds of threads under a flood of reads, and keep them while a few reads go on.

@@ -68,7 +68,9 @@ pub fn is_quick(request: &RangeRequest, count: impl FnOnce(&RangeRequest) -> Opt
 ///
 /// At most half of the processors do this work at a time. So small requests are still served while many clients read
 /// large ranges, and few results wait in memory.
-pub async fn in_turn<T: Send + 'static>(evaluate: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+pub async fn evaluate_blocking<T: Send + 'static>(
+    evaluate: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
     static EVALUATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Semaphore::new((processors / 2).max(1))
@@ -94,14 +96,14 @@ pub async fn load_at_once(reader: &Reader, mut result: RangeResult) -> Result<Ra
     }
     let (reader, is_unsorted) = (reader.clone(), result.is_unsorted());
     let load = move || {
-        result.load().map_err(unreadable)?;
+        result.load().map_err(value_error_status)?;
         if !is_unsorted {
             reader.keep(&result.kvs);
         }
         Ok(result)
     };
     match is_unsorted {
-        true => in_turn(load).await.map_err(|_| Error::Stopped)?,
+        true => evaluate_blocking(load).await.map_err(|_| Error::Stopped)?,
         false => disk_threads::spawn(load).await.map_err(|_| Error::Stopped)?,
     }
 }
@@ -196,7 +198,7 @@ impl RangeBody {
         let loading = self.loading.as_mut().expect("it was set above");
         let loaded = ready!(loading.poll_unpin(cx));
         self.loading = None;
-        let piece = loaded.map_err(|_| Error::Stopped)?.map_err(unreadable)?;
+        let piece = loaded.map_err(|_| Error::Stopped)?.map_err(value_error_status)?;
         let is_last = self.kvs.len() == 0;
         let len = self.head.len() + piece.iter().map(|version| version.field_len(self.form)).sum::<usize>();
         let mut out = self.begin(len, is_last);
@@ -219,7 +221,7 @@ impl RangeBody {
 }
 
 /// The status for a request whose values cannot be loaded.
-pub fn unreadable(error: ValueError) -> Status {
+pub fn value_error_status(error: ValueError) -> Status {
     let text = error.to_string();
     match error {
         ValueError::Unreadable(_) => Status::data_loss(text),
@@ -230,10 +232,10 @@ pub fn unreadable(error: ValueError) -> Status {
 }
 
 /// The status for a read that has failed.
-pub fn failed(error: ReadError) -> Status {
+pub fn read_error_status(error: ReadError) -> Status {
     match error {
         ReadError::Refused(error) => error.into(),
-        ReadError::Value(error) => unreadable(error),
+        ReadError::Value(error) => value_error_status(error),
     }
 }
 
@@ -298,7 +300,7 @@ pub fn respond_stream(
         // A chunk has a few megabytes at most. After each one, the task yields to others.
         let (chunk, base) = (chunks.next()?, header());
         let frame = async {
-            let mut chunk = chunk.map_err(failed)?;
+            let mut chunk = chunk.map_err(read_error_status)?;
             if matches!(&chunk, RangeChunk::Last(result) if result.is_unsorted()) {
                 // Its length is known only when it is sorted. It has few keys.
                 chunk = load(chunk, &room.clone().unwrap_or_default()).await?;
@@ -326,7 +328,7 @@ pub fn respond_stream(
 
 async fn load(mut chunk: RangeChunk, permit: &MemoryPermit) -> Result<RangeChunk, Status> {
     let loaded = disk_threads::spawn_for(permit, move || chunk.load().map(|()| chunk)).await;
-    loaded.map_err(|_| Error::Stopped)?.map_err(unreadable)
+    loaded.map_err(|_| Error::Stopped)?.map_err(value_error_status)
 }
 
 #[cfg(test)]
@@ -334,7 +336,7 @@ mod tests {
     use forebay_keyspace::{
         Keyspace,
         eval::{self, RangeChunks},
-        mirror::{Limits, Mirror, MirrorLoader, Ranges},
+        mirror::{Mirror, MirrorLoader, Ranges, WindowLimits},
     };
     use forebay_proto::etcdserverpb::RangeStreamResponse;
     use http_body_util::BodyExt as _;
@@ -360,7 +362,7 @@ mod tests {
         let mut whole = BytesMut::new();
         all.encode(&BASE, &mut whole);
         RangeResponse::decode(whole).unwrap().kvs.iter().for_each(|kv| load.add(kv).unwrap());
-        Mirror::new(load, Limits { bytes: 0, revisions: 0 }, 0).unwrap()
+        Mirror::new(load, WindowLimits { bytes: 0, revisions: 0 }, 0).unwrap()
     }
 
     fn everything() -> RangeRequest {
@@ -518,7 +520,7 @@ mod tests {
         let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let work = |_| {
             let (now, most) = (now.clone(), most.clone());
-            tokio::spawn(in_turn(move || {
+            tokio::spawn(evaluate_blocking(move || {
                 most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
                 std::thread::sleep(std::time::Duration::from_millis(5));
                 now.fetch_sub(1, SeqCst);

@@ -254,11 +254,11 @@ impl WatchBody {
             while let Some(command) = stream.take_feed_command() {
                 self.feeds.execute(command, |catch_up| self.source.catch_up(catch_up));
             }
-            while let Poll::Ready((ticket, fed)) = self.feeds.poll(cx) {
+            while let Poll::Ready((feed_id, fed)) = self.feeds.poll(cx) {
                 let Some(fed) = fed else {
                     return Poll::Ready(Err(Status::unavailable("etcdserver: cannot read the history for a watcher")));
                 };
-                stream.feed(ticket, fed);
+                stream.feed(feed_id, fed);
             }
             // The permit is only for the message of this poll. There is none if its values could not be loaded.
             let permit = std::mem::take(&mut self.long_message_permit);
@@ -270,7 +270,7 @@ impl WatchBody {
                 StreamPoll::Long(bytes) => {
                     // An item from a feed already has a memory permit.
                     let fed = stream.long_message_feed().filter(|_| self.reserving.is_none());
-                    let feed_permit = fed.map(|ticket| self.feeds.memory(ticket)).unwrap_or_default();
+                    let feed_permit = fed.map(|feed_id| self.feeds.memory(feed_id)).unwrap_or_default();
                     self.long_message_permit = if feed_permit.is_counted() {
                         feed_permit
                     } else {

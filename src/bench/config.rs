@@ -14,7 +14,7 @@ use forebay_loadtest::{
         scenario::{LoadParameters, SCENARIOS, Scenario},
         schedule::Rate,
     },
-    history::Setup,
+    history::RecordingConfig,
 };
 use forebay_proto::prefix_end;
 
@@ -72,8 +72,8 @@ fn split_label(target: &str) -> (&str, &str) {
 
 impl BenchSettings {
     /// Returns the settings for recording a history, if `--check` is given.
-    pub(super) fn history(&self) -> Option<Setup> {
-        let mut setup = Setup { seed: self.seed, ..Setup::default() };
+    pub(super) fn history(&self) -> Option<RecordingConfig> {
+        let mut setup = RecordingConfig { seed: self.seed, ..RecordingConfig::default() };
         if self.check_rate > 0 {
             setup.pause = Duration::from_secs_f64(setup.clients as f64 / self.check_rate as f64);
         }

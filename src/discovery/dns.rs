@@ -100,8 +100,8 @@ async fn ask(server: SocketAddr, question: &[u8]) -> Result<Vec<Srv>, Error> {
         }
     };
     match timeout(QUERY_TIMEOUT, answered).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? {
-        Answer::Records(records) => Ok(records),
-        Answer::Truncated => {
+        SrvResponse::Records(records) => Ok(records),
+        SrvResponse::Truncated => {
             let asked = timeout(QUERY_TIMEOUT, ask_by_tcp(server, question));
             asked.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
         }
@@ -115,8 +115,8 @@ async fn ask_by_tcp(server: SocketAddr, question: &[u8]) -> Result<Vec<Srv>, Err
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;
     match answer(question, &message)? {
-        Answer::Records(records) => Ok(records),
-        Answer::Truncated => Err(Error::Malformed("it is truncated even over TCP".into())),
+        SrvResponse::Records(records) => Ok(records),
+        SrvResponse::Truncated => Err(Error::Malformed("it is truncated even over TCP".into())),
     }
 }
 
@@ -132,17 +132,17 @@ pub fn question(id: u16, name: &str) -> Result<Vec<u8>, Error> {
 
 /// The content of a response.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum SrvResponse {
     Records(Vec<Srv>),
     /// The response did not fit into a UDP packet.
     Truncated,
 }
 
 /// Decodes the response to a query.
-pub fn answer(question: &[u8], message: &[u8]) -> Result<Answer, Error> {
+pub fn answer(question: &[u8], message: &[u8]) -> Result<SrvResponse, Error> {
     // The records of a truncated response may be incomplete, so only its header is read.
     if header_buffer::has_flags(message, PacketFlag::TRUNCATION)? && message.starts_with(&question[..2]) {
-        return Ok(Answer::Truncated);
+        return Ok(SrvResponse::Truncated);
     }
     let (query, response) = (Packet::parse(question)?, Packet::parse(message)?);
     let names = |packet: &Packet| packet.questions.iter().map(|asked| asked.qname.to_string()).collect::<Vec<_>>();
@@ -167,7 +167,7 @@ pub fn answer(question: &[u8], message: &[u8]) -> Result<Answer, Error> {
     }
     records.sort();
     records.dedup();
-    if records.is_empty() { Err(Error::NoSuchName) } else { Ok(Answer::Records(records)) }
+    if records.is_empty() { Err(Error::NoSuchName) } else { Ok(SrvResponse::Records(records)) }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `forebay policy explain`: builds a request from flags and explains how a policy handles it.
 
 use bytes::Bytes;
-use forebay_policies::{Answer, Client, Request, Rpc, explain, prefix};
+use forebay_policies::{Client, RangeContent, Request, Rpc, explain, prefix};
 use forebay_proto::KeyRange;
 
 use super::files::read;
@@ -126,9 +126,9 @@ fn keys(settings: &ExplainSettings) -> Vec<KeyRange> {
 impl ExplainSettings {
     fn request<'a>(&self, client: &'a Client, rpc: Rpc, keys: &'a [KeyRange]) -> Request<'a> {
         let answer = match (self.count_only, self.keys_only) {
-            (true, _) => Answer::Count,
-            (_, true) => Answer::Keys,
-            _ => Answer::Objects,
+            (true, _) => RangeContent::Count,
+            (_, true) => RangeContent::Keys,
+            _ => RangeContent::Objects,
         };
         let ops = u32::try_from(self.ops).unwrap_or(u32::MAX);
         let writes = if rpc.work() == forebay_policies::Work::Write { ops } else { 0 };

@@ -16,7 +16,7 @@ use forebay_edge::{
     Api, Request, Response, Service,
     grpc::inflated,
     http::HttpHandler,
-    listener::{self, Drain, Limits, Listener, Port, is_grpc},
+    listener::{self, Drain, Listener, ListenerLimits, Port, is_grpc},
     tls::Acceptor,
 };
 use forebay_gateway::Admission;
@@ -215,7 +215,7 @@ impl Ports {
         bound: BoundPorts,
         tls: Option<&Acceptor>,
         handlers: &PortHandlers,
-        limits: &Limits,
+        limits: &ListenerLimits,
         grace: Duration,
     ) -> Ports {
         let drain = Drain::default();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use forebay_edge::{
     http::{HttpOptions, Origins},
-    listener::Limits,
+    listener::ListenerLimits,
 };
 use forebay_gateway::mirror::{Credentials, MirrorConfig};
 use forebay_server::GRPC_OVERHEAD_BYTES;
@@ -16,11 +16,11 @@ use crate::flags::{
 };
 
 /// Returns the connection limits of a member.
-pub(super) fn member_limits(config: &ServerConfig) -> Limits {
+pub(super) fn member_limits(config: &ServerConfig) -> ListenerLimits {
     let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
     match forebay_server::memory_limit(config.member.memory_limit) {
         0 => limits,
-        memory => Limits {
+        memory => ListenerLimits {
             max_answer_bytes: limits.max_answer_bytes.min(usize::try_from(memory / 8).unwrap_or(usize::MAX)),
             max_resident_bytes: Some(memory / 100 * forebay_server::DELAY_MESSAGES_PERCENT),
             ..limits
@@ -28,13 +28,13 @@ pub(super) fn member_limits(config: &ServerConfig) -> Limits {
     }
 }
 
-fn with_keepalive(limits: Limits, keepalive: GrpcKeepalive) -> Limits {
+fn with_keepalive(limits: ListenerLimits, keepalive: GrpcKeepalive) -> ListenerLimits {
     let GrpcKeepalive { min_time, interval, timeout } = keepalive;
-    let limits = Limits { keepalive_min_time: min_time, ..limits };
+    let limits = ListenerLimits { keepalive_min_time: min_time, ..limits };
     // As in etcd, both must be set. Otherwise the library's defaults apply.
     match interval.is_zero() || timeout.is_zero() {
         true => limits,
-        false => Limits { keepalive_interval: interval, keepalive_timeout: timeout, ..limits },
+        false => ListenerLimits { keepalive_interval: interval, keepalive_timeout: timeout, ..limits },
     }
 }
 
@@ -63,9 +63,9 @@ pub(super) fn gateway_http(config: &GatewayConfig) -> HttpOptions {
 }
 
 /// Returns the connection limits of a gateway.
-pub(super) fn gateway_limits(config: &GatewayConfig) -> Limits {
+pub(super) fn gateway_limits(config: &GatewayConfig) -> ListenerLimits {
     let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
-    Limits {
+    ListenerLimits {
         max_connections: config.max_connections,
         max_connections_per_source: config.max_connections_per_address,
         idle_timeout: config.idle_timeout,
@@ -108,8 +108,8 @@ pub(super) fn warn_beyond_machine(config: &GatewayConfig) {
     }
 }
 
-fn limits(max_concurrent_streams: u32) -> Limits {
-    Limits { max_concurrent_streams: max_concurrent_streams.min(STREAMS_MAX), ..Limits::default() }
+fn limits(max_concurrent_streams: u32) -> ListenerLimits {
+    ListenerLimits { max_concurrent_streams: max_concurrent_streams.min(STREAMS_MAX), ..ListenerLimits::default() }
 }
 
 fn origins(allowed: &BTreeSet<String>) -> Origins {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use forebay_utl::table::Shape;
+use forebay_utl::table::OutputFormat;
 
 use super::outcome::Failure;
 use crate::flags::{
@@ -12,8 +12,8 @@ use crate::flags::{
 };
 
 /// Removes `-w`, which may stand anywhere, and returns its value.
-pub(super) fn take_output_format(args: &[String]) -> Result<(Shape, Vec<String>), Failure> {
-    let mut shape = Shape::Simple;
+pub(super) fn take_output_format(args: &[String]) -> Result<(OutputFormat, Vec<String>), Failure> {
+    let mut shape = OutputFormat::Simple;
     let mut rest = Vec::new();
     let mut args = args.iter();
     while let Some(arg) = args.next() {
@@ -24,10 +24,10 @@ pub(super) fn take_output_format(args: &[String]) -> Result<(Shape, Vec<String>)
         }
         let word = value.or_else(|| args.next().map(String::as_str));
         shape = match word {
-            Some("simple" | "plain") => Shape::Simple,
-            Some("table") => Shape::Table,
-            Some("json") => Shape::Json,
-            Some("fields") => Shape::Fields,
+            Some("simple" | "plain") => OutputFormat::Simple,
+            Some("table") => OutputFormat::Table,
+            Some("json") => OutputFormat::Json,
+            Some("fields") => OutputFormat::Fields,
             _ => {
                 let problem = Problem::new(format!("{name}: unsupported output format"));
                 return Err(Failure::Usage(vec![problem.hint("write one of simple, table, json, fields")]));
@@ -87,7 +87,7 @@ mod tests {
     fn the_output_format_may_be_given_anywhere() {
         for line in ["-w json hashkv db", "hashkv --write-out=json db", "hashkv db -o json"] {
             let (shape, rest) = take_output_format(&words(line)).expect("it reads");
-            assert_eq!((shape, rest), (Shape::Json, words("hashkv db")), "{line}");
+            assert_eq!((shape, rest), (OutputFormat::Json, words("hashkv db")), "{line}");
         }
         assert!(take_output_format(&words("-w yaml")).is_err());
     }

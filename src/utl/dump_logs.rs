@@ -10,8 +10,8 @@ use std::{
 use forebay_proto::raftpb::Entry;
 use forebay_utl::{
     Error,
-    logs::{self, Decoder, Filter, Log, Part, Totals},
-    table::Shape,
+    logs::{self, Decoder, Filter, Log, LogSelection, Totals},
+    table::OutputFormat,
 };
 
 use super::{
@@ -76,7 +76,7 @@ pub fn flags() -> Vec<Flag<DumpLogsSettings>> {
     ]
 }
 
-pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+pub(super) fn run(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = DumpLogsSettings::default();
     let data_dir = single_path("dump-logs", read(&flags(), &mut settings, args)?)?;
     let start_index = match &settings.start_index[..] {
@@ -86,7 +86,7 @@ pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult 
         }
     };
     let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let part = Part {
+    let part = LogSelection {
         data_dir,
         wal_dir: given(&settings.wal_dir).map(PathBuf::from),
         start_index,
@@ -107,10 +107,10 @@ pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult 
 }
 
 /// Prints how much each prefix and user wrote.
-fn top(mut log: Log, filter: &Filter, settings: &DumpLogsSettings, shape: Shape, out: Out<'_>) -> CommandResult {
+fn top(mut log: Log, filter: &Filter, settings: &DumpLogsSettings, shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut totals = Totals::new(usize::try_from(settings.depth).unwrap_or(usize::MAX));
     let print = |totals: &Totals, out: Out<'_>| {
-        let text = if shape == Shape::Json { totals.json() } else { totals.table() };
+        let text = if shape == OutputFormat::Json { totals.json() } else { totals.table() };
         out.write_all(text.as_bytes()).and_then(|()| out.flush())
     };
     log.entries(&mut |entry| {

@@ -7,7 +7,7 @@ use std::{
 
 use forebay_utl::{
     check, files, hashkv, migrate,
-    table::{self, Shape},
+    table::{self, OutputFormat},
 };
 
 use super::{
@@ -67,7 +67,7 @@ impl OfflineSettings {
     }
 }
 
-pub(super) fn hashkv(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+pub(super) fn hashkv(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = OfflineSettings::default();
     let path = files::db_path(&single_path("hashkv", read(&flags(), &mut settings, args)?)?);
     let hash = hashkv::hash_file(&path, settings.rev, settings.wait())?;
@@ -89,7 +89,7 @@ pub(super) fn defrag(args: &[String], out: Out<'_>) -> CommandResult {
     Ok(())
 }
 
-pub(super) fn check(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+pub(super) fn check(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = OfflineSettings::default();
     let path = single_path("check", read(&flags(), &mut settings, args)?)?;
     let checks = check::check(&path, settings.wal_dir(), settings.wait());
@@ -99,7 +99,7 @@ pub(super) fn check(args: &[String], shape: Shape, out: Out<'_>) -> CommandResul
     };
     let word = |check: &check::Check| if check.found.is_ok() { "ok" } else { "WRONG" };
     match shape {
-        Shape::Json => {
+        OutputFormat::Json => {
             let rows: Vec<_> = (checks.iter())
                 .map(|check| {
                     let hint = check.found.as_ref().err().and_then(forebay_utl::Error::hint);
@@ -110,12 +110,12 @@ pub(super) fn check(args: &[String], shape: Shape, out: Out<'_>) -> CommandResul
                 .collect();
             writeln!(out, "{}", serde_json::Value::from(rows))?;
         }
-        Shape::Table => {
+        OutputFormat::Table => {
             let rows: Vec<_> =
                 checks.iter().map(|check| vec![check.what.to_owned(), word(check).to_owned(), text(check)]).collect();
             out.write_all(table::boxed(&["check", "result", "found"], &rows).as_bytes())?;
         }
-        Shape::Simple | Shape::Fields => {
+        OutputFormat::Simple | OutputFormat::Fields => {
             for check in &checks {
                 writeln!(out, "{:<9} {:<5} {}", check.what, word(check), text(check))?;
             }

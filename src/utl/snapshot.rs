@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use forebay_utl::{gotext, hashkv, restore::Restore, status, table::Shape, verify};
+use forebay_utl::{gotext, hashkv, restore::Restore, status, table::OutputFormat, verify};
 
 use super::{
     arguments::{read, single_path},
@@ -17,7 +17,7 @@ use crate::flags::{
 
 const VERBS: [&str; 4] = ["save", "status", "restore", "verify"];
 
-pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+pub(super) fn run(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let Some((verb, rest)) = args.split_first() else {
         return Err(Failure::usage(format!("snapshot needs a subcommand: {}", VERBS.join(", "))));
     };
@@ -149,7 +149,7 @@ pub fn verify_flags() -> Vec<Flag<VerifySettings>> {
     ]
 }
 
-fn verify(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+fn verify(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = VerifySettings::default();
     let path = single_path("snapshot verify", read(&verify_flags(), &mut settings, args)?)?;
     let scratch = match &settings.tmp_dir[..] {
@@ -159,7 +159,7 @@ fn verify(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
     let verified = verify::verify(&path, &scratch, settings.skip_hash_check)?;
     out.write_all(status::facts(&verified.status).print(shape).as_bytes())?;
     out.write_all(hashkv::facts(&verified.hash).print(shape).as_bytes())?;
-    if shape == Shape::Simple {
+    if shape == OutputFormat::Simple {
         writeln!(out, "{} can be restored, and the restored data matches the snapshot", path.display())?;
     }
     Ok(())

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use forebay_utl::{
     files,
-    space::{By, Space},
-    table::Shape,
+    space::{GroupBy, Space},
+    table::OutputFormat,
 };
 
 use super::{
@@ -67,13 +67,13 @@ pub fn flags() -> Vec<Flag<SpaceSettings>> {
     flags
 }
 
-pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult {
+pub(super) fn run(args: &[String], shape: OutputFormat, out: Out<'_>) -> CommandResult {
     let mut settings = SpaceSettings::default();
     let words = read(&flags(), &mut settings, args)?;
     let by = match &settings.by[..] {
-        "kind" => By::Kind,
-        "namespace" => By::Namespace,
-        _ => By::Prefix { depth: usize::try_from(settings.depth).unwrap_or(usize::MAX) },
+        "kind" => GroupBy::Kind,
+        "namespace" => GroupBy::Namespace,
+        _ => GroupBy::Prefix { depth: usize::try_from(settings.depth).unwrap_or(usize::MAX) },
     };
     // This directory lives until the output is written, and is then removed with its file.
     let scratch;
@@ -92,7 +92,7 @@ pub(super) fn run(args: &[String], shape: Shape, out: Out<'_>) -> CommandResult 
     let space = Space::read(&db, &path, settings.prefix.as_bytes())?;
     let text = match (settings.auger, shape) {
         (true, _) => space.auger(),
-        (false, Shape::Json) => space.json(by),
+        (false, OutputFormat::Json) => space.json(by),
         (false, _) => space.table(by),
     };
     Ok(out.write_all(text.as_bytes())?)

@@ -14,7 +14,7 @@ use forebay_storage::{
     schema::{self, BUCKETS, KEY, RevisionKey},
     wal::{
         WalError,
-        scan::{Scan, ScanStart, Scanned},
+        scan::{LogRecord, Scan, ScanStart},
     },
 };
 use prost::Message as _;
@@ -231,8 +231,8 @@ fn log(dir: &Path) -> Result<Log> {
     let wrong = |expected: String, found: String| Err((expected, found));
     let end = Scan::new(Arc::new(OsDisk), dir).run(ScanStart::Start, &mut |_, record| {
         match record {
-            Scanned::Crc(_) => {}
-            Scanned::Metadata(bytes) => {
+            LogRecord::Crc(_) => {}
+            LogRecord::Metadata(bytes) => {
                 if metadata.as_ref().is_some_and(|metadata| metadata != bytes) {
                     return wrong("the metadata of the segments before".into(), "another".into());
                 }
@@ -240,19 +240,19 @@ fn log(dir: &Path) -> Result<Log> {
                 log.metadata = Metadata::decode(bytes)
                     .map_err(|error| ("the ids of member and cluster".to_owned(), error.to_string()))?;
             }
-            Scanned::State(state) => {
+            LogRecord::State(state) => {
                 if (state.term(), state.commit()) < (log.state.term(), 0) || state.commit() < log.state.commit() {
                     return wrong(format!("a state not before {:?}", log.state), format!("{state:?}"));
                 }
                 log.state = state;
             }
-            Scanned::Snapshot(snapshot) => {
+            LogRecord::Snapshot(snapshot) => {
                 if log.entries == 0 {
                     log.first = Some(snapshot.index());
                 }
                 log.last = log.last.max(snapshot.index());
             }
-            Scanned::Entry(entry) => {
+            LogRecord::Entry(entry) => {
                 let index = entry.index();
                 if log.entries == 0 {
                     let before = index.saturating_sub(1);

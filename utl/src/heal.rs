@@ -19,7 +19,7 @@ use forebay_storage::{
     disk::{Disk as _, OsDisk, create_dir_all_durably},
     wal::{
         self, Wal, WalError,
-        scan::{Scan, ScanStart, Scanned},
+        scan::{LogRecord, Scan, ScanStart},
     },
 };
 use prost::Message as _;
@@ -73,7 +73,7 @@ impl Files {
             let mut found = None;
             // The rest of the log may be damaged, so ignore its errors.
             let _ = scan.run(from, &mut |_, record| match record {
-                Scanned::Metadata(bytes) => {
+                LogRecord::Metadata(bytes) => {
                     found = Metadata::decode(bytes).ok().filter(|metadata| metadata.node_id() != 0);
                     Err(Default::default())
                 }

@@ -18,7 +18,7 @@ use forebay_storage::{
     disk::OsDisk,
     schema,
     snap::SnapshotFiles,
-    wal::scan::{Position, Scan, ScanEnd, ScanStart, Scanned},
+    wal::scan::{LogRecord, Position, Scan, ScanEnd, ScanStart},
 };
 use prost::Message as _;
 
@@ -31,7 +31,7 @@ const REQUEST: &str = "etcdserverpb.InternalRaftRequest";
 
 /// Selects a log and a part of it.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct LogSelection {
     /// The member's data directory.
     pub data_dir: PathBuf,
     /// The directory of the log, if it is not in the data directory.
@@ -44,7 +44,7 @@ pub struct Part {
     pub start_snap: Option<String>,
 }
 
-impl Part {
+impl LogSelection {
     /// The directory of the log.
     #[must_use]
     pub fn wal_dir(&self) -> PathBuf {
@@ -103,7 +103,7 @@ impl SurvivingEntries {
 
 impl Log {
     /// Reads a log. Locks and changes nothing, so the member may be running.
-    pub fn open(part: &Part) -> Result<Self> {
+    pub fn open(part: &LogSelection) -> Result<Self> {
         let (after, preface) = match part.start_index {
             Some(index) => (index.saturating_sub(1), format!("Start dumping log entries from index {index}.\n")),
             None => {
@@ -117,16 +117,16 @@ impl Log {
         let mut survivors = SurvivingEntries::default();
         let end = scan.run(ScanStart::Index(after), &mut |_, record| {
             match record {
-                Scanned::Metadata(bytes) => {
+                LogRecord::Metadata(bytes) => {
                     metadata = Metadata::decode(bytes)
                         .map_err(|error| ("the ids of member and cluster".to_owned(), error.to_string()))?;
                 }
-                Scanned::State(state) => hard_state = state,
-                Scanned::Entry(entry) if entry.index() == u64::MAX => {
+                LogRecord::State(state) => hard_state = state,
+                LogRecord::Entry(entry) if entry.index() == u64::MAX => {
                     return Err(("an index that another can follow".to_owned(), entry.index().to_string()));
                 }
-                Scanned::Entry(entry) => survivors.take(entry.index(), after),
-                Scanned::Crc(_) | Scanned::Snapshot(_) => {}
+                LogRecord::Entry(entry) => survivors.take(entry.index(), after),
+                LogRecord::Crc(_) | LogRecord::Snapshot(_) => {}
             }
             Ok(())
         })?;
@@ -186,7 +186,7 @@ impl Log {
     fn walk(&self, from: ScanStart, visit: &mut dyn FnMut(&Entry) -> Result<()>) -> Result<Position> {
         let mut failed = None;
         let scanned = self.scan.run(from, &mut |_, record| match record {
-            Scanned::Entry(entry) => visit(&entry).map_err(|error| {
+            LogRecord::Entry(entry) => visit(&entry).map_err(|error| {
                 failed = Some(error);
                 Default::default()
             }),
@@ -245,7 +245,7 @@ pub fn foot(types: &str, count: u64) -> String {
 }
 
 /// Refuses two flags that etcd-dump-logs does not allow together.
-pub fn check(part: &Part) -> Result<()> {
+pub fn check(part: &LogSelection) -> Result<()> {
     if part.start_snap.is_some() && part.start_index.is_some_and(|index| index != 0) {
         return Err(Error::refused("start-snap and start-index flags cannot be used together."));
     }

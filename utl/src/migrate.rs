@@ -6,7 +6,7 @@ use forebay_proto::decode_raft_request;
 use forebay_storage::{
     disk::OsDisk,
     schema::{self, META, STORAGE_VERSION},
-    wal::scan::{Scan, ScanStart, Scanned},
+    wal::scan::{LogRecord, Scan, ScanStart},
 };
 
 use crate::{Error, Result, files};
@@ -98,7 +98,7 @@ pub fn migrate(
 fn log_version(dir: &Path) -> Result<Version> {
     let mut newest = OLDEST;
     Scan::new(Arc::new(OsDisk), dir).run(ScanStart::Start, &mut |_, record| {
-        if let Scanned::Entry(entry) = record
+        if let LogRecord::Entry(entry) = record
             && let Ok(request) = decode_raft_request(entry.data.unwrap_or_default())
             && (request.downgrade_version_test.is_some())
         {

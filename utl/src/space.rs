@@ -26,7 +26,7 @@ use crate::{
 
 /// The way in which keys are grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum GroupBy {
     /// By their first path segments.
     Prefix {
         /// The number of path segments.
@@ -154,7 +154,7 @@ impl Space {
 
     /// Groups the keys and returns the groups, most bytes first.
     #[must_use]
-    pub fn rows(&self, by: By) -> Vec<Row> {
+    pub fn rows(&self, by: GroupBy) -> Vec<Row> {
         let mut rows: HashMap<String, Row> = HashMap::new();
         for (key, facts) in &self.keys {
             let name = self.name(key, facts, by);
@@ -173,20 +173,20 @@ impl Space {
         rows
     }
 
-    fn name(&self, key: &[u8], facts: &Key, by: By) -> String {
+    fn name(&self, key: &[u8], facts: &Key, by: GroupBy) -> String {
         let kind = facts.kind.map(|kind| &self.kinds[kind]);
         match (by, kind) {
-            (By::Prefix { depth }, _) => readable(prefix(key, depth)),
+            (GroupBy::Prefix { depth }, _) => readable(prefix(key, depth)),
             (_, None) => "(no Kubernetes object)".to_owned(),
-            (By::Kind, Some((kind, _))) => kind.clone(),
-            (By::Namespace, Some((kind, namespace))) if namespace.is_empty() => kind.clone(),
-            (By::Namespace, Some((kind, namespace))) => format!("{kind} in {namespace}"),
+            (GroupBy::Kind, Some((kind, _))) => kind.clone(),
+            (GroupBy::Namespace, Some((kind, namespace))) if namespace.is_empty() => kind.clone(),
+            (GroupBy::Namespace, Some((kind, namespace))) => format!("{kind} in {namespace}"),
         }
     }
 
     /// Formats the groups as a table. The last line explains the rest of the file.
     #[must_use]
-    pub fn table(&self, by: By) -> String {
+    pub fn table(&self, by: GroupBy) -> String {
         let rows = self.rows(by);
         let recent: u64 = rows.iter().map(|row| row.recent).sum();
         let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
@@ -206,8 +206,8 @@ impl Space {
             })
             .collect();
         let head = match by {
-            By::Prefix { .. } => "PREFIX",
-            By::Kind | By::Namespace => "KIND",
+            GroupBy::Prefix { .. } => "PREFIX",
+            GroupBy::Kind | GroupBy::Namespace => "KIND",
         };
         let head = [head, "OBJECTS", "LIVE", "AVG SIZE", "REVISIONS", "SPACE", "%DB", "CHURN", "TOP KEY"];
         table::columns(&head, &cells)
@@ -224,7 +224,7 @@ impl Space {
 
     /// Formats the whole result as JSON.
     #[must_use]
-    pub fn json(&self, by: By) -> String {
+    pub fn json(&self, by: GroupBy) -> String {
         let answer = serde_json::json!({
             "dbSize": self.size,
             "dbSizeInUse": self.in_use,
@@ -307,7 +307,7 @@ mod tests {
     fn space_is_attributed_to_prefixes_with_its_factors() {
         let (_dir, db, path) = file(&[("/a/x", 1000, 4), ("/a/y", 10, 1), ("/b/z", 50, 1), ("/b/z", 0, 1)]);
         let space = Space::read(&db, &path, b"").unwrap();
-        let rows = space.rows(By::Prefix { depth: 1 });
+        let rows = space.rows(GroupBy::Prefix { depth: 1 });
         let facts: Vec<_> =
             rows.iter().map(|row| (&row.name[..], row.objects, row.live, row.versions, row.recent)).collect();
         assert_eq!(facts, [("/a/", 2, 2, 5, 1), ("/b/", 1, 0, 2, 2)]);
@@ -315,8 +315,8 @@ mod tests {
         // Each version has a revision of 17 bytes, a key of 6, at least 3 bytes of lengths and tags, and the value.
         assert_eq!(rows[0].bytes, 4 * (17 + 6 + 3 + 1000) + 17 + 6 + 2 + 10);
         assert_eq!(space.auger(), "4000 4 /a/x\n10 1 /a/y\n0 1 /b/z\n");
-        assert!(space.table(By::Prefix { depth: 1 }).starts_with("PREFIX  OBJECTS  LIVE  AVG SIZE  REVISIONS"));
-        let json: serde_json::Value = serde_json::from_str(&space.json(By::Kind)).unwrap();
+        assert!(space.table(GroupBy::Prefix { depth: 1 }).starts_with("PREFIX  OBJECTS  LIVE  AVG SIZE  REVISIONS"));
+        let json: serde_json::Value = serde_json::from_str(&space.json(GroupBy::Kind)).unwrap();
         assert_eq!(json["rows"][0]["name"], "(no Kubernetes object)");
         assert_eq!((json["revision"].as_i64(), json["compactRevision"].as_i64()), (Some(8), Some(5)));
         let under = Space::read(&db, &path, b"/b/").unwrap();

@@ -15,7 +15,7 @@ pub struct Summary {
 
 /// An output format, named as in etcdutl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum OutputFormat {
     /// Values separated by commas.
     Simple,
     /// A table with borders.
@@ -29,12 +29,12 @@ pub enum Shape {
 impl Summary {
     /// Formats the result.
     #[must_use]
-    pub fn print(&self, shape: Shape) -> String {
+    pub fn print(&self, shape: OutputFormat) -> String {
         match shape {
-            Shape::Simple => self.row.join(", ") + "\n",
-            Shape::Json => format!("{}\n", self.json),
-            Shape::Table => boxed(&self.head, std::slice::from_ref(&self.row)),
-            Shape::Fields => self.fields.iter().map(|(name, value)| format!("\"{name}\" : {value}\n")).collect(),
+            OutputFormat::Simple => self.row.join(", ") + "\n",
+            OutputFormat::Json => format!("{}\n", self.json),
+            OutputFormat::Table => boxed(&self.head, std::slice::from_ref(&self.row)),
+            OutputFormat::Fields => self.fields.iter().map(|(name, value)| format!("\"{name}\" : {value}\n")).collect(),
         }
     }
 }
@@ -96,15 +96,15 @@ mod tests {
             row: vec!["3636043224".into(), "6".into()],
             fields: vec![("Hash", "3636043224".into()), ("Revision", "6".into())],
         };
-        assert_eq!(facts.print(Shape::Simple), "3636043224, 6\n");
-        assert_eq!(facts.print(Shape::Json), "{\"hash\":3636043224,\"revision\":6}\n");
-        assert_eq!(facts.print(Shape::Fields), "\"Hash\" : 3636043224\n\"Revision\" : 6\n");
+        assert_eq!(facts.print(OutputFormat::Simple), "3636043224, 6\n");
+        assert_eq!(facts.print(OutputFormat::Json), "{\"hash\":3636043224,\"revision\":6}\n");
+        assert_eq!(facts.print(OutputFormat::Fields), "\"Hash\" : 3636043224\n\"Revision\" : 6\n");
         let boxed = "┌────────────┬──────────┐\n\
                      │    HASH    │ REVISION │\n\
                      ├────────────┼──────────┤\n\
                      │ 3636043224 │        6 │\n\
                      └────────────┴──────────┘\n";
-        assert_eq!(facts.print(Shape::Table), boxed);
+        assert_eq!(facts.print(OutputFormat::Table), boxed);
     }
 
     #[test]

@@ -19,11 +19,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::{limits::Limits, memory::MemoryBudget};
+use super::{limits::ListenerLimits, memory::MemoryBudget};
 
 /// The connections of a listener and their limits.
 pub(super) struct ConnectionLimiter {
-    limits: Limits,
+    limits: ListenerLimits,
     /// The memory that all connections share.
     pub(super) budget: MemoryBudget,
     /// The time from which milliseconds are counted.
@@ -85,7 +85,7 @@ impl ConnectionActivity {
 }
 
 impl ConnectionLimiter {
-    pub(super) fn new(limits: Limits) -> Arc<ConnectionLimiter> {
+    pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
         let budget = MemoryBudget::new(&limits);
         Arc::new(ConnectionLimiter { limits, budget, start: Instant::now(), connections: Mutex::default() })
     }
@@ -239,7 +239,7 @@ mod tests {
     const ALICE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
     const BOB: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
 
-    fn limiter(limits: Limits) -> Arc<ConnectionLimiter> {
+    fn limiter(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
         ConnectionLimiter::new(limits)
     }
 
@@ -249,7 +249,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn opening_connections_are_closed_before_idle_ones_and_busy_ones_never() {
-        let limiter = limiter(Limits { max_connections: 4, ..Limits::default() });
+        let limiter = limiter(ListenerLimits { max_connections: 4, ..ListenerLimits::default() });
         let take = || limiter.take(ALICE).expect("no bound for a source");
         let (busy, idle_long, idle_short, opening) = (take(), take(), take(), take());
         let request = busy.open();
@@ -273,14 +273,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn opening_connections_have_their_own_limit() {
-        let limiter = limiter(Limits { max_opening: 2, ..Limits::default() });
+        let limiter = limiter(ListenerLimits { max_opening: 2, ..ListenerLimits::default() });
         let taken: Vec<ConnectionPermit> = (0..4).map(|_| limiter.take(ALICE).unwrap()).collect();
         assert_eq!(taken.iter().map(was_asked).collect::<Vec<_>>(), [true, true, false, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_source_over_its_limit_replaces_only_its_own_connections() {
-        let limiter = limiter(Limits { max_connections_per_source: Some(1), ..Limits::default() });
+        let limiter = limiter(ListenerLimits { max_connections_per_source: Some(1), ..ListenerLimits::default() });
         let bob = limiter.take(BOB).unwrap();
         let first = limiter.take(ALICE).unwrap();
         let second = limiter.take(ALICE).unwrap();
@@ -293,7 +293,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_idle_timeout_closes_only_connections_without_requests() {
         let timeout = Duration::from_secs(60);
-        let limiter = limiter(Limits { idle_timeout: timeout, ..Limits::default() });
+        let limiter = limiter(ListenerLimits { idle_timeout: timeout, ..ListenerLimits::default() });
         let place = limiter.take(ALICE).unwrap();
         place.begin();
         let begin = Instant::now();

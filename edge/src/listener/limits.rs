@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The limits for clients. The defaults protect against hostile clients. With larger values, a single client can use
 /// more of the process.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct ListenerLimits {
     /// Open streams on one HTTP/2 connection. Further calls wait in the client.
     pub max_concurrent_streams: u32,
     /// The size of all header fields of a request.
@@ -41,9 +41,9 @@ pub struct Limits {
     pub max_resident_bytes: Option<u64>,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
+impl Default for ListenerLimits {
+    fn default() -> ListenerLimits {
+        ListenerLimits {
             max_concurrent_streams: 1000,
             max_header_bytes: 64 << 10,
             header_timeout: Duration::from_secs(10),

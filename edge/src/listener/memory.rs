@@ -27,7 +27,7 @@ use http::Extensions;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{connection_limiter::ConnectionPermit, limits::Limits};
+use super::{connection_limiter::ConnectionPermit, limits::ListenerLimits};
 use crate::process_memory::{ResidentGate, resident};
 
 /// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With
@@ -120,7 +120,7 @@ impl ExchangeMemory {
 }
 
 impl MemoryBudget {
-    pub(super) fn new(limits: &Limits) -> MemoryBudget {
+    pub(super) fn new(limits: &ListenerLimits) -> MemoryBudget {
         let half = (limits.max_answer_bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
         let units = [half; 2];
         MemoryBudget {
@@ -451,7 +451,7 @@ impl RequestBuffer {
 impl RequestMemory {
     /// Memory from a listener with this budget.
     pub fn with_budget(bytes: usize) -> RequestMemory {
-        let limits = Limits { max_answer_bytes: bytes, ..Limits::default() };
+        let limits = ListenerLimits { max_answer_bytes: bytes, ..ListenerLimits::default() };
         let connection =
             super::connection_limiter::ConnectionLimiter::new(limits).take(std::net::Ipv4Addr::LOCALHOST.into());
         RequestMemory::new(connection.expect("the first connection gets a permit"))

@@ -14,7 +14,7 @@ pub enum HandshakeFailure {
     /// The other side requires a certificate, or does not trust the one that it got.
     WantsCertificate,
     /// The other side's certificate is not trusted here, for this reason.
-    NotBelieved(String),
+    UntrustedCertificate(String),
     /// The two sides have no TLS version or cipher suite in common.
     NothingInCommon,
 }
@@ -26,7 +26,7 @@ impl HandshakeFailure {
         let error = error.get_ref()?.downcast_ref::<ExplainedError>().map_or(error, |with_advice| &with_advice.error);
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some(HandshakeFailure::NoTls),
-            Error::InvalidCertificate(error) => Some(HandshakeFailure::NotBelieved(error.to_string())),
+            Error::InvalidCertificate(error) => Some(HandshakeFailure::UntrustedCertificate(error.to_string())),
             Error::PeerIncompatible(_) => Some(HandshakeFailure::NothingInCommon),
             Error::AlertReceived(alert) => match alert {
                 Alert::CertificateRequired

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use forebay_edge::{
     Api, Body, Request, Response, Service, grpc,
     http::{HttpHandler, HttpOptions},
-    listener::{self, Drain, Limits, Port, serve},
+    listener::{self, Drain, ListenerLimits, Port, serve},
     tls::{Acceptor, ClientOptions, Connector, Protocol, ServerOptions, ServerVerification, self_signed},
 };
 use forebay_proto::etcdserverpb::PutResponse;
@@ -48,7 +48,7 @@ async fn answer(request: Request) -> Response {
     grpc::respond(Body::with_trailers(Bytes::from(vec![0; len]), trailers))
 }
 
-async fn listen(limits: Limits, tls: Option<Acceptor>) -> SocketAddr {
+async fn listen(limits: ListenerLimits, tls: Option<Acceptor>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let port = Port { listener: listener.into(), tls };
@@ -169,7 +169,7 @@ async fn connections_that_stall_while_opening_are_closed_after_the_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let pair = self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
     let acceptor = Acceptor::new(ServerOptions::new(pair)).unwrap();
-    let limits = Limits { header_timeout: Duration::from_secs(3), ..Limits::default() };
+    let limits = ListenerLimits { header_timeout: Duration::from_secs(3), ..ListenerLimits::default() };
     for tls in [None, Some(acceptor)] {
         let address = listen(limits.clone(), tls.clone()).await;
         let mut silent = JoinSet::new();
@@ -191,7 +191,7 @@ async fn connections_that_stall_while_opening_are_closed_after_the_deadline() {
 #[tokio::test]
 async fn idle_connections_stay_open_and_make_room_for_others() {
     let header_timeout = Duration::from_secs(1);
-    let address = listen(Limits { header_timeout, max_opening: 1, ..Limits::default() }, None).await;
+    let address = listen(ListenerLimits { header_timeout, max_opening: 1, ..ListenerLimits::default() }, None).await;
     let mut used = TcpStream::connect(address).await.unwrap();
     let ask = async |stream: &mut TcpStream| {
         stream.write_all(b"GET / HTTP/1.1\r\nHost: edge\r\n\r\n").await.unwrap();
@@ -221,7 +221,7 @@ async fn a_client_that_is_silent_after_the_handshake_is_disconnected() {
         speaks: vec!["h2"],
     };
     let connector = Connector::new(options).unwrap();
-    let limits = Limits { header_timeout: Duration::from_secs(3), ..Limits::default() };
+    let limits = ListenerLimits { header_timeout: Duration::from_secs(3), ..ListenerLimits::default() };
     let address = listen(limits, Some(Acceptor::new(ServerOptions::new(pair)).unwrap())).await;
     let mut stream = connector.connect(TcpStream::connect(address).await.unwrap(), "localhost").await.unwrap();
     let mut buffer = [0; 1024];
@@ -231,7 +231,7 @@ async fn a_client_that_is_silent_after_the_handshake_is_disconnected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_flood_closes_only_its_own_connection() {
-    let address = listen(Limits::default(), None).await;
+    let address = listen(ListenerLimits::default(), None).await;
     let mut normal = NormalClient::connect(address).await;
     let long_field = [vec![0x00, 0x01, b'x', 0x7f, 0x81, 0x07], vec![b'y'; 1024]].concat();
     type Make = Box<dyn Fn(u32) -> Vec<u8> + Send>;
@@ -291,7 +291,7 @@ async fn a_frame_flood_closes_only_its_own_connection() {
 
 #[tokio::test]
 async fn too_many_pings_get_the_goaway_of_grpc_go() {
-    let limits = Limits { keepalive_min_time: Duration::from_secs(5), ..Limits::default() };
+    let limits = ListenerLimits { keepalive_min_time: Duration::from_secs(5), ..ListenerLimits::default() };
     let address = listen(limits, None).await;
     let mut eager = by_hand(address, &[]).await;
     let mut said = Vec::new();
@@ -331,7 +331,7 @@ async fn answer_within(time: Duration, stream: &mut TcpStream) -> Option<String>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_listener_makes_room_without_ending_a_call() {
-    let limits = Limits { max_connections: 20, ..Limits::default() };
+    let limits = ListenerLimits { max_connections: 20, ..ListenerLimits::default() };
     let address = listen(limits, None).await;
     // A call that is under way: its answer waits for a window.
     let mut busy = by_hand(address, &NO_WINDOW).await;
@@ -357,7 +357,7 @@ async fn a_full_listener_makes_room_without_ending_a_call() {
 
 #[tokio::test]
 async fn a_source_has_no_more_connections_than_its_bound() {
-    let limits = Limits { max_connections_per_source: Some(3), ..Limits::default() };
+    let limits = ListenerLimits { max_connections_per_source: Some(3), ..ListenerLimits::default() };
     let address = listen(limits, None).await;
     let mut busy = Vec::new();
     for _ in 0..3 {
@@ -406,7 +406,7 @@ async fn open_streams_are_limited_and_other_clients_are_served() {
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let limits = Limits { max_concurrent_streams: BOUND as u32, ..Limits::default() };
+    let limits = ListenerLimits { max_concurrent_streams: BOUND as u32, ..ListenerLimits::default() };
     tokio::spawn(serve(listener, handler, limits, Drain::default(), Duration::from_secs(1)));
     let mut normal = NormalClient::connect(address).await;
     let (mut reader, mut writer) = by_hand(address, &[]).await.into_split();
@@ -443,7 +443,7 @@ async fn open_streams_are_limited_and_other_clients_are_served() {
 
 #[tokio::test]
 async fn slow_request_headers_time_out() {
-    let limits = Limits { header_timeout: Duration::from_secs(1), ..Limits::default() };
+    let limits = ListenerLimits { header_timeout: Duration::from_secs(1), ..ListenerLimits::default() };
     let address = listen(limits, None).await;
     let started = Instant::now();
     let mut slow = TcpStream::connect(address).await.unwrap();
@@ -467,7 +467,7 @@ async fn a_request_must_name_one_unambiguous_host() {
         let front = front.clone();
         async move { front.client(request).await }
     };
-    tokio::spawn(serve(listener, serving, Limits::default(), Drain::default(), Duration::from_secs(1)));
+    tokio::spawn(serve(listener, serving, ListenerLimits::default(), Drain::default(), Duration::from_secs(1)));
     // As a real etcd 3.7 answers them.
     for (target, fields, status) in [
         ("/version", "Host: good\r\n", 200),
@@ -499,7 +499,7 @@ async fn a_request_must_name_one_unambiguous_host() {
 
 #[tokio::test]
 async fn a_call_is_served_whatever_host_it_names() {
-    let address = listen(Limits::default(), None).await;
+    let address = listen(ListenerLimits::default(), None).await;
     // Go's etcd client 3.5.0 names all endpoints, gRPC's C library and etcdctl 3.5 the path of a unix socket.
     for (authority, host) in [("#initially=[127.0.0.1:2379]", ""), ("%2Frun%2Fetcd.sock", "here"), ("here", "there")] {
         let mut stream = by_hand(address, &[]).await;
@@ -520,7 +520,7 @@ async fn a_call_is_served_whatever_host_it_names() {
 
 #[tokio::test]
 async fn oversized_headers_are_refused_and_the_next_request_is_served() {
-    let address = listen(Limits::default(), None).await;
+    let address = listen(ListenerLimits::default(), None).await;
     let mut normal = NormalClient::connect(address).await;
     let huge = http::Request::post(format!("http://edge{PUT}"))
         .header("content-type", "application/grpc")
@@ -549,7 +549,7 @@ async fn oversized_headers_are_refused_and_the_next_request_is_served() {
 async fn a_plain_request_on_a_tls_port_gets_an_explanation() {
     let dir = tempfile::tempdir().unwrap();
     let pair = self_signed(dir.path(), &["localhost".to_owned()], 1).unwrap();
-    let address = listen(Limits::default(), Some(Acceptor::new(ServerOptions::new(pair)).unwrap())).await;
+    let address = listen(ListenerLimits::default(), Some(Acceptor::new(ServerOptions::new(pair)).unwrap())).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: edge\r\n\r\n").await.unwrap();
     stream.shutdown().await.unwrap();

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use forebay_edge::{
     Api, Body, Request, Response,
     http::{HttpHandler, HttpOptions, Probes, Versions},
-    listener::{Drain, Limits, serve},
+    listener::{Drain, ListenerLimits, serve},
 };
 use forebay_proto::etcdserverpb::AlarmType;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _, future::BoxFuture};
@@ -537,7 +537,7 @@ async fn websockets_are_answered_alike() {
         let front = front.clone();
         async move { front.client(request).await }
     };
-    tokio::spawn(serve(listener, service, Limits::default(), Drain::default(), Duration::ZERO));
+    tokio::spawn(serve(listener, service, ListenerLimits::default(), Drain::default(), Duration::ZERO));
     let cases: [(&str, &[&str], usize); 5] = [
         ("/v3/watch", &[r#"{"create_request":{"key":"YQ==","start_revision":"1"}}"#], 2),
         ("/v3/watch", &[r#"{"create_request":{"key":"YQ=="}}"#, r#"{"cancel_request":{"watch_id":0}}"#], 2),

@@ -18,7 +18,7 @@ use forebay_proto::{
     raftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot, SnapshotMetadata},
     walpb,
 };
-use forebay_server::peer::codec::{Encoder, Kind};
+use forebay_server::peer::codec::{Encoder, StreamKind};
 use forebay_storage::{
     data_dir::LockedDataDir,
     db::{self, Db},
@@ -75,7 +75,7 @@ fn streams() {
     };
     let next =
         Message { index: Some(5), entries: vec![Entry { index: Some(6), ..entry }], commit: Some(5), ..append.clone() };
-    for (number, name, kind) in [(0, "message", Kind::Message), (1, "msgapp", Kind::MsgApp)] {
+    for (number, name, kind) in [(0, "message", StreamKind::Message), (1, "msgapp", StreamKind::MsgApp)] {
         let mut encoder = Encoder::new(kind);
         let mut out = BytesMut::new();
         encoder.heartbeat(&mut out);

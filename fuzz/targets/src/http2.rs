@@ -39,7 +39,7 @@ async fn requests(pieces: Vec<Bytes>) -> Vec<String> {
         connection_window: 1 << 17,
         keepalive_interval: LONG,
         keepalive_timeout: LONG,
-        pings_apart: Duration::ZERO,
+        ping_interval_min: Duration::ZERO,
         may_be_irregular: |_| false,
     };
     let seen = Mutex::new(Vec::new());

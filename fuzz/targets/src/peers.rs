@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use forebay_edge::BoxError;
 use forebay_proto::raftpb::Message;
-use forebay_server::peer::codec::{BodyReader, Decoder, Encoder, Kind};
+use forebay_server::peer::codec::{BodyReader, Decoder, Encoder, StreamKind};
 use http_body::Frame;
 use http_body_util::StreamBody;
 
@@ -17,14 +17,14 @@ use crate::{grpc::pieces, input::Input};
 /// Input: the kind of stream, and a chunk with the sizes of the pieces; the rest is the stream.
 pub fn peer_streams(data: &[u8]) {
     let mut input = Input::new(data);
-    let kind = if input.flag() { Kind::MsgApp } else { Kind::Message };
+    let kind = if input.flag() { StreamKind::MsgApp } else { StreamKind::Message };
     let sizes = input.chunk();
     let stream = Bytes::copy_from_slice(input.rest());
     let whole = read(kind, vec![stream.clone()]);
     assert_eq!(whole, read(kind, pieces(&stream, sizes)));
     // This does not hold for the append stream: the encoder may write a full append in the short form, which has fewer
     // fields.
-    if kind == Kind::Message {
+    if kind == StreamKind::Message {
         let mut encoder = Encoder::new(kind);
         let mut out = BytesMut::new();
         whole.0.iter().for_each(|message| encoder.encode(message, &mut out));
@@ -33,7 +33,7 @@ pub fn peer_streams(data: &[u8]) {
 }
 
 /// Returns all messages, and how the stream ended.
-fn read(kind: Kind, pieces: Vec<Bytes>) -> (Vec<Message>, String) {
+fn read(kind: StreamKind, pieces: Vec<Bytes>) -> (Vec<Message>, String) {
     let frames: Vec<_> = pieces.into_iter().map(|piece| Ok::<_, BoxError>(Frame::data(piece))).collect();
     let body = StreamBody::new(futures::stream::iter(frames));
     let mut bytes = BodyReader::new(body, Duration::from_secs(60));

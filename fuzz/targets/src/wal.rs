@@ -9,7 +9,7 @@ use forebay_storage::{
     disk::{Disk as _, sim::SimDisk},
     wal::{
         Options, RecoveredLog, Wal, WalError,
-        scan::{Scan, ScanStart, Scanned},
+        scan::{LogRecord, Scan, ScanStart},
     },
 };
 
@@ -128,7 +128,7 @@ fn open_and_go_on(segments: &[Vec<u8>], first_index: u64) {
 fn scan(disk: &SimDisk) -> Result<BTreeMap<u64, Entry>, WalError> {
     let mut entries = BTreeMap::new();
     Scan::new(Arc::new(disk.clone()), DIR).run(ScanStart::Start, &mut |_, record| {
-        if let Scanned::Entry(entry) = record {
+        if let LogRecord::Entry(entry) = record {
             assert!(!forebay_utl::logs::line(&entry).contains('\n'), "an entry is one line");
             entries.insert(entry.index(), entry);
         }

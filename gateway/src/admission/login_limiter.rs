@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use forebay_policies::guesses::network;
+use forebay_policies::failed_logins::network;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Logins that one address may have under way. A large value lets more wrong passwords through before they count. With

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use forebay_keyspace::mirror::Limits;
+use forebay_keyspace::mirror::WindowLimits;
 use forebay_proto::{KeyRange, prefix_end};
 
 pub use crate::own_calls::credentials::Credentials;
@@ -64,8 +64,8 @@ impl MirrorConfig {
     }
 
     /// Returns the limits of the history.
-    pub(super) fn window(&self) -> Limits {
-        Limits { bytes: self.window_bytes(), revisions: self.window_revisions }
+    pub(super) fn window(&self) -> WindowLimits {
+        WindowLimits { bytes: self.window_bytes(), revisions: self.window_revisions }
     }
 }
 

@@ -16,7 +16,7 @@ use std::{
 };
 
 use forebay_keyspace::{
-    Keyspace, Piece, RecordError, Restore, Revision,
+    Keyspace, RecordError, Restore, RestorePiece, Revision,
     cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
     mirror::{Journal, KEPT_VALUES, ListFile, Mirror, Ranges},
 };
@@ -121,7 +121,8 @@ impl MirrorDir {
     /// Reads the file, if there is one. The values stay in it unless all of them fit into memory.
     pub(super) fn read(&self) -> Result<Option<SavedMirror>, FileError> {
         let Ok(metadata) = fs::metadata(&self.path) else { return Ok(None) };
-        let mut piece = if metadata.len() < self.max_bytes / 2 { Piece::default() } else { Piece::cold(KEPT_VALUES) };
+        let mut piece =
+            if metadata.len() < self.max_bytes / 2 { RestorePiece::default() } else { RestorePiece::cold(KEPT_VALUES) };
         let mut loaded: Result<(), FileError> = Ok(());
         let db = Db::open_showing(&self.path, db::Options::default(), schema::KEY, &mut |leaf| {
             if loaded.is_ok() {

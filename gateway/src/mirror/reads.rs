@@ -15,7 +15,7 @@ use forebay_edge::{Response, grpc, listener::RequestMemory, trace};
 use forebay_keyspace::{
     check,
     eval::{RangeResult, ResultChunks},
-    mirror::{MirrorReader, Unanswered},
+    mirror::{MirrorReadError, MirrorReader},
 };
 use forebay_proto::{
     Error, KeyRange,
@@ -63,7 +63,7 @@ impl RangeForm {
         }
     }
 
-    fn evaluate(self, reader: &MirrorReader, request: &RangeRequest) -> Result<EvaluatedRange, Unanswered> {
+    fn evaluate(self, reader: &MirrorReader, request: &RangeRequest) -> Result<EvaluatedRange, MirrorReadError> {
         match self {
             RangeForm::Whole => reader.range(request).map(EvaluatedRange::Whole),
             RangeForm::Chunks(bytes) => reader.range_chunks(request, bytes).map(EvaluatedRange::Chunks),
@@ -112,7 +112,7 @@ pub(super) async fn range(
         form.evaluate(&serving.reader, &request)
     } else {
         let (reader, request) = (serving.reader.clone(), request.clone());
-        let evaluated = range::in_turn(move || form.evaluate(&reader, &request)).boxed().await;
+        let evaluated = range::evaluate_blocking(move || form.evaluate(&reader, &request)).boxed().await;
         evaluated.map_err(|error| CallFailure::Broken(error.into()))?
     };
     if !state.is_serving(&serving) {
@@ -136,13 +136,13 @@ pub(super) async fn range(
             });
             ReadOutcome::answered(range::respond_stream(chunks, move || header(&state), at_once, memory))
         }
-        Err(Unanswered::Outside { .. }) => ReadOutcome::Pass(call, MirrorOutcome::Window),
-        Err(Unanswered::Unmirrored) => ReadOutcome::Pass(call, MirrorOutcome::Uncovered),
+        Err(MirrorReadError::Outside { .. }) => ReadOutcome::Pass(call, MirrorOutcome::Window),
+        Err(MirrorReadError::Unmirrored) => ReadOutcome::Pass(call, MirrorOutcome::Uncovered),
         // The mirror may lag. A member may already have the requested revision.
-        Err(Unanswered::Refused(Error::FutureRev)) if request.serializable => {
+        Err(MirrorReadError::Refused(Error::FutureRev)) if request.serializable => {
             ReadOutcome::Pass(call, MirrorOutcome::Lagging)
         }
-        Err(Unanswered::Refused(error)) => ReadOutcome::answered(grpc::refuse(error.into())),
+        Err(MirrorReadError::Refused(error)) => ReadOutcome::answered(grpc::refuse(error.into())),
     })
 }
 

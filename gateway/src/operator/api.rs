@@ -23,7 +23,7 @@ use axum::{
     routing::{get, post},
 };
 use bytes::Bytes;
-use forebay_edge::http::{Streamed, is_cross_origin, is_local};
+use forebay_edge::http::{StreamingResponse, is_cross_origin, is_local};
 use forebay_policies::{
     Mode,
     file::{self, FILE_BYTES_MAX, LoadedPolicy, Problem},
@@ -197,7 +197,7 @@ async fn tap(State(admission): State<Admission>) -> Response {
         };
         Some((Ok::<_, Infallible>(line + "\n"), taps))
     });
-    (Extension(Streamed), [(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+    (Extension(StreamingResponse), [(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 
 fn json(value: &Value) -> Response {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_policies::{Answer, Client, Cost, ExpectedObjects, Request, RequestClass, Rpc};
+use forebay_policies::{Client, Cost, ExpectedObjects, RangeContent, Request, RequestClass, Rpc};
 use forebay_proto::KeyRange;
 
 use super::summary::{RangeSummary, RequestSummary};
@@ -132,9 +132,9 @@ pub(crate) fn attributes<'a>(client: &'a Client, rpc: Rpc, summary: Option<&'a R
         limit: u64::try_from(range.limit).unwrap_or(0),
         elects: summary.elects(),
         answer: match range {
-            RangeSummary { count_only: true, .. } => Answer::Count,
-            RangeSummary { keys_only: true, .. } => Answer::Keys,
-            _ => Answer::Objects,
+            RangeSummary { count_only: true, .. } => RangeContent::Count,
+            RangeSummary { keys_only: true, .. } => RangeContent::Keys,
+            _ => RangeContent::Objects,
         },
         ..request
     }

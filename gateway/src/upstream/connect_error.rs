@@ -92,7 +92,7 @@ impl ConnectError {
         match HandshakeFailure::of(error) {
             Some(HandshakeFailure::NoTls) => return ConnectError::SpeaksPlaintext,
             Some(HandshakeFailure::WantsCertificate) => return ConnectError::WantsCertificate,
-            Some(HandshakeFailure::NotBelieved(reason)) => return ConnectError::UntrustedCertificate(reason),
+            Some(HandshakeFailure::UntrustedCertificate(reason)) => return ConnectError::UntrustedCertificate(reason),
             Some(HandshakeFailure::NothingInCommon) => return ConnectError::NothingInCommon,
             None => {}
         }

@@ -69,7 +69,7 @@ pub(super) async fn exchange(
     let (pieces, body) = match upload.take_whole() {
         Some(data) => (None, client::Upload::whole(data)),
         None => {
-            let (pieces, body) = client::Upload::coming();
+            let (pieces, body) = client::Upload::streaming();
             (Some(pieces), body)
         }
     };

@@ -202,12 +202,12 @@ async fn an_endpoint_of_a_minority_cluster_gets_no_calls() {
 
 #[tokio::test]
 async fn g12_a_gateway_that_is_its_own_endpoint_notices() {
-    use forebay_edge::listener::{Drain, Limits, serve};
+    use forebay_edge::listener::{Drain, ListenerLimits, serve};
 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (gateway, pool, _) = tcp_gateway(&Config::default(), &listener.local_addr().unwrap().to_string());
     let api = gateway.api();
-    let serving = tokio::spawn(serve(listener, api, Limits::default(), Drain::default(), Duration::ZERO));
+    let serving = tokio::spawn(serve(listener, api, ListenerLimits::default(), Drain::default(), Duration::ZERO));
     let noticed = async {
         loop {
             if pool.health()[0].1.as_ref().is_some_and(|health| health.rank == EndpointRank::Ourselves) {

@@ -9,7 +9,7 @@ use std::{future::Future, time::Duration};
 use bytes::Bytes;
 use forebay_edge::{
     Api,
-    listener::{Drain, Limits, serve},
+    listener::{Drain, ListenerLimits, serve},
 };
 use forebay_gateway::Config;
 use forebay_proto::etcdserverpb::{self as pb, request_op, watch_request};
@@ -30,7 +30,7 @@ async fn gateway(etcd: &Etcd, config: Config) -> Api {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let api = gateway.api();
-    tokio::spawn(serve(listener, api, Limits::default(), Drain::default(), Duration::ZERO));
+    tokio::spawn(serve(listener, api, ListenerLimits::default(), Drain::default(), Duration::ZERO));
     connect(&url).await.unwrap()
 }
 

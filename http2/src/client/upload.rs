@@ -39,7 +39,7 @@ impl Upload {
     }
 
     /// Creates a body that is sent in pieces.
-    pub fn coming() -> (UploadSender, Upload) {
+    pub fn streaming() -> (UploadSender, Upload) {
         let channel = UploadChannel {
             piece: None,
             is_wanted: true,

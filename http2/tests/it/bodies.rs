@@ -38,7 +38,7 @@ async fn both_sides_can_send_large_bodies_at_once() {
 async fn a_long_response_does_not_starve_other_streams_of_the_connection_window() {
     let client = client::ClientSettings { stream_window: 1 << 20, connection_window: 70_000, ..client_settings() };
     let sender = connect_with(client, serve(server_settings()));
-    let (mut pieces, upload) = Upload::coming();
+    let (mut pieces, upload) = Upload::streaming();
     let long = sender.send(request("/").body(upload).unwrap()).unwrap();
     tokio::spawn(async move {
         while poll_fn(|cx| pieces.poll_wanted(cx)).await {
@@ -276,7 +276,7 @@ async fn cancelled_requests_leak_nothing_and_do_not_affect_others() {
     let settings = server::ServerSettings { max_concurrent_streams: 3, ..server_settings() };
     let sender = connect(serve(settings));
     for round in 0..500 {
-        let (mut pieces, upload) = Upload::coming();
+        let (mut pieces, upload) = Upload::streaming();
         let answer = sender.send(request("/").body(upload).unwrap()).unwrap();
         if round % 3 > 0 {
             assert!(poll_fn(|cx| pieces.poll_wanted(cx)).await);

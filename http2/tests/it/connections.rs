@@ -6,7 +6,7 @@ use super::*;
 async fn a_closing_connection_ends_after_its_last_response() {
     let (sender, connection) = client::connect(serve(server_settings()), &client_settings());
     let connection = tokio::spawn(connection);
-    let (mut pieces, upload) = Upload::coming();
+    let (mut pieces, upload) = Upload::streaming();
     let answer = sender.send(request("/").body(upload).unwrap()).unwrap().await.unwrap();
     sender.close();
     let late = sender.send(request("/").body(Upload::whole(Bytes::new())).unwrap());
@@ -77,7 +77,7 @@ async fn pings_that_are_answered_at_once_keep_a_connection_open() {
     let server = server::ServerSettings { keepalive_interval, keepalive_timeout, ..server_settings() };
     let client = client::ClientSettings { keepalive_interval, keepalive_timeout, ..client_settings() };
     let sender = connect_with(client, serve(server));
-    let (mut pieces, upload) = Upload::coming();
+    let (mut pieces, upload) = Upload::streaming();
     let answer = sender.send(request("/").body(upload).unwrap()).unwrap().await.unwrap();
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert!(poll_fn(|cx| pieces.poll_wanted(cx)).await);

@@ -41,7 +41,7 @@ fn server_settings() -> server::ServerSettings {
         connection_window: 200_000,
         keepalive_interval: Duration::from_secs(100),
         keepalive_timeout: Duration::from_secs(10),
-        pings_apart: Duration::ZERO,
+        ping_interval_min: Duration::ZERO,
         may_be_irregular: |_| false,
     }
 }
@@ -129,7 +129,7 @@ fn upload(data: Bytes) -> Upload {
     if rand::random() {
         return Upload::whole(data);
     }
-    let (mut pieces, upload) = Upload::coming();
+    let (mut pieces, upload) = Upload::streaming();
     tokio::spawn(async move {
         let mut rest = data;
         while poll_fn(|cx| pieces.poll_wanted(cx)).await {

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The mirror serves reads at or above the floor, and knows all changes above the floor. Between the upstream's
-//! compaction and the floor, only the upstream has the data: a read fails with [`Unanswered::Outside`], and a watcher
+//! compaction and the floor, only the upstream has the data: a read fails with [`MirrorReadError::Outside`], and a watcher
 //! asks for a private feed ([`crate::watch::FeedRequest`]). Below the compaction, both fail as they would at the upstream,
 //! even if the window still has the data.
 //!
@@ -38,8 +38,8 @@ pub use self::{
     journal::{Journal, KEPT_VALUES},
     load::{ListFile, MirrorLoader},
     ranges::Ranges,
-    trim::Limits,
-    window::{MirrorReader, Unanswered},
+    trim::WindowLimits,
+    window::{MirrorReadError, MirrorReader},
 };
 use self::{trim::WindowTrimmer, window::Window};
 use crate::{
@@ -68,14 +68,14 @@ pub struct Mirror {
 impl Mirror {
     /// Creates a mirror from the loaded records. `max_request_bytes` is the upstream's flag. It decides where watch
     /// responses are split into fragments.
-    pub fn new(load: MirrorLoader, limits: Limits, max_request_bytes: usize) -> Result<Mirror, Desync> {
+    pub fn new(load: MirrorLoader, limits: WindowLimits, max_request_bytes: usize) -> Result<Mirror, Desync> {
         let journal = load.has_file().then(Journal::default);
         let (ranges, live_bytes, keyspace) = load.finish()?;
         Ok(Mirror { live_bytes, journal, ..Mirror::over(keyspace, ranges, limits, max_request_bytes) })
     }
 
     /// Creates a mirror from the keyspace in its file. The compacted revision of the keyspace is the floor.
-    pub fn resume(keyspace: Keyspace, ranges: Ranges, limits: Limits, max_request_bytes: usize) -> Mirror {
+    pub fn resume(keyspace: Keyspace, ranges: Ranges, limits: WindowLimits, max_request_bytes: usize) -> Mirror {
         let mut live_bytes = 0;
         keyspace.for_each_version(&KeyRange::all(), &mut |version, is_newest| {
             live_bytes += if is_newest && !version.is_tombstone() { load::cost(version, true) } else { 0 };
@@ -88,7 +88,7 @@ impl Mirror {
         mirror
     }
 
-    fn over(keyspace: Keyspace, ranges: Ranges, limits: Limits, max_request_bytes: usize) -> Mirror {
+    fn over(keyspace: Keyspace, ranges: Ranges, limits: WindowLimits, max_request_bytes: usize) -> Mirror {
         let window = Arc::new(Window::new(keyspace.reader(), ranges));
         let (hub, trim) = (Hub::new(window.clone(), max_request_bytes), WindowTrimmer::new(limits));
         Mirror { keyspace, window, hub, trim, live_bytes: 0, desync: None, scratch: Vec::new(), journal: None }

@@ -22,7 +22,7 @@ const STEP_CHANGES: usize = 64;
 /// The maximum size of the window. With a small window, more resumed watches and reads of old revisions go to the
 /// upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct WindowLimits {
     /// Maximum memory for replaced versions and for the changes themselves. The last batch is always kept.
     pub bytes: u64,
     /// Maximum number of revisions with changes.
@@ -32,7 +32,7 @@ pub struct Limits {
 /// Tracks the size of the window.
 #[derive(Debug)]
 pub(super) struct WindowTrimmer {
-    limits: Limits,
+    limits: WindowLimits,
     /// The batches above the floor, oldest first.
     stretches: VecDeque<RevisionSpan>,
     bytes: u64,
@@ -48,11 +48,11 @@ struct RevisionSpan {
 }
 
 impl WindowTrimmer {
-    pub(super) fn new(limits: Limits) -> WindowTrimmer {
+    pub(super) fn new(limits: WindowLimits) -> WindowTrimmer {
         WindowTrimmer { limits, stretches: VecDeque::new(), bytes: 0, revisions: 0 }
     }
 
-    pub(super) fn limits(&self) -> Limits {
+    pub(super) fn limits(&self) -> WindowLimits {
         self.limits
     }
 

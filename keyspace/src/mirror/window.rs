@@ -87,7 +87,7 @@ impl History for Window {
 
 /// The reason why the mirror does not serve a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unanswered {
+pub enum MirrorReadError {
     /// The upstream would refuse the read with this error.
     #[error(transparent)]
     Refused(#[from] Error),
@@ -153,21 +153,21 @@ impl MirrorReader {
     }
 
     /// Evaluates a Range. See [`MirrorReader::evaluate`].
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, Unanswered> {
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, MirrorReadError> {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         if !self.window.ranges.covers(&range) {
-            return Err(Unanswered::Unmirrored);
+            return Err(MirrorReadError::Unmirrored);
         }
         self.evaluate(request.revision, |snapshot| eval::range(snapshot, request))
     }
 
     /// Evaluates a RangeStream at once, at one revision. The revision may leave the window while the client reads.
     /// `target_bytes` is the upstream's `--max-request-bytes`.
-    pub fn range_chunks(&self, request: &RangeRequest, target_bytes: usize) -> Result<ResultChunks, Unanswered> {
+    pub fn range_chunks(&self, request: &RangeRequest, target_bytes: usize) -> Result<ResultChunks, MirrorReadError> {
         let result = self.range(&eval::as_range(request))?;
         // Chunks are sorted before their values are loaded.
         if request.sort_target() == SortTarget::Value && result.kvs.iter().any(Version::is_cold) {
-            return Err(Unanswered::Unmirrored);
+            return Err(MirrorReadError::Unmirrored);
         }
         Ok(ResultChunks::new(result, request, target_bytes))
     }
@@ -178,14 +178,14 @@ impl MirrorReader {
         &self,
         requested: i64,
         evaluation: impl Fn(&Snapshot<'_>) -> Result<T, Error>,
-    ) -> Result<T, Unanswered> {
+    ) -> Result<T, MirrorReadError> {
         if requested > 0 && requested < self.compacted_revision() {
-            return Err(Unanswered::Refused(Error::Compacted));
+            return Err(MirrorReadError::Refused(Error::Compacted));
         }
         self.window.reader.evaluate(evaluation).map_err(|error| match error {
             // This error is from the keyspace, whose compacted revision is the floor, not the upstream's compaction.
-            Error::Compacted => Unanswered::Outside { floor: self.floor() },
-            error => Unanswered::Refused(error),
+            Error::Compacted => MirrorReadError::Outside { floor: self.floor() },
+            error => MirrorReadError::Refused(error),
         })
     }
 }

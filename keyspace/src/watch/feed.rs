@@ -28,13 +28,13 @@ const OPEN_MAX: usize = 16;
 
 /// Identifies a feed of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Ticket {
+pub struct FeedId {
     watcher: u32,
     /// Distinguishes this feed from earlier ones of the same watcher handle.
     serial: u32,
 }
 
-impl Ticket {
+impl FeedId {
     pub(super) fn watcher(self) -> u32 {
         self.watcher
     }
@@ -46,16 +46,16 @@ pub enum FeedCommand {
     /// Open a feed.
     Open(FeedRequest),
     /// The last item is written. Request the next one.
-    More(Ticket),
+    More(FeedId),
     /// Close the feed, because it is no longer needed.
-    Close(Ticket),
+    Close(FeedId),
 }
 
 /// A feed that the owner must open.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FeedRequest {
     /// The identifier of the feed.
-    pub ticket: Ticket,
+    pub feed_id: FeedId,
     /// The watch to create at the upstream, with range, start, filters and `prev_kv`. The owner chooses all other
     /// fields.
     pub request: WatchCreateRequest,
@@ -140,7 +140,7 @@ pub(super) struct Feeds {
     /// Number of open feeds, not counting lasting ones.
     open: usize,
     commands: VecDeque<FeedCommand>,
-    fed: VecDeque<(Ticket, FeedItem)>,
+    fed: VecDeque<(FeedId, FeedItem)>,
 }
 
 struct Feed {
@@ -155,28 +155,28 @@ impl Feeds {
     /// Starts a feed for a watcher.
     pub(super) fn begin(&mut self, watcher: u32, request: WatchCreateRequest, lasting: bool) {
         self.serials = self.serials.wrapping_add(1);
-        let ticket = Ticket { watcher, serial: self.serials };
+        let feed_id = FeedId { watcher, serial: self.serials };
         let before = self.of.insert(watcher, Feed { serial: self.serials, lasting, is_open: false, deferred: None });
         assert!(before.is_none(), "a watcher has one feed at a time");
-        self.waiting.push_back(FeedRequest { ticket, request, lasting });
+        self.waiting.push_back(FeedRequest { feed_id, request, lasting });
         self.open_next();
     }
 
     /// Ends the feed of a watcher, if there is one.
     pub(super) fn end(&mut self, watcher: u32) {
         let Some(Feed { serial, lasting, is_open, .. }) = self.of.remove(&watcher) else { return };
-        let ticket = Ticket { watcher, serial };
-        self.commands.retain(|order| *order != FeedCommand::More(ticket));
-        self.fed.retain(|(of, _)| *of != ticket);
+        let feed_id = FeedId { watcher, serial };
+        self.commands.retain(|order| *order != FeedCommand::More(feed_id));
+        self.fed.retain(|(of, _)| *of != feed_id);
         if !is_open {
-            self.waiting.retain(|waiting| waiting.ticket != ticket);
+            self.waiting.retain(|waiting| waiting.feed_id != feed_id);
             return;
         }
         let unopened =
-            self.commands.iter().position(|order| matches!(order, FeedCommand::Open(of) if of.ticket == ticket));
+            self.commands.iter().position(|order| matches!(order, FeedCommand::Open(of) if of.feed_id == feed_id));
         match unopened {
             Some(unopened) => drop(self.commands.remove(unopened)),
-            None => self.commands.push_back(FeedCommand::Close(ticket)),
+            None => self.commands.push_back(FeedCommand::Close(feed_id)),
         }
         self.open -= usize::from(!lasting);
         self.open_next();
@@ -185,39 +185,39 @@ impl Feeds {
     fn open_next(&mut self) {
         while let Some(next) = self.waiting.iter().position(|next| next.lasting || self.open < OPEN_MAX) {
             let next = self.waiting.remove(next).expect("it was found there");
-            let feed = self.of.get_mut(&next.ticket.watcher).expect("who waits for a feed has one");
+            let feed = self.of.get_mut(&next.feed_id.watcher).expect("who waits for a feed has one");
             feed.is_open = true;
             self.open += usize::from(!feed.lasting);
             self.commands.push_back(FeedCommand::Open(next));
         }
     }
 
-    pub(super) fn feed(&mut self, ticket: Ticket, fed: FeedItem) {
+    pub(super) fn feed(&mut self, feed_id: FeedId, fed: FeedItem) {
         // The feed may have been closed while this item was on its way.
-        if self.of.get(&ticket.watcher).is_some_and(|feed| feed.serial == ticket.serial) {
-            self.fed.push_back((ticket, fed));
+        if self.of.get(&feed_id.watcher).is_some_and(|feed| feed.serial == feed_id.serial) {
+            self.fed.push_back((feed_id, fed));
         }
     }
 
-    pub(super) fn next_fed(&mut self) -> Option<(Ticket, FeedItem)> {
+    pub(super) fn next_fed(&mut self) -> Option<(FeedId, FeedItem)> {
         self.fed.pop_front()
     }
 
     /// Holds an item back until [`Feeds::release`].
-    pub(super) fn hold(&mut self, ticket: Ticket, fed: FeedItem) {
-        let feed = self.of.get_mut(&ticket.watcher).expect("what was fed came through a feed");
+    pub(super) fn hold(&mut self, feed_id: FeedId, fed: FeedItem) {
+        let feed = self.of.get_mut(&feed_id.watcher).expect("what was fed came through a feed");
         feed.deferred = Some(fed);
     }
 
     /// Delivers the item that was held back for a watcher, if there is one.
     pub(super) fn release(&mut self, watcher: u32) {
         let Some(feed) = self.of.get_mut(&watcher) else { return };
-        let ticket = Ticket { watcher, serial: feed.serial };
-        self.fed.extend(feed.deferred.take().map(|fed| (ticket, fed)));
+        let feed_id = FeedId { watcher, serial: feed.serial };
+        self.fed.extend(feed.deferred.take().map(|fed| (feed_id, fed)));
     }
 
-    pub(super) fn request_more(&mut self, ticket: Ticket) {
-        self.commands.push_back(FeedCommand::More(ticket));
+    pub(super) fn request_more(&mut self, feed_id: FeedId) {
+        self.commands.push_back(FeedCommand::More(feed_id));
     }
 
     pub(super) fn has_feed_commands(&self) -> bool {

@@ -23,7 +23,7 @@ pub(crate) mod tests;
 mod values;
 
 pub use encode::HeaderBase;
-pub use feed::{BadEvent, Events, FeedCommand, FeedItem, FeedRequest, Ticket};
+pub use feed::{BadEvent, Events, FeedCommand, FeedId, FeedItem, FeedRequest};
 pub use history::History;
 pub use hub::{Hub, HubStats};
 pub use mailbox::Waker;

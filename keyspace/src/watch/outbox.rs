@@ -7,7 +7,7 @@ use bytes::BytesMut;
 
 use super::{
     encode::{Event, FRAME_HEAD, HeaderBase, MessageFrame, ResponseHead},
-    feed::Ticket,
+    feed::FeedId,
     hub::kind_of,
     interval::Span,
     stream::NO_WATCHER,
@@ -69,7 +69,7 @@ pub(super) enum EventSource {
     Hub,
     /// The history, from this revision on.
     History(i64),
-    Feed(Ticket),
+    Feed(FeedId),
 }
 
 /// A response larger than this is written only after the caller has reserved memory for it. So is one with cold values,
@@ -275,9 +275,9 @@ impl Outbox {
     }
 
     /// The feed that delivered the current long response.
-    pub(super) fn long_message_feed(&self) -> Option<Ticket> {
+    pub(super) fn long_message_feed(&self) -> Option<FeedId> {
         match self.long.as_ref()?.origin {
-            EventSource::Feed(ticket) => Some(ticket),
+            EventSource::Feed(feed_id) => Some(feed_id),
             EventSource::Hub | EventSource::History(_) => None,
         }
     }

@@ -21,7 +21,7 @@ use forebay_proto::{Error, KeyRange};
 use self::watcher::{PeriodicProgress, SyncState, Watcher};
 use super::{
     encode::HeaderBase,
-    feed::{FeedCommand, FeedItem, Feeds, Ticket},
+    feed::{FeedCommand, FeedId, FeedItem, Feeds},
     hub::{Hub, RequestedStart, SharedHub, kind},
     mailbox::{Mailbox, MailboxItem, ProgressScope, Waker, deliveries, purge},
     outbox::{ContinueOutcome, Outbox, WatcherOptions, WatcherReply},
@@ -305,9 +305,9 @@ impl WatchStream {
 
     /// Takes an item from a feed. A feed delivers one item after [`FeedCommand::Open`], and one after each
     /// [`FeedCommand::More`].
-    pub fn feed(&mut self, ticket: Ticket, fed: FeedItem) {
+    pub fn feed(&mut self, feed_id: FeedId, fed: FeedItem) {
         if let Some(feeds) = &mut self.feeds {
-            feeds.feed(ticket, fed);
+            feeds.feed(feed_id, fed);
         }
     }
 
@@ -349,8 +349,8 @@ impl WatchStream {
                     }
                     MailboxItem::Progress { scope, revision } => self.write_progress(scope, revision, base, out),
                 }
-            } else if let Some((ticket, fed)) = self.feeds.as_mut().and_then(|feeds| feeds.next_fed()) {
-                self.write_fed(ticket, fed, base, out);
+            } else if let Some((feed_id, fed)) = self.feeds.as_mut().and_then(|feeds| feeds.next_fed()) {
+                self.write_fed(feed_id, fed, base, out);
             } else if self.reads_left > 0 && !self.reading.is_empty() {
                 self.reads_left -= 1;
                 let read = self.read_next(base, out);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use forebay_keyspace::{
-    Batch, CompactStep, Keyspace, Piece, Reader, Restore, Revision, Version, View, check,
+    Batch, CompactStep, Keyspace, Reader, Restore, RestorePiece, Revision, Version, View, check,
     cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
     eval::{self, Response},
     evict::{Evictor, KeptValues},
@@ -332,7 +332,7 @@ impl KeyspaceAndModel {
         let compacted = Some(self.model.compacted).filter(|compacted| *compacted >= 0);
         let mut restore = Restore::new(compacted);
         // Half of the values stay in the file.
-        let mut pieces = [Piece::default(), Piece::cold(NONE_KEPT)];
+        let mut pieces = [RestorePiece::default(), RestorePiece::cold(NONE_KEPT)];
         for (index, (revision, (tombstone, kv))) in self.model.bucket.iter().enumerate() {
             let piece = &mut pieces[usize::from(index >= self.model.bucket.len() / 2)];
             piece.record(*revision, *tombstone, &kv.encode_to_vec()).expect("a bucket of the model is in order");

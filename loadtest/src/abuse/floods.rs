@@ -60,7 +60,7 @@ pub(super) async fn flood(target: Target, floods: &[Flood], counts: Arc<Counts>)
 }
 
 /// Returns true if the server still responds after this many frames, and false if it closes the connection.
-pub async fn is_borne(target: &Target, flood: Flood, frames: u32) -> anyhow::Result<bool> {
+pub async fn is_tolerated(target: &Target, flood: Flood, frames: u32) -> anyhow::Result<bool> {
     const LAST: &[u8; 8] = b"the last";
     let (mut reader, mut writer) = tokio::io::split(target.dial_ready().await?);
     let send = async {

@@ -27,7 +27,7 @@ use self::bystanders::Bystanders;
 pub use self::{
     bystanders::BystanderFigures,
     catalogue::{AbuserResponses, abuse, preload},
-    floods::{Flood, is_borne},
+    floods::{Flood, is_tolerated},
     unread::unread,
 };
 use crate::{client::Target, separate_cores::SeparateRuntime};

@@ -32,7 +32,7 @@ use self::{
 use crate::{
     check,
     client::Target,
-    history::{Recording, Setup},
+    history::{Recording, RecordingConfig},
 };
 
 /// Runs a plan against each target, in alternating rounds. With `checked`, a history is also recorded during the load,
@@ -42,7 +42,7 @@ pub fn compare<'a>(
     targets: &'a [Target],
     rounds: usize,
     fleet: Option<&'a Fleet>,
-    checked: Option<&'a Setup>,
+    checked: Option<&'a RecordingConfig>,
     view: &'a mut ProgressView,
 ) -> LocalBoxFuture<'a, anyhow::Result<Report>> {
     Box::pin(run_rounds(plan, targets, rounds, fleet, checked, view))
@@ -53,7 +53,7 @@ async fn run_rounds(
     targets: &[Target],
     rounds: usize,
     fleet: Option<&Fleet>,
-    checked: Option<&Setup>,
+    checked: Option<&RecordingConfig>,
     view: &mut ProgressView,
 ) -> anyhow::Result<Report> {
     for target in targets {

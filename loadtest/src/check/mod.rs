@@ -57,14 +57,14 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The broken guarantee.
-    pub kind: Kind,
+    pub kind: ViolationKind,
     /// A description with the operations and watches involved, by their index in the history.
     pub text: String,
 }
 
 /// The guarantees that a server can break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ViolationKind {
     /// Two writes have the same revision.
     SharedRevision,
     /// A revision that belongs to no write.
@@ -103,7 +103,7 @@ impl fmt::Display for Violation {
 const VIOLATIONS: usize = 20;
 
 impl Report {
-    fn add(&mut self, kind: Kind, text: String) {
+    fn add(&mut self, kind: ViolationKind, text: String) {
         if self.violations.len() < VIOLATIONS {
             self.violations.push(Violation { kind, text });
         }

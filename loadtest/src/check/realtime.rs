@@ -3,7 +3,7 @@
 use forebay_proto::etcdserverpb::request_op;
 
 use super::{
-    Kind, Report,
+    Report, ViolationKind,
     answers::{header, reports_change},
     history::{Answer, History, Outcome, Refusal, Request, Time},
     timeline::Timeline,
@@ -23,7 +23,7 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
         {
             let by = seen.by;
             let text = format!("{by:?} saw revision {revision} before operation {index}, which wrote it, was sent");
-            report.add(Kind::Premature, text);
+            report.add(ViolationKind::Premature, text);
         }
     }
     let reached = KnownPositions::of(history);
@@ -43,12 +43,12 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
                         "operation {index} was answered at revision {revision}, but sent after revision {} was seen",
                         before / 2
                     );
-                    report.add(Kind::Stale, text);
+                    report.add(ViolationKind::Stale, text);
                 }
                 let compacted = |(to, _, done): &(i64, Time, Time)| *done < operation.called && asked < *to;
                 if asked > 0 && compactions.iter().any(compacted) {
                     let text = format!("operation {index} read at revision {asked}, which had been compacted");
-                    report.add(Kind::Stale, text);
+                    report.add(ViolationKind::Stale, text);
                 }
             }
             Outcome::Refused { at, refusal: Refusal::Compacted }
@@ -58,12 +58,12 @@ pub fn check(history: &History, timeline: &Timeline, report: &mut Report) {
                     && !compactions.iter().any(|(to, asked_at, _)| asked_at <= at && asked < *to) =>
             {
                 let text = format!("operation {index} at revision {asked} was refused as compacted, and it is not");
-                report.add(Kind::WrongRefusal, text);
+                report.add(ViolationKind::WrongRefusal, text);
             }
             Outcome::Refused { refusal: Refusal::FutureRevision, .. } if asked <= before / 2 => {
                 let text =
                     format!("operation {index} at revision {asked} was refused as future, but that had been seen");
-                report.add(Kind::WrongRefusal, text);
+                report.add(ViolationKind::WrongRefusal, text);
             }
             _ => {}
         }

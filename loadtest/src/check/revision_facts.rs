@@ -8,7 +8,7 @@ use forebay_proto::{
 };
 
 use super::{
-    Kind, Report,
+    Report, ViolationKind,
     answers::{header, keys_of, reports_change},
     history::{Answer, History, Outcome, Request, Time},
     watches::{covered_revisions, passes},
@@ -82,7 +82,8 @@ impl RevisionFacts {
             match (&operation.request, &operation.outcome) {
                 (Request::Kv(_), Outcome::Answered { at, answer: Answer::Kv(response) }) => {
                     let Some(revision) = header(response).map(|header| header.revision).filter(|at| *at > 0) else {
-                        report.add(Kind::NoHeader, format!("operation {index} was answered without a revision"));
+                        report
+                            .add(ViolationKind::NoHeader, format!("operation {index} was answered without a revision"));
                         continue;
                     };
                     observe_revision(revision, *at, Observer::Operation(index));
@@ -93,7 +94,7 @@ impl RevisionFacts {
                         known.read.entry(revision).or_default().push(index);
                     } else if let Some(other) = known.written.insert(revision, index) {
                         let text = format!("operations {other} and {index} are both told that they are {revision}");
-                        report.add(Kind::SharedRevision, text);
+                        report.add(ViolationKind::SharedRevision, text);
                     }
                 }
                 (Request::Kv(_) | Request::Revoke(_), Outcome::Unknown) => known.unanswered.push(index),

@@ -7,6 +7,6 @@ mod violations;
 use super::*;
 
 /// Returns the kinds of violations in a history.
-fn kinds(history: &History) -> Vec<Kind> {
+fn kinds(history: &History) -> Vec<ViolationKind> {
     check(history).violations.iter().map(|violation| violation.kind).collect()
 }

@@ -8,7 +8,7 @@ use forebay_proto::{
 };
 
 use super::{
-    Kind, Report,
+    Report, ViolationKind,
     answers::{header, is_same},
     history::{Answer, History, Outcome, Request},
     model::{Model, Uncomparable},
@@ -56,7 +56,10 @@ impl Timeline {
             replay = Replay::new(history, &known, Trust::Nobody);
             replay.search();
             if ended == Search::GivenUp {
-                report.add(Kind::WrongAnswer, "no course of things was found that fits, and not all were tried".into());
+                report.add(
+                    ViolationKind::WrongAnswer,
+                    "no course of things was found that fits, and not all were tried".into(),
+                );
             }
             for (kind, text) in replay.found.drain(..) {
                 report.add(kind, text);
@@ -80,7 +83,7 @@ struct Replay<'a> {
     events: Vec<Vec<Event>>,
     compared: usize,
     uncompared: usize,
-    found: Vec<(Kind, String)>,
+    found: Vec<(ViolationKind, String)>,
     trust: Trust,
 }
 
@@ -217,7 +220,7 @@ impl<'a> Replay<'a> {
                     }
                     Err(past) => {
                         let text = format!("operation {index} was done at revision {revision}, but is {past:?}");
-                        self.found.push((Kind::WrongAnswer, text));
+                        self.found.push((ViolationKind::WrongAnswer, text));
                         Vec::new()
                     }
                 },
@@ -231,7 +234,7 @@ impl<'a> Replay<'a> {
         }
         if self.trust == Trust::Watches && !self.known.fits_watches(self.history, revision, &events) {
             // The text is never shown: the search continues, and watches are checked separately at the end.
-            self.found.push((Kind::WrongEvent, String::new()));
+            self.found.push((ViolationKind::WrongEvent, String::new()));
         }
         self.writers.push(writer);
         self.placed.extend(writer);
@@ -254,7 +257,7 @@ impl<'a> Replay<'a> {
             let Observation { at, by } = known.seen[self.writers.len()];
             let text =
                 format!("revision {revision} is nobody's; first seen, or a later one, by {by:?} at {at}; {events:?}");
-            self.found.push((Kind::Unwritten, text));
+            self.found.push((ViolationKind::Unwritten, text));
         }
         self.model.follow(&events);
         events
@@ -286,7 +289,7 @@ impl<'a> Replay<'a> {
                 Err(Uncomparable::Unknown) => self.uncompared += 1,
                 Err(Uncomparable::Refused) => {
                     let text = format!("operation {index} was answered at revision {revision}, where it is refused");
-                    self.found.push((Kind::WrongAnswer, text));
+                    self.found.push((ViolationKind::WrongAnswer, text));
                 }
             }
         }
@@ -300,7 +303,7 @@ impl<'a> Replay<'a> {
             let text = format!(
                 "operation {index} at revision {revision}: {request:?}\n    was answered {got:?}\n    but gives    {expected:?}"
             );
-            self.found.push((Kind::WrongAnswer, text));
+            self.found.push((ViolationKind::WrongAnswer, text));
         }
     }
 }

@@ -8,7 +8,7 @@ use forebay_proto::{
 };
 
 use super::{
-    Kind, Report,
+    Report, ViolationKind,
     history::{History, Time, Watch},
     realtime::compactions,
     timeline::Timeline,
@@ -76,7 +76,7 @@ struct WatchChecker<'a> {
 }
 
 impl WatchChecker<'_> {
-    fn wrong(&mut self, kind: Kind, text: &str) {
+    fn wrong(&mut self, kind: ViolationKind, text: &str) {
         self.report.add(kind, format!("watch {}: {text}", self.index));
     }
 
@@ -88,12 +88,12 @@ impl WatchChecker<'_> {
         for (place, message) in self.watch.messages.iter().enumerate() {
             let response = &message.response;
             if response.created != (place == 0) {
-                self.wrong(Kind::WrongEvent, &format!("message {place} says created: {}", response.created));
+                self.wrong(ViolationKind::WrongEvent, &format!("message {place} says created: {}", response.created));
             }
             if response.canceled {
                 self.cancelled(response, message.at);
                 if place + 1 < self.watch.messages.len() {
-                    self.wrong(Kind::WrongEvent, "there is more after its end");
+                    self.wrong(ViolationKind::WrongEvent, "there is more after its end");
                 }
                 return;
             }
@@ -109,12 +109,12 @@ impl WatchChecker<'_> {
             }
         }
         if is_torn {
-            self.wrong(Kind::Torn, "something came between two fragments");
+            self.wrong(ViolationKind::Torn, "something came between two fragments");
         }
         let missing = self.expected(self.next, self.watch.settled).next().cloned();
         if let Some(event) = missing {
             let settled = self.watch.settled;
-            self.wrong(Kind::Lost, &format!("it never got {event:?}, though it had time until {settled}"));
+            self.wrong(ViolationKind::Lost, &format!("it never got {event:?}, though it had time until {settled}"));
         }
     }
 
@@ -129,12 +129,12 @@ impl WatchChecker<'_> {
     fn progress(&mut self, to: i64, first: i64) {
         let missing = self.expected(self.next, to).next().cloned();
         if let Some(event) = missing {
-            self.wrong(Kind::FalseProgress, &format!("progress at {to}, but {event:?} had not come"));
+            self.wrong(ViolationKind::FalseProgress, &format!("progress at {to}, but {event:?} had not come"));
         }
         if to < first - 1 {
-            self.wrong(Kind::FalseProgress, &format!("progress at {to}, but it begins at {first}"));
+            self.wrong(ViolationKind::FalseProgress, &format!("progress at {to}, but it begins at {first}"));
         } else if to < self.next - 1 {
-            self.wrong(Kind::Disordered, &format!("progress at {to} after {}", self.next - 1));
+            self.wrong(ViolationKind::Disordered, &format!("progress at {to} after {}", self.next - 1));
         }
         self.next = self.next.max(to + 1);
     }
@@ -146,9 +146,9 @@ impl WatchChecker<'_> {
         }
         let has_cause = self.compactions.iter().any(|(compacted, asked, _)| *compacted >= to && *asked <= at);
         if self.next >= to && self.timeline.base < self.next {
-            self.wrong(Kind::WrongCancel, &format!("ended as compacted at {to}, but it was at {}", self.next));
+            self.wrong(ViolationKind::WrongCancel, &format!("ended as compacted at {to}, but it was at {}", self.next));
         } else if self.exclusive && !has_cause && to > self.timeline.base {
-            self.wrong(Kind::WrongCancel, &format!("ended as compacted at {to}, but nothing was compacted"));
+            self.wrong(ViolationKind::WrongCancel, &format!("ended as compacted at {to}, but nothing was compacted"));
         }
     }
 
@@ -158,7 +158,7 @@ impl WatchChecker<'_> {
         for event in got {
             if revision(event) < self.next.max(top) {
                 let text = format!("revision {} after {}", revision(event), top.max(self.next - 1));
-                return self.wrong(Kind::Disordered, &text);
+                return self.wrong(ViolationKind::Disordered, &text);
             }
             top = revision(event);
         }
@@ -169,11 +169,11 @@ impl WatchChecker<'_> {
         let mut expected = expected.iter();
         for event in got {
             let Some(right) = expected.next() else {
-                return self.wrong(Kind::WrongEvent, &format!("{event:?} is more than there was"));
+                return self.wrong(ViolationKind::WrongEvent, &format!("{event:?} is more than there was"));
             };
             if (&event.kv, event.r#type) != (&right.kv, right.r#type) {
                 let is_loss = revision(event) > revision(right) || expected.any(|later| later.kv == event.kv);
-                let kind = if is_loss { Kind::Lost } else { Kind::WrongEvent };
+                let kind = if is_loss { ViolationKind::Lost } else { ViolationKind::WrongEvent };
                 return self.wrong(kind, &format!("it got {event:?} where there was {right:?}"));
             }
             self.previous(event, right, at);
@@ -181,7 +181,7 @@ impl WatchChecker<'_> {
         }
         if let Some(missing) = expected.next() {
             let continues = following.and_then(|response| response.events.first()).is_some_and(|e| revision(e) == top);
-            let kind = if continues { Kind::Torn } else { Kind::Lost };
+            let kind = if continues { ViolationKind::Torn } else { ViolationKind::Lost };
             self.wrong(kind, &format!("{missing:?} did not come with the others of its revision"));
         }
     }
@@ -195,7 +195,7 @@ impl WatchChecker<'_> {
             || self.compactions.iter().any(|(to, asked, _)| *asked <= at && revision - 1 < *to);
         if got.prev_kv.as_ref() != expected && !(got.prev_kv.is_none() && may_be_gone) {
             let text = format!("revision {revision} came with {:?} before it, which was {expected:?}", got.prev_kv);
-            self.wrong(Kind::WrongEvent, &text);
+            self.wrong(ViolationKind::WrongEvent, &text);
         }
     }
 }

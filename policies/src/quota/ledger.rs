@@ -31,7 +31,7 @@ pub struct Usage {
 
 /// The reason why a write is not admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum QuotaDenial {
     /// The write fits into the stored usage, but not if all pending requests are carried out. Ask again when one of
     /// them is done.
     Wait,
@@ -155,9 +155,9 @@ impl Ledger {
 
     /// Decides if the writes of a request fit into the quotas. If so, they count until [`Ledger::done`] is called with
     /// the same ID.
-    pub fn admit(&mut self, id: u64, writes: &Writes<'_>, objects: &impl Objects) -> Result<(), Verdict> {
+    pub fn admit(&mut self, id: u64, writes: &Writes<'_>, objects: &impl Objects) -> Result<(), QuotaDenial> {
         if self.requests.contains_key(&id) {
-            return Err(Verdict::Repeated);
+            return Err(QuotaDenial::Repeated);
         }
         let puts: Vec<(&[u8], u64)> = writes.puts().filter(|(key, _)| self.is_about(key)).collect();
         let mut requested: BTreeMap<BudgetId, UsageDelta> = BTreeMap::new();
@@ -167,7 +167,7 @@ impl Ledger {
             self.check_object(key, *size, stored)?;
             let before = self.keys.get(*key).cloned().unwrap_or(PendingKey { stored, ..PendingKey::default() });
             if before.owned {
-                return Err(Verdict::Wait);
+                return Err(QuotaDenial::Wait);
             }
             let mut after = before.clone();
             after.puts.push(*size);
@@ -203,8 +203,8 @@ impl Ledger {
             let helps = alone.is_none() || writes.gives_up();
             let exceeded = |lacks: &Shortfall| lacks.exceeded(quota, id, budget.stored, *requested);
             return Err(match waiting && helps {
-                true => Verdict::Wait,
-                false => Verdict::Refused(exceeded(if waiting { &alone } else { &lacks })),
+                true => QuotaDenial::Wait,
+                false => QuotaDenial::Refused(exceeded(if waiting { &alone } else { &lacks })),
             });
         }
         self.begin(id, &puts, room, objects);
@@ -267,7 +267,7 @@ impl Ledger {
     }
 
     /// Refuses an object above the limit for its size, and updates that a quota does not allow while it is exceeded.
-    fn check_object(&self, key: &[u8], size: u64, stored: Option<u64>) -> Result<(), Verdict> {
+    fn check_object(&self, key: &[u8], size: u64, stored: Option<u64>) -> Result<(), QuotaDenial> {
         let grown = stored.is_none_or(|stored| size > stored);
         for (index, quota) in self.quotas.iter().enumerate() {
             let Some(prefix) = quota.budget(key) else { continue };
@@ -276,11 +276,11 @@ impl Ledger {
             }
             if let Some(hard) = quota.hard.object_bytes.filter(|hard| size > *hard) {
                 let used = stored.unwrap_or(0);
-                return Err(Verdict::Refused(quota.exceeded(Resource::ObjectBytes, prefix, used, hard, size)));
+                return Err(QuotaDenial::Refused(quota.exceeded(Resource::ObjectBytes, prefix, used, hard, size)));
             }
             let used = self.used(&BudgetId { quota: index, prefix: prefix.to_vec() });
             if let Some((resource, used, hard)) = quota.first_exceeded(&used).filter(|_| !grown) {
-                return Err(Verdict::Refused(quota.exceeded(resource, prefix, used, hard, 0)));
+                return Err(QuotaDenial::Refused(quota.exceeded(resource, prefix, used, hard, 0)));
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use std::{fmt, ops::ControlFlow};
 use forebay_proto::KeyRange;
 
 use crate::{Quota, prefix};
-pub use ledger::{Ledger, Usage, Verdict};
+pub use ledger::{Ledger, QuotaDenial, Usage};
 pub use writes::{Branch, Writes};
 
 /// A limited resource.

@@ -68,7 +68,7 @@ impl Store {
     }
 
     /// Lets the ledger decide about a txn. Returns the request's ID if it is admitted.
-    fn begin(&mut self, txn: &TxnRequest) -> Result<u64, Verdict> {
+    fn begin(&mut self, txn: &TxnRequest) -> Result<u64, QuotaDenial> {
         let writes = Writes::of_txn(txn, &mut |txn| Branch::certain(txn, 100, &self.objects));
         self.ids += 1;
         self.ledger.admit(self.ids, &writes, &self.objects).map(|()| self.ids)
@@ -95,7 +95,7 @@ impl Store {
                 assert!(self.ledger.done(id));
                 None
             }
-            Err(Verdict::Refused(exceeded)) => Some(exceeded.resource),
+            Err(QuotaDenial::Refused(exceeded)) => Some(exceeded.resource),
             Err(other) => panic!("nothing is on its way: {other:?}"),
         }
     }
@@ -227,7 +227,7 @@ fn while_the_branch_is_unknown_both_count_and_no_delete_does() {
     let either =
         TxnRequest { compare, failure: vec![put("/e/b", 20)], ..txn(vec![delete("/e/a", ""), put("/e/b", 9)]) };
     let id = store.begin(&either).expect("both branches put the same key");
-    assert!(matches!(store.begin(&txn(vec![put("/e/c", 9)])), Err(Verdict::Wait)), "what is on its way counts");
+    assert!(matches!(store.begin(&txn(vec![put("/e/c", 9)])), Err(QuotaDenial::Wait)), "what is on its way counts");
     store.ledger.done(id);
     assert_eq!(store.write(vec![put("/e/c", 9)]), None);
 }
@@ -250,13 +250,13 @@ fn the_room_that_a_delete_makes_is_used_once() {
     store.put(b"/e/a", 10);
     let (b, c) = (txn(vec![delete("/e/a", ""), put("/e/b", 10)]), txn(vec![delete("/e/a", ""), put("/e/c", 10)]));
     let first = store.begin(&b).expect("one goes, one comes");
-    assert!(matches!(store.begin(&c), Err(Verdict::Wait)));
+    assert!(matches!(store.begin(&c), Err(QuotaDenial::Wait)));
     // Meanwhile another client deletes the object.
     store.delete(&KeyRange::Key(Bytes::from_static(b"/e/a")));
-    assert!(matches!(store.begin(&txn(vec![put("/e/x", 10)])), Err(Verdict::Wait)), "the room is for the first");
+    assert!(matches!(store.begin(&txn(vec![put("/e/x", 10)])), Err(QuotaDenial::Wait)), "the room is for the first");
     store.carry_out(&b);
     store.ledger.done(first);
-    assert!(matches!(store.begin(&c), Err(Verdict::Refused(_))));
+    assert!(matches!(store.begin(&c), Err(QuotaDenial::Refused(_))));
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_pending_update_counts_an_object_that_is_deleted_meanwhile() {
     let update = txn(vec![put("/e/a", 10)]);
     let id = store.begin(&update).expect("no growth");
     store.delete(&KeyRange::Key(Bytes::from_static(b"/e/a")));
-    assert!(matches!(store.begin(&txn(vec![put("/e/b", 10)])), Err(Verdict::Wait)));
+    assert!(matches!(store.begin(&txn(vec![put("/e/b", 10)])), Err(QuotaDenial::Wait)));
     store.carry_out(&update);
     store.ledger.done(id);
     assert_eq!(store.used(0, "/e/").objects, 1);
@@ -277,7 +277,7 @@ fn a_pending_id_is_refused_and_changes_nothing() {
     let mut store = Store::new([quota("/e/", None, objects(2))]);
     let first = store.begin(&txn(vec![put("/e/a", 10)])).expect("there is room");
     store.ids -= 1;
-    assert_eq!(store.begin(&txn(vec![put("/e/b", 10)])), Err(Verdict::Repeated));
+    assert_eq!(store.begin(&txn(vec![put("/e/b", 10)])), Err(QuotaDenial::Repeated));
     assert!(store.ledger.done(first));
     assert_eq!(store.ledger.pending_entries(), 0);
 }
@@ -308,7 +308,7 @@ fn pending_requests_carry_over_to_new_quotas() {
     let before = std::mem::replace(&mut store.ledger, Ledger::new(vec![quota("/e/", None, objects(2))]));
     store.ledger.carry(before, &store.objects);
     let more = txn(vec![put("/e/c", 10)]);
-    assert_eq!(store.begin(&more), Err(Verdict::Wait));
+    assert_eq!(store.begin(&more), Err(QuotaDenial::Wait));
     assert!(store.ledger.done(coming));
     assert_eq!(store.ledger.pending_entries(), 0);
     assert!(store.begin(&more).is_ok(), "nothing of it came true");
@@ -357,7 +357,9 @@ fn quotas_are_exact_for_any_outcome_of_pending_requests() {
             match store.begin(&request) {
                 Ok(id) => coming.push_back((id, request)),
                 Err(verdict) if coming.is_empty() => {
-                    let Verdict::Refused(exceeded) = verdict else { panic!("seed {seed}, step {step}: {verdict:?}") };
+                    let QuotaDenial::Refused(exceeded) = verdict else {
+                        panic!("seed {seed}, step {step}: {verdict:?}")
+                    };
                     let mut forced = Store { objects: store.objects.clone(), ..Store::new([]) };
                     forced.carry_out(&request);
                     let (objects, bytes) = count(&forced.objects, &exceeded.prefix);

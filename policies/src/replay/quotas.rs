@@ -13,7 +13,7 @@ use forebay_proto::KeyRange;
 use super::PredictedRefusal;
 use crate::{
     Mode, Quota, Recording,
-    quota::{Ledger, Objects, Verdict, Writes},
+    quota::{Ledger, Objects, QuotaDenial, Writes},
     recording::{RecordedOutcome, RecordedRequest, RequestShape},
 };
 
@@ -81,11 +81,11 @@ impl QuotaLedger {
                 self.ledger.done(0);
                 None
             }
-            Err(Verdict::Refused(exceeded)) => {
+            Err(QuotaDenial::Refused(exceeded)) => {
                 let at = self.ledger.quotas().iter().position(|quota| quota.name == exceeded.quota)?;
                 Some(PredictedRefusal::Quota { quota: self.policy_indices[at], resource: exceeded.resource })
             }
-            Err(Verdict::Wait | Verdict::Repeated) => unreachable!("invariant: no other write is pending"),
+            Err(QuotaDenial::Wait | QuotaDenial::Repeated) => unreachable!("invariant: no other write is pending"),
         }
     }
 }

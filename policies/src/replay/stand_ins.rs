@@ -9,7 +9,7 @@ use forebay_proto::KeyRange;
 
 use super::comparison::is_predictable;
 use crate::{
-    Answer, Recording, Rpc, Work, prefix,
+    RangeContent, Recording, Rpc, Work, prefix,
     recording::{RecordedOutcome, RecordedRequest, RequestShape},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 struct RequestKind<'r> {
     rpc: Rpc,
     limit: u64,
-    answer: Answer,
+    answer: RangeContent,
     folder: &'r [u8],
     /// Empty for single keys, which are similar within a folder.
     ranges: &'r [KeyRange],

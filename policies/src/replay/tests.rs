@@ -3,7 +3,7 @@ use forebay_proto::KeyRange;
 use smallvec::smallvec;
 
 use super::*;
-use crate::{ActualCost, Answer, Client, Mode, Rpc, file, prefix, recording::RequestShape, testing::start};
+use crate::{ActualCost, Client, Mode, RangeContent, Rpc, file, prefix, recording::RequestShape, testing::start};
 
 fn policy(spec: &str) -> Policy {
     let text = format!("apiVersion: forebay.dev/v1beta1\nkind: TrafficPolicy\nspec:\n  mode: Enforce\n{spec}");
@@ -24,7 +24,7 @@ impl Traffic {
             ops: 1,
             writes: u32::from(is_put || rpc == Rpc::DeleteRange),
             limit: 0,
-            answer: Answer::Objects,
+            answer: RangeContent::Objects,
             elects: false,
             reveals_sizes: rpc.lists(),
             puts: if is_put { smallvec![0] } else { smallvec![] },

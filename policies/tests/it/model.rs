@@ -66,7 +66,7 @@ enum Event {
     Arrive(usize),
     /// A request has finished waiting for its rate.
     Paced(PendingRequest),
-    Answer(Ticket),
+    RangeContent(Ticket),
     Poll,
 }
 
@@ -130,7 +130,7 @@ pub fn run(policy: &Policy, loads: &[Load], seed: u64) -> Vec<LoadResult> {
         match model.events_by_id.remove(&id).expect("every event is known") {
             Event::Arrive(load) => model.arrive(load),
             Event::Paced(pending) => model.enqueue(pending),
-            Event::Answer(ticket) => model.answer(ticket),
+            Event::RangeContent(ticket) => model.answer(ticket),
             Event::Poll => {}
         }
         model.poll();
@@ -202,7 +202,7 @@ impl Model<'_> {
         let waste = 1.0 + 0.02 * (crowding - 1.0);
         let jitter = self.random.random_range(0.8..1.2);
         self.forwarded.insert(ticket, self.now);
-        self.at(self.now + service.mul_f64(crowding * waste * jitter), Event::Answer(ticket));
+        self.at(self.now + service.mul_f64(crowding * waste * jitter), Event::RangeContent(ticket));
     }
 
     fn answer(&mut self, ticket: Ticket) {

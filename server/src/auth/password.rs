@@ -9,7 +9,7 @@ use base64::{
 };
 use bcrypt::Version;
 use bytes::Bytes;
-use forebay_policies::guesses::FailedLoginLimiter;
+use forebay_policies::failed_logins::FailedLoginLimiter;
 use forebay_proto::authpb::User;
 use parking_lot::Mutex;
 
@@ -81,15 +81,15 @@ fn verify(user: Option<&User>, password: &str, cost: u32) -> bool {
 #[derive(Debug)]
 pub struct Passwords {
     workers: PasswordWorkers,
-    guesses: Arc<Mutex<FailedLoginLimiter>>,
+    failed_logins: Arc<Mutex<FailedLoginLimiter>>,
     cost: u32,
 }
 
 impl Passwords {
     /// Creates the service. `cost` is bcrypt's, 4 to 31. Each step doubles the time.
     pub fn new(cost: u32) -> Passwords {
-        let guesses = FailedLoginLimiter::new(RandomState::new(), Instant::now(), CLIENTS);
-        Passwords { workers: PasswordWorkers::default(), guesses: Arc::new(Mutex::new(guesses)), cost }
+        let failed_logins = FailedLoginLimiter::new(RandomState::new(), Instant::now(), CLIENTS);
+        Passwords { workers: PasswordWorkers::default(), failed_logins: Arc::new(Mutex::new(failed_logins)), cost }
     }
 
     /// Hashes a user's password. The length must have been checked.
@@ -100,7 +100,7 @@ impl Passwords {
 
     /// Checks if an address may try to log in as this user now. This is fast.
     pub fn may_try(&self, address: IpAddr, name: &str) -> Result<(), QueueError> {
-        may_try(&self.guesses, address, name)
+        may_try(&self.failed_logins, address, name)
     }
 
     /// Returns true if this is the user's password. `user` is the record of `name`, if there is one.
@@ -111,13 +111,13 @@ impl Passwords {
         user: Option<User>,
         password: String,
     ) -> Result<bool, QueueError> {
-        let (cost, guesses, tried) = (self.cost, Arc::clone(&self.guesses), name.to_owned());
+        let (cost, failed_logins, tried) = (self.cost, Arc::clone(&self.failed_logins), name.to_owned());
         let work = move || {
             // Earlier attempts in the queue may have used up the guesses in the meantime.
-            may_try(&guesses, address, &tried)?;
+            may_try(&failed_logins, address, &tried)?;
             let is_right = verify(user.as_ref(), &password, cost);
             if !is_right {
-                guesses.lock().failed(Instant::now(), address, tried.as_bytes());
+                failed_logins.lock().failed(Instant::now(), address, tried.as_bytes());
             }
             Ok(is_right)
         };
@@ -125,8 +125,8 @@ impl Passwords {
     }
 }
 
-fn may_try(guesses: &Mutex<FailedLoginLimiter>, address: IpAddr, name: &str) -> Result<(), QueueError> {
-    match guesses.lock().wait(Instant::now(), address, name.as_bytes()).is_zero() {
+fn may_try(failed_logins: &Mutex<FailedLoginLimiter>, address: IpAddr, name: &str) -> Result<(), QueueError> {
+    match failed_logins.lock().wait(Instant::now(), address, name.as_bytes()).is_zero() {
         true => Ok(()),
         false => Err(QueueError::TooManyRequests),
     }

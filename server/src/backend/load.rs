@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-use forebay_keyspace::{Piece, Revision};
+use forebay_keyspace::{RestorePiece, Revision};
 use forebay_storage::db::{self, Leaf};
 use parking_lot::Mutex;
 
@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 1 << 20;
 const BATCHES_MAX: usize = 16;
 
 /// The entries of bucket `key`, in consecutive pieces.
-pub(crate) type LoadedKeys = Vec<Piece>;
+pub(crate) type LoadedKeys = Vec<RestorePiece>;
 
 /// The values to load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,24 +88,24 @@ fn read_batches(
     batches: &Mutex<(usize, Receiver<Vec<Leaf>>)>,
     values: LoadedValues,
     needed: &AtomicU64,
-) -> Vec<(usize, Result<Piece, StateError>)> {
+) -> Vec<(usize, Result<RestorePiece, StateError>)> {
     let next = || {
         let (position, batches) = &mut *batches.lock();
         *position += 1;
         batches.recv().ok().map(|batch| (*position, batch))
     };
     // Pieces beyond the limit are only counted, so that the error can say how much memory is needed.
-    let count = |piece: Piece| {
+    let count = |piece: RestorePiece| {
         let bytes = piece.memory();
         values.check(needed.fetch_add(bytes, Ordering::Relaxed) + bytes).map(|()| piece)
     };
     std::iter::from_fn(next).map(|(position, batch)| (position, read(&batch, values).and_then(count))).collect()
 }
 
-fn read(leaves: &[Leaf], values: LoadedValues) -> Result<Piece, StateError> {
+fn read(leaves: &[Leaf], values: LoadedValues) -> Result<RestorePiece, StateError> {
     let mut piece = match values {
-        LoadedValues::All => Piece::default(),
-        LoadedValues::Small { .. } => Piece::cold(KEPT_VALUES),
+        LoadedValues::All => RestorePiece::default(),
+        LoadedValues::Small { .. } => RestorePiece::cold(KEPT_VALUES),
     };
     for (key, record) in leaves.iter().flat_map(Leaf::entries) {
         let (revision, tombstone) =

@@ -55,7 +55,7 @@ impl Member {
     /// Returns the hash of the keyspace at a revision; 0 stands for the current one.
     pub(crate) fn hash_kv(&self, revision: i64) -> Result<(RevisionHash, i64), Status> {
         let _timer = self.0.metrics.hash_revision_seconds.start_timer();
-        self.0.reader.hash(revision).map_err(forebay_services::range::failed)
+        self.0.reader.hash(revision).map_err(forebay_services::range::read_error_status)
     }
 
     /// Returns a permit to read a snapshot. Hold it until the snapshot is read.

@@ -26,19 +26,19 @@ const WHOLE: u8 = 2;
 
 /// The kind of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum StreamKind {
     /// Appends of log entries.
     MsgApp,
     /// All other messages, except snapshots.
     Message,
 }
 
-impl Kind {
+impl StreamKind {
     /// The name in URL paths.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::MsgApp => "msgapp",
-            Kind::Message => "message",
+            StreamKind::MsgApp => "msgapp",
+            StreamKind::Message => "message",
         }
     }
 }
@@ -72,22 +72,22 @@ pub enum StreamError {
 /// Encodes the messages of one stream.
 #[derive(Debug)]
 pub struct Encoder {
-    kind: Kind,
+    kind: StreamKind,
     /// Term and index of the last entry written to a `msgapp` stream.
     at: (u64, u64),
 }
 
 impl Encoder {
     /// Creates an encoder for a new stream.
-    pub fn new(kind: Kind) -> Encoder {
+    pub fn new(kind: StreamKind) -> Encoder {
         Encoder { kind, at: (0, 0) }
     }
 
     /// Appends a message to `out`.
     pub fn encode(&mut self, message: &Message, out: &mut BytesMut) {
         match self.kind {
-            Kind::Message => put_message(message, out),
-            Kind::MsgApp if (message.log_term(), message.index()) == self.at && message.term() == self.at.0 => {
+            StreamKind::Message => put_message(message, out),
+            StreamKind::MsgApp if (message.log_term(), message.index()) == self.at && message.term() == self.at.0 => {
                 out.put_u8(ENTRIES);
                 out.put_u64(message.entries.len() as u64);
                 for entry in &message.entries {
@@ -97,7 +97,7 @@ impl Encoder {
                 out.put_u64(message.commit());
                 self.at.1 += message.entries.len() as u64;
             }
-            Kind::MsgApp => {
+            StreamKind::MsgApp => {
                 out.put_u8(WHOLE);
                 put_message(message, out);
                 self.at = ends_at(message);
@@ -108,8 +108,8 @@ impl Encoder {
     /// Appends a heartbeat, which shows that the connection works.
     pub fn heartbeat(&self, out: &mut BytesMut) {
         match self.kind {
-            Kind::MsgApp => out.put_u8(HEARTBEAT),
-            Kind::Message => put_message(&link_heartbeat(), out),
+            StreamKind::MsgApp => out.put_u8(HEARTBEAT),
+            StreamKind::Message => put_message(&link_heartbeat(), out),
         }
     }
 }
@@ -132,7 +132,7 @@ fn link_heartbeat() -> Message {
 /// Decodes the messages of one stream.
 #[derive(Debug)]
 pub struct Decoder {
-    kind: Kind,
+    kind: StreamKind,
     from: u64,
     to: u64,
     at: (u64, u64),
@@ -140,19 +140,19 @@ pub struct Decoder {
 
 impl Decoder {
     /// Creates a decoder for a new stream from member `from` to member `to`.
-    pub fn new(kind: Kind, from: u64, to: u64) -> Decoder {
+    pub fn new(kind: StreamKind, from: u64, to: u64) -> Decoder {
         Decoder { kind, from, to, at: (0, 0) }
     }
 
     /// Reads the next message. Returns `None` for a heartbeat of the stream.
     pub async fn decode<B: Source>(&mut self, bytes: &mut BodyReader<B>) -> Result<Option<Message>, StreamError> {
         match self.kind {
-            Kind::Message => {
+            StreamKind::Message => {
                 let message = bytes.message(MESSAGE_BYTES_MAX).await?;
                 let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat && message.from() == 0;
                 Ok((!is_heartbeat).then_some(message))
             }
-            Kind::MsgApp => match bytes.first().await? {
+            StreamKind::MsgApp => match bytes.first().await? {
                 HEARTBEAT => Ok(None),
                 ENTRIES => self.entries(bytes).await.map(Some),
                 WHOLE => {
@@ -311,7 +311,7 @@ mod tests {
         }
     }
 
-    async fn decode_all(kind: Kind, bytes: impl Into<Bytes>) -> Result<Vec<Option<Message>>, StreamError> {
+    async fn decode_all(kind: StreamKind, bytes: impl Into<Bytes>) -> Result<Vec<Option<Message>>, StreamError> {
         let mut bytes = BodyReader::new(Full::new(bytes.into()), IO_TIMEOUT);
         let mut decoder = Decoder::new(kind, 1, 2);
         let mut decoded = Vec::new();
@@ -334,7 +334,7 @@ mod tests {
             append(3, 2, 10, vec![entry(11, 3, "a")]),
             append(4, 3, 11, vec![entry(12, 4, "d")]),
         ];
-        let mut encoder = Encoder::new(Kind::MsgApp);
+        let mut encoder = Encoder::new(StreamKind::MsgApp);
         let mut out = BytesMut::new();
         let mut tags = Vec::new();
         for message in &messages {
@@ -344,7 +344,7 @@ mod tests {
         encoder.heartbeat(&mut out);
         let kinds: Vec<u8> = tags.iter().map(|(at, _)| out[*at]).collect();
         assert_eq!(kinds, [WHOLE, ENTRIES, ENTRIES, WHOLE, WHOLE]);
-        let decoded = decode_all(Kind::MsgApp, out.freeze()).await.unwrap();
+        let decoded = decode_all(StreamKind::MsgApp, out.freeze()).await.unwrap();
         assert_eq!(decoded[..5], messages.map(Some));
         assert_eq!(decoded[5..], [None]);
     }
@@ -352,25 +352,25 @@ mod tests {
     #[tokio::test]
     async fn messages_survive_a_round_trip_and_link_heartbeats_are_skipped() {
         let message = append(3, 2, 10, vec![entry(11, 3, "a")]);
-        let mut encoder = Encoder::new(Kind::Message);
+        let mut encoder = Encoder::new(StreamKind::Message);
         let mut out = BytesMut::new();
         encoder.encode(&message, &mut out);
         encoder.heartbeat(&mut out);
         encoder.encode(&message, &mut out);
-        let decoded = decode_all(Kind::Message, out.freeze()).await.unwrap();
+        let decoded = decode_all(StreamKind::Message, out.freeze()).await.unwrap();
         assert_eq!(decoded, [Some(message.clone()), None, Some(message)]);
     }
 
     #[tokio::test]
     async fn a_declared_length_allocates_nothing_and_truncation_is_an_error() {
         for (kind, bytes, refused) in [
-            (Kind::Message, &b"\xff\xff\xff\xff\xff\xff\xff\xff"[..], "bytes or entries"),
-            (Kind::MsgApp, b"\x01\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),
-            (Kind::MsgApp, b"\x01\0\0\0\0\0\0\0\x02\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),
-            (Kind::MsgApp, b"\x07", "unknown message type 7"),
-            (Kind::Message, b"\0\0\0\0\0\0\0\x05ab", "in the middle of a message"),
-            (Kind::MsgApp, b"\x02\0\0", "in the middle of a message"),
-            (Kind::Message, b"\0\0\0\0\0\0\0\x02\x08\xff", "varint"),
+            (StreamKind::Message, &b"\xff\xff\xff\xff\xff\xff\xff\xff"[..], "bytes or entries"),
+            (StreamKind::MsgApp, b"\x01\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),
+            (StreamKind::MsgApp, b"\x01\0\0\0\0\0\0\0\x02\xff\xff\xff\xff\xff\xff\xff\xff", "bytes or entries"),
+            (StreamKind::MsgApp, b"\x07", "unknown message type 7"),
+            (StreamKind::Message, b"\0\0\0\0\0\0\0\x05ab", "in the middle of a message"),
+            (StreamKind::MsgApp, b"\x02\0\0", "in the middle of a message"),
+            (StreamKind::Message, b"\0\0\0\0\0\0\0\x02\x08\xff", "varint"),
         ] {
             let error = decode_all(kind, bytes).await.unwrap_err().to_string();
             assert!(error.contains(refused), "{bytes:?}: {error}");
@@ -383,7 +383,7 @@ mod tests {
             Result<http_body::Frame<Bytes>, std::io::Error>,
         >());
         let mut bytes = BodyReader::new(silent, IO_TIMEOUT);
-        let error = Decoder::new(Kind::MsgApp, 1, 2).decode(&mut bytes).await.unwrap_err();
+        let error = Decoder::new(StreamKind::MsgApp, 1, 2).decode(&mut bytes).await.unwrap_err();
         assert!(matches!(error, StreamError::Silent(_)), "{error}");
     }
 }

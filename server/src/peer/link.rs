@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     client::{ClientError, IO_TIMEOUT, body_error},
-    codec::{BodyReader, Kind, put_message},
+    codec::{BodyReader, StreamKind, put_message},
     id_text,
     outgoing::{SendError, StreamSlot},
     peers::Network,
@@ -87,8 +87,8 @@ impl Link {
         if std::mem::replace(&mut *self.is_member.lock(), true) {
             return;
         }
-        self.spawn(reader::read(self.clone(), Kind::MsgApp));
-        self.spawn(reader::read(self.clone(), Kind::Message));
+        self.spawn(reader::read(self.clone(), StreamKind::MsgApp));
+        self.spawn(reader::read(self.clone(), StreamKind::Message));
         self.spawn(probe(self.clone()));
     }
 
@@ -127,18 +127,18 @@ impl Link {
         self.picked.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn slot(&self, kind: Kind) -> &StreamSlot {
+    pub(super) fn slot(&self, kind: StreamKind) -> &StreamSlot {
         match kind {
-            Kind::MsgApp => &self.msgapp,
-            Kind::Message => &self.message,
+            StreamKind::MsgApp => &self.msgapp,
+            StreamKind::Message => &self.message,
         }
     }
 
     /// Sends a message on the best available connection. Never waits.
     pub(super) fn send(&self, message: Message) {
         let mut message = message;
-        for kind in [Kind::MsgApp, Kind::Message] {
-            if kind == Kind::MsgApp && message.r#type() != MessageType::MsgApp {
+        for kind in [StreamKind::MsgApp, StreamKind::Message] {
+            if kind == StreamKind::MsgApp && message.r#type() != MessageType::MsgApp {
                 continue;
             }
             match self.slot(kind).send(message) {

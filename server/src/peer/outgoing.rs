@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{
     client::IO_TIMEOUT,
-    codec::{Encoder, Kind},
+    codec::{Encoder, StreamKind},
     link::Link,
 };
 
@@ -62,7 +62,7 @@ impl StreamSlot {
 /// The body of a stream. It ends when the other member opens a new stream of the same kind.
 pub(super) struct StreamBody {
     link: Arc<Link>,
-    kind: Kind,
+    kind: StreamKind,
     /// Distinguishes this body from later ones of the same kind.
     number: u64,
     receiver: mpsc::Receiver<Message>,
@@ -73,7 +73,7 @@ pub(super) struct StreamBody {
 
 impl StreamBody {
     /// Creates a new stream, which replaces the current one.
-    pub(super) fn attach(link: Arc<Link>, kind: Kind) -> StreamBody {
+    pub(super) fn attach(link: Arc<Link>, kind: StreamKind) -> StreamBody {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         let number = {
             let mut slot = link.slot(kind).0.lock();

@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 
 use super::{
     client::{ClientError, IO_TIMEOUT},
-    codec::{BodyReader, Decoder, Kind, StreamError},
+    codec::{BodyReader, Decoder, StreamError, StreamKind},
     id_text,
     identity::{RAFT_TO, SERVER_VERSION, text_of},
     link::Link,
@@ -28,7 +28,7 @@ const STREAMS_SINCE: Version = Version { major: 2, minor: 1, patch: 0 };
 ///
 /// If a connection is refused after a stream had worked, the member's process has ended, and raft is told. A lost
 /// machine or network does not refuse connections; they time out.
-pub(super) async fn read(link: Arc<Link>, kind: Kind) {
+pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
     let mut was_there = false;
     let mut failures = 0;
     loop {
@@ -53,7 +53,7 @@ pub(super) async fn read(link: Arc<Link>, kind: Kind) {
                     link.network.raft.gone(link.id);
                 }
                 failures += 1;
-                if failures == FAILURES_BEFORE_WARNING && kind == Kind::Message {
+                if failures == FAILURES_BEFORE_WARNING && kind == StreamKind::Message {
                     tracing::warn!(remote_peer_id = id_text(link.id), url, %error, "cannot reach a member; still trying");
                 }
                 link.try_next_url();
@@ -64,7 +64,7 @@ pub(super) async fn read(link: Arc<Link>, kind: Kind) {
     }
 }
 
-async fn dial(link: &Link, url: &str, kind: Kind) -> Result<Incoming, ClientError> {
+async fn dial(link: &Link, url: &str, kind: StreamKind) -> Result<Incoming, ClientError> {
     let network = &link.network;
     let path = format!("/raft/stream/{}/{}", kind.name(), id_text(network.identity.member_id));
     let mut headers = network.identity.headers();
@@ -85,7 +85,7 @@ async fn dial(link: &Link, url: &str, kind: Kind) -> Result<Incoming, ClientErro
 }
 
 /// Passes received messages on to raft until the stream ends.
-async fn take(link: &Link, kind: Kind, body: Incoming) -> StreamError {
+async fn take(link: &Link, kind: StreamKind, body: Incoming) -> StreamError {
     let network = &link.network;
     let mut bytes = BodyReader::new(body, network.client.read_timeout());
     let mut decoder = Decoder::new(kind, link.id, network.identity.member_id);

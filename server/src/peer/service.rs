@@ -12,7 +12,7 @@ use prost::Message as _;
 use super::{
     Peers, calls,
     client::IO_TIMEOUT,
-    codec::{BodyReader, Kind},
+    codec::{BodyReader, StreamKind},
     id_text,
     identity::{self, CLUSTER_ID, RAFT_TO, SERVER_VERSION, id_of, text_of},
     outgoing::StreamBody,
@@ -130,8 +130,8 @@ impl PeerService {
         let not_found = |text: &str| (StatusCode::NOT_FOUND, text.to_owned());
         let rest = path.trim_start_matches("/raft/stream/");
         let (kind, from) = match rest.split_once('/') {
-            Some(("msgapp", from)) => (Kind::MsgApp, from),
-            Some(("message", from)) => (Kind::Message, from),
+            Some(("msgapp", from)) => (StreamKind::MsgApp, from),
+            Some(("message", from)) => (StreamKind::Message, from),
             _ => return Err(not_found("invalid path")),
         };
         let from = id_of(from).ok_or_else(|| not_found("invalid from"))?;

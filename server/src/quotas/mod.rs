@@ -35,7 +35,7 @@ use forebay_policies::{
     Quota,
     file::{QUOTAS_MAX, quotas_from_json},
     prefix,
-    quota::{self, Branch, BudgetId, Ledger, Objects, Usage, Verdict, Writes},
+    quota::{self, Branch, BudgetId, Ledger, Objects, QuotaDenial, Usage, Writes},
 };
 use forebay_proto::{
     KeyRange,
@@ -192,13 +192,13 @@ impl Quotas {
 
     /// Decides about a request in a term. An admitted request counts as pending until [`Quotas::done`]. If this member
     /// does not know all pending writes of the term yet, the request must wait.
-    fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Result<(), Verdict> {
+    fn admit(&self, id: u64, term: u64, request: &InternalRaftRequest) -> Result<(), QuotaDenial> {
         let keyspace = self.keyspace.lock();
         let view = StoredObjects(keyspace.snapshot());
         let writes = writes_of(request, &view);
         let mut state = self.state.lock();
         if state.settled != term {
-            return Err(Verdict::Wait);
+            return Err(QuotaDenial::Wait);
         }
         state.ledger.admit(id, &writes, &view)
     }

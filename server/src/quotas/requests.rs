@@ -7,7 +7,7 @@ use forebay_edge::Body;
 use forebay_policies::{
     Quota,
     file::{quotas_from_json, quotas_to_json},
-    quota::Verdict,
+    quota::QuotaDenial,
 };
 use forebay_proto::{
     Error,
@@ -121,15 +121,15 @@ impl Member {
             }
             match quotas.admit(id, status.term, request) {
                 Ok(()) => return Ok(Some(status.term)),
-                Err(Verdict::Wait) => {
+                Err(QuotaDenial::Wait) => {
                     tokio::time::timeout_at(deadline.at().into(), done).await.map_err(|_| deadline.passed())?;
                 }
-                Err(Verdict::Refused(_)) if !is_confirmed => {
+                Err(QuotaDenial::Refused(_)) if !is_confirmed => {
                     self.linearize(deadline).await?;
                     is_confirmed = true;
                 }
-                Err(Verdict::Refused(exceeded)) => return Err(Status::resource_exhausted(exceeded.to_string())),
-                Err(Verdict::Repeated) => {
+                Err(QuotaDenial::Refused(exceeded)) => return Err(Status::resource_exhausted(exceeded.to_string())),
+                Err(QuotaDenial::Repeated) => {
                     return Err(Status::unavailable("forebay: this request is already in progress"));
                 }
             }

@@ -47,7 +47,7 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
         measure(member, &range)?
     } else {
         let (member, range) = (member.clone(), range.clone());
-        range::in_turn(move || measure(&member, &range)).await.map_err(task_failed)??
+        range::evaluate_blocking(move || measure(&member, &range)).await.map_err(task_failed)??
     };
     drop(span);
     let result = range::load_at_once(member.reader(), result).await?;
@@ -56,7 +56,10 @@ pub(super) async fn range(member: &Member, request: Request) -> Result<Response,
     read.end("read-only range ", &describe::Range(&range), &response);
     let (header, memory) = (member.header(), RequestMemory::of(&parts.extensions));
     if memory.is_collecting() {
-        member.memory().check_response(memory.needed_for(result.encoded_len(&header))).map_err(range::unreadable)?;
+        member
+            .memory()
+            .check_response(memory.needed_for(result.encoded_len(&header)))
+            .map_err(range::value_error_status)?;
     }
     Ok(range::respond(result, &header, &memory))
 }
@@ -128,7 +131,7 @@ where
         // All values of its ranges count, because it is not known yet which of them stay.
         member.memory().check_response(result.encoded_len(&header)).map_err(|error| effect.status(error))?;
         let load = move || result.load().map(|()| result);
-        result = range::in_turn(load).await.map_err(task_failed)?.map_err(|error| effect.status(error))?;
+        result = range::evaluate_blocking(load).await.map_err(task_failed)?.map_err(|error| effect.status(error))?;
     }
     let len = result.encoded_len(&header);
     range::check_len(len)?;
@@ -168,7 +171,7 @@ enum Effect {
 impl Effect {
     /// The status for a response that cannot be created. The client must learn if its write counts nevertheless.
     fn status(self, error: ValueError) -> Status {
-        let status = range::unreadable(error);
+        let status = range::value_error_status(error);
         match self {
             Effect::Read => status,
             Effect::Applied => {
@@ -275,7 +278,7 @@ async fn read_values_first(member: &Member, caller: &Caller, txn: &TxnRequest) -
     let (reader, owned) = (member.reader().clone(), txn.clone());
     let dry_run = move || reader.evaluate_loading(|snapshot| eval::dry_run(snapshot, &owned));
     match off_thread(member, txn, true, dry_run).await? {
-        Err(ReadError::Value(error)) => Err(range::unreadable(error)),
+        Err(ReadError::Value(error)) => Err(range::value_error_status(error)),
         // Only apply decides about the request, because the state may change until then.
         Ok(()) | Err(ReadError::Refused(_)) => Ok(()),
     }
@@ -289,7 +292,7 @@ async fn off_thread<T: Send + 'static>(
     evaluate: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     let evaluated = if !are_ranges_quick || eval::compares_value_ranges(txn) {
-        range::in_turn(evaluate).await
+        range::evaluate_blocking(evaluate).await
     } else if member.reader().has_cold_values() && eval::depends_on_values(txn) {
         disk_threads::spawn(evaluate).await
     } else {
@@ -313,7 +316,7 @@ async fn read(member: &Member, parts: &Parts, txn: TxnRequest, deadline: Deadlin
         Ok(result)
     };
     let are_ranges_quick = eval::ranges(&txn).all(|range| is_quick(member, range));
-    let result = off_thread(member, &txn, are_ranges_quick, evaluate).await?.map_err(range::failed)?;
+    let result = off_thread(member, &txn, are_ranges_quick, evaluate).await?.map_err(range::read_error_status)?;
     member.auth().confirm(&caller)?;
     let size = result.encoded_len(&member.header_at(result.revision()));
     read.end("read-only txn ", &describe::Txn(&txn), &format_args!("size:{size}"));

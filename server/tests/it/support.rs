@@ -11,7 +11,7 @@ use std::{
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
     Api, Body, Request, grpc,
-    listener::{Drain, Limits, serve},
+    listener::{Drain, ListenerLimits, serve},
     tls::TlsPeer,
 };
 use forebay_proto::{etcdserverpb::*, mvccpb::KeyValue};
@@ -190,7 +190,7 @@ impl Node {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("there is a free port");
         let url = format!("http://{}", listener.local_addr().expect("it is bound"));
         let api = self.api.clone();
-        tokio::spawn(serve(listener, api, Limits::default(), Drain::default(), Duration::ZERO));
+        tokio::spawn(serve(listener, api, ListenerLimits::default(), Drain::default(), Duration::ZERO));
         url
     }
 

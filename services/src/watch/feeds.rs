@@ -5,7 +5,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use forebay_keyspace::watch::{FeedCommand, FeedItem, FeedRequest, Ticket};
+use forebay_keyspace::watch::{FeedCommand, FeedId, FeedItem, FeedRequest};
 use futures::{
     FutureExt as _, StreamExt as _,
     future::{AbortHandle, Abortable, BoxFuture},
@@ -17,7 +17,7 @@ use forebay_edge::listener::MemoryPermit;
 /// The items for one watcher, each with its memory permit.
 type Feed = BoxStream<'static, (FeedItem, MemoryPermit)>;
 /// A future that resolves with the next item of a feed, and returns the feed.
-type Delivery = BoxFuture<'static, (Ticket, Option<(FeedItem, MemoryPermit)>, Feed)>;
+type Delivery = BoxFuture<'static, (FeedId, Option<(FeedItem, MemoryPermit)>, Feed)>;
 
 /// Feeds with a pending request for the next item, and feeds whose last item is still being written.
 ///
@@ -26,50 +26,50 @@ type Delivery = BoxFuture<'static, (Ticket, Option<(FeedItem, MemoryPermit)>, Fe
 pub(super) struct Feeds {
     pending: FuturesUnordered<Abortable<Delivery>>,
     /// Handles that cancel a pending request when its feed is closed.
-    aborts: HashMap<Ticket, AbortHandle>,
+    aborts: HashMap<FeedId, AbortHandle>,
     /// Feeds without a pending request, with the memory permit of their last item.
-    idle: HashMap<Ticket, (Feed, MemoryPermit)>,
+    idle: HashMap<FeedId, (Feed, MemoryPermit)>,
 }
 
 impl Feeds {
     pub(super) fn execute(&mut self, command: FeedCommand, open: impl FnOnce(FeedRequest) -> Feed) {
         match command {
-            FeedCommand::Open(catch_up) => self.request_next(catch_up.ticket, open(catch_up)),
-            FeedCommand::More(ticket) => {
-                if let Some((feed, _written)) = self.idle.remove(&ticket) {
-                    self.request_next(ticket, feed);
+            FeedCommand::Open(catch_up) => self.request_next(catch_up.feed_id, open(catch_up)),
+            FeedCommand::More(feed_id) => {
+                if let Some((feed, _written)) = self.idle.remove(&feed_id) {
+                    self.request_next(feed_id, feed);
                 }
             }
-            FeedCommand::Close(ticket) => {
-                self.idle.remove(&ticket);
-                if let Some(abort) = self.aborts.remove(&ticket) {
+            FeedCommand::Close(feed_id) => {
+                self.idle.remove(&feed_id);
+                if let Some(abort) = self.aborts.remove(&feed_id) {
                     abort.abort();
                 }
             }
         }
     }
 
-    fn request_next(&mut self, ticket: Ticket, feed: Feed) {
+    fn request_next(&mut self, feed_id: FeedId, feed: Feed) {
         let (abort, registration) = AbortHandle::new_pair();
-        let delivery = feed.into_future().map(move |(fed, feed)| (ticket, fed, feed)).boxed();
+        let delivery = feed.into_future().map(move |(fed, feed)| (feed_id, fed, feed)).boxed();
         self.pending.push(Abortable::new(delivery, registration));
-        self.aborts.insert(ticket, abort);
+        self.aborts.insert(feed_id, abort);
     }
 
     /// The memory permit of a feed's last item. It also covers every message that is written from the item.
-    pub(super) fn memory(&self, ticket: Ticket) -> MemoryPermit {
-        self.idle.get(&ticket).map(|(_, permit)| permit.clone()).unwrap_or_default()
+    pub(super) fn memory(&self, feed_id: FeedId) -> MemoryPermit {
+        self.idle.get(&feed_id).map(|(_, permit)| permit.clone()).unwrap_or_default()
     }
 
     /// The next item of any feed; `None` in its place if the feed has given up. Also pending if there are no feeds.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(Ticket, Option<FeedItem>)> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(FeedId, Option<FeedItem>)> {
         loop {
             match self.pending.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok((ticket, fed, feed)))) => {
-                    self.aborts.remove(&ticket);
+                Poll::Ready(Some(Ok((feed_id, fed, feed)))) => {
+                    self.aborts.remove(&feed_id);
                     let (fed, permit) = fed.unzip();
-                    self.idle.insert(ticket, (feed, permit.unwrap_or_default()));
-                    return Poll::Ready((ticket, fed));
+                    self.idle.insert(feed_id, (feed, permit.unwrap_or_default()));
+                    return Poll::Ready((feed_id, fed));
                 }
                 Poll::Ready(Some(Err(_aborted))) => {}
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,

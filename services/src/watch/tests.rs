@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Buf as _;
 use forebay_keyspace::{
-    mirror::{Limits, Mirror, MirrorLoader, Ranges},
+    mirror::{Mirror, MirrorLoader, Ranges, WindowLimits},
     watch::Events,
 };
 use forebay_proto::{
@@ -78,7 +78,7 @@ impl ScriptedSource {
 fn mirror() -> Mirror {
     let mut load = MirrorLoader::new(Ranges::all(), 9);
     load.add(put("a", 2, 2, 9).kv.as_ref().unwrap()).unwrap();
-    Mirror::new(load, Limits { bytes: 1 << 20, revisions: 100 }, 0).unwrap()
+    Mirror::new(load, WindowLimits { bytes: 1 << 20, revisions: 100 }, 0).unwrap()
 }
 
 /// A client with an open stream to a new mirror.

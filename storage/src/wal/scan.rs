@@ -25,7 +25,7 @@ use crate::disk::Disk;
 
 /// A record of a log.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Scanned<'a> {
+pub enum LogRecord<'a> {
     /// The checksum so far, with which a segment begins.
     Crc(u32),
     /// The bytes of an `etcdserverpb.Metadata`.
@@ -51,7 +51,7 @@ pub struct RecordPosition<'a> {
 pub type VisitError = (String, String);
 
 /// The callback that receives each record.
-pub type RecordVisitor<'v> = dyn FnMut(RecordPosition<'_>, Scanned<'_>) -> Result<(), VisitError> + 'v;
+pub type RecordVisitor<'v> = dyn FnMut(RecordPosition<'_>, LogRecord<'_>) -> Result<(), VisitError> + 'v;
 
 /// The position at which a scan begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,16 +155,16 @@ impl Scan {
     }
 }
 
-fn scanned(record: Record<'_>) -> Result<Scanned<'_>, VisitError> {
+fn scanned(record: Record<'_>) -> Result<LogRecord<'_>, VisitError> {
     fn decoded<M: Message + Default>(data: &[u8], expected: &str) -> Result<M, VisitError> {
         M::decode(Bytes::copy_from_slice(data)).map_err(|error| (expected.to_owned(), error.to_string()))
     }
     Ok(match record.kind {
-        RecordKind::Crc => Scanned::Crc(record.crc),
-        RecordKind::Metadata => Scanned::Metadata(record.data),
-        RecordKind::Entry => Scanned::Entry(decoded(record.data, "an entry")?),
-        RecordKind::State => Scanned::State(decoded(record.data, "a hard state")?),
-        RecordKind::Snapshot => Scanned::Snapshot(decoded(record.data, "a snapshot")?),
+        RecordKind::Crc => LogRecord::Crc(record.crc),
+        RecordKind::Metadata => LogRecord::Metadata(record.data),
+        RecordKind::Entry => LogRecord::Entry(decoded(record.data, "an entry")?),
+        RecordKind::State => LogRecord::State(decoded(record.data, "a hard state")?),
+        RecordKind::Snapshot => LogRecord::Snapshot(decoded(record.data, "a snapshot")?),
     })
 }
 
@@ -191,7 +191,7 @@ mod tests {
     fn indexes(scan: &Scan, from: ScanStart) -> (Vec<u64>, ScanEnd) {
         let mut found = Vec::new();
         let end = scan.run(from, &mut |_, record| {
-            if let Scanned::Entry(entry) = record {
+            if let LogRecord::Entry(entry) = record {
                 found.push(entry.index());
             }
             Ok(())
@@ -228,7 +228,7 @@ mod tests {
         disk.create_dir_all(Path::new("/d")).unwrap();
         drop(create(&disk, Options::default(), b""));
         let refused = Scan::new(disk, DIR).run(ScanStart::Start, &mut |_, record| match record {
-            Scanned::Snapshot(_) => Err(("something else".into(), "a snapshot".into())),
+            LogRecord::Snapshot(_) => Err(("something else".into(), "a snapshot".into())),
             _ => Ok(()),
         });
         let message = refused.unwrap_err().to_string();

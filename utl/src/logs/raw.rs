@@ -5,7 +5,7 @@ use std::{fmt::Write as _, path::Path, sync::Arc};
 use forebay_proto::raftpb::{Entry, EntryType};
 use forebay_storage::{
     disk::OsDisk,
-    wal::scan::{Scan, ScanStart, Scanned},
+    wal::scan::{LogRecord, Scan, ScanStart},
 };
 use prost::Message as _;
 
@@ -30,18 +30,18 @@ pub fn raw(wal_dir: &Path, from: u64, print: &mut dyn FnMut(String) -> Result<()
     })
 }
 
-fn line(record: &Scanned<'_>, from: u64) -> Option<String> {
+fn line(record: &LogRecord<'_>, from: u64) -> Option<String> {
     match record {
-        Scanned::Crc(crc) => Some(format!("CRC: {crc}")),
-        Scanned::Metadata(bytes) => {
+        LogRecord::Crc(crc) => Some(format!("CRC: {crc}")),
+        LogRecord::Metadata(bytes) => {
             Some(format!("Metadata: {}", prototext::print("etcdserverpb.Metadata", bytes).unwrap_or("???".to_owned())))
         }
-        Scanned::Entry(found) => (found.index() >= from).then(|| entry(found)),
-        Scanned::State(state) => (state.commit() >= from).then(|| {
+        LogRecord::Entry(found) => (found.index() >= from).then(|| entry(found)),
+        LogRecord::State(state) => (state.commit() >= from).then(|| {
             let text = prototext::print("raftpb.HardState", &state.encode_to_vec());
             format!("HardState: {}", text.unwrap_or_default())
         }),
-        Scanned::Snapshot(snapshot) => {
+        LogRecord::Snapshot(snapshot) => {
             (snapshot.index() >= from).then(|| format!("Snapshot: index:{} term:{}", snapshot.index(), snapshot.term()))
         }
     }
@@ -83,10 +83,13 @@ mod tests {
     #[test]
     fn records_read_as_etcd_dump_logs_prints_them() {
         let entry = Entry { term: Some(1), index: Some(9), r#type: Some(1), data: Some(b"\x10\0\"L{".to_vec().into()) };
-        let printed = line(&Scanned::Entry(entry.clone()), 9).unwrap();
+        let printed = line(&LogRecord::Entry(entry.clone()), 9).unwrap();
         assert_eq!(printed, "Entry: Term:1 Index:9 Type:EntryConfChange Data:\"\\020\\000\\\"L{\" ");
-        assert_eq!(line(&Scanned::Entry(entry), 10), None);
-        assert_eq!(line(&Scanned::Crc(0), 0).as_deref(), Some("CRC: 0"));
-        assert_eq!(line(&Scanned::Metadata(b"\x08\x07\x10\x09"), 0).as_deref(), Some("Metadata: NodeID:7 ClusterID:9"));
+        assert_eq!(line(&LogRecord::Entry(entry), 10), None);
+        assert_eq!(line(&LogRecord::Crc(0), 0).as_deref(), Some("CRC: 0"));
+        assert_eq!(
+            line(&LogRecord::Metadata(b"\x08\x07\x10\x09"), 0).as_deref(),
+            Some("Metadata: NodeID:7 ClusterID:9")
+        );
     }
 }

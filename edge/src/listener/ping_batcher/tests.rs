@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, time::sleep};
 use super::*;
 use crate::{
     Body, Response,
-    listener::{Drain, limits::Limits, serve},
+    listener::{Drain, limits::ListenerLimits, serve},
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ async fn server() -> (SocketAddr, Instant) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let service = |_| async { Response::new(Body::full(RESPONSE)) };
-    tokio::spawn(serve(listener, service, Limits::default(), Drain::default(), Duration::ZERO));
+    tokio::spawn(serve(listener, service, ListenerLimits::default(), Drain::default(), Duration::ZERO));
     (address, Instant::now())
 }
 

@@ -6,7 +6,11 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_responses_stay_within_the_memory_budget() {
-    let limits = Limits { max_answer_bytes: 3 * LONG, answer_timeout: Duration::from_secs(2), ..Limits::default() };
+    let limits = ListenerLimits {
+        max_answer_bytes: 3 * LONG,
+        answer_timeout: Duration::from_secs(2),
+        ..ListenerLimits::default()
+    };
     let address = listen(limits, None).await;
     let mut greedy = by_hand(address, &NO_WINDOW).await;
     let calls: Vec<u8> = (0..50).flat_map(|n| call(2 * n + 1, RANGE)).collect();
@@ -57,8 +61,11 @@ async fn answer_brings(stream: &mut TcpStream, id: u32, len: usize) -> bool {
 #[tokio::test]
 async fn a_response_with_one_unread_byte_still_holds_its_memory() {
     let patience = Duration::from_secs(60);
-    let address =
-        listen(Limits { max_answer_bytes: 8 * LONG, answer_timeout: patience, ..Limits::default() }, None).await;
+    let address = listen(
+        ListenerLimits { max_answer_bytes: 8 * LONG, answer_timeout: patience, ..ListenerLimits::default() },
+        None,
+    )
+    .await;
     let all_but_a_byte = u32::try_from(LONG - 1).unwrap().to_be_bytes();
     let mut greedy = by_hand(address, &[&[0, 4], &all_but_a_byte[..]].concat()).await;
     greedy.write_all(&frame(8, 0, 0, &0x7000_0000_u32.to_be_bytes())).await.unwrap();
@@ -89,7 +96,7 @@ async fn only_reads_are_refused_for_lack_of_memory_after_they_ran() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let patience = Duration::from_secs(60);
-    let limits = Limits { max_answer_bytes: 8 * LONG, answer_timeout: patience, ..Limits::default() };
+    let limits = ListenerLimits { max_answer_bytes: 8 * LONG, answer_timeout: patience, ..ListenerLimits::default() };
     tokio::spawn(serve(listener, answer, limits, Drain::default(), Duration::from_secs(1)));
     let mut greedy = by_hand(address, &NO_WINDOW).await;
     for n in 0..8 {
@@ -132,7 +139,11 @@ async fn put_a_part(address: SocketAddr, part: usize) -> TcpStream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
-    let limits = Limits { max_answer_bytes: 1 << 20, answer_timeout: Duration::from_secs(2), ..Limits::default() };
+    let limits = ListenerLimits {
+        max_answer_bytes: 1 << 20,
+        answer_timeout: Duration::from_secs(2),
+        ..ListenerLimits::default()
+    };
     let front =
         HttpHandler::new(Api::new(JsonPutService), Arc::new(HealthyProbes), HttpOptions::default(), &Registry::new())
             .unwrap();
@@ -188,7 +199,11 @@ async fn call_a_part(address: SocketAddr, part: usize) -> tokio::task::JoinHandl
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_never_end_take_no_more_than_their_budget() {
-    let limits = Limits { max_answer_bytes: 1 << 20, answer_timeout: Duration::from_secs(2), ..Limits::default() };
+    let limits = ListenerLimits {
+        max_answer_bytes: 1 << 20,
+        answer_timeout: Duration::from_secs(2),
+        ..ListenerLimits::default()
+    };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let reading = |request| async {

@@ -22,7 +22,7 @@ use forebay_edge::{Meter, Response, grpc};
 use forebay_keyspace::{Change, Snapshot, Version, View};
 use forebay_policies::{
     Mode, Quota, prefix,
-    quota::{self, BudgetId, Ledger, Objects, QuotaExceeded, Verdict, Writes},
+    quota::{self, BudgetId, Ledger, Objects, QuotaDenial, QuotaExceeded, Writes},
 };
 use forebay_proto::{Error, KeyRange};
 use governor::{DefaultDirectRateLimiter, RateLimiter};
@@ -147,18 +147,18 @@ impl<S> QuotaLayer<S> {
             match verdict {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),
                 // Deletes that the mirror has not seen yet may have made room, so the mirror catches up first.
-                Err(Verdict::Refused(_)) if !is_fresh => {
+                Err(QuotaDenial::Refused(_)) if !is_fresh => {
                     is_fresh = time::timeout_at(until, mirror_view.catch_up(&mirror, headers)).await.unwrap_or(false);
                     if !is_fresh {
                         return Err(undecided(quota, "the mirror, which counts its bytes, is behind"));
                     }
                 }
-                Err(Verdict::Refused(exceeded)) => self.byte_quota_exceeded(&active_policy, &exceeded)?,
-                Err(Verdict::Wait) if Instant::now() < until => time::sleep(RECHECK_INTERVAL).await,
-                Err(Verdict::Wait) => {
+                Err(QuotaDenial::Refused(exceeded)) => self.byte_quota_exceeded(&active_policy, &exceeded)?,
+                Err(QuotaDenial::Wait) if Instant::now() < until => time::sleep(RECHECK_INTERVAL).await,
+                Err(QuotaDenial::Wait) => {
                     return Err(undecided(quota, "writes that are on their way may use it up"));
                 }
-                Err(Verdict::Repeated) => unreachable!("no id is given twice"),
+                Err(QuotaDenial::Repeated) => unreachable!("no id is given twice"),
             }
         }
     }
@@ -256,8 +256,8 @@ impl MirroredUsage {
                 self.ledger.done(id);
                 None
             }
-            Err(Verdict::Refused(exceeded)) => Some(exceeded),
-            Err(Verdict::Wait | Verdict::Repeated) => unreachable!("nothing is on its way"),
+            Err(QuotaDenial::Refused(exceeded)) => Some(exceeded),
+            Err(QuotaDenial::Wait | QuotaDenial::Repeated) => unreachable!("nothing is on its way"),
         }
     }
 
@@ -267,7 +267,7 @@ impl MirroredUsage {
         mirror: &FilledMirror,
         quotas: impl Iterator<Item = &'q Quota> + Clone,
         writes: &Writes<'_>,
-    ) -> Result<u64, Verdict> {
+    ) -> Result<u64, QuotaDenial> {
         self.last_id += 1;
         let id = self.last_id;
         loop {

@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use foldhash::{HashMap, quality::RandomState};
 use forebay_policies::{
-    ActualCost, Answer, Client, Recording, Request, Rpc, Work,
+    ActualCost, Client, RangeContent, Recording, Request, Rpc, Work,
     recording::{RecordedOutcome, RecordedRequest, RequestShape},
 };
 use forebay_proto::KeyRange;
@@ -159,7 +159,9 @@ impl Chunk {
         }
         let client = self.client(hasher, request.client);
         let rule = self.name(entry.rule);
-        let answer = [Answer::Objects, Answer::Keys, Answer::Count].iter().position(|answer| *answer == request.answer);
+        let answer = [RangeContent::Objects, RangeContent::Keys, RangeContent::Count]
+            .iter()
+            .position(|answer| *answer == request.answer);
         let flags = answer.unwrap_or(0) as u64 | u64::from(request.elects) << 2 | u64::from(entry.reveals_sizes) << 3;
         let head = [client, request.rpc as u64, rule, request.ops.into(), request.writes.into(), request.limit, flags];
         let shapes = &mut self.shapes;
@@ -321,7 +323,7 @@ impl ChunkReader<'_> {
             keys.push(next);
         }
         let puts = (0..self.number()).map(|_| self.number() as u32).collect();
-        let answer = [Answer::Objects, Answer::Keys, Answer::Count][(flags & 3) as usize];
+        let answer = [RangeContent::Objects, RangeContent::Keys, RangeContent::Count][(flags & 3) as usize];
         let (elects, reveals_sizes) = (flags & 4 != 0, flags & 8 != 0);
         (RequestShape { client, rpc, keys, ops, writes, limit, answer, elects, reveals_sizes, puts }, rule)
     }

@@ -1,6 +1,6 @@
 //! Watch streams that the mirror serves.
 
-use forebay_edge::listener::{Drain, Limits, serve};
+use forebay_edge::listener::{Drain, ListenerLimits, serve};
 use tokio::{net::TcpListener, time::Instant};
 
 use super::*;
@@ -193,7 +193,7 @@ async fn b20_a_revision_larger_than_the_memory_limit_is_delivered() {
     let setup = Setup::over(etcd, without_past).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let limits = Limits { max_answer_bytes: 8 * EACH, ..Limits::default() };
+    let limits = ListenerLimits { max_answer_bytes: 8 * EACH, ..ListenerLimits::default() };
     let api = setup.api.clone();
     let serving = serve(listener, api, limits, Drain::default(), Duration::ZERO);
     let serving = tokio::spawn(serving);

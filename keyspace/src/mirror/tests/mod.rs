@@ -14,7 +14,7 @@ use crate::watch::{
     tests::{Client, event, on_all, on_key},
 };
 
-const WIDE: Limits = Limits { bytes: 1 << 20, revisions: 1000 };
+const WIDE: WindowLimits = WindowLimits { bytes: 1 << 20, revisions: 1000 };
 
 fn put(key: &str, value: &str, created: i64, version: i64, main: i64) -> Event {
     event(key, Some(value), created, version, main)
@@ -36,12 +36,12 @@ fn load() -> MirrorLoader {
     load
 }
 
-fn mirror(limits: Limits) -> Mirror {
+fn mirror(limits: WindowLimits) -> Mirror {
     Mirror::new(load(), limits, 0).unwrap()
 }
 
 /// Returns `key=value@mod_revision` for every key, and the revision in the header.
-fn shown(reader: &MirrorReader, revision: i64) -> Result<(String, i64), Unanswered> {
+fn shown(reader: &MirrorReader, revision: i64) -> Result<(String, i64), MirrorReadError> {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
     let result = reader.range(&all)?;
     assert_eq!(result.count as usize, result.kvs.len());
@@ -61,8 +61,8 @@ fn b02_events_are_taken_at_the_revisions_they_have_and_progress_fills_the_gaps()
     assert_eq!(shown(&reader, 0), Ok(("a=2@12 c=1@15".into(), 20)));
     assert_eq!(shown(&reader, 14), Ok(("a=2@12".into(), 20)));
     assert_eq!(shown(&reader, 11), Ok(("a=1@4 b=1@7".into(), 20)), "nothing changed between");
-    assert_eq!(shown(&reader, 21), Err(Unanswered::Refused(Error::FutureRev)));
-    assert_eq!(shown(&reader, 8), Err(Unanswered::Outside { floor: 9 }));
+    assert_eq!(shown(&reader, 21), Err(MirrorReadError::Refused(Error::FutureRev)));
+    assert_eq!(shown(&reader, 8), Err(MirrorReadError::Outside { floor: 9 }));
     let version = reader.evaluate(0, |snapshot| Ok(snapshot.get(b"a", 20))).unwrap().unwrap();
     assert_eq!((version.create_revision(), version.version(), version.mod_revision()), (2, 4, 12));
 }
@@ -138,7 +138,7 @@ fn a_range_is_answered_if_every_key_of_it_is_mirrored() {
     assert_eq!(range("a", "b").unwrap().count, 1);
     assert_eq!(range("b", "").unwrap().count, 0);
     for (key, end) in [("c", ""), ("a", "d"), ("a", "\0"), ("A", "b")] {
-        assert_eq!(range(key, end).unwrap_err(), Unanswered::Unmirrored);
+        assert_eq!(range(key, end).unwrap_err(), MirrorReadError::Unmirrored);
     }
     let desync = mirror.apply(&[put("c", "1", 6, 1, 6)]);
     assert_eq!(desync, Err(Desync::Foreign { key: Key::of(b"c"), revision: 6 }));
@@ -152,14 +152,14 @@ fn b29_a_revision_that_others_compacted_is_refused_even_if_the_window_has_it() {
         mirror.apply(&[put("a", &main.to_string(), 2, main - 6, main)]).unwrap();
     }
     mirror.set_compacted(15);
-    assert_eq!(shown(&reader, 14), Err(Unanswered::Refused(Error::Compacted)));
-    assert_eq!(shown(&reader, 5), Err(Unanswered::Refused(Error::Compacted)), "not outside of the window: gone");
+    assert_eq!(shown(&reader, 14), Err(MirrorReadError::Refused(Error::Compacted)));
+    assert_eq!(shown(&reader, 5), Err(MirrorReadError::Refused(Error::Compacted)), "not outside of the window: gone");
     assert_eq!(shown(&reader, 15), Ok(("a=15@15 b=1@7".into(), 19)));
     mirror.set_compacted(12);
     assert_eq!(reader.compacted_revision(), 15, "a compaction is not taken back");
     assert_eq!(shown(&reader, -1), Ok(("a=19@19 b=1@7".into(), 19)));
     mirror.set_compacted(25);
-    assert_eq!(shown(&reader, 19), Err(Unanswered::Refused(Error::Compacted)));
+    assert_eq!(shown(&reader, 19), Err(MirrorReadError::Refused(Error::Compacted)));
     assert_eq!(shown(&reader, 0).unwrap().1, 19, "the current state is readable whatever others compact");
 }
 
@@ -197,7 +197,7 @@ fn b19_a_previous_value_from_before_the_window_is_sent() {
 
 #[test]
 fn the_window_keeps_its_limits_and_the_live_records() {
-    let limits = Limits { bytes: 20_000, revisions: 50 };
+    let limits = WindowLimits { bytes: 20_000, revisions: 50 };
     let mut mirror = mirror(limits);
     let reader = mirror.reader();
     let live = mirror.bytes();
@@ -208,7 +208,7 @@ fn the_window_keeps_its_limits_and_the_live_records() {
         let floor = reader.floor();
         assert!(main - floor <= 150, "{main} {floor}");
         assert_eq!(shown(&reader, floor).unwrap().1, main);
-        assert_eq!(shown(&reader, floor - 1), Err(Unanswered::Outside { floor }));
+        assert_eq!(shown(&reader, floor - 1), Err(MirrorReadError::Outside { floor }));
     }
     // While the upstream is quiet, the removal finishes. Only versions at or above the floor remain.
     for revision in 2000..2010 {
@@ -222,7 +222,7 @@ fn the_window_keeps_its_limits_and_the_live_records() {
 
 #[test]
 fn the_last_batch_stays_however_large() {
-    let mut mirror = mirror(Limits { bytes: 1, revisions: 1 });
+    let mut mirror = mirror(WindowLimits { bytes: 1, revisions: 1 });
     let mut client = Client::new(mirror.hub());
     mirror.apply(&[put("a", "2", 2, 4, 10), put("b", "2", 7, 2, 11)]).unwrap();
     assert_eq!(mirror.reader().floor(), 9);
@@ -244,7 +244,7 @@ fn b21_after_a_rebuild_watchers_continue_or_get_a_feed_without_false_events() {
     again.add(&record("a", "2", 2, 4, 10)).unwrap();
     again.add(&record("b", "2", 7, 3, 15)).unwrap();
     mirror.replace(again).unwrap();
-    assert_eq!(shown(&mirror.reader(), 19), Err(Unanswered::Outside { floor: 20 }));
+    assert_eq!(shown(&mirror.reader(), 19), Err(MirrorReadError::Outside { floor: 20 }));
     for client in [&mut current, &mut behind] {
         assert_eq!(client.shown(), Vec::<String>::new());
         let Some(FeedCommand::Open(catch_up)) = client.stream.take_feed_command() else { panic!("a feed is needed") };
@@ -283,8 +283,8 @@ fn b40_an_upstream_rollback_ends_all_watchers_and_reads_see_the_older_state() {
     assert_eq!(client.shown(), ["0@0 canceled compacted=4", "1@0 canceled compacted=4"]);
     assert_eq!(client.poll(&mut Default::default(), 1), StreamPoll::Over);
     assert_eq!(shown(&reader, 0), Ok(("a=other@5".into(), 5)));
-    assert_eq!(shown(&reader, 3), Err(Unanswered::Outside { floor: 4 }), "the old compaction is forgotten");
-    assert_eq!(shown(&reader, 10), Err(Unanswered::Refused(Error::FutureRev)));
+    assert_eq!(shown(&reader, 3), Err(MirrorReadError::Outside { floor: 4 }), "the old compaction is forgotten");
+    assert_eq!(shown(&reader, 10), Err(MirrorReadError::Refused(Error::FutureRev)));
 }
 
 #[test]

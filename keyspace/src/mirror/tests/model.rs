@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom as _};
 
 use super::*;
 use crate::watch::{
-    Events, FeedItem, FeedRequest, History as _, Ticket,
+    Events, FeedId, FeedItem, FeedRequest, History as _,
     tests::{
         Store,
         model::{Log, Recorder, check, choose, main_of, random_txn},
@@ -115,7 +115,7 @@ impl Feed {
 /// A client and the open feeds of its stream.
 struct FeedClient {
     recorder: Recorder,
-    feeds: HashMap<Ticket, Feed>,
+    feeds: HashMap<FeedId, Feed>,
     /// The probability that it acts in a step.
     eager: f64,
 }
@@ -133,10 +133,10 @@ impl FeedClient {
                     reached.fed += usize::from(!catch_up.lasting);
                     let next = catch_up.request.start_revision;
                     let feed = Feed { catch_up: catch_up.clone(), next, is_asked: true };
-                    assert!(self.feeds.insert(catch_up.ticket, feed).is_none(), "a ticket names one feed");
+                    assert!(self.feeds.insert(catch_up.feed_id, feed).is_none(), "an ID names one feed");
                 }
-                FeedCommand::More(ticket) => self.feeds.get_mut(&ticket).expect("it is open").is_asked = true,
-                FeedCommand::Close(ticket) => drop(self.feeds.remove(&ticket).expect("it is open")),
+                FeedCommand::More(feed_id) => self.feeds.get_mut(&feed_id).expect("it is open").is_asked = true,
+                FeedCommand::Close(feed_id) => drop(self.feeds.remove(&feed_id).expect("it is open")),
             }
         }
     }
@@ -145,11 +145,11 @@ impl FeedClient {
     fn deliver(&mut self, rng: &mut StdRng, upstream: &Upstream) -> bool {
         let current = upstream.store.revision();
         let has_news = |feed: &Feed| feed.is_asked && (!feed.catch_up.lasting || feed.next <= current);
-        let mut asked: Vec<Ticket> = self.feeds.iter().filter(|(_, feed)| has_news(feed)).map(|(of, _)| *of).collect();
+        let mut asked: Vec<FeedId> = self.feeds.iter().filter(|(_, feed)| has_news(feed)).map(|(of, _)| *of).collect();
         asked.sort();
-        let Some(ticket) = asked.first().map(|_| *choose(rng, &asked)) else { return false };
-        let fed = self.feeds.get_mut(&ticket).unwrap().deliver(rng, upstream);
-        self.recorder.client.stream.feed(ticket, fed);
+        let Some(feed_id) = asked.first().map(|_| *choose(rng, &asked)) else { return false };
+        let fed = self.feeds.get_mut(&feed_id).unwrap().deliver(rng, upstream);
+        self.recorder.client.stream.feed(feed_id, fed);
         true
     }
 
@@ -205,13 +205,13 @@ fn read(rng: &mut StdRng, upstream: &Upstream, mirror: &Mirror, known: i64, reac
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let result = reader.range(&request);
     let expected = match revision {
-        _ if !reader.ranges().covers(&range) => Err(Unanswered::Unmirrored),
-        1.. if revision < known => Err(Unanswered::Refused(Error::Compacted)),
-        _ if revision > current => Err(Unanswered::Refused(Error::FutureRev)),
-        1.. if revision < floor => Err(Unanswered::Outside { floor }),
+        _ if !reader.ranges().covers(&range) => Err(MirrorReadError::Unmirrored),
+        1.. if revision < known => Err(MirrorReadError::Refused(Error::Compacted)),
+        _ if revision > current => Err(MirrorReadError::Refused(Error::FutureRev)),
+        1.. if revision < floor => Err(MirrorReadError::Outside { floor }),
         _ => Ok(upstream.state(if revision > 0 { revision } else { current })),
     };
-    reached.outside += usize::from(expected == Err(Unanswered::Outside { floor }));
+    reached.outside += usize::from(expected == Err(MirrorReadError::Outside { floor }));
     match (result, expected) {
         (Ok(result), Ok(mut state)) => {
             reached.answered += 1;
@@ -239,7 +239,8 @@ fn run(seed: u64, reached: &mut Coverage) {
     let mut rng = StdRng::seed_from_u64(seed);
     let begin = rng.random_range(1..100);
     let mut upstream = Upstream::new(&mut rng, begin);
-    let limits = Limits { bytes: *choose(&mut rng, &[0, 5_000, 1 << 20]), revisions: *choose(&mut rng, &[1, 20, 500]) };
+    let limits =
+        WindowLimits { bytes: *choose(&mut rng, &[0, 5_000, 1 << 20]), revisions: *choose(&mut rng, &[1, 20, 500]) };
     let ranges = ranges(&mut rng);
     let mut mirror = Mirror::new(upstream.load(&mut rng, &ranges), limits, 0).unwrap();
     let mirrors = |range: &KeyRange| ranges.covers(range);
@@ -334,7 +335,7 @@ fn b06_a_mirror_answers_as_its_upstream_would_in_random_programs() {
 #[test]
 fn b08_no_event_is_lost_while_the_window_moves_past_its_readers() {
     let upstream = Upstream::new(&mut StdRng::seed_from_u64(5), 3000);
-    let limits = Limits { bytes: 1 << 20, revisions: 300 };
+    let limits = WindowLimits { bytes: 1 << 20, revisions: 300 };
     let mut mirror = Mirror::new(MirrorLoader::new(Ranges::all(), 1), limits, 0).unwrap();
     let (hub, reader, is_done) = (mirror.hub().clone(), mirror.reader(), AtomicBool::new(false));
     thread::scope(|scope| {

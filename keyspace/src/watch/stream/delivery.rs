@@ -11,7 +11,7 @@ use super::{
 use crate::watch::{
     catch_up::{HistoryRead, bytes_max, read},
     encode::{Event, HeaderBase},
-    feed::{FeedItem, Ticket},
+    feed::{FeedId, FeedItem},
     mailbox::{LaggingWatcher, MailboxItem, ProgressScope},
     outbox::{EventSource, PendingResponse, WatcherReply, events_of},
 };
@@ -165,8 +165,8 @@ impl WatchStream {
     ///
     /// The upstream of the feed may be ahead of the history. Events are held back until the history has reached their
     /// revision. Otherwise later headers on this stream would have lower revisions.
-    pub(super) fn write_fed(&mut self, ticket: Ticket, fed: FeedItem, base: &HeaderBase, out: &mut BytesMut) {
-        let handle = ticket.watcher();
+    pub(super) fn write_fed(&mut self, feed_id: FeedId, fed: FeedItem, base: &HeaderBase, out: &mut BytesMut) {
+        let handle = feed_id.watcher();
         let watcher = &mut self.watchers[handle];
         let SyncState::Fed { entry, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
         let feeds = self.feeds.as_mut().expect("what was fed came through a feed");
@@ -176,7 +176,7 @@ impl WatchStream {
             FeedItem::Progress(revision) => next.max(revision.saturating_add(1)),
             FeedItem::Events(events) if lasting && events.last() > current => {
                 self.shared.notify_at(events.last(), &self.mailbox, ProgressScope::Feed(handle));
-                feeds.hold(ticket, FeedItem::Events(events));
+                feeds.hold(feed_id, FeedItem::Events(events));
                 return;
             }
             FeedItem::Events(events) => {
@@ -186,8 +186,12 @@ impl WatchStream {
                 let prev_kv = watcher.target.prev_kv;
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
-                let due =
-                    PendingResponse { to: watcher.target, revision: current, bytes, origin: EventSource::Feed(ticket) };
+                let due = PendingResponse {
+                    to: watcher.target,
+                    revision: current,
+                    bytes,
+                    origin: EventSource::Feed(feed_id),
+                };
                 if self.outbox.respond(&due, shown, base, out) {
                     watcher.got_events();
                 }
@@ -196,7 +200,7 @@ impl WatchStream {
         };
         if lasting || next < self.shared.history.retained() {
             watcher.sync = SyncState::Fed { entry, next, lasting };
-            feeds.request_more(ticket);
+            feeds.request_more(feed_id);
         } else {
             watcher.sync = SyncState::Unsynced { entry, next };
             feeds.end(handle);

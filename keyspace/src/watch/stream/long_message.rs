@@ -4,7 +4,7 @@ use super::{WatchStream, watcher::SyncState};
 use crate::{
     cold::ValueError,
     watch::{
-        feed::Ticket,
+        feed::FeedId,
         outbox::WatcherReply,
         values::{FinishedLoad, LoadFailure, PendingLoad},
     },
@@ -12,7 +12,7 @@ use crate::{
 
 impl WatchStream {
     /// The feed that delivered the long message which `StreamPoll::Long` has announced.
-    pub fn long_message_feed(&self) -> Option<Ticket> {
+    pub fn long_message_feed(&self) -> Option<FeedId> {
         self.outbox.long_message_feed()
     }
 

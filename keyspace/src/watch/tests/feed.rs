@@ -22,9 +22,9 @@ fn said(revisions: &[i64]) -> FeedItem {
     FeedItem::Events(Events::new(&events.collect::<Vec<_>>()).unwrap())
 }
 
-fn opened(client: &mut Client) -> Ticket {
+fn opened(client: &mut Client) -> FeedId {
     match client.stream.take_feed_command() {
-        Some(FeedCommand::Open(catch_up)) => catch_up.ticket,
+        Some(FeedCommand::Open(catch_up)) => catch_up.feed_id,
         order => panic!("{order:?}"),
     }
 }
@@ -38,16 +38,16 @@ fn b21_a_start_before_the_window_is_fed_and_spliced_at_a_revision_boundary() {
     let Some(FeedCommand::Open(catch_up)) = client.stream.take_feed_command() else { panic!("a feed is needed") };
     let request = WatchCreateRequest { prev_kv: true, filters: vec![1], ..from(3) };
     assert_eq!((catch_up.request, catch_up.lasting), (request, false));
-    client.stream.feed(catch_up.ticket, said(&[3, 4]));
+    client.stream.feed(catch_up.feed_id, said(&[3, 4]));
     assert_eq!(client.shown(), ["0@9 a=3@3 a=4@4"]);
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(catch_up.ticket)));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(catch_up.feed_id)));
     world.put("a", "10");
-    client.stream.feed(catch_up.ticket, said(&[5]));
+    client.stream.feed(catch_up.feed_id, said(&[5]));
     assert_eq!(
         client.shown(),
         ["0@10 a=5@5", "0@10 a=6@6(was 5) a=7@7(was 6) a=8@8(was 7) a=9@9(was 8) a=10@10(was 9)"]
     );
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(catch_up.ticket)));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(catch_up.feed_id)));
     assert_eq!(world.hub.stats().unsynced, 0);
     world.put("a", "11");
     assert_eq!(client.shown(), ["0@11 a=11@11(was 10)"]);
@@ -59,14 +59,14 @@ fn b20_duplicate_and_overlapping_feed_events_are_delivered_once() {
     let mut client = world.open();
     client.create(from(3));
     client.read();
-    let ticket = opened(&mut client);
-    client.stream.feed(ticket, said(&[2, 3]));
+    let feed_id = opened(&mut client);
+    client.stream.feed(feed_id, said(&[2, 3]));
     assert_eq!(client.shown(), ["0@9 a=3@3"], "what lies before its start is not for it");
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(ticket)));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(feed_id)));
     // The upstream is ahead of the mirror. Later headers have the mirror's revision.
-    client.stream.feed(ticket, said(&[3, 4, 5, 6, 7, 8, 9, 10, 11]));
+    client.stream.feed(feed_id, said(&[3, 4, 5, 6, 7, 8, 9, 10, 11]));
     assert_eq!(client.shown(), ["0@9 a=4@4 a=5@5 a=6@6 a=7@7 a=8@8 a=9@9"]);
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(ticket)));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(feed_id)));
     for value in ["10", "11", "12"] {
         world.put("a", value);
     }
@@ -79,14 +79,14 @@ fn b12_progress_covers_a_fed_watcher_only_after_it_has_caught_up() {
     let mut client = world.open();
     client.create(WatchCreateRequest { progress_notify: true, ..from(3) });
     client.read();
-    let ticket = opened(&mut client);
+    let feed_id = opened(&mut client);
     client.stream.request_progress();
     client.stream.tick_progress();
     assert_eq!(client.shown(), Vec::<String>::new());
-    client.stream.feed(ticket, FeedItem::Progress(4));
+    client.stream.feed(feed_id, FeedItem::Progress(4));
     assert_eq!(client.shown(), Vec::<String>::new(), "the upstream's progress is for the feed alone");
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(ticket)));
-    client.stream.feed(ticket, FeedItem::Progress(9));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(feed_id)));
+    client.stream.feed(feed_id, FeedItem::Progress(9));
     client.poll(&mut BytesMut::new(), 1);
     client.stream.request_progress();
     assert_eq!(client.shown(), ["-1@9"]);
@@ -98,10 +98,10 @@ fn b16_an_upstream_compaction_ends_the_watcher_with_its_revision() {
     let mut client = world.open();
     client.create(from(3));
     client.read();
-    let ticket = opened(&mut client);
-    client.stream.feed(ticket, FeedItem::Compacted(5));
+    let feed_id = opened(&mut client);
+    client.stream.feed(feed_id, FeedItem::Compacted(5));
     assert_eq!(client.shown(), ["0@0 canceled compacted=5"]);
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(ticket)));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(feed_id)));
     world.put("a", "10");
     client.stream.request_progress();
     assert_eq!(client.shown(), Vec::<String>::new());
@@ -113,14 +113,14 @@ fn b15_a_cancelled_watcher_closes_its_feed_and_leaves_nothing_to_its_successor()
     let mut client = world.open();
     client.create(from(3));
     client.read();
-    let ticket = opened(&mut client);
-    client.stream.feed(ticket, said(&[3]));
+    let feed_id = opened(&mut client);
+    client.stream.feed(feed_id, said(&[3]));
     client.stream.cancel(0);
     client.create(from(4));
     assert_eq!(client.shown(), ["0@9 canceled", "1@9 created"]);
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(ticket)));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(feed_id)));
     let second = opened(&mut client);
-    client.stream.feed(ticket, said(&[3]));
+    client.stream.feed(feed_id, said(&[3]));
     client.stream.feed(second, said(&[4, 5]));
     assert_eq!(client.shown()[0], "1@9 a=4@4 a=5@5", "what was on its way to the first is dropped");
 }
@@ -142,8 +142,8 @@ fn b22_a_client_that_falls_behind_the_window_costs_one_response_and_loses_nothin
         seen.extend(events.map(|event| event.kv.as_ref().unwrap().mod_revision));
     };
     take(&mut client);
-    let ticket = opened(&mut client);
-    client.stream.feed(ticket, said(&(behind + 10..behind + 15).collect::<Vec<_>>()));
+    let feed_id = opened(&mut client);
+    client.stream.feed(feed_id, said(&(behind + 10..behind + 15).collect::<Vec<_>>()));
     take(&mut client);
     assert_eq!(seen, (10..=behind + 19).collect::<Vec<_>>());
     assert_eq!(world.hub.stats().unsynced, 0);
@@ -156,10 +156,10 @@ fn b10_fragments_of_a_feed_response_are_not_interleaved() {
     client.create(WatchCreateRequest { fragment: true, ..from(3) });
     client.create(from(0));
     client.read();
-    let ticket = opened(&mut client);
+    let feed_id = opened(&mut client);
     let large = "v".repeat(300_000);
     let events: Vec<_> = (3..6).map(|at| event("a", Some(&large), 2, at - 1, at)).collect();
-    client.stream.feed(ticket, FeedItem::Events(Events::new(&events).unwrap()));
+    client.stream.feed(feed_id, FeedItem::Events(Events::new(&events).unwrap()));
     world.put("a", "10");
     let ids: Vec<_> = client.read().iter().map(|response| (response.watch_id, response.fragment)).collect();
     let first = ids.iter().position(|(id, _)| *id == 0).unwrap();
@@ -179,14 +179,14 @@ fn a_stream_opens_some_feeds_at_a_time_and_the_rest_in_turn() {
     loop {
         while let Some(order) = client.stream.take_feed_command() {
             match order {
-                FeedCommand::Open(catch_up) => open.push(catch_up.ticket),
-                FeedCommand::Close(ticket) => open.retain(|of| *of != ticket),
-                FeedCommand::More(ticket) => panic!("{ticket:?} was fed all it needs"),
+                FeedCommand::Open(catch_up) => open.push(catch_up.feed_id),
+                FeedCommand::Close(feed_id) => open.retain(|of| *of != feed_id),
+                FeedCommand::More(feed_id) => panic!("{feed_id:?} was fed all it needs"),
             }
         }
         assert!(open.len() <= 16);
-        let Some(ticket) = open.first().copied() else { break };
-        client.stream.feed(ticket, said(&[3, 4, 5]));
+        let Some(feed_id) = open.first().copied() else { break };
+        client.stream.feed(feed_id, said(&[3, 4, 5]));
         client.read();
         served += 1;
     }
@@ -201,22 +201,22 @@ fn an_unmirrored_range_keeps_its_feed() {
     let Some(FeedCommand::Open(catch_up)) = client.stream.take_feed_command() else { panic!("a feed is needed") };
     assert_eq!((catch_up.request.start_revision, catch_up.lasting), (2, true), "after the revision it was created at");
     let put = event("elsewhere", Some("x"), 2, 1, 2);
-    client.stream.feed(catch_up.ticket, FeedItem::Events(Events::new(&[put]).unwrap()));
+    client.stream.feed(catch_up.feed_id, FeedItem::Events(Events::new(&[put]).unwrap()));
     assert_eq!(client.shown(), ["0@1 created"], "the mirror is at 1, and headers may not go down from 2");
     world.put("a", "2");
     assert_eq!(client.shown(), ["0@2 elsewhere=x@2"]);
     world.put("a", "3");
     client.stream.request_progress();
     assert_eq!(client.shown(), Vec::<String>::new(), "the feed has not said yet that there is nothing more");
-    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(catch_up.ticket)));
-    client.stream.feed(catch_up.ticket, FeedItem::Progress(3));
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(catch_up.feed_id)));
+    client.stream.feed(catch_up.feed_id, FeedItem::Progress(3));
     client.read();
     client.stream.request_progress();
     assert_eq!(client.shown(), ["-1@3"]);
     client.stream.cancel(0);
     assert_eq!(
         client.stream.take_feed_command(),
-        Some(FeedCommand::Close(catch_up.ticket)),
+        Some(FeedCommand::Close(catch_up.feed_id)),
         "and nothing is asked of it before"
     );
 }

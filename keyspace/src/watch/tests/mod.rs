@@ -19,7 +19,7 @@ use forebay_proto::mvccpb;
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::{Events, FeedCommand, FeedItem, HeaderBase, History, HistoryAccess, Hub, StreamPoll, Ticket, WatchStream};
+use super::{Events, FeedCommand, FeedId, FeedItem, HeaderBase, History, HistoryAccess, Hub, StreamPoll, WatchStream};
 use crate::record::{Batch, Change, Put, Revision, Version};
 
 pub(crate) const BASE: HeaderBase = HeaderBase { cluster_id: 11, member_id: 12, raft_term: 13 };

@@ -9,7 +9,7 @@ use forebay_proto::etcdserverpb::{
 use forebay_proto::mvccpb::KeyValue;
 
 use super::{
-    super::{Answer, History, Kind, Operation, Outcome, Request, Time, check},
+    super::{Answer, History, Operation, Outcome, Request, Time, ViolationKind, check},
     kinds,
 };
 
@@ -65,7 +65,7 @@ fn an_unanswered_write_happens_once() {
         get(2, 3, 1, "a", Some(("x", 1, 1))),
         get(4, 5, 2, "a", Some(("x", 2, 2))),
     ]);
-    assert!(kinds(&twice).contains(&Kind::Unwritten));
+    assert!(kinds(&twice).contains(&ViolationKind::Unwritten));
 }
 
 #[test]
@@ -100,6 +100,6 @@ fn the_search_finds_the_write_that_explains_the_history() {
 #[test]
 fn an_unexplained_revision_is_a_violation_unless_there_are_other_writers() {
     let gap = vec![put(1, "a", "x", Some((2, 2))), get(3, 4, 2, "a", Some(("x", 2, 1)))];
-    assert_eq!(kinds(&history(gap.clone())), [Kind::Unwritten]);
+    assert_eq!(kinds(&history(gap.clone())), [ViolationKind::Unwritten]);
     assert_eq!(kinds(&History { exclusive: false, ..history(gap) }), []);
 }

@@ -9,7 +9,7 @@ use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
 
 use super::{
     super::{
-        Answer, History, Kind, Outcome, Refusal, Request, WatchMessage,
+        Answer, History, Outcome, Refusal, Request, ViolationKind, WatchMessage,
         answers::{header, reports_change},
         check,
     },
@@ -20,12 +20,12 @@ use super::{
 type Plant = fn(&mut History, &mut StdRng) -> Option<()>;
 
 /// Inserts a violation into many histories. Each must be found, and must have the right kind.
-fn is_found(plant: Plant, kind: Kind) {
+fn is_found(plant: Plant, kind: ViolationKind) {
     is_found_as(plant, &[kind]);
 }
 
 /// Like [`is_found`], but the violation may have any of these kinds.
-fn is_found_as(plant: Plant, kinds: &[Kind]) {
+fn is_found_as(plant: Plant, kinds: &[ViolationKind]) {
     let mut planted = 0;
     for seed in 0..40 {
         let mut history = generated::history(seed, 400, Fault::None);
@@ -92,7 +92,7 @@ fn a_read_of_the_past_is_stale() {
             set_header(response_mut(history, index), before - 1);
             Some(())
         },
-        Kind::Stale,
+        ViolationKind::Stale,
     );
 }
 
@@ -106,7 +106,7 @@ fn a_value_that_was_never_written_is_a_wrong_answer() {
             response.kvs[0].value = Bytes::from("never written");
             Some(())
         },
-        Kind::WrongAnswer,
+        ViolationKind::WrongAnswer,
     );
 }
 
@@ -120,7 +120,7 @@ fn a_wrong_count_or_txn_branch_is_detected() {
             response.count += 1;
             Some(())
         },
-        Kind::WrongAnswer,
+        ViolationKind::WrongAnswer,
     );
     is_found(
         |history, rng| {
@@ -130,7 +130,7 @@ fn a_wrong_count_or_txn_branch_is_detected() {
             response.succeeded = !response.succeeded;
             Some(())
         },
-        Kind::WrongAnswer,
+        ViolationKind::WrongAnswer,
     );
 }
 
@@ -144,7 +144,7 @@ fn a_wrong_previous_value_is_detected() {
             response.prev_kv = None;
             Some(())
         },
-        Kind::WrongAnswer,
+        ViolationKind::WrongAnswer,
     );
 }
 
@@ -159,7 +159,7 @@ fn two_writes_cannot_share_a_revision() {
             set_header(response_mut(history, b), taken);
             Some(())
         },
-        Kind::SharedRevision,
+        ViolationKind::SharedRevision,
     );
 }
 
@@ -173,7 +173,7 @@ fn a_refused_write_must_have_no_effect() {
             history.operations[index].outcome = Outcome::Refused { at, refusal: Refusal::Other };
             Some(())
         },
-        Kind::Unwritten,
+        ViolationKind::Unwritten,
     );
 }
 
@@ -192,7 +192,7 @@ fn a_write_cannot_be_visible_before_it_is_sent() {
             history.operations[index].called = at + 1;
             Some(())
         },
-        Kind::Premature,
+        ViolationKind::Premature,
     );
 }
 
@@ -214,7 +214,7 @@ fn a_refusal_needs_a_cause() {
             history.operations[index].outcome = Outcome::Refused { at, refusal: Refusal::Compacted };
             Some(())
         },
-        Kind::WrongRefusal,
+        ViolationKind::WrongRefusal,
     );
 }
 
@@ -229,7 +229,7 @@ fn an_event_that_is_left_out_is_lost() {
             }
             Some(())
         },
-        &[Kind::Lost, Kind::FalseProgress],
+        &[ViolationKind::Lost, ViolationKind::FalseProgress],
     );
 }
 
@@ -241,7 +241,7 @@ fn a_stalled_watch_has_lost_events() {
             history.watches[watch].messages.truncate(message);
             Some(())
         },
-        Kind::Lost,
+        ViolationKind::Lost,
     );
 }
 
@@ -254,7 +254,7 @@ fn a_message_that_comes_twice_or_late_is_disordered() {
             history.watches[watch].messages.insert(message + 1, again);
             Some(())
         },
-        Kind::Disordered,
+        ViolationKind::Disordered,
     );
     is_found(
         |history, rng| {
@@ -264,7 +264,7 @@ fn a_message_that_comes_twice_or_late_is_disordered() {
             history.watches[watch].messages.swap(message, message + 1);
             Some(())
         },
-        Kind::Disordered,
+        ViolationKind::Disordered,
     );
 }
 
@@ -281,7 +281,7 @@ fn a_revision_in_two_messages_is_torn() {
             messages.insert(message + 1, rest);
             Some(())
         },
-        Kind::Torn,
+        ViolationKind::Torn,
     );
 }
 
@@ -298,7 +298,7 @@ fn a_progress_notification_must_not_precede_its_events() {
             messages.insert(message, WatchMessage { at, response });
             Some(())
         },
-        Kind::FalseProgress,
+        ViolationKind::FalseProgress,
     );
 }
 
@@ -311,7 +311,7 @@ fn an_altered_event_is_detected() {
             event.kv.as_mut()?.value = Bytes::from("never written");
             Some(())
         },
-        Kind::WrongEvent,
+        ViolationKind::WrongEvent,
     );
 }
 
@@ -329,6 +329,6 @@ fn a_watch_cancelled_as_compacted_needs_a_compaction() {
             messages.push(WatchMessage { at, response });
             Some(())
         },
-        Kind::WrongCancel,
+        ViolationKind::WrongCancel,
     );
 }
