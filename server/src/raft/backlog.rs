@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::handle::{APPLY_GAP_MAX, Proposal};
+use super::{handle::APPLY_GAP_MAX, mailbox::Proposal};
 
 /// Maximum number of proposals in one step. The first entry of a batch waits for the last one, so the rest is left for
 /// the next step. Must be less than [`APPLY_GAP_MAX`]; otherwise a batch that is committed at once would look as if

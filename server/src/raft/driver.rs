@@ -27,7 +27,8 @@ use super::{
     DropReason, Leadership, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
     backlog::Backlog,
     group_commit::GroupCommit,
-    handle::{Control, Inbox, Role, SharedRaftState},
+    handle::{Role, SharedRaftState},
+    mailbox::{Control, Inbox},
     node::{Node, Ready, StepError},
     reads::ReadIndexRounds,
 };

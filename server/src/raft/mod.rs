@@ -16,7 +16,7 @@
 //! - [`log`] keeps the latest part of the log in memory, where the library reads it.
 //! - [`translate`] converts between the library's messages and etcd's. Only this module knows both.
 //! - [`driver`] executes the outputs of the node in order, on one thread. [`backlog`] and [`reads`] hold requests that
-//!   must wait. Other threads use [`handle`]. [`snapshots`] makes and installs snapshots.
+//!   must wait. Other threads use [`handle`] to fill the [`mailbox`]. [`snapshots`] makes and installs snapshots.
 //! - [`start`] opens or creates the files, and connects the node with the state machine. [`thread`] runs it.
 //!
 //! **Invariants.** No message is sent before the data that it confirms is synced. A leader's new entries may be sent
@@ -30,6 +30,7 @@ mod group_commit;
 mod handle;
 mod log;
 mod logger;
+mod mailbox;
 mod metrics;
 mod node;
 mod reads;
@@ -52,7 +53,8 @@ pub(crate) use self::thread::panic_text;
 #[cfg(test)]
 pub(crate) use self::{driver::Driver, start::StartContext};
 pub use self::{
-    handle::{Progress, Proposal, QueueError, RaftHandle, RaftStatus, Role},
+    handle::{RaftHandle, RaftStatus, Role},
+    mailbox::{Progress, Proposal, QueueError},
     metrics::RaftMetrics,
     start::{Bootstrap, OpenedLog},
     thread::RaftThread,

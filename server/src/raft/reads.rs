@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::handle::ReadWaiter;
+use super::mailbox::ReadWaiter;
 
 /// The time after which a round without a response is replaced by a new one. The request or the response may be lost,
 /// and a new round gets a new read index.
@@ -103,7 +103,7 @@ impl ReadIndexRounds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::handle::tests::read_waiter;
+    use crate::raft::mailbox::tests::read_waiter;
 
     fn start() -> Instant {
         Instant::now()
