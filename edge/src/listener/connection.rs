@@ -1,0 +1,224 @@
+//! Serves one accepted connection: the TLS handshake, then HTTP/1.1 or HTTP/2 until the connection closes.
+
+use std::{
+    fmt::Display,
+    future::Future,
+    io,
+    net::SocketAddr,
+    num::NonZeroU32,
+    pin::{Pin, pin},
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use forebay_http2::server::{Connection, ServerSettings};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::UnixStream,
+    sync::Notify,
+    time::Instant,
+};
+use tokio_rustls::server::TlsStream;
+
+use super::{
+    connection_limiter::ConnectionPermit,
+    drain::Drain,
+    limits::ListenerLimits,
+    ping_batcher::{BatchedSocket, SLOT},
+    protocol_detection::{DetectedProtocol, detect_protocol},
+    request::{ConnectionContext, content_type_is_grpc},
+};
+use crate::{
+    Api, http1,
+    rewind::Rewind,
+    tls::{Acceptor, TlsPeer},
+};
+
+pub(super) type Stream = tokio_util::either::Either<BatchedSocket, UnixStream>;
+
+/// The receive window of a stream. The largest request of the default size fits without a round trip.
+const STREAM_WINDOW: u32 = 2 << 20;
+/// The receive window of a connection, which all its streams share.
+const CONNECTION_WINDOW: u32 = 4 << 20;
+/// Bytes that are read from a client that does not use TLS on a TLS port.
+const PLAIN_READ: u64 = 64 << 10;
+/// How long a connection may take to close after it was asked to.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Limits the warnings about new connections that fail their TLS handshake. Any client can cause them.
+static REJECTION_LINES: LazyLock<DefaultDirectRateLimiter> =
+    LazyLock::new(|| RateLimiter::direct(Quota::per_minute(const { NonZeroU32::new(60).unwrap() })));
+
+/// The state that all connections of a listener share.
+pub(super) struct ListenerContext {
+    pub(super) service: Api,
+    pub(super) http2: ServerSettings,
+    /// How long a client may take for the TLS handshake and to show its HTTP version, and for the head of an HTTP/1.1
+    /// request.
+    pub(super) header_timeout: Duration,
+    pub(super) tls: Option<Acceptor>,
+    pub(super) drain: Drain,
+}
+
+impl ListenerContext {
+    pub(super) async fn serve_connection(
+        self: Arc<Self>,
+        stream: Stream,
+        address: SocketAddr,
+        permit: ConnectionPermit,
+    ) {
+        // Without TLS, a client that sends nothing is idle and has no deadline. A TLS handshake has one, because it
+        // costs work.
+        let Some(tls) = &self.tls else { return self.serve_http(stream, None, address, None, permit).await };
+        let deadline = Instant::now() + self.header_timeout;
+        let handshake = tokio::select! {
+            handshake = tokio::time::timeout_at(deadline, accept_tls(tls, stream, address)) => handshake,
+            _ = permit.close_requested() => return,
+            _ = self.drain.started() => return,
+        };
+        match handshake {
+            Ok(Ok((stream, tls))) => self.serve_http(stream, Some(deadline), address, Some(tls), permit).await,
+            // Health checks of load balancers connect and close without a byte.
+            Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof && REJECTION_LINES.check().is_ok() => {
+                tracing::warn!(%error, peer = %address, "rejected connection");
+            }
+            Ok(Err(error)) => tracing::debug!(%error, peer = %address, "rejected connection"),
+            Err(_) => tracing::debug!(peer = %address, "the TLS handshake timed out"),
+        }
+    }
+
+    async fn serve_http<T>(
+        &self,
+        stream: T,
+        deadline: Option<Instant>,
+        address: SocketAddr,
+        tls: Option<TlsPeer>,
+        permit: ConnectionPermit,
+    ) where
+        T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let detected = tokio::select! {
+            detected = detect_protocol(stream, deadline, self.header_timeout) => detected,
+            _ = permit.close_requested() => return,
+            _ = self.drain.started() => return,
+        };
+        permit.begin();
+        let ListenerContext { service, http2, header_timeout, drain, .. } = self;
+        let client = &ConnectionContext { service, address, tls, permit: permit.clone() };
+        let ended = match detected {
+            Ok(DetectedProtocol::Http1(stream, ahead)) => {
+                let closing = Notify::new();
+                let serving =
+                    http1::serve(stream, &ahead, *header_timeout, &closing, |request| client.respond(request));
+                serve_until_closed(serving, |_| closing.notify_one(), drain, &permit, address).await
+            }
+            Ok(DetectedProtocol::Http2(stream, ahead)) => {
+                let serving = Connection::new(stream, &ahead, http2, |request| client.respond(request));
+                serve_until_closed(serving, |serving| serving.get_mut().graceful_shutdown(), drain, &permit, address)
+                    .await
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(error) = ended {
+            tracing::debug!(error, peer = %address, "connection ended");
+        }
+    }
+}
+
+/// Performs the TLS handshake. A client that does not use TLS gets a response that says what to do.
+async fn accept_tls(
+    tls: &Acceptor,
+    mut stream: Stream,
+    address: SocketAddr,
+) -> io::Result<(TlsStream<Rewind<Stream>>, TlsPeer)> {
+    const PLAIN: &[u8] = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
+        Client sent an HTTP request to an HTTPS server. Use https://.\n";
+    let mut ahead = [0; 1];
+    stream.read_exact(&mut ahead).await?;
+    if ahead[0].is_ascii_alphabetic() {
+        stream.write_all(PLAIN).await?;
+        stream.shutdown().await?;
+        // If the server closed the connection with unread data, the client's system would drop the response.
+        let _ = tokio::io::copy(&mut stream.take(PLAIN_READ), &mut tokio::io::sink()).await;
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "plain HTTP request on a TLS port; its client should use https://",
+        ));
+    }
+    tls.accept(Rewind { ahead: Bytes::copy_from_slice(&ahead), stream }, address).await
+}
+
+/// Serves a connection until it ends or must be closed.
+async fn serve_until_closed<C, E>(
+    serving: C,
+    shut_down: impl Fn(Pin<&mut C>),
+    drain: &Drain,
+    permit: &ConnectionPermit,
+    address: SocketAddr,
+) -> Result<(), String>
+where
+    C: Future<Output = Result<(), E>>,
+    E: Display,
+{
+    let mut serving = pin!(serving);
+    let ended = tokio::select! {
+        biased;
+        reason = poll_when_woken(CloseReason::wait(drain, permit)) => match reason {
+            CloseReason::Drain => {
+                shut_down(serving.as_mut());
+                serving.await
+            }
+            CloseReason::Stalled => {
+                tracing::warn!(peer = %address, "closed a stalled connection because other requests need its memory");
+                return Ok(());
+            }
+            CloseReason::Requested => {
+                shut_down(serving.as_mut());
+                tokio::time::timeout(CLOSE_TIMEOUT, serving).await.unwrap_or(Ok(()))
+            }
+        },
+        ended = serving.as_mut() => ended,
+    };
+    ended.map_err(|error| error.to_string())
+}
+
+/// The reason why the server closes a connection.
+enum CloseReason {
+    Drain,
+    Stalled,
+    Requested,
+}
+
+impl CloseReason {
+    async fn wait(drain: &Drain, permit: &ConnectionPermit) -> CloseReason {
+        tokio::select! {
+            () = drain.started() => CloseReason::Drain,
+            () = permit.aborted() => CloseReason::Stalled,
+            () = permit.close_requested() => CloseReason::Requested,
+        }
+    }
+}
+
+/// Polls a future only when it was woken itself, not whenever its task is. This saves the locks that it takes.
+async fn poll_when_woken<F: Future>(future: F) -> F::Output {
+    FuturesUnordered::from_iter([future]).select_next_some().await
+}
+
+pub(super) fn http2_settings(limits: &ListenerLimits) -> ServerSettings {
+    ServerSettings {
+        max_concurrent_streams: limits.max_concurrent_streams,
+        max_header_bytes: limits.max_header_bytes,
+        stream_window: STREAM_WINDOW,
+        connection_window: CONNECTION_WINDOW,
+        keepalive_interval: limits.keepalive_interval,
+        keepalive_timeout: limits.keepalive_timeout,
+        // A ping that has waited for its batch seems that much closer to the next one.
+        ping_interval_min: limits.keepalive_min_time.saturating_sub(SLOT),
+        // gRPC requests may break rules of RFC 9113 that no call depends on. etcd accepts them too, because its gRPC
+        // library reads only what a call needs.
+        may_be_irregular: content_type_is_grpc,
+    }
+}
