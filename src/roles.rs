@@ -6,6 +6,7 @@ mod forward;
 mod ports;
 mod quotas;
 mod settings;
+mod sockets;
 mod tls;
 
 use std::{path::Path, sync::Arc, time::Duration};

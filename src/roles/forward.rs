@@ -15,7 +15,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{RoleExit, ports};
+use super::{RoleExit, sockets};
 use crate::{discovery::dns::Resolver, flags::forward::ForwardConfig, notify, signals};
 
 /// The timeout for connecting to an endpoint.
@@ -38,7 +38,7 @@ struct Endpoint {
 
 /// Forwards connections until a signal stops the process.
 pub async fn forward(config: ForwardConfig) -> anyhow::Result<RoleExit> {
-    let listener = ports::bind_tcp(&config.listen).await?;
+    let listener = sockets::bind_tcp(&config.listen).await?;
     let addresses = endpoints(&config).await?;
     tracing::warn!(
         "connections are forwarded unread, so no limits apply and clients that follow the member list bypass this \
