@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_request_reserves_nothing_and_is_not_forwarded() {
+    fn an_incomplete_message_reserves_nothing_and_is_not_forwarded() {
         // The last message is complete, but its upstream waits for the end of the body.
         for (begun, read_to_end, holds) in
             [(&b"\0\0\x10\0\0ab"[..], false, 0), (b"\x01\0\x10\0\0ab", false, 0), (b"\0\0\0\0\x02ab", true, 7)]

@@ -221,7 +221,7 @@ fn nested_txn(depth: usize) -> String {
 }
 
 #[test]
-fn nesting_is_limited_on_both_paths_and_accepted_messages_decode() {
+fn nesting_is_limited_in_both_directions_and_accepted_messages_decode() {
     let route = Route::find("/v3/kv/txn").unwrap();
     let mut protobuf = Vec::new();
     route.request(nested_txn(TXN_DEPTH_MAX - 1).as_bytes(), &mut protobuf).unwrap();

@@ -1,6 +1,9 @@
 //! Users, roles, passwords, tokens and client certificates.
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use forebay_edge::{grpc, listener::Peer, tls::TlsPeer};
 use forebay_proto::{
@@ -60,6 +63,18 @@ pub async fn log_in(node: &Node, name: &str) -> HeaderMap {
 async fn read(node: &Node, who: &HeaderMap, key: &str) -> Result<i64, (Code, String)> {
     let answer = node.call_with::<RangeResponse>(RANGE, who.clone(), &get(key)).await;
     answer.map(|answer| answer.count).map_err(|status| (status.code(), status.message().to_owned()))
+}
+
+/// Writes a secret into `dir`. Returns options for JWTs that are signed with it.
+fn jwt_options(dir: &Path) -> JwtOptions {
+    let secret = dir.join("secret");
+    std::fs::write(&secret, "shared by all members").unwrap();
+    JwtOptions {
+        method: "HS256".to_owned(),
+        public_key: None,
+        private_key: Some(secret),
+        ttl: Duration::from_secs(300),
+    }
 }
 
 fn denied() -> Result<i64, (Code, String)> {
@@ -237,14 +252,7 @@ async fn a_certificate_identifies_a_user_with_client_cert_auth() {
 #[tokio::test]
 async fn a_signed_token_is_good_until_users_or_roles_change() {
     let keys = tempfile::tempdir().unwrap();
-    let secret = keys.path().join("secret");
-    std::fs::write(&secret, "shared by all members").unwrap();
-    let options = JwtOptions {
-        method: "HS256".to_owned(),
-        public_key: None,
-        private_key: Some(secret),
-        ttl: Duration::from_secs(300),
-    };
+    let options = jwt_options(keys.path());
     let signed = |config: &mut Config| config.auth_token = TokenKind::Jwt(options.clone());
     let node = Node::with(signed).await;
     set_up_auth(&node).await;
@@ -305,18 +313,32 @@ async fn no_password_is_hashed_for_a_caller_that_apply_would_refuse() {
 
 #[tokio::test]
 async fn passwords_and_jwts_do_not_appear_in_the_wal() {
-    let node = Node::start().await;
-    let password = "correct horse battery staple";
-    node.user_add(user("clear", password)).await.unwrap();
-    set_up_auth(&node).await;
-    let request = AuthenticateRequest { name: "clear".to_owned(), password: password.to_owned() };
-    let framed = grpc::encode(&request);
-    assert!(AuthenticateRequest::decode(&framed[grpc::PREFIX..]).is_ok());
-    node.authenticate(request).await.unwrap();
-    let wal = node.path().join("member/wal");
-    for file in std::fs::read_dir(wal).unwrap() {
-        let bytes = std::fs::read(file.unwrap().path()).unwrap();
-        assert!(!bytes.windows(password.len()).any(|window| window == password.as_bytes()));
+    let keys = tempfile::tempdir().unwrap();
+    for kind in [TokenKind::Simple(Duration::from_secs(300)), TokenKind::Jwt(jwt_options(keys.path()))] {
+        let node = Node::with(|config| config.auth_token = kind.clone()).await;
+        let password = "correct horse battery staple";
+        node.user_add(user("clear", password)).await.unwrap();
+        set_up_auth(&node).await;
+        let request = AuthenticateRequest { name: "clear".to_owned(), password: password.to_owned() };
+        let framed = grpc::encode(&request);
+        assert!(AuthenticateRequest::decode(&framed[grpc::PREFIX..]).is_ok());
+        node.authenticate(request).await.unwrap();
+        let alice = log_in(&node, "alice").await;
+        node.call_with::<PutResponse>(PUT, alice.clone(), &put("a", "written with a token")).await.unwrap();
+
+        let files = std::fs::read_dir(node.path().join("member/wal")).unwrap();
+        let files: Vec<_> = files.map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect();
+        // The files are preallocated. Their first MiB has all entries, because the last put is found there.
+        let is_in_wal = |text: &str| {
+            files.iter().any(|bytes| bytes.windows(text.len()).take(1 << 20).any(|window| window == text.as_bytes()))
+        };
+        assert!(is_in_wal("written with a token"));
+        assert!(!is_in_wal(password));
+        let (prefix, suffix) = alice["token"].to_str().unwrap().rsplit_once('.').unwrap();
+        match kind {
+            TokenKind::Jwt(_) => assert!(!is_in_wal(suffix), "the signature of a JWT is in the WAL"),
+            _ => assert!(is_in_wal(prefix), "members learn a simple token from the log, as in etcd"),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn identical_lists_share_one_paged_read() {
+async fn identical_lists_share_paged_reads() {
     let store = Store::new(12_345, 300, Duration::from_millis(20));
     let setup = Setup::new(store, Policy::builtin());
     let want = setup.store.range(&list());
