@@ -146,8 +146,8 @@ impl HttpHandler {
     }
 }
 
-/// Lets a router respond. Unless the body is [`StreamingResponse`], it is collected, so that the listener can account for its
-/// memory.
+/// Lets a router respond. Unless the body is [`StreamingResponse`], it is collected, so that the listener can account
+/// for its memory.
 pub async fn serve(router: &Router, request: Request) -> Response {
     let Ok(response) = router.clone().call(request).await;
     let (mut head, body) = response.into_parts();

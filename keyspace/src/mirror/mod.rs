@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The mirror serves reads at or above the floor, and knows all changes above the floor. Between the upstream's
-//! compaction and the floor, only the upstream has the data: a read fails with [`MirrorReadError::Outside`], and a watcher
-//! asks for a private feed ([`crate::watch::FeedRequest`]). Below the compaction, both fail as they would at the upstream,
-//! even if the window still has the data.
+//! compaction and the floor, only the upstream has the data: a read fails with [`MirrorReadError::Outside`], and a
+//! watcher asks for a private feed ([`crate::watch::FeedRequest`]). Below the compaction, both fail as they would at
+//! the upstream, even if the window still has the data.
 //!
 //! Every message of the upstream is compared with the known state. A contradiction is a [`Desync`]: the mirror accepts
 //! no more changes until it is filled again. Readers still see the state from before the contradiction.
