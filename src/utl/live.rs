@@ -154,7 +154,8 @@ impl ConnectionSettings {
         if endpoint.scheme == http::uri::Scheme::HTTP {
             return Ok(Arc::new(TcpConnector));
         }
-        let given = !self.cert.is_empty() && !self.key.is_empty();
+        anyhow::ensure!(self.cert.is_empty() == self.key.is_empty(), "--cert and --key must be given together");
+        let given = !self.cert.is_empty();
         let identity = given.then(|| KeyPair { certificate: (&self.cert).into(), key: (&self.key).into() });
         let options = tls::client_options(&self.cacert, self.insecure_skip_tls_verify, identity, "h2");
         let connector = forebay_edge::tls::Connector::new(options).context("cannot set up TLS")?;
