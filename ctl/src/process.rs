@@ -4,10 +4,12 @@ use std::{
     ffi::OsString,
     io,
     os::unix::{ffi::OsStringExt as _, process::ExitStatusExt as _},
-    process::{Command, ExitStatus, Stdio},
+    process::{ExitStatus, Stdio},
 };
 
 use bytes::Bytes;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::Command;
 
 /// The failure of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,15 +21,29 @@ pub struct ProcessFailure {
 
 /// Runs a program and waits for its end. It gets additional environment variables and an empty standard input.
 pub async fn run(command: &[Bytes], variables: Vec<(&'static str, OsString)>) -> Result<(), ProcessFailure> {
+    run_until(command, variables, std::future::pending()).await
+}
+
+/// Like [`run`], but sends SIGTERM to the program when `stop` completes. It still waits for the program's end.
+pub async fn run_until(
+    command: &[Bytes],
+    variables: Vec<(&'static str, OsString)>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ProcessFailure> {
     let mut words = command.iter().map(|word| OsString::from_vec(word.to_vec()));
     let program = words.next().unwrap_or_default();
-    let mut process = Command::new(&program);
-    process.args(words).envs(variables).stdin(Stdio::null());
-    let ended = tokio::task::spawn_blocking(move || process.status()).await.expect("waiting does not panic");
-    match ended {
-        Ok(status) => check_exit(status),
-        Err(error) => Err(ProcessFailure { text: not_run(&program.to_string_lossy(), &error), status: None }),
+    let failure = |error| ProcessFailure { text: not_run(&program.to_string_lossy(), &error), status: None };
+    let mut child = Command::new(&program).args(words).envs(variables).stdin(Stdio::null()).spawn().map_err(failure)?;
+    tokio::select! {
+        _ = child.wait() => {}
+        () = stop => {}
     }
+    // A program that has ended has no ID.
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+        // This fails for a program that runs as another user. Then only waiting is left.
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    check_exit(child.wait().await.map_err(failure)?)
 }
 
 fn check_exit(status: ExitStatus) -> Result<(), ProcessFailure> {

@@ -4,7 +4,7 @@
 //! the lock. Every other client waits until the key before its own is deleted. Clients in other languages that use the
 //! same keys wait in the same queue.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -35,6 +35,9 @@ use crate::{
 
 /// The TTL of an election's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
+
+/// The pause before a leader watches its key again, after the server has ended the watch.
+const REWATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// A lease that is renewed until the value is dropped.
 struct Session {
@@ -173,17 +176,26 @@ fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
 }
 
 /// Waits until this key is the first one. A signal deletes the key, and ends the command like etcdctl.
-async fn wait_in_line(place: &WaitingKey, stop: &mut (impl Future<Output = ()> + Unpin)) -> CommandResult {
+async fn wait_in_line(own_key: &WaitingKey, stop: &mut (impl Future<Output = ()> + Unpin)) -> CommandResult {
     let waited = tokio::select! {
-        waited = wait_with_notice(place.first(), "whoever is first") => waited,
+        waited = wait_with_notice(own_key.first(), "whoever is first") => waited,
         () = stop => Err(Error::Local("context canceled".to_owned())),
     };
     if let Err(error) = waited {
         // If this fails too, the key is deleted when its lease expires.
-        let _ = place.leave().await;
+        let _ = own_key.leave().await;
         return Err(error.into());
     }
     Ok(())
+}
+
+/// Deletes the key after a program has ended. The program's exit status becomes the command's.
+async fn leave_after(ended: Result<(), process::ProcessFailure>, own_key: &WaitingKey) -> CommandResult {
+    let left = own_key.leave().await;
+    match ended {
+        Ok(()) => Ok(left?),
+        Err(ended) => Err(Failure::new(ended.status.unwrap_or(status::ERROR), ended.text)),
+    }
 }
 
 pub async fn lock(call: Rc<Call>) -> CommandResult {
@@ -194,25 +206,21 @@ pub async fn lock(call: Rc<Call>) -> CommandResult {
     let ttl = Some(call.given.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(ELECTION_TTL);
     let session = without_timeout(Session::begin(client, ttl)).await?;
     let mut stop = Box::pin(stop_signal()?);
-    let place = WaitingKey::take(&session, name, Bytes::new()).await?;
-    wait_in_line(&place, &mut stop).await?;
-    let Some(held) = place.read().await? else {
+    let own_key = WaitingKey::take(&session, name, Bytes::new()).await?;
+    wait_in_line(&own_key, &mut stop).await?;
+    let Some(held) = own_key.read().await? else {
         let text = if command.is_empty() { "lock lost on init" } else { "mutex: session is expired" };
         return Err(Failure::new(status::ERROR, text));
     };
     if !command.is_empty() {
         let revision = held.header.map_or(0, |header| header.revision);
-        let variables = vec![("ETCD_LOCK_KEY", os_string(&place.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
-        let ended = process::run(command, variables).await;
-        let left = place.leave().await;
-        return match ended {
-            Ok(()) => Ok(left?),
-            Err(ended) => Err(Failure::new(ended.status.unwrap_or(status::ERROR), ended.text)),
-        };
+        let variables =
+            vec![("ETCD_LOCK_KEY", os_string(&own_key.key)), ("ETCD_LOCK_REV", revision.to_string().into())];
+        return leave_after(process::run(command, variables).await, &own_key).await;
     }
     call.print(&held)?;
     tokio::select! {
-        () = stop => Ok(place.leave().await?),
+        () = stop => Ok(own_key.leave().await?),
         () = session.lost() => Err(Failure::new(status::ERROR, "session expired")),
     }
 }
@@ -223,7 +231,11 @@ pub async fn elect(call: Rc<Call>) -> CommandResult {
         [name] if is_listening => observe(&call, name).await,
         [_] => Err(Failure::arguments("no proposal argument but -l not set")),
         [_, _] if is_listening => Err(Failure::arguments("proposal given but -l is set")),
-        [name, proposal] => campaign(&call, name, proposal).await,
+        [name, proposal] => campaign(&call, name, proposal, &[]).await,
+        // Without the dashes, a proposal with an unquoted space would run a program.
+        [name, proposal, command @ ..] if !is_listening && call.given.before_dashes == Some(2) => {
+            campaign(&call, name, proposal, command).await
+        }
         _ => {
             let text = "elect takes one election name argument and an optional proposal argument";
             Err(Failure::arguments(text))
@@ -231,16 +243,59 @@ pub async fn elect(call: Rc<Call>) -> CommandResult {
     }
 }
 
-async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes) -> CommandResult {
+async fn campaign(call: &Call, name: &Bytes, proposal: &Bytes, command: &[Bytes]) -> CommandResult {
     let session = without_timeout(Session::begin(call.client().await?, ELECTION_TTL)).await?;
     let mut stop = Box::pin(stop_signal()?);
-    let place = WaitingKey::take(&session, name, proposal.clone()).await?;
-    wait_in_line(&place, &mut stop).await?;
-    call.print(&place.read().await?.unwrap_or_default())?;
+    let own_key = WaitingKey::take(&session, name, proposal.clone()).await?;
+    wait_in_line(&own_key, &mut stop).await?;
+    if !command.is_empty() {
+        return run_as_leader(command, &session, &own_key, stop).await;
+    }
+    call.print(&own_key.read().await?.unwrap_or_default())?;
     tokio::select! {
-        () = stop => Ok(place.leave().await?),
+        () = stop => Ok(own_key.leave().await?),
         () = session.lost() => Err(Failure::new(status::ERROR, "elect: session expired")),
     }
+}
+
+/// Runs a program while this key leads. The program gets SIGTERM after a signal, or when the leadership is lost.
+async fn run_as_leader(
+    command: &[Bytes],
+    session: &Session,
+    own_key: &WaitingKey,
+    mut stop: impl Future<Output = ()> + Unpin,
+) -> CommandResult {
+    let deposed = || Failure::new(status::ERROR, "elect: leadership lost");
+    let found = tokio::select! {
+        biased;
+        () = &mut stop => return Ok(own_key.leave().await?),
+        () = session.lost() => None,
+        found = own_key.read() => found?,
+    };
+    let mut revision = found.ok_or_else(deposed)?.header.map_or(0, |header| header.revision);
+    let variables = vec![("ETCD_ELECT_KEY", os_string(&own_key.key)), ("ETCD_ELECT_REV", revision.to_string().into())];
+    // A watch can end although the key exists, for example after a compaction.
+    let deleted = async {
+        while own_key.wait_until_deleted(&own_key.key, revision).await.is_err() {
+            match own_key.read().await {
+                Ok(Some(found)) => revision = found.header.map_or(0, |header| header.revision),
+                Ok(None) => break,
+                // A failed read says nothing about the key. If the failures last, the lease is lost.
+                Err(_) => {}
+            }
+            tokio::time::sleep(REWATCH_PAUSE).await;
+        }
+    };
+    let mut is_deposed = false;
+    let must_end = async {
+        is_deposed = tokio::select! {
+            () = stop => false,
+            () = session.lost() => true,
+            () = deleted => true,
+        };
+    };
+    let ended = process::run_until(command, variables, must_end).await;
+    if is_deposed { Err(deposed()) } else { leave_after(ended, own_key).await }
 }
 
 /// Prints the current leader, and each later one.

@@ -310,10 +310,11 @@ static COMMANDS: [Command; 27] = [
     .with(&[Flag::int("ttl", "Seconds after which the lock is released if this process dies.").or("10")]),
     Command::new(
         "elect",
-        "<election-name> [proposal]",
+        "<election-name> [proposal [-- exec-command arg1 arg2 ...]]",
         "Campaigns in an election, or observes its leaders",
         run!(concurrency::elect),
     )
+    .more("A command runs once this process leads, and gets SIGTERM if the leadership is lost.")
     .with(&[Flag::switch("listen", "Only watch.").short('l')]),
     Command::group("auth", "Authentication", AUTH),
     Command::group("user", "Users", USER),
