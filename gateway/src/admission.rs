@@ -12,12 +12,12 @@
 
 mod admit;
 pub(crate) mod config;
-mod flowcontrol;
-mod identity;
+pub(crate) mod flowcontrol;
+pub(crate) mod identity;
 mod lists;
 mod login_limiter;
 mod memory;
-mod metrics;
+pub(crate) mod metrics;
 mod namespace;
 pub(crate) mod quotas;
 pub(crate) mod refusal;
@@ -48,7 +48,6 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) use self::{
     admit::AdmitLayer,
     flowcontrol::{active_policy::ActivePolicy, seat_layer::SeatLayer, seats::now},
-    identity::TokenId,
     lists::PagedListLayer,
     metrics::AdmissionMetrics,
     quotas::QuotaLayer,

@@ -13,5 +13,5 @@ pub(crate) use deadline::DeadlineLayer;
 pub(crate) use drain::{DrainLayer, DrainSwitch};
 pub(crate) use error_mapping::ErrorMappingLayer;
 pub(crate) use keep_alive::KeepAliveLayer;
-pub(crate) use loop_guard::{LOOP, LoopGuardLayer, VIA};
+pub(crate) use loop_guard::LoopGuardLayer;
 pub(crate) use member_list::MemberListLayer;

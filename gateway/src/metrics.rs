@@ -15,7 +15,7 @@ use prometheus::{
 };
 use tonic::Code;
 
-use crate::{admission::AdmissionMetrics, mirror::MirrorMetrics};
+use crate::{admission::metrics::AdmissionMetrics, mirror::metrics::MirrorMetrics};
 use forebay_proto::methods::Method;
 
 /// Reasons of `error_mapping` for giving a client another status than the upstream's.

@@ -22,7 +22,7 @@ mod file;
 mod leader_watch;
 mod lease_renewals;
 mod list;
-mod metrics;
+pub(crate) mod metrics;
 mod mirror_view;
 mod quorum_read_batcher;
 mod quorum_read_request;

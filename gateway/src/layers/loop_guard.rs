@@ -5,18 +5,13 @@
 //! endpoints leads back to it, and never uses that endpoint.
 
 use forebay_edge::{Response, grpc};
-use http::{HeaderName, HeaderValue};
+use http::HeaderValue;
 use tonic::Status;
 
 use crate::{
-    gateway_id::GatewayId,
+    gateway_id::{GatewayId, LOOP, VIA},
     request::call::{Call, CallFailure, Handler},
 };
-
-/// Metadata key with the IDs of the gateways that a call has passed through, separated by commas.
-pub(crate) const VIA: HeaderName = HeaderName::from_static("forebay-via");
-/// Error text for a call that came back to the same gateway.
-pub(crate) const LOOP: &str = "forebay: the upstream leads back to this gateway";
 
 /// Layer that refuses calls that go in circles.
 #[derive(Debug)]

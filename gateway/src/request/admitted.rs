@@ -15,7 +15,7 @@ use forebay_proto::KeyRange;
 
 use super::summary::{RangeSummary, RequestSummary};
 use crate::{
-    admission::{ActivePolicy, TokenId},
+    admission::{flowcontrol::active_policy::ActivePolicy, identity::TokenId},
     operator::traffic_recorder::TrafficEntry,
 };
 

@@ -27,7 +27,7 @@ use super::{
     upload::Upload,
 };
 use crate::{
-    layers::{LOOP, VIA},
+    gateway_id::{LOOP, VIA},
     request::response_reader::{self, ResponsePart, ResponseReader},
 };
 
