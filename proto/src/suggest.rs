@@ -6,9 +6,11 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     if word.len() > 100 {
         return None;
     }
-    let bound = (word.chars().count() / 3).clamp(1, 5);
+    let len = word.chars().count();
+    let bound = (len / 3).clamp(1, 5);
     candidates
         .into_iter()
+        .filter(|candidate| candidate.chars().count().abs_diff(len) <= bound)
         .map(|candidate| (distance(word, candidate), candidate))
         .filter(|(edits, _)| *edits <= bound)
         .min_by_key(|(edits, _)| *edits)
