@@ -411,6 +411,8 @@ pub(crate) fn named_command(
         }
     };
     command.args(["--name", name, "--log-level", "error"]);
+    // The default cost takes 64 times as much CPU time for each password.
+    command.arg("--bcrypt-cost=4");
     if kind.release() == Some(Release::V3_4) {
         command.args(["--logger", "zap"]);
     }

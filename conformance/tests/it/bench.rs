@@ -18,8 +18,8 @@ use serde_json::Value;
 use crate::{harness::tests, within};
 
 tests! {
-    Light what_is_reported_is_what_the_server_counted;
-    Light every_load_runs_on_etcd_and_on_ours;
+    OwnCore what_is_reported_is_what_the_server_counted;
+    OwnCore every_load_runs_on_etcd_and_on_ours;
     Light exit_statuses_and_reports_are_what_was_asked_for;
 }
 

@@ -17,7 +17,7 @@ use forebay_conformance::{
 use crate::harness::tests;
 
 tests! {
-    Light every_panel_and_every_rule_has_data_from_a_cluster_under_load;
+    OwnCore every_panel_and_every_rule_has_data_from_a_cluster_under_load;
     Light the_rules_pass_their_unit_tests;
     Light the_boards_pass_grafanas_linter_in_strict_mode;
 }

@@ -12,13 +12,13 @@ use forebay_proto::Error;
 use crate::harness::tests;
 
 tests! {
-    Light etcd_3_7_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
-    Light etcd_3_5_differs_only_as_listed = like_the_reference(TargetKind::Etcd(Release::V3_5));
-    Light etcd_3_4_differs_only_as_listed = like_the_reference(TargetKind::Etcd(Release::V3_4));
-    Light the_server_is_like_etcd = like_the_reference(TargetKind::Server);
-    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
-    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
-    Light the_gateway_without_a_mirror_is_like_etcd =
+    Heavy etcd_3_7_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
+    Heavy etcd_3_5_differs_only_as_listed = like_the_reference(TargetKind::Etcd(Release::V3_5));
+    Heavy etcd_3_4_differs_only_as_listed = like_the_reference(TargetKind::Etcd(Release::V3_4));
+    Heavy the_server_is_like_etcd = like_the_reference(TargetKind::Server);
+    Heavy the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
+    Heavy the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
+    Heavy the_gateway_without_a_mirror_is_like_etcd =
         like_the_reference(TargetKind::PassThroughOverEtcd(Release::V3_7));
 }
 

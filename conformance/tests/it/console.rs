@@ -16,10 +16,10 @@ use tempfile::TempDir;
 use crate::harness::tests;
 
 tests! {
-    Light every_view_of_the_console_is_shown_without_a_complaint;
-    Light who_brings_the_admin_token_may_change_things_and_nobody_else;
-    Light the_first_paint_is_soon_on_a_screen_and_on_a_phone;
-    Light a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
+    Heavy every_view_of_the_console_is_shown_without_a_complaint;
+    Heavy who_brings_the_admin_token_may_change_things_and_nobody_else;
+    OwnCore the_first_paint_is_soon_on_a_screen_and_on_a_phone;
+    Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
 }
 
 fn require_chromium() -> Result<PathBuf, Missing> {

@@ -22,7 +22,7 @@ tests! {
     Light k12_a_member_with_a_flipped_bit_in_its_db_is_refused_and_heals_from_the_others =
         within(heals(TargetKind::Server, false));
     Light k11_a_member_of_a_cluster_of_etcds_heals_from_them = within(heals(TargetKind::Etcd(Release::V3_7), true));
-    Light k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space;
+    OwnCore k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_there_is_space;
 }
 
 /// Returns the path of a member's last WAL segment, or of its db file.

@@ -11,13 +11,13 @@ use forebay_conformance::{
 use crate::{for_each_installed, harness::tests};
 
 tests! {
-    Light etcd_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
-    Light the_server_is_like_etcd = like_the_reference(TargetKind::Server);
-    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
-    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
-    Light forebay_ctl_is_like_etcdctl_3_5 = ctl_is_like_etcdctl("3.5.33");
-    Light forebay_ctl_is_like_etcdctl_3_6 = ctl_is_like_etcdctl("3.6.14");
-    Light forebay_ctl_is_like_etcdctl_3_7 = ctl_is_like_etcdctl("3.7");
+    Heavy etcd_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
+    Heavy the_server_is_like_etcd = like_the_reference(TargetKind::Server);
+    Heavy the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
+    Heavy the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
+    Heavy forebay_ctl_is_like_etcdctl_3_5 = ctl_is_like_etcdctl("3.5.33");
+    Heavy forebay_ctl_is_like_etcdctl_3_6 = ctl_is_like_etcdctl("3.6.14");
+    Heavy forebay_ctl_is_like_etcdctl_3_7 = ctl_is_like_etcdctl("3.7");
     Light elect_runs_a_command_only_while_it_leads;
 }
 

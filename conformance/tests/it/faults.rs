@@ -21,7 +21,7 @@ tests! {
     Light k8_members_are_defragmented_under_load_and_killed_meanwhile =
         survives(faults::defragmentations(cycles(6), seed()));
     Light l1_leases_live_as_long_as_they_are_renewed_whoever_leads;
-    Light l4_a_leader_takes_over_a_hundred_thousand_leases;
+    OwnCore l4_a_leader_takes_over_a_hundred_thousand_leases;
     Light n1_n2_ways_between_members_are_cut_in_both_directions_and_in_one;
     Light n3_ways_between_members_are_slow_lossy_narrow_and_reset = survives(faults::bad_networks(cycles(1), seed()));
     Light n4_leaders_are_stopped_and_go_on_when_others_lead = survives(faults::pauses(cycles(5), seed()));

@@ -45,7 +45,7 @@ tests! {
         within(revoke_rights(TargetKind::Server));
     Light a_gateway_is_as_healthy_with_auth_as_without;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
-    Light g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
+    OwnCore g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
     Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
 }
 

@@ -3,21 +3,68 @@
 //! Rust's own harness runs one test for each core. Most tests here wait for elections and timeouts, so that would leave
 //! the machine idle. Instead, each test states its [`Load`]. The command line is that of Rust's harness.
 
-use std::{env, process::ExitCode, sync::Arc, thread};
+use std::{env, panic::resume_unwind, process::ExitCode, sync::LazyLock, thread, time::Instant};
 
 use forebay_conformance::peers::Missing;
-use futures::future::LocalBoxFuture;
+use futures::{executor::block_on, future::LocalBoxFuture};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use tokio::sync::Semaphore;
 
-/// How much of the machine a test takes.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// How much of the machine a test takes. Tests start in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Load {
     /// The test mostly waits.
     Light,
-    /// The test keeps about one core busy.
-    #[expect(dead_code, reason = "no test has this load yet")]
+    /// The test keeps a core busy, and has generous time limits. It runs beside the light tests, at a lower priority.
     Heavy,
+    /// The test needs a core of its own: it measures rates, or writes so much that it would delay the syncs of others.
+    OwnCore,
+}
+
+/// The light tests that run beside one heavy test.
+const LIGHT_PER_CORE: u32 = 2;
+
+/// The nice value of heavy tests. Their processes get a third of the CPU time of a light test's.
+const HEAVY_NICENESS: i32 = 5;
+
+/// The slots for tests that run at the same time.
+struct Slots {
+    light: Semaphore,
+    heavy: Semaphore,
+}
+
+impl Slots {
+    fn for_this_machine() -> Slots {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        Slots { light: Semaphore::new(cores * LIGHT_PER_CORE as usize), heavy: Semaphore::new(cores) }
+    }
+
+    /// Runs a test once its slots are free.
+    fn run(&self, test: &Test) -> anyhow::Result<()> {
+        let (light, heavy) = match test.load {
+            Load::Light => (1, 0),
+            Load::Heavy => (0, 1),
+            Load::OwnCore => (LIGHT_PER_CORE, 1),
+        };
+        let _slots = (block_on(self.light.acquire_many(light))?, block_on(self.heavy.acquire_many(heavy))?);
+        let began = Instant::now();
+        let run = || {
+            if test.load == Load::Heavy {
+                // On Linux this applies to the calling thread, and to the threads and processes that it starts.
+                rustix::process::nice(HEAVY_NICENESS)?;
+            }
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?.block_on((test.body)())
+        };
+        // A new thread, because only root can undo a nice value. Its name appears in the message of a panic.
+        let result = thread::scope(|scope| {
+            let thread = thread::Builder::new().name(test.name().into()).spawn_scoped(scope, run)?;
+            thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+        });
+        if env::var_os("TIMES").is_some() {
+            eprintln!("{} took {:.0?}", test.name(), began.elapsed());
+        }
+        result
+    }
 }
 
 /// One test. [`tests!`] creates them.
@@ -26,6 +73,12 @@ pub(crate) struct Test {
     pub(crate) path: &'static str,
     pub(crate) load: Load,
     pub(crate) body: fn() -> LocalBoxFuture<'static, anyhow::Result<()>>,
+}
+
+impl Test {
+    fn name(&self) -> &'static str {
+        self.path.trim_start_matches("it::")
+    }
 }
 
 /// Defines `TESTS`, the tests of a module. A line is `Load name;` for an `async fn name()`, or `Load name = future;`.
@@ -44,19 +97,13 @@ pub(crate) use tests;
 
 /// Runs the tests that the command line selects.
 pub(crate) fn run(modules: &[&'static [Test]]) -> ExitCode {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    let (light, heavy) = (Arc::new(Semaphore::new(3 * cores)), Arc::new(Semaphore::new(cores)));
-    let trial = |test: &'static Test| {
-        let slots = Arc::clone(if test.load == Load::Light { &light } else { &heavy });
-        let name = test.path.trim_start_matches("it::");
-        Trial::ignorable_test(name, move || {
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-            let _slot = runtime.block_on(slots.acquire())?;
-            completion(name, runtime.block_on((test.body)()))
-        })
-    };
-    let trials: Vec<Trial> = modules.iter().copied().flatten().map(trial).collect();
+    static SLOTS: LazyLock<Slots> = LazyLock::new(Slots::for_this_machine);
+    let mut tests: Vec<&Test> = modules.iter().copied().flatten().collect();
+    tests.sort_by_key(|test| test.load);
+    let trial = |test: &'static Test| Trial::ignorable_test(test.name(), || completion(test.name(), SLOTS.run(test)));
+    let trials: Vec<Trial> = tests.into_iter().map(trial).collect();
     let mut arguments = Arguments::from_args();
+    // Each test waits for its slots on its own thread.
     arguments.test_threads.get_or_insert(trials.len());
     libtest_mimic::run(&arguments, trials).exit_code()
 }

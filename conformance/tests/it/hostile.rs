@@ -24,7 +24,7 @@ tests! {
     Light nothing_works_through_the_gateway_over_the_server =
         finds_nothing(TargetKind::GatewayOverServer, hostile::successful_attacks);
     Light the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4;
-    Light h1_streams_without_end_take_the_memory_of_etcd_3_4;
+    Heavy h1_streams_without_end_take_the_memory_of_etcd_3_4;
     Light h4_idle_sockets_under_tls_stay_at_etcd_3_4;
 }
 

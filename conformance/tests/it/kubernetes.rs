@@ -7,7 +7,7 @@ use forebay_conformance::peers::{self, Missing};
 use crate::harness::tests;
 
 tests! {
-    Light the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plane_alive;
+    OwnCore the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plane_alive;
 }
 
 async fn the_policy_for_kubernetes_holds_a_storm_back_and_keeps_the_control_plane_alive() -> anyhow::Result<()> {

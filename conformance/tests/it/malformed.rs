@@ -10,13 +10,13 @@ use forebay_conformance::{
 use crate::{finds_nothing, harness::tests};
 
 tests! {
-    Light some_end_an_etcd;
-    Light none_ends_the_server = finds_nothing(TargetKind::Server, malformed::crash_causes);
-    Light none_ends_an_etcd_3_4_behind_the_gateway =
+    Heavy some_end_an_etcd;
+    Heavy none_ends_the_server = finds_nothing(TargetKind::Server, malformed::crash_causes);
+    Heavy none_ends_an_etcd_3_4_behind_the_gateway =
         finds_nothing(TargetKind::PassThroughOverEtcd(Release::V3_4), malformed::crash_causes);
-    Light none_ends_an_etcd_3_5_behind_the_gateway =
+    Heavy none_ends_an_etcd_3_5_behind_the_gateway =
         finds_nothing(TargetKind::PassThroughOverEtcd(Release::V3_5), malformed::crash_causes);
-    Light none_ends_an_etcd_3_7_behind_the_gateway =
+    Heavy none_ends_an_etcd_3_7_behind_the_gateway =
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), malformed::crash_causes);
 }
 

@@ -22,11 +22,11 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 use crate::{doctor::examine, harness::tests, within};
 
 tests! {
-    Light a_member_serves_more_data_than_it_may_keep_in_memory;
-    Light a_compaction_returns_memory_within_ten_seconds = within(check_compaction(12_000, 10_000, 4));
+    OwnCore a_member_serves_more_data_than_it_may_keep_in_memory;
+    OwnCore a_compaction_returns_memory_within_ten_seconds = within(check_compaction(12_000, 10_000, 4));
     // The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 40 MB.
-    Light a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
-    Light keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them;
+    OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
+    OwnCore keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them;
 }
 
 const KEYS: usize = 250;

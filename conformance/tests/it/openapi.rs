@@ -10,7 +10,7 @@ use forebay_conformance::{
 use crate::harness::tests;
 
 tests! {
-    Light a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell;
+    Heavy a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell;
 }
 
 /// Leaves out endless streams, and calls that stop the member, change the membership, or raise an alarm.

@@ -10,10 +10,10 @@ use forebay_conformance::{
 use crate::{harness::tests, settings::setting};
 
 tests! {
-    Light g5_an_etcd_that_is_killed_and_restored = same_both_ways(TargetKind::Etcd(Release::V3_7), Store::of_one);
-    Light g5_a_server_that_is_killed_and_restored = same_both_ways(TargetKind::Server, Store::of_one);
-    Light g5_etcds_whose_leader_is_killed_and_moved = same_both_ways(TargetKind::Etcd(Release::V3_7), Store::of_three);
-    Light g5_servers_whose_leader_is_killed_and_moved = same_both_ways(TargetKind::Server, Store::of_three);
+    Heavy g5_an_etcd_that_is_killed_and_restored = same_both_ways(TargetKind::Etcd(Release::V3_7), Store::of_one);
+    Heavy g5_a_server_that_is_killed_and_restored = same_both_ways(TargetKind::Server, Store::of_one);
+    Heavy g5_etcds_whose_leader_is_killed_and_moved = same_both_ways(TargetKind::Etcd(Release::V3_7), Store::of_three);
+    Heavy g5_servers_whose_leader_is_killed_and_moved = same_both_ways(TargetKind::Server, Store::of_three);
 }
 
 /// The number of requests for each history.

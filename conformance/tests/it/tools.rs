@@ -33,7 +33,7 @@ tests! {
     Light etcds_snapshots_are_restored_by_either_side =
         within(restore_snapshots(TargetKind::Etcd(Release::V3_7), &RESTORE_CASES));
     Light snapshots_of_etcd_3_5_are_restored_by_either_side;
-    Light a_snapshot_is_one_state_while_writes_go_on = within(saved_while_written());
+    Heavy a_snapshot_is_one_state_while_writes_go_on = within(saved_while_written());
 }
 
 /// In each pair, etcd's tool comes first and ours second.

@@ -20,9 +20,9 @@ use crate::harness::tests;
 
 tests! {
     Light members_that_hold_different_keys_are_told_where_to_look;
-    Light space_that_will_end_is_told_before_it_has;
-    Light a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back;
-    Light a_history_that_nobody_compacts_is_found;
+    OwnCore space_that_will_end_is_told_before_it_has;
+    OwnCore a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back;
+    OwnCore a_history_that_nobody_compacts_is_found;
 }
 
 const KINDS: [TargetKind; 2] = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];

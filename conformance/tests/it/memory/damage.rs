@@ -13,8 +13,8 @@ use forebay_proto::etcdserverpb::{
 use super::*;
 
 tests! {
-    Light a_damaged_page_fails_only_the_requests_that_need_it;
-    Light a_member_with_unreadable_values_heals_from_the_others;
+    OwnCore a_damaged_page_fails_only_the_requests_that_need_it;
+    OwnCore a_member_with_unreadable_values_heals_from_the_others;
 }
 
 /// The page size of a db file.

@@ -12,9 +12,9 @@ use tokio::{sync::watch, time::sleep};
 use super::*;
 
 tests! {
-    Light responses_that_do_not_fit_into_memory_are_refused;
-    Light floods_do_not_exceed_the_memory_limit;
-    Light values_in_memory_are_not_copied_beyond_the_limit;
+    OwnCore responses_that_do_not_fit_into_memory_are_refused;
+    OwnCore floods_do_not_exceed_the_memory_limit;
+    OwnCore values_in_memory_are_not_copied_beyond_the_limit;
 }
 
 const LIMIT_MIB: u64 = 256;
