@@ -195,6 +195,7 @@ fn damaged_disks_are_refused_and_members_replaced() {
 fn bugs_that_are_planted_are_found() {
     for bug in Bug::ALL {
         let finds = |seed| catch_unwind(AssertUnwindSafe(|| run(seed, Plan::with_bug(seed, bug)))).is_err();
-        assert!((0..50).any(finds), "nothing was found wrong with {bug:?}");
+        let seed = (0..50).find(|seed| finds(*seed)).unwrap_or_else(|| panic!("nothing was found wrong with {bug:?}"));
+        println!("seed {seed} finds {bug:?}");
     }
 }
