@@ -9,7 +9,7 @@ use forebay_conformance::{
 use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
-    Light everything_that_is_said_to_work_on_etcd_3_4_does;
+    Light etcd_3_4_has_exactly_the_listed_vulnerabilities;
     Light nothing_works_on_etcd_3_7 = finds_nothing(TargetKind::Etcd(Release::V3_7), advisories::successful_exploits);
     Light nothing_works_on_the_server = finds_nothing(TargetKind::Server, advisories::successful_exploits);
     Light nothing_works_through_the_gateway =
@@ -19,7 +19,7 @@ tests! {
     Light every_test_that_the_threat_model_names_is_there;
 }
 
-async fn everything_that_is_said_to_work_on_etcd_3_4_does() -> anyhow::Result<()> {
+async fn etcd_3_4_has_exactly_the_listed_vulnerabilities() -> anyhow::Result<()> {
     let kind = TargetKind::Etcd(Release::V3_4);
     require(&[kind])?;
     let worked = advisories::successful_exploits(kind).await?;

@@ -24,8 +24,8 @@ use tonic::{Request, Status, transport::Channel};
 use crate::harness::tests;
 
 tests! {
-    Light a_cluster_of_both_judges_alike;
-    Light a_token_is_good_at_every_member_as_soon_as_it_is_given;
+    Light a_mixed_cluster_grants_the_same_permissions;
+    Light a_new_token_is_valid_at_every_member_at_once;
     Light a_directory_with_auth_on_moves_both_ways;
     Light a_signed_token_of_one_kind_is_read_by_the_other;
 }
@@ -190,7 +190,7 @@ async fn mixed(kinds: &[TargetKind]) -> anyhow::Result<()> {
     cluster.agree().await.map(drop)
 }
 
-async fn a_cluster_of_both_judges_alike() -> anyhow::Result<()> {
+async fn a_mixed_cluster_grants_the_same_permissions() -> anyhow::Result<()> {
     require(&[ETCD, TargetKind::Server])?;
     mixed(&[ETCD, TargetKind::Server, TargetKind::Server]).await?;
     mixed(&[TargetKind::Server, ETCD, ETCD]).await?;
@@ -219,7 +219,7 @@ async fn count_refused_fresh_tokens(kind: TargetKind) -> anyhow::Result<usize> {
     Ok(refused)
 }
 
-async fn a_token_is_good_at_every_member_as_soon_as_it_is_given() -> anyhow::Result<()> {
+async fn a_new_token_is_valid_at_every_member_at_once() -> anyhow::Result<()> {
     require(&[ETCD, TargetKind::Server])?;
     assert_eq!(count_refused_fresh_tokens(TargetKind::Server).await?, 0);
     // Since 3.6, etcd's token has the index before the entry that creates it, and a member waits only for that index.

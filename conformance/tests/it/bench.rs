@@ -18,9 +18,9 @@ use serde_json::Value;
 use crate::{harness::tests, within};
 
 tests! {
-    OwnCore what_is_reported_is_what_the_server_counted;
+    OwnCore the_report_matches_the_servers_metrics;
     OwnCore every_load_runs_on_etcd_and_on_ours;
-    Light exit_statuses_and_reports_are_what_was_asked_for;
+    Light exit_statuses_and_reports_follow_the_flags;
 }
 
 const KINDS: [TargetKind; 2] = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
@@ -74,7 +74,7 @@ async fn measure_puts(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
     Ok([reported, (total, rate)])
 }
 
-async fn what_is_reported_is_what_the_server_counted() -> anyhow::Result<()> {
+async fn the_report_matches_the_servers_metrics() -> anyhow::Result<()> {
     require(&KINDS)?;
     within(async {
         for kind in KINDS {
@@ -143,7 +143,7 @@ fn is_self_contained(page: &str) -> bool {
     !["src=", "href=\"http", "url(", "@import", "fetch("].iter().any(|outside| page.contains(outside))
 }
 
-async fn exit_statuses_and_reports_are_what_was_asked_for() -> anyhow::Result<()> {
+async fn exit_statuses_and_reports_follow_the_flags() -> anyhow::Result<()> {
     require(&KINDS)?;
     within(async {
         let (etcd, ours) = (Target::start(KINDS[0], &[]).await?, Target::start(KINDS[1], &[]).await?);

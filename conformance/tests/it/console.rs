@@ -16,8 +16,8 @@ use tempfile::TempDir;
 use crate::harness::tests;
 
 tests! {
-    Heavy every_view_of_the_console_is_shown_without_a_complaint;
-    Heavy who_brings_the_admin_token_may_change_things_and_nobody_else;
+    Heavy every_view_renders_without_errors;
+    Heavy changes_need_the_admin_token;
     OwnCore the_first_paint_is_soon_on_a_screen_and_on_a_phone;
     Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
 }
@@ -55,7 +55,7 @@ fn service() -> Vec<u8> {
     [b"k8s\0".to_vec(), field(1, &kind), field(2, &field(1, &metadata))].concat()
 }
 
-async fn every_view_of_the_console_is_shown_without_a_complaint() -> anyhow::Result<()> {
+async fn every_view_renders_without_errors() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::GatewayOverServer])?;
     let target = Target::start(TargetKind::GatewayOverServer, &[]).await?;
@@ -129,7 +129,7 @@ async fn enter_token(page: &mut Page, token: &str) -> anyhow::Result<()> {
     page.eval(&press("Use it")).await.map(drop)
 }
 
-async fn who_brings_the_admin_token_may_change_things_and_nobody_else() -> anyhow::Result<()> {
+async fn changes_need_the_admin_token() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir()?;

@@ -25,8 +25,8 @@ use tonic::transport::{Channel, Endpoint};
 use crate::harness::tests;
 
 tests! {
-    Light a_member_that_died_is_missed_and_the_others_are_well;
-    Light etcd_without_space_is_found_and_told_the_way_out;
+    Light a_dead_member_is_reported_and_the_others_are_healthy;
+    Light a_nospace_alarm_is_reported_with_its_fix;
     Light old_etcds_and_gateways_are_examined_as_well;
     Light a_directory_in_use_is_left_alone_and_a_damaged_one_is_found;
     Light a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found;
@@ -86,7 +86,7 @@ fn endpoints(cluster: &Cluster) -> String {
     format!("--endpoints={}", urls.join(","))
 }
 
-async fn a_member_that_died_is_missed_and_the_others_are_well() -> anyhow::Result<()> {
+async fn a_dead_member_is_reported_and_the_others_are_healthy() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await.unwrap();
     cluster.leader().await.unwrap();
@@ -104,7 +104,7 @@ async fn a_member_that_died_is_missed_and_the_others_are_well() -> anyhow::Resul
     Ok(())
 }
 
-async fn etcd_without_space_is_found_and_told_the_way_out() -> anyhow::Result<()> {
+async fn a_nospace_alarm_is_reported_with_its_fix() -> anyhow::Result<()> {
     let kinds = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
     require(&kinds)?;
     for kind in kinds {

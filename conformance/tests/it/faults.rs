@@ -20,10 +20,10 @@ tests! {
     Light k4_all_members_are_killed_at_once = survives(faults::kills_of_all(cycles(10), seed()));
     Light k8_members_are_defragmented_under_load_and_killed_meanwhile =
         survives(faults::defragmentations(cycles(6), seed()));
-    Light l1_leases_live_as_long_as_they_are_renewed_whoever_leads;
+    Light l1_renewed_leases_survive_leader_changes;
     OwnCore l4_a_leader_takes_over_a_hundred_thousand_leases;
-    Light n1_n2_ways_between_members_are_cut_in_both_directions_and_in_one;
-    Light n3_ways_between_members_are_slow_lossy_narrow_and_reset = survives(faults::bad_networks(cycles(1), seed()));
+    Light n1_n2_the_network_is_partitioned_in_one_or_both_directions;
+    Light n3_peer_connections_are_slow_lossy_throttled_and_reset = survives(faults::bad_networks(cycles(1), seed()));
     Light n4_leaders_are_stopped_and_go_on_when_others_lead = survives(faults::pauses(cycles(5), seed()));
     Light n5_the_leader_moves_all_the_time = survives(faults::moves(cycles(3), seed()));
     Light n6_a_follower_with_watchers_gets_snapshots = survives(faults::lagging_followers(cycles(3), seed()));
@@ -47,7 +47,7 @@ async fn k1_a_member_ends_at_its_failpoints_and_comes_back() -> anyhow::Result<(
     Ok(())
 }
 
-async fn l1_leases_live_as_long_as_they_are_renewed_whoever_leads() -> anyhow::Result<()> {
+async fn l1_renewed_leases_survive_leader_changes() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let kept = leases::renew_during_elections(cycles(2), seed()).await?;
     assert!(kept.renewals > 0, "{kept:?}");
@@ -60,7 +60,7 @@ async fn l4_a_leader_takes_over_a_hundred_thousand_leases() -> anyhow::Result<()
     Ok(())
 }
 
-async fn n1_n2_ways_between_members_are_cut_in_both_directions_and_in_one() -> anyhow::Result<()> {
+async fn n1_n2_the_network_is_partitioned_in_one_or_both_directions() -> anyhow::Result<()> {
     network::check_available().map_err(Missing::optional)?;
     survives(faults::partitions(cycles(1), seed())).await
 }

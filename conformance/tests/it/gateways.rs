@@ -40,8 +40,8 @@ tests! {
     Light g1_watchers_outlive_a_killed_gateway_over_etcd = within(watchers_survive_a_kill(ETCD));
     Light g1_watchers_outlive_a_killed_gateway_over_the_server = within(watchers_survive_a_kill(TargetKind::Server));
     Light g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old;
-    Light g6_rights_that_end_at_etcd_end_at_the_gateway_and_others_keep_theirs = within(revoke_rights(ETCD));
-    Light g6_rights_that_end_at_the_server_end_at_the_gateway_and_others_keep_theirs =
+    Light g6_permissions_revoked_at_etcd_end_at_the_gateway = within(revoke_rights(ETCD));
+    Light g6_permissions_revoked_at_the_server_end_at_the_gateway =
         within(revoke_rights(TargetKind::Server));
     Light a_gateway_is_as_healthy_with_auth_as_without;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;

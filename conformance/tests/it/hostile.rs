@@ -17,7 +17,7 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, task::JoinSet, time};
 use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
-    Light what_is_said_to_work_on_etcd_3_4_does;
+    Light exactly_the_listed_attacks_work_on_etcd_3_4;
     Light nothing_works_on_the_server = finds_nothing(TargetKind::Server, hostile::successful_attacks);
     Light nothing_works_through_the_gateway =
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), hostile::successful_attacks);
@@ -28,7 +28,7 @@ tests! {
     Light h4_idle_sockets_under_tls_stay_at_etcd_3_4;
 }
 
-async fn what_is_said_to_work_on_etcd_3_4_does() -> anyhow::Result<()> {
+async fn exactly_the_listed_attacks_work_on_etcd_3_4() -> anyhow::Result<()> {
     let kind = TargetKind::Etcd(Release::V3_4);
     require(&[kind])?;
     let worked = hostile::successful_attacks(kind).await?;

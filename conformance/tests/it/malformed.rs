@@ -10,17 +10,17 @@ use forebay_conformance::{
 use crate::{finds_nothing, harness::tests};
 
 tests! {
-    Heavy some_end_an_etcd;
-    Heavy none_ends_the_server = finds_nothing(TargetKind::Server, malformed::crash_causes);
-    Heavy none_ends_an_etcd_3_4_behind_the_gateway =
+    Heavy some_requests_crash_etcd;
+    Heavy no_request_crashes_the_server = finds_nothing(TargetKind::Server, malformed::crash_causes);
+    Heavy no_request_crashes_an_etcd_3_4_behind_the_gateway =
         finds_nothing(TargetKind::PassThroughOverEtcd(Release::V3_4), malformed::crash_causes);
-    Heavy none_ends_an_etcd_3_5_behind_the_gateway =
+    Heavy no_request_crashes_an_etcd_3_5_behind_the_gateway =
         finds_nothing(TargetKind::PassThroughOverEtcd(Release::V3_5), malformed::crash_causes);
-    Heavy none_ends_an_etcd_3_7_behind_the_gateway =
+    Heavy no_request_crashes_an_etcd_3_7_behind_the_gateway =
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), malformed::crash_causes);
 }
 
-async fn some_end_an_etcd() -> anyhow::Result<()> {
+async fn some_requests_crash_etcd() -> anyhow::Result<()> {
     let kind = TargetKind::Etcd(Release::V3_4);
     require(&[kind])?;
     let old = malformed::crash_causes(kind).await?;

@@ -10,7 +10,7 @@ use forebay_conformance::{
 use crate::harness::tests;
 
 tests! {
-    Heavy a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell;
+    Heavy responses_to_a_fuzzer_match_the_schema;
 }
 
 /// Leaves out endless streams, and calls that stop the member, change the membership, or raise an alarm.
@@ -18,7 +18,7 @@ const INCLUDED_PATHS: &str = "/v3/(kv|lease|maintenance/(status|hash|hashkv|defr
 const EXCLUDED_PATHS: &str = "keepalive";
 const CHECKS: &str = "not_a_server_error,response_schema_conformance,content_type_conformance,status_code_conformance";
 
-async fn a_schema_driven_fuzzer_finds_no_answer_that_the_description_does_not_tell() -> anyhow::Result<()> {
+async fn responses_to_a_fuzzer_match_the_schema() -> anyhow::Result<()> {
     let schemathesis = peers::require_tool("schemathesis/bin/schemathesis")?;
     require(&[TargetKind::Server])?;
     let target = Target::start(TargetKind::Server, &[]).await?;

@@ -17,9 +17,9 @@ use forebay_loadtest::process::{etcd_flags, free_address};
 use crate::{command_succeeds, harness::tests};
 
 tests! {
-    Light systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends;
-    Light the_units_have_no_remark_of_systemd_and_leave_little_open;
-    Light the_man_pages_have_no_remark_of_mandoc;
+    Light systemd_gets_ready_watchdog_and_stopping_notifications;
+    Light the_units_pass_systemd_analyze;
+    Light the_man_pages_pass_mandoc;
     Light fish_completes_commands_flags_choices_and_files;
     Light zsh_completes_commands_flags_and_choices;
 }
@@ -52,7 +52,7 @@ impl Drop for KillOnDrop {
     }
 }
 
-async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> anyhow::Result<()> {
+async fn systemd_gets_ready_watchdog_and_stopping_notifications() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir().unwrap();
     let (client, peer, front) = (free_address().unwrap(), free_address().unwrap(), free_address().unwrap());
@@ -89,7 +89,7 @@ async fn systemd_hears_when_a_role_serves_that_it_lives_and_when_it_ends() -> an
     Ok(())
 }
 
-async fn the_units_have_no_remark_of_systemd_and_leave_little_open() -> anyhow::Result<()> {
+async fn the_units_pass_systemd_analyze() -> anyhow::Result<()> {
     require_program("systemd-analyze", &["--version"], "no systemd-analyze; apt-get install systemd")?;
     let scratch = tempfile::tempdir().unwrap();
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/systemd");
@@ -111,7 +111,7 @@ async fn the_units_have_no_remark_of_systemd_and_leave_little_open() -> anyhow::
     Ok(())
 }
 
-async fn the_man_pages_have_no_remark_of_mandoc() -> anyhow::Result<()> {
+async fn the_man_pages_pass_mandoc() -> anyhow::Result<()> {
     // mandoc has no version flag, so it is given an empty page.
     require_program("sh", &["-c", "mandoc -Tascii </dev/null"], "no mandoc; apt-get install mandoc")?;
     let scratch = tempfile::tempdir().unwrap();

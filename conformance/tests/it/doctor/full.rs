@@ -19,9 +19,9 @@ use super::{PATIENCE, endpoints, examine};
 use crate::harness::tests;
 
 tests! {
-    Light members_that_hold_different_keys_are_told_where_to_look;
-    OwnCore space_that_will_end_is_told_before_it_has;
-    OwnCore a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back;
+    Light diverged_members_are_reported;
+    OwnCore low_space_is_reported_before_it_runs_out;
+    OwnCore a_fragmented_file_is_reported_unless_it_shrinks_by_itself;
     OwnCore a_history_that_nobody_compacts_is_found;
 }
 
@@ -32,7 +32,7 @@ async fn put(kv: &mut KvClient<Channel>, number: u32, bytes: usize) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
-async fn members_that_hold_different_keys_are_told_where_to_look() -> anyhow::Result<()> {
+async fn diverged_members_are_reported() -> anyhow::Result<()> {
     require(&KINDS)?;
     for kind in KINDS {
         let (cluster, _) = corruption::cluster_with_alarm(kind, false).await.context(kind)?;
@@ -43,7 +43,7 @@ async fn members_that_hold_different_keys_are_told_where_to_look() -> anyhow::Re
     Ok(())
 }
 
-async fn space_that_will_end_is_told_before_it_has() -> anyhow::Result<()> {
+async fn low_space_is_reported_before_it_runs_out() -> anyhow::Result<()> {
     require(&KINDS)?;
     for kind in KINDS {
         let target = Target::start(kind, &["--quota-backend-bytes", "8000000"]).await.unwrap();
@@ -64,7 +64,7 @@ async fn space_that_will_end_is_told_before_it_has() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn a_file_that_is_mostly_room_is_told_to_be_defragmented_unless_it_gives_the_room_back() -> anyhow::Result<()> {
+async fn a_fragmented_file_is_reported_unless_it_shrinks_by_itself() -> anyhow::Result<()> {
     require(&KINDS)?;
     for kind in KINDS {
         let target = Target::start(kind, &[]).await.unwrap();

@@ -22,8 +22,8 @@ use crate::{command_succeeds, harness::tests};
 
 tests! {
     Light a_disk_that_is_slow_to_sync_is_found;
-    Light members_far_from_each_other_are_found_with_what_that_costs;
-    Light a_machine_without_time_or_memory_is_found;
+    Light high_latency_between_members_is_reported;
+    Light a_lack_of_cpu_or_memory_is_reported;
 }
 
 async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
@@ -58,7 +58,7 @@ async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn members_far_from_each_other_are_found_with_what_that_costs() -> anyhow::Result<()> {
+async fn high_latency_between_members_is_reported() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let cluster = Cluster::start_with_delay(Duration::from_millis(60), &[TargetKind::Server; 3], &[]).await.unwrap();
     cluster.leader().await.unwrap();
@@ -75,7 +75,7 @@ async fn members_far_from_each_other_are_found_with_what_that_costs() -> anyhow:
     Ok(())
 }
 
-async fn a_machine_without_time_or_memory_is_found() -> anyhow::Result<()> {
+async fn a_lack_of_cpu_or_memory_is_reported() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     if !command_succeeds("unshare", &["--mount", "--map-root-user", "true"]) {
         anyhow::bail!(Missing::optional("this user may not make a mount namespace"));
