@@ -10,7 +10,7 @@ use futures::{executor::block_on, future::LocalBoxFuture};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use tokio::sync::Semaphore;
 
-/// How much of the machine a test takes. Tests start in this order.
+/// How much of the machine a test takes. Tests queue for their slots in roughly this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Load {
     /// The test mostly waits.
