@@ -15,10 +15,10 @@ use crate::{
 tests! {
     Light etcd_keeps_what_it_acknowledged =
         keeps_what_it_acknowledged(TargetKind::Etcd(Release::V3_7), Termination::Kill, 5);
-    Light the_server_keeps_what_it_acknowledged = keeps_what_it_acknowledged(TargetKind::Server, Termination::Kill, 80);
+    Medium the_server_keeps_what_it_acknowledged = keeps_what_it_acknowledged(TargetKind::Server, Termination::Kill, 80);
     Light k3_etcd_keeps_what_it_acknowledged_when_the_power_of_its_disk_is_cut =
         keeps_what_it_acknowledged(TargetKind::Etcd(Release::V3_7), Termination::PowerCut, 4);
-    Light k3_the_server_keeps_what_it_acknowledged_when_the_power_of_its_disk_is_cut =
+    Medium k3_the_server_keeps_what_it_acknowledged_when_the_power_of_its_disk_is_cut =
         keeps_what_it_acknowledged(TargetKind::Server, Termination::PowerCut, 24);
     Light k3_a_server_that_does_not_sync_loses_what_it_acknowledged_when_the_power_is_cut;
 }

@@ -15,19 +15,19 @@ use crate::{
 };
 
 tests! {
-    Light k1_a_member_ends_at_its_failpoints_and_comes_back;
-    Light k2_members_are_killed_one_after_the_other = survives(faults::kills(cycles(60), seed()));
-    Light k4_all_members_are_killed_at_once = survives(faults::kills_of_all(cycles(10), seed()));
-    Light k8_members_are_defragmented_under_load_and_killed_meanwhile =
+    Medium k1_a_member_ends_at_its_failpoints_and_comes_back;
+    Medium k2_members_are_killed_one_after_the_other = survives(faults::kills(cycles(60), seed()));
+    Medium k4_all_members_are_killed_at_once = survives(faults::kills_of_all(cycles(10), seed()));
+    Medium k8_members_are_defragmented_under_load_and_killed_meanwhile =
         survives(faults::defragmentations(cycles(6), seed()));
     Light l1_renewed_leases_survive_leader_changes;
     OwnCore l4_a_leader_takes_over_a_hundred_thousand_leases;
-    Light n1_n2_the_network_is_partitioned_in_one_or_both_directions;
-    Light n3_peer_connections_are_slow_lossy_throttled_and_reset = survives(faults::bad_networks(cycles(1), seed()));
-    Light n4_leaders_are_stopped_and_go_on_when_others_lead = survives(faults::pauses(cycles(5), seed()));
-    Light n5_the_leader_moves_all_the_time = survives(faults::moves(cycles(3), seed()));
-    Light n6_a_follower_with_watchers_gets_snapshots = survives(faults::lagging_followers(cycles(3), seed()));
-    Light n9_members_come_lead_and_leave_under_load = survives(faults::replacements(cycles(1), seed()));
+    Medium n1_n2_the_network_is_partitioned_in_one_or_both_directions;
+    Medium n3_peer_connections_are_slow_lossy_throttled_and_reset = survives(faults::bad_networks(cycles(1), seed()));
+    Medium n4_leaders_are_stopped_and_go_on_when_others_lead = survives(faults::pauses(cycles(5), seed()));
+    Medium n5_the_leader_moves_all_the_time = survives(faults::moves(cycles(3), seed()));
+    Medium n6_a_follower_with_watchers_gets_snapshots = survives(faults::lagging_followers(cycles(3), seed()));
+    Medium n9_members_come_lead_and_leave_under_load = survives(faults::replacements(cycles(1), seed()));
 }
 
 async fn survives(run: impl Future<Output = anyhow::Result<Report>>) -> anyhow::Result<()> {

@@ -15,6 +15,8 @@ use tokio::sync::Semaphore;
 pub(crate) enum Load {
     /// The test mostly waits.
     Light,
+    /// The test waits while its clients send requests all the time. It counts as two light tests.
+    Medium,
     /// The test keeps a core busy, and has generous time limits. It runs beside the light tests, at a lower priority.
     Heavy,
     /// The test needs a core of its own: it measures rates, or writes so much that it would delay the syncs of others.
@@ -43,6 +45,7 @@ impl Slots {
     fn run(&self, test: &Test) -> anyhow::Result<()> {
         let (light, heavy) = match test.load {
             Load::Light => (1, 0),
+            Load::Medium => (2, 0),
             Load::Heavy => (0, 1),
             Load::OwnCore => (LIGHT_PER_CORE, 1),
         };

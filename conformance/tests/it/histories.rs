@@ -14,10 +14,10 @@ use crate::{
 };
 
 tests! {
-    Light g4_two_gateways_over_an_etcd_that_is_killed_and_restored = with_a_restore(TargetKind::Etcd(Release::V3_7));
-    Light g4_two_gateways_over_a_server_that_is_killed_and_restored = with_a_restore(TargetKind::Server);
-    Light g3_two_gateways_over_etcds_whose_leaders_are_killed = with_leaders_killed(TargetKind::Etcd(Release::V3_7));
-    Light g3_two_gateways_over_servers_whose_leaders_are_killed = with_leaders_killed(TargetKind::Server);
+    Medium g4_two_gateways_over_an_etcd_that_is_killed_and_restored = with_a_restore(TargetKind::Etcd(Release::V3_7));
+    Medium g4_two_gateways_over_a_server_that_is_killed_and_restored = with_a_restore(TargetKind::Server);
+    Medium g3_two_gateways_over_etcds_whose_leaders_are_killed = with_leaders_killed(TargetKind::Etcd(Release::V3_7));
+    Medium g3_two_gateways_over_servers_whose_leaders_are_killed = with_leaders_killed(TargetKind::Server);
 }
 
 async fn with_a_restore(kind: TargetKind) -> anyhow::Result<()> {

@@ -17,11 +17,11 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, task::JoinSet, time};
 use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
-    Light exactly_the_listed_attacks_work_on_etcd_3_4;
-    Light nothing_works_on_the_server = finds_nothing(TargetKind::Server, hostile::successful_attacks);
-    Light nothing_works_through_the_gateway =
+    OwnCore exactly_the_listed_attacks_work_on_etcd_3_4;
+    OwnCore nothing_works_on_the_server = finds_nothing(TargetKind::Server, hostile::successful_attacks);
+    OwnCore nothing_works_through_the_gateway =
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), hostile::successful_attacks);
-    Light nothing_works_through_the_gateway_over_the_server =
+    OwnCore nothing_works_through_the_gateway_over_the_server =
         finds_nothing(TargetKind::GatewayOverServer, hostile::successful_attacks);
     Light the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4;
     Heavy h1_streams_without_end_take_the_memory_of_etcd_3_4;

@@ -15,14 +15,14 @@ use forebay_conformance::{
 use crate::harness::tests;
 
 tests! {
+    OwnCore a_member_serves_ten_times_more_data_than_memory =
+        run("conformance/beyond_memory.py --members 1 --cycle 9 --duration 45", &[ETCD]);
     Heavy the_packages_work_in_a_minimal_debian = run("packaging/check.sh", &[Program("mmdebstrap"), Root]);
     OwnCore the_rules_of_http2_hold = run("conformance/h2spec.py", &[ETCD, Peer("tools/h2spec")]);
     OwnCore clients_of_many_languages_get_etcds_answers =
         run("conformance/languages.py", &[ETCD, Peer("clients/etcd-client")]);
     OwnCore the_manual_works_as_it_is_written =
         run("conformance/manual.py", &[ETCD, Peer("clients/rust-example"), Program("jq"), Root]);
-    OwnCore a_member_serves_ten_times_more_data_than_memory =
-        run("conformance/beyond_memory.py --members 1 --cycle 9 --duration 45", &[ETCD]);
     Light a_gateway_follows_a_member_to_another_address = run("conformance/new-address.sh", &[ETCD, Root]);
     Light under_load_haproxy_and_a_gateway_restart = restart_balancers("haproxy", Program("haproxy"));
     Light under_load_nginx_and_a_gateway_restart = restart_balancers("nginx", Peer("balancers/nginx"));

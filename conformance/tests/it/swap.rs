@@ -31,15 +31,15 @@ tests! {
     Light the_server_goes_on_from_a_snapshot_of_etcd_3_4;
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
     Light random_histories_of_etcd_3_4_23 = histories(Release::V3_4, 121);
-    Light a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back = moves_under_load(Release::V3_4);
+    Medium a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back = moves_under_load(Release::V3_4);
     Light random_histories_of_etcd_3_5_1 = histories(Release::V3_5, 1);
-    Light a_loaded_cluster_of_etcd_3_5_1_moves_here_and_back = moves_under_load(Release::V3_5);
+    Medium a_loaded_cluster_of_etcd_3_5_1_moves_here_and_back = moves_under_load(Release::V3_5);
     Light random_histories_of_etcd_3_5_33 = histories(Release::V3_5_33, 1);
-    Light a_loaded_cluster_of_etcd_3_5_33_moves_here_and_back = moves_under_load(Release::V3_5_33);
+    Medium a_loaded_cluster_of_etcd_3_5_33_moves_here_and_back = moves_under_load(Release::V3_5_33);
     Light random_histories_of_etcd_3_6_14 = histories(Release::V3_6_14, 1);
-    Light a_loaded_cluster_of_etcd_3_6_14_moves_here_and_back = moves_under_load(Release::V3_6_14);
+    Medium a_loaded_cluster_of_etcd_3_6_14_moves_here_and_back = moves_under_load(Release::V3_6_14);
     Light random_histories_of_etcd_3_7_1 = histories(Release::V3_7, 1);
-    Light a_loaded_cluster_of_etcd_3_7_1_moves_here_and_back = moves_under_load(Release::V3_7);
+    Medium a_loaded_cluster_of_etcd_3_7_1_moves_here_and_back = moves_under_load(Release::V3_7);
     Light a_compaction_goes_on_after_a_restart_and_says_when_it_is_finished =
         within(compaction_goes_on(TargetKind::Server, TargetKind::Server));
     Light the_server_finishes_a_compaction_of_etcd =
