@@ -49,7 +49,7 @@ fn n8_lower_crates_never_read_the_wall_clock() {
                 if path.is_dir() {
                     dirs.push(path);
                 } else {
-                    let asks = fs::read_to_string(&path).unwrap().contains("SystemTime::now");
+                    let asks = String::from_utf8_lossy(&fs::read(&path).unwrap()).contains("SystemTime::now");
                     assert!(!asks, "{} asks the wall clock", path.display());
                 }
             }
