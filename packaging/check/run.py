@@ -279,7 +279,8 @@ def main() -> None:
         else:
             # With Debian's etcd, whose place our package takes.
             packages = ["--variant=essential", "--include=passwd,etcd-server,etcd-client"]
-            subprocess.run(["mmdebstrap", "--quiet", *packages, "bookworm", root], check=True)
+            arch = next(pathlib.Path(sys.argv[1]).glob("forebay_*.deb")).stem.rpartition("_")[2]
+            subprocess.run(["mmdebstrap", "--quiet", f"--architectures={arch}", *packages, "bookworm", root], check=True)
         # Whatever is started or mounted here ends with the first process.
         own = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]
         sys.exit(subprocess.run([*own, sys.executable, __file__, sys.argv[1], root]).returncode)
