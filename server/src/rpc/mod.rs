@@ -234,19 +234,21 @@ impl CallTimer {
     ) -> BoxFuture<'m, Response> {
         // An async block would reserve memory for the handler twice: once as its captured variable, and once as the
         // future that it awaits.
-        let answered = handler.map(move |answered| {
-            let took = self.start.elapsed();
-            if took > self.expected {
-                tracing::warn!(
-                    "time spent" = ?took,
-                    remote = self.remote.map(tracing::field::display),
-                    "response type" = self.uri.path(),
-                    "request stats"
-                );
-            }
-            answered.unwrap_or_else(grpc::refuse)
-        });
-        answered.boxed()
+        handler.map(move |result| self.finish(result)).boxed()
+    }
+
+    /// This part is not generic, so it is compiled once for all methods.
+    fn finish(self, result: Result<Response, Status>) -> Response {
+        let took = self.start.elapsed();
+        if took > self.expected {
+            tracing::warn!(
+                "time spent" = ?took,
+                remote = self.remote.map(tracing::field::display),
+                "response type" = self.uri.path(),
+                "request stats"
+            );
+        }
+        result.unwrap_or_else(grpc::refuse)
     }
 }
 
