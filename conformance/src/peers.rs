@@ -91,7 +91,7 @@ pub fn scripts() -> &'static Path {
 /// The error of a test that cannot run on this machine. The harness reports the test as ignored.
 #[derive(Debug)]
 pub struct Missing {
-    /// What is missing, and how to get it.
+    /// Names the missing program, and says how to install it.
     pub reason: String,
     /// If false, `CONFORMANCE_REQUIRE=1` makes the test fail instead.
     pub is_optional: bool,

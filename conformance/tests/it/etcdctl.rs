@@ -60,6 +60,8 @@ async fn elect_runs_a_command_only_while_it_leads() -> anyhow::Result<()> {
         |action: &str| lead(&format!("trap 'echo TERM; exit' TERM; {action}; for n in $(seq 300); do sleep 0.1; done"));
     let deposed = until_term(r#""$F" ctl del "$ETCD_ELECT_KEY" >/dev/null"#)?;
     assert_eq!(deposed, (Some(1), "TERM\nError: elect: leadership lost\n".into()));
+    let revoked = until_term(r#""$F" ctl lease revoke "${ETCD_ELECT_KEY#job/}" >/dev/null"#)?;
+    assert_eq!(revoked, deposed, "the leadership ends with its lease");
     assert_eq!(until_term("kill $PPID")?, (Some(0), "TERM\n".into()));
     assert_eq!(candidates()?, "", "the leader resigns after a signal");
 
