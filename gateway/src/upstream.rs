@@ -6,25 +6,33 @@
 //! Polling a response also drives the upload of its call. So no task is spawned per call, and dropping a response
 //! resets the upstream's stream at once.
 //!
-//! In reading order:
+//! The path of a call:
 //!
-//! - [`Address`] names an endpoint, and `connector` opens a socket to it.
-//! - `connection` is one HTTP/2 connection. `exchange` sends one call on it: its `request_head`, and its body as an
-//!   `upload`.
-//! - `unread_responses` gives up responses that no client reads. `probe` checks an endpoint's `health`.
+//! - `forward` takes the call through the next steps, and repeats them if that is safe and `retry_budget` allows it.
+//! - `balancer` chooses an `endpoint`, which selects one HTTP/2 `connection`.
+//! - `exchange` sends the call on it: its `request_head`, and its body as an `upload`.
+//!
+//! For some calls only:
+//!
+//! - `crash_guard` refuses requests that would crash an etcd member.
+//! - `hedging` sends a slow read to a second member.
+//! - `removal` moves calls and the leadership away from a member before it is removed.
+//! - `member` is one particular member, which gets its calls by `direct_call`.
+//!
+//! In the background:
+//!
+//! - `pool` starts the `endpoints`. [`Address`] names one, and `connector` opens a socket to it.
 //! - `lifecycle` decides when connections are opened and closed, and `keeper` does that. `connect_error` explains why
 //!   an endpoint cannot be used.
-//! - `endpoint` holds an endpoint's connections and selects one for each call. `pool` chooses between endpoints.
-//! - `leader_check` detects unusable members between probes, and `liveness` records them. `hedging` takes calls past
-//!   them, and `watchdog` ends the streams at them.
+//! - `probe` checks an endpoint's `health`. `cluster` detects endpoints of another cluster.
+//! - `leader_check` detects unusable members between probes, and `liveness` records them. `watchdog` ends the streams
+//!   at them.
 //! - `host` is one IP address of an endpoint. `address_change` leaves it when the member has moved.
-//! - `cluster` detects endpoints of another cluster. `retry_budget` limits retries.
-//! - `forward` takes a call through all of this. `crash_guard` first refuses requests that would crash an etcd member.
-//!   `removal` moves calls and the leadership away from a member before it is removed.
-//! - `member` is one particular member, which gets its calls by `direct_call`.
+//! - `unread_responses` gives up responses that no client reads.
 
 mod address;
 mod address_change;
+mod balancer;
 mod cluster;
 mod config;
 mod connect_error;

@@ -19,9 +19,11 @@ use http::Uri;
 use prost::{Message as _, encoding::decode_varint};
 use tonic::Status;
 
+use super::Pool;
 use crate::request::{
     buffered_request::{self, BufferedRequest},
     call::{Call, CallFailure},
+    response_reader,
 };
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
@@ -29,17 +31,29 @@ const GRANT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 
-/// Returns whether [`check_call`] has to check a call. Nearly all calls are completely buffered and harmless, so they
-/// need no further check.
-pub(super) fn needs_check(call: &Call, message_bytes_max: usize) -> bool {
+/// Returns whether [`refuse_if_harmful`] has to check a call. Nearly all calls are completely buffered and harmless, so
+/// they need no further check.
+pub(super) fn may_crash_etcd(call: &Call, message_bytes_max: usize) -> bool {
     let path = call.method.path;
     let harmless =
         || call.request.body().message(message_bytes_max).is_some_and(|message| check_message(path, message).is_ok());
     matches!(path, ALARM | GRANT | RANGE | TXN) && !harmless()
 }
 
+/// Returns the call if it is harmless, and otherwise the error for the client.
+pub(super) async fn refuse_if_harmful(pool: &Pool, call: Box<Call>) -> Result<Box<Call>, CallFailure> {
+    match check_call(call, pool.0.message_bytes_max).await? {
+        CrashCheck::Harmless(call) => Ok(call),
+        CrashCheck::Refused(permission_check, status) => {
+            let answered = response_reader::unary(Box::pin(pool.forward(permission_check)).await?).await?;
+            let status = answered.map_or_else(|trailers| response_reader::status(&trailers), |_| status);
+            Err(CallFailure::Refused(status))
+        }
+    }
+}
+
 /// Result of the check.
-pub(super) enum CrashCheck {
+enum CrashCheck {
     /// The call goes on unchanged.
     Harmless(Box<Call>),
     /// The call is refused. The contained call replaces it: it changes nothing, and only tests whether the caller has
@@ -48,7 +62,7 @@ pub(super) enum CrashCheck {
 }
 
 /// Reads and checks the request. A truncated, compressed or too long request goes on, because etcd refuses it.
-pub(super) async fn check_call(mut call: Box<Call>, message_bytes_max: usize) -> Result<CrashCheck, CallFailure> {
+async fn check_call(mut call: Box<Call>, message_bytes_max: usize) -> Result<CrashCheck, CallFailure> {
     let (mut head, body) = std::mem::take(&mut call.request).into_parts();
     let BufferedRequest { message, body } =
         buffered_request::read(body, message_bytes_max, false, |_| Ok::<_, CallFailure>(())).await?;
@@ -167,9 +181,9 @@ mod tests {
     async fn sent(path: &str, message: Vec<u8>) -> Result<Vec<u8>, String> {
         let request = http::Request::new(Body::full(grpc::framed(&message)));
         let call = Call::new(Method::find(path), None, None, request);
-        let needs_check = needs_check(&call, 1 << 20);
+        let may_crash_etcd = may_crash_etcd(&call, 1 << 20);
         let check_call = check_call(call, 1 << 20).await;
-        assert_eq!(needs_check, !matches!(check_call, Ok(CrashCheck::Harmless(_))), "{path}");
+        assert_eq!(may_crash_etcd, !matches!(check_call, Ok(CrashCheck::Harmless(_))), "{path}");
         match check_call {
             Ok(CrashCheck::Refused(in_its_place, status)) => {
                 assert_eq!((in_its_place.method.path, in_its_place.request.uri().path()), (USER_LIST, USER_LIST));

@@ -3,28 +3,25 @@
 use std::{sync::Arc, time::Duration};
 
 use forebay_edge::Response;
-use forebay_proto::methods::{Effect, Rpc, Shape};
+use forebay_proto::methods::{Effect, Method, Rpc, Scope, Shape};
 use futures::FutureExt as _;
 use tokio::time::Instant;
+use tonic::{Code, Status};
 
 use super::{
     EndpointRank, Pool,
+    balancer::{NoConnection, TriedEndpoints},
     connection::ConnectionSlot,
     crash_guard,
-    crash_guard::CrashCheck,
-    endpoint::StreamUnavailable,
+    endpoint::{Endpoint, StreamUnavailable},
     exchange::{ExchangeError, exchange},
     hedging::HedgedRead,
-    pool::{NoConnection, TriedEndpoints},
     request_head::outbound,
     upload::Upload,
 };
 use crate::{
     own_calls::identity::CallerIdentity,
-    request::{
-        call::{Call, CallFailure},
-        response_reader,
-    },
+    request::call::{Call, CallFailure},
 };
 
 /// How long a call that may last waits for another connection.
@@ -34,30 +31,26 @@ const OVERLOADED_FOR: Duration = Duration::from_secs(1);
 /// Pause after all endpoints were tried.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
+/// Error text for a call that may last and finds no free stream.
+const NO_STREAM: &str =
+    "forebay: the upstream has no free streams for watches, locks, elections and other long-running calls";
+
 impl Pool {
     /// Forwards a call.
     ///
     /// The call is sent to another endpoint if it certainly did not begin: its stream was never opened, or the upstream
     /// reported that it did not process the call. If the call may have begun, it is sent again only if it changes
-    /// nothing, no response has begun, and the retry budget allows it. `hedging` handles members that accept a call
+    /// nothing, no response has begun, and the retry budget allows it. `hedging` handles members that accept a read
     /// but are of no use.
     ///
     /// If no endpoint is available, the call waits for a quarter of its time limit, and at most for the configured
     /// `hold`. Clients that get an error at once also retry at once.
-    pub(super) async fn forward(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
+    pub(super) async fn forward(&self, mut call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let pool = &*self.0;
         let method = call.method;
-        let call = match crash_guard::needs_check(&call, pool.message_bytes_max) {
-            true => match crash_guard::check_call(call, pool.message_bytes_max).boxed().await? {
-                CrashCheck::Harmless(call) => call,
-                CrashCheck::Refused(permission_check, status) => {
-                    let answered = response_reader::unary(Box::pin(self.forward(permission_check)).await?).await?;
-                    let status = answered.map_or_else(|trailers| response_reader::status(&trailers), |_| status);
-                    return Err(CallFailure::Refused(status));
-                }
-            },
-            false => call,
-        };
+        if crash_guard::may_crash_etcd(&call, pool.message_bytes_max) {
+            call = Box::pin(crash_guard::refuse_if_harmful(self, call)).await?;
+        }
         if method.rpc == Rpc::MemberRemove {
             pool.prepare_removal(&call.message, &CallerIdentity::of(call.request.headers())).boxed().await;
         }
@@ -72,7 +65,7 @@ impl Pool {
         pool.retry_budget.earn();
         // Calls without facts from admission are the gateway's own.
         let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
-        let read = if pool.may_hedge(method) { upload.take_whole() } else { None };
+        let read = if self.may_hedge(method) { upload.take_whole() } else { None };
         upload.rewind();
         let mut tried = TriedEndpoints::default();
         let mut waiting_since = None;
@@ -90,7 +83,7 @@ impl Pool {
                     };
                     let until = wait_deadline(*waiting_since.get_or_insert_with(Instant::now), wait_max, call.deadline);
                     if Instant::now() >= until {
-                        return Err(failure.unwrap_or_else(|| pool.never_sent(method, reason)));
+                        return Err(failure.unwrap_or_else(|| self.never_sent(method, reason)));
                     }
                     let waits = reason == NoConnection::Endpoint && tried == TriedEndpoints::default();
                     pool.changed(until, if waits { pool.hold } else { ROUND_PAUSE }).await;
@@ -100,7 +93,7 @@ impl Pool {
             };
             let (end, endpoint) = if let Some(message) = &read {
                 let read = HedgedRead { method, head: &head, message, deadline: call.deadline, start_index };
-                match pool.read(read, slot, tried).await {
+                match pool.send_hedged(read, slot, tried).await {
                     Ok(response) => return Ok(response),
                     Err(broken) => broken,
                 }
@@ -152,6 +145,33 @@ impl Pool {
                 }
                 ExchangeError::Ended(failure) => return Err(failure),
             }
+        }
+    }
+
+    /// Returns whether there are several members and the call may be sent to more than one.
+    fn may_hedge(&self, method: &Method) -> bool {
+        let is_harmless =
+            method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
+        is_harmless && self.0.endpoints.load().len() > 1
+    }
+
+    /// Returns the error for a call that was never sent.
+    fn never_sent(&self, method: &Method, reason: NoConnection) -> CallFailure {
+        if let NoConnection::Stream(_) = reason {
+            // Clients reopen a stream after UNAVAILABLE, but give up their watches after RESOURCE_EXHAUSTED.
+            let code = if method.shape == Shape::Unary { Code::ResourceExhausted } else { Code::Unavailable };
+            return CallFailure::Refused(Status::new(code, NO_STREAM));
+        }
+        // Clients retry after `Unreachable`. If no retry can help, they get the cause instead.
+        let is_permanent = |endpoint: &Arc<Endpoint>| {
+            !endpoint.is_connected()
+                && endpoint.connect_error().is_some_and(|connect_error| connect_error.is_permanent())
+        };
+        match self.fault().filter(|_| self.0.endpoints.load().iter().all(is_permanent)) {
+            Some(fault) => {
+                CallFailure::Refused(Status::unavailable(format!("forebay: no endpoint can be used: {fault}")))
+            }
+            None => CallFailure::Unreachable,
         }
     }
 }

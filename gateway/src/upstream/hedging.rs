@@ -1,8 +1,4 @@
-//! Keeps calls from waiting at a member that is of no use.
-//!
-//! Before a call that cannot be repeated is sent, the member is asked whether it has a leader, unless it has just
-//! confirmed that. A read is sent at once. It also goes to another member if the first one is of no use or takes too
-//! long.
+//! Sends a read to a second member as well, if the first one is of no use or takes too long.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,24 +7,24 @@ use forebay_edge::{Body, Response, grpc};
 use forebay_policies::Rpc;
 use forebay_proto::{
     etcdserverpb::RangeRequest,
-    methods::{Effect, Method, Scope, Shape},
+    methods::{Method, Scope},
 };
 use futures::{
-    FutureExt as _, StreamExt as _, future,
+    FutureExt as _, future,
     future::{BoxFuture, Either},
-    stream::FuturesOrdered,
 };
 use http::request;
 use prost::Message as _;
 use tokio::{time, time::Instant};
 
 use super::{
+    balancer::TriedEndpoints,
     connection::ConnectionSlot,
     endpoint::Endpoint,
     exchange::{ExchangeError, exchange},
     leader_check::leader_report,
     liveness::LeaderReport,
-    pool::{PoolState, TriedEndpoints},
+    pool::PoolState,
     request_head::outbound,
     upload::Upload,
 };
@@ -65,70 +61,13 @@ impl HedgedRead<'_> {
     }
 }
 
-/// The chosen member's report, its endpoint, and the endpoints that the call should avoid.
-type BestMember<'a> = (LeaderReport, &'a Arc<Endpoint>, TriedEndpoints);
-
 /// The response to a read, or the error and the endpoint that failed.
 type HedgedReadResult = Result<Box<Response>, (ExchangeError, Arc<Endpoint>)>;
 
 impl PoolState {
-    /// Returns whether there are several members and the call may be sent to more than one.
-    pub(super) fn may_hedge(&self, method: &Method) -> bool {
-        let is_harmless =
-            method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
-        is_harmless && self.endpoints.load().len() > 1
-    }
-
-    /// Returns `tried` plus the endpoints that a call should avoid because they are of no use now. If no endpoint is
-    /// usable, returns only `tried`, and the call is sent as usual.
-    pub(super) async fn with_unusable(
-        &self,
-        scope: Scope,
-        start_index: usize,
-        tried: TriedEndpoints,
-    ) -> TriedEndpoints {
-        let endpoints = Arc::clone(&self.endpoints.load());
-        let is_usable = |endpoint: &Arc<Endpoint>| endpoints.len() == 1 || endpoint.liveness.has_recent_leader();
-        if self.candidate(&endpoints, scope, start_index, tried).is_none_or(is_usable) {
-            return tried;
-        }
-        self.best_member(&endpoints, scope, start_index, tried).boxed().await.map_or(tried, |(_, _, unusable)| unusable)
-    }
-
-    /// Asks all endpoints outside `tried` at the same time. Returns the first one whose member has a leader, or else
-    /// the first one whose member answers, and adds all endpoints before it to `tried`.
-    async fn best_member<'e>(
-        &self,
-        endpoints: &'e [Arc<Endpoint>],
-        scope: Scope,
-        start_index: usize,
-        tried: TriedEndpoints,
-    ) -> Option<BestMember<'e>> {
-        let (mut rest, mut reports) = (tried, FuturesOrdered::new());
-        while let Some(endpoint) = self.candidate(endpoints, scope, start_index, rest) {
-            rest.add(endpoint);
-            reports.push_back(async move { (leader_report(endpoint).await, endpoint) });
-        }
-        let (mut best, mut before) = (None::<BestMember<'e>>, tried);
-        while let Some((report, endpoint)) = reports.next().await {
-            if report > best.map_or(LeaderReport::Unknown, |(report, ..)| report) {
-                best = Some((report, endpoint, before));
-            }
-            // Member-specific calls do not need a leader.
-            if report == LeaderReport::HasLeader || (report == LeaderReport::Leaderless && scope == Scope::Member) {
-                break;
-            }
-            before.add(endpoint);
-        }
-        if let Some((best, ..)) = best {
-            endpoints.iter().for_each(|endpoint| endpoint.liveness.leave_for(best));
-        }
-        best
-    }
-
     /// Sends a read to a member, and also to another one if the first is slow or of no use. If all of them fail,
     /// returns the last error.
-    pub(super) fn read<'a>(
+    pub(super) fn send_hedged<'a>(
         &'a self,
         read: HedgedRead<'a>,
         slot: ConnectionSlot,
@@ -144,7 +83,7 @@ impl PoolState {
                 other = self.wait_for_hedge(&endpoint, read, tried) => other,
             };
             self.metrics.retried("silent");
-            match future::select(first, self.read(read, other, tried)).await {
+            match future::select(first, self.send_hedged(read, other, tried)).await {
                 Either::Left((Err(_), second)) => second.await,
                 Either::Right((Err(_), first)) => first.await,
                 Either::Left((answered, _)) | Either::Right((answered, _)) => answered,
