@@ -4,7 +4,11 @@
 //! revision. Its cluster ID and revision do not show that. So the upstream is read at the file's revision. If the two
 //! histories have parted, they differ in the last writes before it.
 
-use std::{collections::BTreeSet, ops::ControlFlow};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, BinaryHeap},
+    ops::ControlFlow,
+};
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::MirrorReader;
@@ -38,19 +42,19 @@ fn sample(reader: &MirrorReader) -> BTreeSet<Bytes> {
     let sampled = reader.evaluate(0, |snapshot| {
         let (all, at) = (KeyRange::all(), snapshot.revision());
         let stride = snapshot.count(&all, at).div_ceil(SAMPLE_KEYS);
-        let (mut spread, mut last_written, mut visited) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let (mut spread, mut last_written, mut visited) = (BTreeSet::new(), BinaryHeap::new(), 0);
         snapshot.scan(&all, at, &mut |version| {
             if visited % stride == 0 {
                 spread.insert(Bytes::copy_from_slice(version.key()));
             }
             visited += 1;
-            last_written.insert((version.mod_revision(), Bytes::copy_from_slice(version.key())));
+            last_written.push(Reverse((version.mod_revision(), Bytes::copy_from_slice(version.key()))));
             if last_written.len() > SAMPLE_KEYS {
-                last_written.pop_first();
+                last_written.pop();
             }
             ControlFlow::Continue(())
         });
-        spread.extend(last_written.into_iter().map(|(_, key)| key));
+        spread.extend(last_written.into_iter().map(|Reverse((_, key))| key));
         Ok(spread)
     });
     let mut keys = sampled.expect("the current revision can be read");

@@ -107,7 +107,7 @@ impl ClientLoads {
     /// The clients with the most bytes.
     pub(crate) fn heaviest(self) -> Vec<(String, u64)> {
         let mut clients: Vec<(String, u64)> = self.0.into_iter().collect();
-        clients.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        clients.sort_unstable_by_key(|(_, bytes)| Reverse(*bytes));
         clients.truncate(CLIENTS_KEPT);
         clients.shrink_to_fit();
         clients
@@ -165,7 +165,7 @@ impl RecentActivity {
             *sums.entry(client).or_default() += bytes;
         }
         let mut heaviest: Vec<(&str, u64)> = sums.into_iter().collect();
-        heaviest.sort_by_key(|(client, bytes)| (Reverse(*bytes), *client));
+        heaviest.sort_unstable_by_key(|(client, bytes)| (Reverse(*bytes), *client));
         heaviest.truncate(CLIENTS_SHOWN);
         let seconds = WINDOW.as_secs();
         let of = |point: &LoadSample, client: &str| {
@@ -200,7 +200,7 @@ impl RecentActivity {
             (seconds.map(|(_, count)| count).sum::<u64>(), refusals)
         });
         let mut pairs: Vec<(u64, &ClientRefusals)> = counted.filter(|(refused, _)| *refused > 0).collect();
-        pairs.sort_by_key(|&(refused, refusals)| (Reverse(refused), &refusals.client, &refusals.rule));
+        pairs.sort_unstable_by_key(|&(refused, refusals)| (Reverse(refused), &refusals.client, &refusals.rule));
         let others = WindowRefusals {
             client: OTHERS.to_owned(),
             rule: OTHERS.to_owned(),
@@ -219,7 +219,7 @@ impl RecentActivity {
     /// The refusals of the last hour, the latest first.
     pub(crate) fn refusals_json(&self) -> Value {
         let mut pairs: Vec<&ClientRefusals> = self.refusals.values().collect();
-        pairs.sort_by_key(|refusals| (Reverse(refusals.last), &refusals.client, &refusals.rule));
+        pairs.sort_unstable_by_key(|refusals| (Reverse(refusals.last), &refusals.client, &refusals.rule));
         let refusals = pairs.into_iter().map(|refusals| {
             json!({
                 "client": refusals.client,

@@ -176,7 +176,7 @@ fn heaviest<K>(
     name: impl Fn(K) -> String,
 ) -> Vec<(String, RequestSums)> {
     let mut rows: Vec<(K, RequestSums)> = rows.into_iter().collect();
-    rows.sort_by_key(|(_, sums)| Reverse((sums.bytes, sums.requests)));
+    rows.sort_unstable_by_key(|(_, sums)| Reverse((sums.bytes, sums.requests)));
     for (_, sums) in rows.drain(SHOWN.min(rows.len())..) {
         add(&mut other, sums);
     }

@@ -74,6 +74,17 @@ impl UpstreamCaller {
         identity: &CallerIdentity,
         timeout: Duration,
     ) -> Result<M, Status> {
+        decode(self.unary_bytes(path, grpc::encode(request), identity, timeout).await?)
+    }
+
+    /// Like [`UpstreamCaller::unary`], for a framed request. It is not generic, so it is compiled only once.
+    pub(super) async fn unary_bytes(
+        &self,
+        path: &'static str,
+        request: Bytes,
+        identity: &CallerIdentity,
+        timeout: Duration,
+    ) -> Result<Bytes, Status> {
         // Forebay's own methods have no row in the method table. `Method::find` then returns a row with another path,
         // so the real path is passed along.
         self.call_unary(Method::find(path), path, request, identity, timeout).await
@@ -86,27 +97,26 @@ impl UpstreamCaller {
         identity: &CallerIdentity,
         timeout: Duration,
     ) -> Result<M, Status> {
-        self.call_unary(&READ_ONLY_TXN, READ_ONLY_TXN.path, request, identity, timeout).await
+        decode(self.call_unary(&READ_ONLY_TXN, READ_ONLY_TXN.path, grpc::encode(request), identity, timeout).await?)
     }
 
-    async fn call_unary<M: Message + Default>(
+    async fn call_unary(
         &self,
         method: &'static Method,
         path: &'static str,
-        message: &impl Message,
+        framed: Bytes,
         identity: &CallerIdentity,
         timeout: Duration,
-    ) -> Result<M, Status> {
+    ) -> Result<Bytes, Status> {
         let deadline = Instant::now() + timeout;
         let answered = time::timeout_at(deadline, async {
-            let request = request(path, Body::full(grpc::encode(message)), identity);
+            let request = request(path, Body::full(framed), identity);
             let response = self.send(method, request, Some(deadline)).await?.into_unary().await?;
             response.map(|(message, _)| message).map_err(|trailers| failure_of(&trailers))
         })
         .await;
         let answered = answered.unwrap_or(Err(CallFailure::DeadlineExceeded));
-        let message: Bytes = answered.map_err(|failure| unavailable(failure.or_timeout(deadline)))?;
-        M::decode(message).map_err(|error| Status::internal(format!("the upstream's answer cannot be read: {error}")))
+        answered.map_err(|failure| unavailable(failure.or_timeout(deadline)))
     }
 
     /// Opens a stream with this request body, and returns a reader for the responses.
@@ -137,6 +147,11 @@ impl UpstreamCaller {
         let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
         Ok(ResponseReader::with_limit(response, MESSAGE_BYTES_MAX))
     }
+}
+
+/// Decodes the message of a response.
+pub(super) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|error| Status::internal(format!("the upstream's answer cannot be read: {error}")))
 }
 
 fn request(path: &'static str, body: Body, identity: &CallerIdentity) -> Request {

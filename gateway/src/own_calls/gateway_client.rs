@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use forebay_edge::grpc;
 use forebay_proto::{
     Error,
     methods::{Method, Scope},
@@ -14,7 +16,7 @@ use tonic::Status;
 
 use crate::{
     own_calls::{
-        caller::UpstreamCaller,
+        caller::{UpstreamCaller, decode},
         credentials::{Credentials, GatewayUser},
     },
     upstream::Upstream,
@@ -48,9 +50,14 @@ impl GatewayClient {
         request: &impl Message,
         timeout: Duration,
     ) -> Result<M, Status> {
+        decode(self.unary_bytes(path, grpc::encode(request), timeout).await?)
+    }
+
+    /// The part of [`GatewayClient::unary`] that is compiled only once.
+    async fn unary_bytes(&self, path: &'static str, request: Bytes, timeout: Duration) -> Result<Bytes, Status> {
         let caller = self.caller.with_leader_required(Method::find(path).scope == Scope::Cluster);
         let identity = self.own.lock().await.identity().clone();
-        let answered = caller.unary(path, request, &identity, timeout).await;
+        let answered = caller.unary_bytes(path, request.clone(), &identity, timeout).await;
         let wants_token = |status: &Status| WANTS_TOKEN.iter().any(|error| status.message() == error.message());
         if !self.has_user || !answered.as_ref().err().is_some_and(wants_token) {
             return answered;
@@ -62,6 +69,6 @@ impl GatewayClient {
         }
         let identity = own.identity().clone();
         drop(own);
-        caller.unary(path, request, &identity, timeout).await
+        caller.unary_bytes(path, request, &identity, timeout).await
     }
 }

@@ -29,9 +29,9 @@ fn compare(path: String, old: &Json, new: &Json, into: &mut Vec<Difference>) {
     }
     match (old, new) {
         (Json::Object(a), Json::Object(b)) => {
-            let keys: BTreeSet<&String> = a.keys().chain(b.keys()).collect();
+            let keys: BTreeSet<&str> = a.keys().chain(b.keys()).map(String::as_str).collect();
             for key in keys {
-                let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+                let path = if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
                 either(path, a.get(key), b.get(key), into);
             }
         }
