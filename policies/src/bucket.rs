@@ -71,7 +71,8 @@ impl Bucket {
     }
 
     /// The amount that may be taken now; negative if the bucket is in debt.
-    pub fn level(&self, now: Instant, pace: RateLimit) -> i64 {
+    #[cfg(test)]
+    pub(crate) fn level(&self, now: Instant, pace: RateLimit) -> i64 {
         let missing = self.full_at.saturating_duration_since(now).as_nanos();
         let missing = missing * u128::from(pace.rate.amount()) / pace.rate.period().as_nanos();
         let burst = i64::try_from(pace.burst).unwrap_or(i64::MAX);

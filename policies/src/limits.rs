@@ -275,21 +275,6 @@ impl Accounts {
         }
     }
 
-    /// The requests and the load that a flow may still take at once; `None` for a measure without a limit.
-    pub fn left(&self, now: Instant, policy: &Policy, rule: RuleId, flow: u64) -> (Option<i64>, Option<i64>) {
-        let rule = policy.rule(rule);
-        let (limits, share) = (&rule.limits, self.share(rule));
-        let account = self.accounts.get(&(rule.key, self.account_of(rule, flow)));
-        let level = |rate_limit: Option<RateLimit>, bucket: fn(&Account) -> &Bucket| {
-            let fresh = Bucket::new(now);
-            rate_limit.map(|rate_limit| account.map_or(&fresh, bucket).level(now, rate_limit))
-        };
-        (
-            level(limits.requests_limit(share), |account| &account.requests),
-            level(limits.load_limit(share), |account| &account.load),
-        )
-    }
-
     /// The time that the request has to wait, or the limit that refuses it.
     fn required_wait(
         &self,

@@ -238,8 +238,8 @@ impl Scheduler {
         self.release(ticket);
     }
 
-    /// Assigns free seats, and ends waits that took too long. Call it after the other methods, and at the time that
-    /// [`Scheduler::poll_at`] returns.
+    /// Assigns free seats, and ends waits that took too long. Call it after the other methods, and when a request's
+    /// wait is over. A caller without a timer for each request gets that time from [`Scheduler::poll_at`].
     pub fn poll(&mut self, now: Instant, woken: &mut Vec<WakeOutcome>) {
         if self.evicted.is_empty() && self.deadlines.is_empty() {
             return;

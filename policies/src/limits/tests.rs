@@ -5,6 +5,23 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use super::*;
 use crate::{Client, Rpc, file, testing::start};
 
+impl Accounts {
+    /// The requests and the load that a flow may still take at once; `None` for a measure without a limit.
+    fn left(&self, now: Instant, policy: &Policy, rule: RuleId, flow: u64) -> (Option<i64>, Option<i64>) {
+        let rule = policy.rule(rule);
+        let (limits, share) = (&rule.limits, self.share(rule));
+        let account = self.accounts.get(&(rule.key, self.account_of(rule, flow)));
+        let level = |rate_limit: Option<RateLimit>, bucket: fn(&Account) -> &Bucket| {
+            let fresh = Bucket::new(now);
+            rate_limit.map(|rate_limit| account.map_or(&fresh, bucket).level(now, rate_limit))
+        };
+        (
+            level(limits.requests_limit(share), |account| &account.requests),
+            level(limits.load_limit(share), |account| &account.load),
+        )
+    }
+}
+
 /// A policy with one rule for all requests, with these limits.
 fn policy(rule: &str) -> Policy {
     let text = format!(
