@@ -6,23 +6,26 @@
 //! without it. `PagedListLayer` reads large lists in pages and shares them between equal requests. `SeatLayer` gives
 //! requests a seat in fair order.
 //!
-//! The crate `forebay-policies` makes the decisions. This module has the bytes, the clock and the waiting tasks. Read
-//! it in this order: `identity` finds the client, `admit` is the layer, `refusal` is the response to a refused request,
-//! and `settle` ends a call. Then read `flowcontrol` for the seats, and `lists` with `memory`.
+//! The crate `forebay-policies` makes the decisions. This module has the bytes, the clock and the waiting tasks. Every
+//! call passes `admit`, where `identity` finds its client, and ends in `settle`, which hands it to `reporting`. Calls
+//! that reach the upstream also pass `flowcontrol`. `housekeeping`, `policy_file`, `shares` and `upstream_quotas` work
+//! in the background. The other files concern only the calls that their names say.
 
 mod admit;
 pub(crate) mod config;
 pub(crate) mod flowcontrol;
+mod housekeeping;
 pub(crate) mod identity;
 mod lists;
 mod login_limiter;
+mod logins;
 mod memory;
 pub(crate) mod metrics;
 mod namespace;
+mod policy_file;
 pub(crate) mod quotas;
 pub(crate) mod refusal;
 mod refusal_log;
-mod reload;
 mod reporting;
 mod response_counter;
 mod settle;
@@ -55,7 +58,7 @@ pub(crate) use self::{
 pub use self::{
     config::AdmissionConfig,
     identity::OwnCall,
-    reload::{PolicyError, PolicyFile},
+    policy_file::{PolicyError, PolicyFile},
 };
 use self::{
     flowcontrol::pressure::Pressure,

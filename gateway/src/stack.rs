@@ -1,7 +1,10 @@
 //! Builds the stack of layers through which a request passes in the gateway. The first layer is the outermost one.
+//!
+//! To follow a request, read the `handle` of each layer. Skip a layer if the condition of its `only_if` does not hold.
 
 use forebay_edge::{Api, Request, Response, Service, grpc};
-use futures::future::BoxFuture;
+use forebay_proto::methods::Rpc;
+use futures::{FutureExt as _, future::BoxFuture};
 use tower::{ServiceBuilder, layer::layer_fn};
 
 use crate::{
@@ -12,9 +15,9 @@ use crate::{
         MetricsLayer,
     },
     metrics::Metrics,
-    mirror::{self, MirrorLayer},
+    mirror::{ActiveMirror, BypassLayer, MirrorLayer},
     registration::ClientUrls,
-    request::call::{Handler, route},
+    request::call::{Call, CallFailure, Handler, SkippableLayer, route},
     upstream::Upstream,
 };
 
@@ -30,9 +33,19 @@ pub(crate) fn build(
     let mirror = config
         .mirror
         .as_ref()
-        .map(|mirror| mirror::ActiveMirror::new(mirror, &upstream, config.max_message_bytes, &metrics.mirror));
+        .map(|mirror| ActiveMirror::start(mirror, &upstream, config.max_message_bytes, &metrics.mirror));
     let mirror_view = mirror.as_ref().map(|mirror| mirror.mirror_view());
     let is_remote_upstream = matches!(upstream, Upstream::Remote(_));
+    let (has_mirror, lists_in_pages) = (mirror.is_some(), config.admission.lists_in_pages);
+
+    let is = |rpc: Rpc| move |call: &Call| call.method.rpc == rpc;
+    let may_be_mirrored = move |call: &Call| {
+        has_mirror && matches!(call.method.rpc, Rpc::Range | Rpc::RangeStream | Rpc::Watch | Rpc::LeaseKeepAlive)
+    };
+    // The responses of a single member in this process are always in order.
+    let may_be_stale = move |_: &Call| has_mirror || is_remote_upstream;
+    let may_be_paged = move |call: &Call| lists_in_pages && call.method.rpc == Rpc::Range;
+
     let stack = ServiceBuilder::new()
         // Counts each call with the status that the client gets, when the call really ends.
         .layer(layer_fn(|inner| MetricsLayer::new(inner, metrics.clone())))
@@ -47,20 +60,32 @@ pub(crate) fn build(
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
         .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.
-        .layer(layer_fn(|inner| QuotaLayer::new(inner, admission.clone(), mirror_view.clone())))
+        .layer(layer_fn(|inner| {
+            only_if(may_exceed_quota, QuotaLayer::new(inner, admission.clone(), mirror_view.clone()))
+        }))
         // Keeps clients that follow the member list behind the gateways.
-        .layer(layer_fn(|inner| MemberListLayer::new(inner, client_urls.clone())))
+        .layer(layer_fn(|inner| only_if(is(Rpc::MemberList), MemberListLayer::new(inner, client_urls.clone()))))
         // Keeps a client's keep-alive stream open when the upstream stream behind it breaks.
-        .layer(layer_fn(|inner| KeepAliveLayer::new(inner, mirror_view.clone())))
-        // Answers ranges and watches from the mirror, if the upstream allows them to the caller.
-        .layer(layer_fn(|inner| MirrorLayer::new(inner, mirror.clone(), !is_remote_upstream)))
+        .layer(layer_fn(|inner| only_if(is(Rpc::LeaseKeepAlive), KeepAliveLayer::new(inner, mirror_view.clone()))))
+        // Answers ranges and watches from the mirror, if the upstream allows them to the caller. Shares lease renewals.
+        .layer(layer_fn(|inner| only_if(may_be_mirrored, MirrorLayer::new(inner, mirror.clone()))))
+        // Notes the revision of each forwarded response, so that no client sees an older state than before.
+        .layer(layer_fn(|inner| only_if(may_be_stale, BypassLayer::new(inner, mirror_view.as_ref()))))
         // Reads large lists in pages, and shares one response between equal lists.
-        .layer(layer_fn(|inner| PagedListLayer::new(inner, admission, config.admission.lists_in_pages)))
+        .layer(layer_fn(|inner| only_if(may_be_paged, PagedListLayer::new(inner, admission))))
         // Gives requests that keep the upstream busy a seat, in fair order.
         .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone())))
         // Chooses an endpoint, and forwards bytes in both directions. Retries only if that cannot repeat a write.
         .service(upstream);
     Api::new(Stack(stack))
+}
+
+/// Returns true if the call puts keys and the policy has quotas.
+fn may_exceed_quota(call: &Call) -> bool {
+    call.admitted.as_ref().is_some_and(|admitted| {
+        let has_puts = admitted.summary.as_ref().is_some_and(|summary| !summary.puts.is_empty());
+        has_puts && !admitted.policy.policy.quotas.is_empty()
+    })
 }
 
 /// The stack as an API. A request is routed first, and only one with a valid path enters the stack.
@@ -78,5 +103,25 @@ impl<H: Handler> Service for Stack<H> {
                 Err(failure) => unreachable!("ErrorMappingLayer turns every failure into a response: {failure}"),
             }
         })
+    }
+}
+
+/// Gives `layer` the calls that meet the condition. All others go straight to the layer below it.
+fn only_if<C, L>(condition: C, layer: L) -> ConditionalLayer<C, L> {
+    ConditionalLayer { condition, layer }
+}
+
+struct ConditionalLayer<C, L> {
+    condition: C,
+    layer: L,
+}
+
+impl<C: Fn(&Call) -> bool + Send + Sync + 'static, L: SkippableLayer> Handler for ConditionalLayer<C, L> {
+    fn handle(&self, call: Box<Call>) -> impl Future<Output = Result<Box<Response>, CallFailure>> + Send {
+        if (self.condition)(&call) {
+            self.layer.handle(call).left_future()
+        } else {
+            self.layer.inner().handle(call).right_future()
+        }
     }
 }

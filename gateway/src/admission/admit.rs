@@ -2,7 +2,6 @@
 
 use std::{
     mem,
-    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -11,28 +10,20 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_edge::{
-    Body, Response,
-    grpc::{self, PREFIX},
-    listener,
-};
+use forebay_edge::{Response, grpc::PREFIX, listener};
 use forebay_policies::{Charge, ChargeDecision, Cost, Limit, OnLimit, Policy, Request, Rpc};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
-use tokio::{
-    sync::OwnedSemaphorePermit,
-    time::{self, Instant},
-};
-use tonic::Status;
+use tokio::time::{self, Instant};
 
 use super::{
     Admission, AdmissionState,
     flowcontrol::seats::now,
     memory::{self, MemoryLimiter, MemoryReservation, OutOfMemory},
-    namespace::{ClientNamespace, each_message, rewrite_response_body},
+    namespace::{ClientNamespace, confine},
     refusal::{Refusal, RefusalKind, RefusalReport},
     settle::AdmittedCall,
-    watches::{UpstreamResponses, WatchSession},
+    watches,
 };
 use crate::request::{
     admitted::{AdmittedRequest, WaitTimes, attributes},
@@ -85,50 +76,16 @@ impl<S: Handler> Handler for AdmitLayer<S> {
             Err(AdmissionError::Refused(refusal)) => return Ok(self.refuse_unread(&mut call, &refusal)),
         };
         if rpc == Rpc::Watch {
-            return self.watch(call, admitted_call.into_owned(&self.admission)).boxed().await;
+            let admitted_call = admitted_call.into_owned(&self.admission);
+            let opening =
+                watches::open_stream(&self.inner, &self.admission, self.message_bytes_max, call, admitted_call).boxed();
+            return opening.await;
         }
         let response = self.inner.handle(call).boxed().await?;
         if rpc == Rpc::Authenticate {
             return admitted_call.settle_login_at_end(response, &self.admission).boxed().await;
         }
         Ok(admitted_call.settle_at_end(response, &self.admission))
-    }
-}
-
-impl<S: Handler> AdmitLayer<S> {
-    async fn watch(
-        &self,
-        mut call: Box<Call>,
-        mut admitted_call: Box<AdmittedCall>,
-    ) -> Result<Box<Response>, CallFailure> {
-        let session = WatchSession::new(self.admission.clone(), admitted_call.client().clone());
-        call.request = session.requests(mem::take(&mut call.request), self.message_bytes_max);
-        call.request.extensions_mut().insert(admitted_call.history_limiter());
-        let inner = Arc::clone(&self.inner);
-        let mut opening = async move { inner.handle(call).await }.boxed();
-        tokio::select! {
-            response = &mut opening => {
-                let response = response?;
-                if let Some(code) = grpc::code(response.headers()) {
-                    admitted_call.failed(&response, code);
-                    return Ok(response);
-                }
-                session.began();
-                let namespace = admitted_call.take_namespace();
-                let open = |body| {
-                    let body = session.responses(UpstreamResponses::Open(body), admitted_call);
-                    rewrite_response_body(namespace, Rpc::Watch, body)
-                };
-                Ok(response.map(open).into())
-            }
-            // etcd sends the head of its response together with the first response to a create request. If the gateway
-            // refuses that request, it must also send the head.
-            () = session.refused() => {
-                let namespace = admitted_call.take_namespace();
-                let body = session.responses(UpstreamResponses::Opening(opening), admitted_call);
-                Ok(grpc::respond(rewrite_response_body(namespace, Rpc::Watch, body)).into())
-            }
-        }
     }
 }
 
@@ -272,17 +229,6 @@ impl<S> AdmitLayer<S> {
 }
 
 impl AdmissionState {
-    /// Waits until a login may start. The error tells the client how long it must wait because of earlier wrong
-    /// passwords.
-    async fn acquire_login_permit(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
-        let permit = self.logins.acquire(address).await;
-        let wait = self.failed_logins.lock().wait(now(), address, user);
-        if wait.is_zero() {
-            return Ok(permit);
-        }
-        Err(Refusal::guesses(wait))
-    }
-
     /// Charges a request.
     ///
     /// If only the number of concurrent requests is over a limit, and the rule lets requests wait, this waits for
@@ -373,31 +319,4 @@ async fn receive(
     drop(listener_permit);
     call.arrived_at = Instant::now();
     Ok((message, reserved))
-}
-
-/// Rewrites the request of a confined client for the upstream.
-fn confine(
-    namespace: &ClientNamespace,
-    rpc: Rpc,
-    shape: Shape,
-    message: Option<Bytes>,
-    body: Body,
-) -> Result<(Option<Bytes>, Body), CallFailure> {
-    match message {
-        Some(message) => {
-            let message = namespace.rewrite_request(rpc, message)?;
-            let body = Body::full(grpc::framed(&message));
-            Ok((Some(message), body))
-        }
-        None if shape == Shape::Duplex => {
-            // An empty message shows if the client may call this method at all.
-            namespace.rewrite_request(rpc, Bytes::new())?;
-            let namespace = namespace.clone();
-            Ok((None, each_message(body, move |message| namespace.rewrite_request(rpc, message))))
-        }
-        // The upstream might be able to read the request, and would then not confine the client.
-        None => Err(CallFailure::Refused(Status::internal(
-            "forebay: cannot apply the client's namespace: the request cannot be decoded",
-        ))),
-    }
 }

@@ -12,7 +12,7 @@
 //!
 //! | Step | Where |
 //! |---|---|
-//! | the mirror serves it | the layer above, `crate::mirror` |
+//! | the mirror serves it | a layer above, `crate::mirror` |
 //! | it joins an equal list that waits | [`queue`] |
 //! | it is read in pages | [`page`], [`assembly`] |
 //! | it waits for other lists of its keys, and then for a seat for each page | [`queue`], `admission::flowcontrol` |
@@ -31,7 +31,6 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{Body, Response};
-use forebay_policies::Rpc;
 use forebay_proto::{Error, KeyRange, methods::Method};
 use futures::FutureExt as _;
 use http::request;
@@ -49,7 +48,7 @@ use super::{
 };
 use crate::request::{
     admitted::AdmittedRequest,
-    call::{Call, CallFailure, Handler},
+    call::{Call, CallFailure, Handler, SkippableLayer},
     summary::RangeSummary,
 };
 
@@ -75,8 +74,6 @@ const ATTEMPTS: u32 = 4;
 /// Reads large lists in pages.
 pub(crate) struct PagedListLayer<S> {
     inner: Arc<S>,
-    /// True if large lists are read in pages. Otherwise, every call passes unchanged.
-    in_pages: bool,
     list_queue: Arc<ListQueue<SharedList>>,
     memory: MemoryLimiter,
     metrics: AdmissionMetrics,
@@ -86,9 +83,9 @@ pub(crate) struct PagedListLayer<S> {
 type SharedList = Result<Arc<AssembledList>, Arc<CallFailure>>;
 
 impl<S: Handler> PagedListLayer<S> {
-    pub(crate) fn new(inner: S, admission: &Admission, in_pages: bool) -> PagedListLayer<S> {
+    pub(crate) fn new(inner: S, admission: &Admission) -> PagedListLayer<S> {
         let (memory, metrics) = (admission.0.memory.clone(), admission.0.metrics.clone());
-        PagedListLayer { inner: Arc::new(inner), in_pages, list_queue: Arc::default(), memory, metrics }
+        PagedListLayer { inner: Arc::new(inner), list_queue: Arc::default(), memory, metrics }
     }
 
     /// The number of objects in the first page; `None` if the call is not to be read in pages.
@@ -113,10 +110,17 @@ impl<S: Handler> PagedListLayer<S> {
     }
 }
 
+impl<S: Handler> SkippableLayer for PagedListLayer<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &S {
+        &self.inner
+    }
+}
+
 impl<S: Handler> Handler for PagedListLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let may_page = self.in_pages && call.method.rpc == Rpc::Range;
-        let admitted = call.admitted.as_ref().filter(|_| may_page);
+        let admitted = call.admitted.as_ref();
         match admitted.and_then(|admitted| Self::first_page(admitted).map(|page| (Arc::clone(admitted), page))) {
             Some((admitted, page)) => self.read_queued(call, admitted, page).boxed().await,
             None => self.inner.handle(call).await,

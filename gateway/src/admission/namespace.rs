@@ -17,6 +17,7 @@ use forebay_proto::{
         RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchRequest,
         WatchResponse, request_op::Request, response_op::Response, watch_request::RequestUnion,
     },
+    methods::Shape,
     mvccpb::KeyValue,
     v3electionpb::{
         CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
@@ -24,8 +25,9 @@ use forebay_proto::{
     v3lockpb::{LockRequest, LockResponse, UnlockRequest},
 };
 use prost::Message;
+use tonic::Status;
 
-pub(super) use self::messages::each_message;
+use self::messages::each_message;
 use crate::request::call::CallFailure;
 
 /// The part of the key space that a client sees.
@@ -33,6 +35,33 @@ use crate::request::call::CallFailure;
 pub(super) struct ClientNamespace {
     prefix: Bytes,
     keys_only: bool,
+}
+
+/// Rewrites the request of a confined client for the upstream.
+pub(super) fn confine(
+    namespace: &ClientNamespace,
+    rpc: Rpc,
+    shape: Shape,
+    message: Option<Bytes>,
+    body: Body,
+) -> Result<(Option<Bytes>, Body), CallFailure> {
+    match message {
+        Some(message) => {
+            let message = namespace.rewrite_request(rpc, message)?;
+            let body = Body::full(grpc::framed(&message));
+            Ok((Some(message), body))
+        }
+        None if shape == Shape::Duplex => {
+            // An empty message shows if the client may call this method at all.
+            namespace.rewrite_request(rpc, Bytes::new())?;
+            let namespace = namespace.clone();
+            Ok((None, each_message(body, move |message| namespace.rewrite_request(rpc, message))))
+        }
+        // The upstream might be able to read the request, and would then not confine the client.
+        None => Err(CallFailure::Refused(Status::internal(
+            "forebay: cannot apply the client's namespace: the request cannot be decoded",
+        ))),
+    }
 }
 
 /// Rewrites the body of a response if the client is confined.
@@ -50,7 +79,7 @@ impl ClientNamespace {
     }
 
     /// Rewrites a request for the upstream.
-    pub(super) fn rewrite_request(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
+    fn rewrite_request(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
         match rpc {
             Rpc::Range | Rpc::RangeStream => self.request(message, Self::range_in),
             Rpc::Put => self.request(message, |this, put: &mut PutRequest| this.key_in(&mut put.key)),
@@ -93,7 +122,7 @@ impl ClientNamespace {
     }
 
     /// Rewrites a response for the client.
-    pub(super) fn rewrite_response(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
+    fn rewrite_response(&self, rpc: Rpc, message: Bytes) -> Result<Bytes, CallFailure> {
         match rpc {
             Rpc::Range => self.response(message, Self::range_out),
             Rpc::RangeStream => self.response(message, |this, stream: &mut RangeStreamResponse| {

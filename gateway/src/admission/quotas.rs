@@ -7,6 +7,7 @@
 //! a guard.
 
 mod budget;
+mod byte_counts;
 mod byte_quotas;
 mod guard;
 mod object_quotas;
@@ -14,22 +15,22 @@ mod stored_objects;
 mod superseded;
 mod usage;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use forebay_edge::Response;
 use forebay_policies::{Mode, Quota, quota::QuotaExceeded};
 use futures::FutureExt as _;
 use tokio::task::JoinSet;
 
-pub(crate) use self::stored_objects::StoredObject;
-pub(super) use self::{budget::ObjectBudgets, byte_quotas::ByteQuotas};
+pub(crate) use self::{budget::BudgetUsage, stored_objects::StoredObject};
+pub(super) use self::{budget::ObjectBudgets, byte_counts::ByteQuotas};
 use super::{
     Admission,
     refusal::{Refusal, RefusalKind},
 };
 use crate::{
     mirror::MirrorView,
-    request::call::{Call, CallFailure, Handler},
+    request::call::{Call, CallFailure, Handler, SkippableLayer},
 };
 
 /// Enforces the quotas of the active policy.
@@ -41,24 +42,13 @@ pub(crate) struct QuotaLayer<S> {
     _tasks: JoinSet<()>,
 }
 
-/// The usage of a budget.
-#[derive(Clone, Debug)]
-pub(crate) struct BudgetUsage {
-    pub(crate) quota: Arc<str>,
-    pub(crate) prefix: String,
-    /// The resource, by its name in policy files.
-    pub(crate) resource: &'static str,
-    pub(crate) used: u64,
-    pub(crate) hard: u64,
-}
-
 impl<S> QuotaLayer<S> {
     /// Creates the layer. With a mirror, it must be called in a tokio runtime.
     pub(crate) fn new(inner: S, admission: Admission, mirror_view: Option<MirrorView>) -> QuotaLayer<S> {
         let mut _tasks = JoinSet::new();
         if let Some(mirror_view) = mirror_view.clone() {
             admission.0.byte_quotas.watch(mirror_view);
-            _tasks.spawn(byte_quotas::follow(admission.clone()));
+            _tasks.spawn(admission.clone().keep_counting_bytes());
         }
         QuotaLayer { inner, admission, mirror_view, _tasks }
     }
@@ -82,13 +72,17 @@ impl<S> QuotaLayer<S> {
     }
 }
 
+impl<S: Handler> SkippableLayer for QuotaLayer<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &S {
+        &self.inner
+    }
+}
+
 impl<S: Handler> Handler for QuotaLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let admitted = call.admitted.as_ref().filter(|admitted| {
-            let writes = admitted.summary.as_ref().is_some_and(|summary| !summary.puts.is_empty());
-            writes && !admitted.policy.policy.quotas.is_empty()
-        });
-        let Some(admitted) = admitted.cloned() else { return self.inner.handle(call).await };
+        let Some(admitted) = call.admitted.clone() else { return self.inner.handle(call).await };
         let demands = match self.demands(&admitted) {
             Ok(demands) => demands,
             Err(refusal) => return Ok(refusal.response()),

@@ -1,29 +1,94 @@
-//! Reports refusals, slow requests and load to the log, the metrics and the operator's API.
+//! Reports calls and refusals to the operator: in the accounting, the traffic recorder, the tap, the metrics and the
+//! log. No decision about a request depends on these reports.
 
 use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
-use forebay_policies::{ClientName, Policy, Rpc, accounting::RequestSums, prefix};
-use parking_lot::MutexGuard;
-use tokio::{task, time::Instant};
+use forebay_policies::{ActualCost, ClientName, Policy, Request, Rpc, accounting::RequestSums, prefix};
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::{
     ACCOUNT_DEPTH, AdmissionState,
     flowcontrol::seats::now,
     refusal::{Refusal, RefusalReport},
-    refusal_log::RefusalSummary,
 };
 use crate::{
-    operator::{recent::ClientLoads, tap, traffic_recorder::TrafficOutcome},
+    operator::{
+        tap,
+        traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
+    },
     request::admitted::AdmittedRequest,
 };
 
-/// Rows of the accounting that are updated at once. Every request needs the same lock, so this must take far less than
-/// 100 microseconds.
-const ROWS_AT_ONCE: usize = 128;
+/// Bytes that HTTP/2 needs for a call in addition to its messages: frame headers, and indexed header fields. They are
+/// added so that the accounting agrees with the bytes on the wire.
+const HTTP2_OVERHEAD_BYTES: u64 = 87;
+
+/// The outcome of an admitted call.
+pub(super) struct CallEnd<'a> {
+    pub(super) began: std::time::Instant,
+    pub(super) ended: std::time::Instant,
+    pub(super) code: Code,
+    pub(super) actual: ActualCost,
+    /// The number of keys in the range, if the response states it.
+    pub(super) count: Option<u64>,
+    /// The refusal, if a lower layer of the gateway refused the call.
+    pub(super) refusal: Option<&'a RefusalReport>,
+    /// The result of [`AdmissionState::report_open_stream`], if the call is a stream.
+    pub(super) stream: Option<StreamId>,
+}
 
 impl AdmissionState {
+    /// Reports a stream that was admitted.
+    pub(super) fn report_open_stream(&self, admitted: &AdmittedRequest, began: Instant) -> StreamId {
+        self.recorder.open(&traffic_entry(admitted, &admitted.request()), began.into_std())
+    }
+
+    /// Reports an admitted call that has ended.
+    pub(super) fn report_call(&self, admitted: &AdmittedRequest, request: &Request<'_>, end: CallEnd<'_>) {
+        let CallEnd { began, ended, code, actual, count, refusal, stream } = end;
+        let duration = ended.saturating_duration_since(began);
+        let sums = RequestSums {
+            requests: 1,
+            objects: actual.objects + u64::from(request.writes),
+            bytes: request.bytes + actual.bytes,
+            queued: u64::from(!admitted.waits.total().is_zero()),
+            refused: u64::from(refusal.is_some()),
+        };
+        self.count(&admitted.policy.policy, request, sums, Some(duration));
+        match stream {
+            Some(stream) => self.recorder.close(stream, ended, actual),
+            None => {
+                let outcome = match refusal {
+                    Some(report) => TrafficOutcome::Refused { by: &report.rule, reason: &report.reason },
+                    None => {
+                        let succeeded = code == Code::Ok;
+                        TrafficOutcome::Answered { succeeded, actual, count }
+                    }
+                };
+                let served = duration.saturating_sub(admitted.waits.rate_waited());
+                self.recorder.add(&traffic_entry(admitted, request), began, served, outcome);
+            }
+        }
+        self.tap.publish(|| tap::event(admitted, sums, duration, code, refusal, count));
+        if let Some(report) = refusal {
+            let client = admitted.client.name(&admitted.policy.policy.identity);
+            self.report_refusal(client, admitted.rpc, admitted.key(), report);
+        }
+        if stream.is_none() && duration >= self.slow && !request.rpc.waits_for_clients() {
+            self.log_slow_request(admitted, sums, duration, code);
+        }
+    }
+
+    /// Adds a request to the accounting.
+    fn count(&self, policy: &Policy, request: &Request<'_>, sums: RequestSums, duration: Option<Duration>) {
+        let name = request.client.name(&policy.identity);
+        let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
+        let sums = RequestSums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
+        self.accounting.lock().record(name, folder, request.rpc, sums, duration);
+    }
+
     /// The response to a refused request. `began` is the time at which its admission began.
     pub(super) fn refuse(&self, admitted: &AdmittedRequest, refusal: &Refusal, began: Instant) -> Box<Response> {
         let response = refusal.response();
@@ -35,7 +100,7 @@ impl AdmissionState {
         self.tap.publish(|| tap::event(admitted, sums, began.elapsed(), code, report.as_ref(), None));
         if let Some(report) = report {
             let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
-            self.recorder.add(&admitted.traffic_entry(request), began.into_std(), Duration::ZERO, outcome);
+            self.recorder.add(&traffic_entry(admitted, request), began.into_std(), Duration::ZERO, outcome);
             self.report_refusal(admitted.client.name(&policy.identity), admitted.rpc, admitted.key(), &report);
         }
         response
@@ -69,29 +134,8 @@ impl AdmissionState {
         self.metrics.shadow_refused.with_label_values(&[rule, refusal.limit.name()]).inc();
     }
 
-    /// Logs how many more refusals there were.
-    pub(super) fn log_refusal_summaries(&self) {
-        for RefusalSummary { client, refused, last } in self.refusals.lock().due(now()) {
-            tracing::warn!(
-                client,
-                refused,
-                rule = &*last.rule,
-                reason = &*last.reason,
-                retry_after_ms = last.retry_after.map(|after| after.as_millis() as u64),
-                error = &*last.text,
-                "refused more requests since the last log line"
-            );
-        }
-    }
-
     /// Logs a slow request. Under overload all requests are slow, so the number of log lines is limited.
-    pub(super) fn log_slow_request(
-        &self,
-        admitted: &AdmittedRequest,
-        sums: RequestSums,
-        duration: Duration,
-        code: Code,
-    ) {
+    fn log_slow_request(&self, admitted: &AdmittedRequest, sums: RequestSums, duration: Duration, code: Code) {
         if self.slow_lines.check().is_err() {
             return;
         }
@@ -111,40 +155,16 @@ impl AdmissionState {
             "slow request"
         );
     }
+}
 
-    /// Updates the gauges.
-    pub(super) fn update_gauges(&self) {
-        let active_policy = self.active_policy.load();
-        let recorded = self.recorder.covered(now());
-        self.metrics.recorded_seconds.set(i64::try_from(recorded.as_secs()).unwrap_or(i64::MAX));
-        self.metrics.memory_held.set(i64::try_from(self.memory.reserved_bytes()).unwrap_or(i64::MAX));
-        self.metrics.set_seats("read", active_policy.reads.seats());
-        self.metrics.set_seats("write", active_policy.writes.seats());
-    }
-
-    /// Ends a part of the accounting's window. Requests are counted in between.
-    pub(super) async fn end_window_part(&self) {
-        let is_window_over = self.accounting.lock().begin_rotation();
-        let mut loads = ClientLoads::default();
-        while self.update_rows(is_window_over.then_some(&mut loads)) {
-            task::yield_now().await;
-        }
-        if is_window_over {
-            let (heaviest, all) = (loads.heaviest(), self.accounting.lock().all().last);
-            self.recent.lock().observe(heaviest, all);
-        }
-    }
-
-    /// Updates some rows of the accounting, and adds them to `loads`. Returns false if there were no more.
-    fn update_rows(&self, loads: Option<&mut ClientLoads>) -> bool {
-        let mut accounting = self.accounting.lock();
-        let rows = accounting.rotate_rows(ROWS_AT_ONCE);
-        let has_rows = !rows.is_empty();
-        if let Some(loads) = loads {
-            loads.add(rows);
-        }
-        // Gives the lock to a waiting request, if there is one.
-        MutexGuard::unlock_fair(accounting);
-        has_rows
+/// Describes the request for the record of traffic.
+fn traffic_entry<'a>(admitted: &'a AdmittedRequest, request: &'a Request<'a>) -> TrafficEntry<'a> {
+    let summary = admitted.summary.as_ref();
+    TrafficEntry {
+        request,
+        puts: summary.map_or(&[], |summary| &summary.puts),
+        reveals_sizes: admitted.reveals_sizes(),
+        rule: &admitted.policy.policy.rule(admitted.class.rule).name,
+        wait_max: admitted.wait_max,
     }
 }

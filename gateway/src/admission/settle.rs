@@ -6,41 +6,30 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
-use forebay_policies::{
-    ActualCost, Client, Cost, Policy, Receipt, Request, Rpc, Work, accounting::RequestSums, prefix,
-};
-use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
+use forebay_policies::{ActualCost, Client, Cost, Receipt, Request, Rpc, Work};
 use forebay_services::watch::HistoryLimiter;
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
-use prost::Message as _;
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tonic::Code;
 
 use super::{
-    ACCOUNT_DEPTH, Admission, AdmissionState,
+    Admission, AdmissionState,
     flowcontrol::seats::now,
     memory::MemoryReservation,
     namespace::{ClientNamespace, rewrite_response_body},
     refusal::RefusalReport,
+    reporting::CallEnd,
     response_counter::{self, ResponseCounter},
 };
 use crate::{
-    operator::{
-        tap,
-        traffic_recorder::{StreamId, TrafficOutcome},
-    },
-    request::{admitted::AdmittedRequest, call::CallFailure, response_reader},
+    operator::traffic_recorder::StreamId,
+    request::{admitted::AdmittedRequest, call::CallFailure},
 };
-
-/// Bytes that HTTP/2 needs for a call in addition to its messages: frame headers, and indexed header fields. They are
-/// added so that the accounting agrees with the bytes on the wire.
-const HTTP2_OVERHEAD_BYTES: u64 = 87;
 
 /// An admitted call and the permits that it holds. Dropping it settles the call, whatever its outcome.
 ///
@@ -62,7 +51,6 @@ pub(super) struct AdmittedCall<S: Deref<Target = AdmissionState> = Arc<Admission
     forwarded: bool,
     /// The refusal, if a lower layer of the gateway refused the call.
     report: Option<RefusalReport>,
-    is_unary: bool,
     /// The status of the call. It is `Cancelled` until there is a status, because the client may go away before that.
     code: Code,
 }
@@ -84,9 +72,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         };
         let counter = ResponseCounter::new(fields);
         let receipt = Some(receipt);
-        let is_unary = admitted.rpc.work() != Work::Stream;
-        let open = || shared.recorder.open(&admitted.traffic_entry(&admitted.request()), began.into_std());
-        let stream = (!is_unary).then(open);
+        let stream = (admitted.rpc.work() == Work::Stream).then(|| shared.report_open_stream(&admitted, began));
         AdmittedCall {
             shared,
             admitted,
@@ -96,7 +82,6 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             began,
             stream,
             counter,
-            is_unary,
             forwarded: false,
             report: None,
             code: Code::Cancelled,
@@ -115,7 +100,6 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             began: self.began,
             stream: self.stream.take(),
             counter: mem::replace(&mut self.counter, ResponseCounter::new(response_counter::NOTHING)),
-            is_unary: self.is_unary,
             forwarded: self.forwarded,
             report: self.report.take(),
             code: self.code,
@@ -135,7 +119,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         admission: &Admission,
     ) -> Result<Box<Response>, CallFailure> {
         self.record_responder(&response);
-        let response = self.logged_in(response).await?;
+        let response = self.shared.record_login(&self.admitted, response).await?;
         Ok(self.pass(response, admission))
     }
 
@@ -191,30 +175,6 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         self.forwarded = self.report.is_none();
     }
 
-    /// Remembers the user of a new token, or counts a wrong password.
-    async fn logged_in(&self, response: Box<Response>) -> Result<Box<Response>, CallFailure> {
-        let (mut head, body) = response.into_parts();
-        match response_reader::unary(Response::from_parts(head.clone(), body).into()).await? {
-            Ok((message, trailers)) => {
-                let user = self.admitted.summary.as_ref().and_then(|summary| summary.user.as_deref());
-                let user = user.and_then(|user| std::str::from_utf8(user).ok());
-                if let (Some(user), Ok(answer)) = (user, AuthenticateResponse::decode(message.clone())) {
-                    self.shared.identities.logged_in(user, &answer.token);
-                }
-                Ok(Response::from_parts(head, Body::with_trailers(grpc::framed(&message), trailers)).into())
-            }
-            Err(trailers) => {
-                if response_reader::status_text(&trailers) == Error::AuthFailed.message()
-                    && let Some((address, user)) = self.admitted.login()
-                {
-                    self.shared.failed_logins.lock().failed(now(), address, user);
-                }
-                head.headers.extend(trailers);
-                Ok(Response::from_parts(head, Body::empty()).into())
-            }
-        }
-    }
-
     /// Records a response that is only a status.
     pub(super) fn failed(&mut self, response: &Response, code: Code) {
         self.report = RefusalReport::from_headers(response.headers());
@@ -257,53 +217,22 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
             shared.ended.notify_waiters();
         }
         shared.metrics.load.inc_by(load);
-        let duration = now.saturating_duration_since(self.began.into_std());
-        let sums = RequestSums {
-            requests: 1,
-            objects: counted.objects + u64::from(request.writes),
-            bytes: request.bytes + counted.bytes,
-            queued: u64::from(!admitted.waits.total().is_zero()),
-            refused: u64::from(self.report.is_some()),
+        let end = CallEnd {
+            began: self.began.into_std(),
+            ended: now,
+            code: self.code,
+            actual,
+            count: counted.total,
+            refusal: self.report.as_ref(),
+            stream: self.stream,
         };
-        shared.count(&admitted.policy.policy, &request, sums, Some(duration));
-        match self.stream {
-            Some(stream) => shared.recorder.close(stream, now, actual),
-            None => {
-                let outcome = match &self.report {
-                    Some(report) => TrafficOutcome::Refused { by: &report.rule, reason: &report.reason },
-                    None => {
-                        let succeeded = self.code == Code::Ok;
-                        TrafficOutcome::Answered { succeeded, actual, count: counted.total }
-                    }
-                };
-                let served = duration.saturating_sub(admitted.waits.rate_waited());
-                shared.recorder.add(&admitted.traffic_entry(&request), self.began.into_std(), served, outcome);
-            }
-        }
-        shared.tap.publish(|| tap::event(admitted, sums, duration, self.code, self.report.as_ref(), counted.total));
-        if let Some(report) = &self.report {
-            let client = admitted.client.name(&admitted.policy.policy.identity);
-            shared.report_refusal(client, admitted.rpc, admitted.key(), report);
-        }
-        if self.is_unary && duration >= shared.slow && !request.rpc.waits_for_clients() {
-            shared.log_slow_request(admitted, sums, duration, self.code);
-        }
+        shared.report_call(admitted, &request, end);
         if self.code == Code::Ok
             && admitted.reveals_sizes()
             && !admitted.expected.is_some_and(|expected| expected.is_met(actual, counted.total))
         {
             shared.sizes.lock().learn(&request, actual, counted.total);
         }
-    }
-}
-
-impl AdmissionState {
-    /// Adds a request to the accounting.
-    pub(super) fn count(&self, policy: &Policy, request: &Request<'_>, sums: RequestSums, duration: Option<Duration>) {
-        let name = request.client.name(&policy.identity);
-        let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
-        let sums = RequestSums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
-        self.accounting.lock().record(name, folder, request.rpc, sums, duration);
     }
 }
 

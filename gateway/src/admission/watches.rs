@@ -8,6 +8,7 @@
 
 use std::{
     collections::HashMap,
+    mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -23,7 +24,7 @@ use forebay_policies::{
     ActualCost, ChargeDecision, Client, Cost, Limit, Receipt, RejectReason, Request, Rpc, SeatRequest,
 };
 use forebay_proto::{Error, KeyRange, etcdserverpb::WatchRequest};
-use futures::{future::BoxFuture, stream, task::AtomicWaker};
+use futures::{FutureExt as _, future::BoxFuture, stream, task::AtomicWaker};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use parking_lot::Mutex;
@@ -39,13 +40,14 @@ use super::{
         active_policy::ActivePolicy,
         seats::{Seats, now},
     },
+    namespace::rewrite_response_body,
     refusal::RefusalReport,
     settle::AdmittedCall,
 };
 use crate::{
     operator::traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
     request::{
-        call::CallFailure,
+        call::{Call, CallFailure, Handler},
         summary::{WatchRequestSummary, scan_watch},
         watch_responses::{self, ScannedMessage, WatchResponseScanner},
     },
@@ -59,6 +61,44 @@ const SEAT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a create request holds its seat at most. The gateway sees the response only when the client reads it, but
 /// the upstream has sent it long before that.
 const SEAT_HOLD_MAX: Duration = Duration::from_millis(500);
+
+/// Passes an admitted Watch stream on to `inner`.
+pub(super) async fn open_stream(
+    inner: &Arc<impl Handler>,
+    admission: &Admission,
+    message_bytes_max: usize,
+    mut call: Box<Call>,
+    mut admitted_call: Box<AdmittedCall>,
+) -> Result<Box<Response>, CallFailure> {
+    let session = WatchSession::new(admission.clone(), admitted_call.client().clone());
+    call.request = session.requests(mem::take(&mut call.request), message_bytes_max);
+    call.request.extensions_mut().insert(admitted_call.history_limiter());
+    let inner = Arc::clone(inner);
+    let mut opening = async move { inner.handle(call).await }.boxed();
+    tokio::select! {
+        response = &mut opening => {
+            let response = response?;
+            if let Some(code) = grpc::code(response.headers()) {
+                admitted_call.failed(&response, code);
+                return Ok(response);
+            }
+            session.began();
+            let namespace = admitted_call.take_namespace();
+            let open = |body| {
+                let body = session.responses(UpstreamResponses::Open(body), admitted_call);
+                rewrite_response_body(namespace, Rpc::Watch, body)
+            };
+            Ok(response.map(open).into())
+        }
+        // etcd sends the head of its response together with the first response to a create request. If the gateway
+        // refuses that request, it must also send the head.
+        () = session.refused() => {
+            let namespace = admitted_call.take_namespace();
+            let body = session.responses(UpstreamResponses::Opening(opening), admitted_call);
+            Ok(grpc::respond(rewrite_response_body(namespace, Rpc::Watch, body)).into())
+        }
+    }
+}
 
 /// Waits for a seat. The seat is held until the returned sender is dropped, for [`SEAT_HOLD_MAX`] at most.
 ///
@@ -88,7 +128,7 @@ async fn take_seat(seats: Arc<Seats>, entry: SeatRequest) -> Result<(Duration, o
 }
 
 /// The Watch stream of one client.
-pub(super) struct WatchSession {
+struct WatchSession {
     admission: Admission,
     client: Client,
     state: Mutex<SessionState>,
@@ -152,7 +192,7 @@ impl Drop for OpenWatch {
 }
 
 impl WatchSession {
-    pub(super) fn new(admission: Admission, client: Client) -> Arc<WatchSession> {
+    fn new(admission: Admission, client: Client) -> Arc<WatchSession> {
         Arc::new(WatchSession {
             admission,
             client,
@@ -164,7 +204,7 @@ impl WatchSession {
     }
 
     /// The requests of the stream, each passed on when it is admitted.
-    pub(super) fn requests(self: &Arc<WatchSession>, request: HttpRequest, message_bytes_max: usize) -> HttpRequest {
+    fn requests(self: &Arc<WatchSession>, request: HttpRequest, message_bytes_max: usize) -> HttpRequest {
         let (head, body) = request.into_parts();
         let messages = Messages::<WatchRequest>::new(&head.headers, body, message_bytes_max);
         let session = Arc::clone(self);
@@ -265,16 +305,12 @@ impl WatchSession {
     }
 
     /// Waits until a create request is refused.
-    pub(super) async fn refused(&self) {
+    async fn refused(&self) {
         self.refused.notified().await;
     }
 
     /// Passes the upstream's responses on, and inserts those of the gateway.
-    pub(super) fn responses(
-        self: &Arc<WatchSession>,
-        upstream: UpstreamResponses,
-        admitted_call: Box<AdmittedCall>,
-    ) -> Body {
+    fn responses(self: &Arc<WatchSession>, upstream: UpstreamResponses, admitted_call: Box<AdmittedCall>) -> Body {
         let session = Arc::clone(self);
         let (scanner, piece) = (WatchResponseScanner::default(), Bytes::new());
         Body::new(WatchResponseBody { session, upstream, scanner, piece, fragmented: false, admitted_call })
@@ -282,7 +318,7 @@ impl WatchSession {
 
     /// Releases the seat when the upstream has begun to respond. etcd begins with the response to the first create
     /// request. The client may read it much later.
-    pub(super) fn began(&self) {
+    fn began(&self) {
         self.state.lock().seat = None;
     }
 
@@ -321,7 +357,7 @@ impl WatchSession {
 }
 
 /// The source of the upstream's responses.
-pub(super) enum UpstreamResponses {
+enum UpstreamResponses {
     /// The upstream has not responded yet, but the gateway had to send a response of its own.
     Opening(BoxFuture<'static, Result<Box<Response>, CallFailure>>),
     Open(Body),

@@ -36,7 +36,7 @@ use tonic::{Code, Status};
 use crate::{
     mirror::MirrorView,
     request::{
-        call::{Call, CallFailure, Handler},
+        call::{Call, CallFailure, Handler, SkippableLayer},
         response_reader::{self, ResponsePart, ResponseReader},
     },
 };
@@ -68,11 +68,16 @@ impl<S> KeepAliveLayer<S> {
     }
 }
 
+impl<S: Handler> SkippableLayer for KeepAliveLayer<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &S {
+        &self.inner
+    }
+}
+
 impl<S: Handler> Handler for KeepAliveLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        if !call.method.is_keep_alive() {
-            return self.inner.handle(call).await;
-        }
         let session = KeepAliveSession::new(Arc::clone(&self.inner), self.mirror.clone(), call);
         let frames = stream::try_unfold(session, |mut session| async move {
             let frame = session.next().await?;

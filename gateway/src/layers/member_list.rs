@@ -5,7 +5,6 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use forebay_edge::{Body, Response, grpc};
-use forebay_policies::Rpc;
 use futures::FutureExt as _;
 use http::header::CONTENT_LENGTH;
 use prost::{
@@ -16,7 +15,7 @@ use prost::{
 use crate::{
     registration::ClientUrls,
     request::{
-        call::{Call, CallFailure, Handler},
+        call::{Call, CallFailure, Handler, SkippableLayer},
         response_reader,
     },
 };
@@ -40,11 +39,21 @@ impl<S> MemberListLayer<S> {
     }
 }
 
+impl<S: Handler> SkippableLayer for MemberListLayer<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &S {
+        &self.inner
+    }
+}
+
 impl<S: Handler> Handler for MemberListLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let client_urls = (call.method.rpc == Rpc::MemberList).then(|| self.client_urls.load_full());
+        let client_urls = self.client_urls.load_full();
         let response = self.inner.handle(call).await?;
-        let Some(client_urls) = client_urls.filter(|urls| !urls.is_empty()) else { return Ok(response) };
+        if client_urls.is_empty() {
+            return Ok(response);
+        }
         let (mut head, body) = response.into_parts();
         let answered = response_reader::unary(Response::from_parts(head.clone(), body).into()).boxed().await?;
         let (message, trailers) = match answered {

@@ -38,13 +38,14 @@ use tokio::time::{self, Instant};
 
 use self::message_filter::{MessageFilter, StreamPart};
 use super::{
+    mirror_view::MirrorView,
     rollback_detector::{Rollback, RollbackDetector, UpstreamPosition},
     state::MirrorState,
 };
 use crate::request::{
     admitted::AdmittedRequest,
     buffered_request::rejoin,
-    call::{Call, CallFailure, Handler},
+    call::{Call, CallFailure, Handler, SkippableLayer},
     response_reader::header,
 };
 
@@ -54,7 +55,65 @@ const QUORUM_MAX: Duration = Duration::from_secs(2);
 /// Upper bound for the length of a response header, including the bytes before it.
 const HEADER_MAX: usize = 128;
 
-/// Layer that forwards calls past the mirror. Clones share their state.
+/// Layer that forwards calls past the mirror, and checks the revisions of their responses.
+pub(crate) struct BypassLayer<S> {
+    inner: Arc<S>,
+    bypass: MirrorBypass,
+}
+
+impl<S> BypassLayer<S> {
+    pub(crate) fn new(inner: S, mirror: Option<&MirrorView>) -> BypassLayer<S> {
+        let bypass = MirrorBypass::new(mirror.map(|MirrorView(state)| Arc::clone(state)));
+        BypassLayer { inner: Arc::new(inner), bypass }
+    }
+}
+
+impl<S: Handler> SkippableLayer for BypassLayer<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &S {
+        &self.inner
+    }
+}
+
+impl<S: Handler> Handler for BypassLayer<S> {
+    async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
+        let BypassLayer { inner, bypass } = self;
+        let before = bypass.rollback_detector.position();
+        match ResponseRevision::to(&call) {
+            ResponseRevision::Any => inner.handle(call).await,
+            ResponseRevision::Watch => watch::forward(bypass, inner, call).boxed().await,
+            ResponseRevision::Headers => Ok(bypass.raise_headers(*inner.handle(call).await?).into()),
+            ResponseRevision::Present => {
+                let response = inner.handle(call).await?;
+                Ok(bypass.record_when_sent(response, before))
+            }
+            ResponseRevision::Header => {
+                let (response_header, response) = read_header(inner.handle(call).await?).boxed().await?;
+                match response_header {
+                    Some(response_header) if is_older(&response_header, &before) => {
+                        raise_revision(response, before.revision).boxed().await
+                    }
+                    response_header => {
+                        response_header
+                            .iter()
+                            .for_each(|response_header| bypass.record_header(response_header, &before));
+                        Ok(response)
+                    }
+                }
+            }
+            ResponseRevision::Local(linearizable_request) => {
+                bypass.read(&**inner, call, linearizable_request, before).boxed().await
+            }
+            ResponseRevision::LocalStream(linearizable_request) => {
+                let (head, _) = call.request.into_parts();
+                inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
+            }
+        }
+    }
+}
+
+/// Compares responses with the highest revision that clients have seen. Clones share their state.
 #[derive(Clone)]
 pub(super) struct MirrorBypass {
     rollback_detector: Arc<RollbackDetector>,
@@ -127,44 +186,11 @@ fn linearizable(mut txn: TxnRequest) -> TxnRequest {
 }
 
 impl MirrorBypass {
-    /// Creates the layer, with the state of the mirror if there is one.
+    /// With the state of a mirror, the highest revision is shared with that mirror.
     pub(super) fn new(state: Option<Arc<MirrorState>>) -> MirrorBypass {
         MirrorBypass {
             rollback_detector: state.as_ref().map_or_else(Arc::default, |state| Arc::clone(&state.rollback_detector)),
             state,
-        }
-    }
-
-    /// Forwards a call, and checks the revision of its response.
-    pub(super) async fn pass(&self, inner: &Arc<impl Handler>, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let before = self.rollback_detector.position();
-        match ResponseRevision::to(&call) {
-            ResponseRevision::Any => inner.handle(call).await,
-            ResponseRevision::Watch => watch::forward(self, inner, call).boxed().await,
-            ResponseRevision::Headers => Ok(self.raise_headers(*inner.handle(call).await?).into()),
-            ResponseRevision::Present => {
-                let response = inner.handle(call).await?;
-                Ok(self.record_when_sent(response, before))
-            }
-            ResponseRevision::Header => {
-                let (response_header, response) = read_header(inner.handle(call).await?).boxed().await?;
-                match response_header {
-                    Some(response_header) if is_older(&response_header, &before) => {
-                        raise_revision(response, before.revision).boxed().await
-                    }
-                    response_header => {
-                        response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
-                        Ok(response)
-                    }
-                }
-            }
-            ResponseRevision::Local(linearizable_request) => {
-                self.read(&**inner, call, linearizable_request, before).boxed().await
-            }
-            ResponseRevision::LocalStream(linearizable_request) => {
-                let (head, _) = call.request.into_parts();
-                inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
-            }
         }
     }
 

@@ -314,7 +314,7 @@ impl MirrorFeed {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
-        let present = state.authorize(gateway_user.identity(), false, &read_check).await?;
+        let present = state.quorum_reads.authorize(gateway_user.identity(), false, &read_check).await?;
         self.is_resumed = self.resume(present).await?;
         if !self.is_resumed {
             self.list(present).await?;

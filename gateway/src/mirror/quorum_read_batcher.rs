@@ -49,6 +49,8 @@ struct BatcherState {
     metrics: MirrorMetrics,
     /// Batches that wait for their round. A key has an entry only while its rounds are running.
     groups: Mutex<HashMap<BatchKey, VecDeque<PendingBatch>>>,
+    /// When the last successful quorum-read round began.
+    last_round: Mutex<Option<Instant>>,
 }
 
 /// Reads with the same key can share a round.
@@ -88,6 +90,7 @@ impl QuorumReadBatcher {
             report_rollback,
             metrics,
             groups: Mutex::default(),
+            last_round: Mutex::default(),
         }))
     }
 
@@ -98,12 +101,13 @@ impl QuorumReadBatcher {
     ///
     /// If a round is refused, the reason may be another read in it. The caller must then ask again
     /// [`alone`](QuorumReadBatcher::alone), or pass its request on to the upstream.
-    pub(super) async fn join(
+    pub(super) async fn authorize(
         &self,
         identity: &CallerIdentity,
         serializable: bool,
         read_check: &ReadCheck,
     ) -> Result<i64, Status> {
+        let began = Instant::now();
         let batch_key = BatchKey::of(identity, serializable, read_check);
         let answer = {
             let mut groups = self.0.groups.lock();
@@ -123,10 +127,27 @@ impl QuorumReadBatcher {
         };
         self.0.metrics.joined_round();
         let answered = time::timeout(WAIT_MAX, answer).await.unwrap_or_else(|_| Ok(Err(Error::Timeout.into())));
-        answered.unwrap_or_else(|_| Err(Status::unavailable("the gateway is shutting down")))
+        let revision = answered.unwrap_or_else(|_| Err(Status::unavailable("the gateway is shutting down")))?;
+        if !serializable {
+            let mut last = self.0.last_round.lock();
+            // The round began later than this call. The earlier time is the safe one.
+            if last.is_none_or(|other| other < began) {
+                *last = Some(began);
+            }
+        }
+        Ok(revision)
     }
 
-    /// Like [`QuorumReadBatcher::join`], but in a round of its own. So a refusal is about this caller.
+    /// Returns when the last shared round began that a quorum answered.
+    pub(super) fn last_round(&self) -> Option<Instant> {
+        *self.0.last_round.lock()
+    }
+
+    pub(super) fn forget_last_round(&self) {
+        *self.0.last_round.lock() = None;
+    }
+
+    /// Like [`QuorumReadBatcher::authorize`], but in a round of its own. So a refusal is about this caller.
     pub(super) async fn alone(
         &self,
         identity: &CallerIdentity,

@@ -163,7 +163,7 @@ pub(super) async fn wait_until_fresh(
     read_check: &ReadCheck,
 ) -> Result<(), NotServable> {
     let _span = trace::part("freshness round");
-    let authorized = state.authorize(identity, serializable, read_check).await;
+    let authorized = state.quorum_reads.authorize(identity, serializable, read_check).await;
     if !state.is_serving(serving) {
         return Err(NotServable::Pass(MirrorOutcome::Absent));
     }

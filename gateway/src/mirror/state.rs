@@ -10,19 +10,13 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use forebay_keyspace::{mirror::MirrorReader, watch::Hub};
-use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, watch},
-    time::Instant,
-};
-use tonic::Status;
+use tokio::sync::{Notify, watch};
 
 use super::{
     catch_up_limiter::CatchUpLimiter,
     leader_watch::LeaderWatch,
     metrics::MirrorMetrics,
     quorum_read_batcher::QuorumReadBatcher,
-    quorum_read_request::ReadCheck,
     revision_waiters::RevisionWaiters,
     rollback_detector::{Rollback, RollbackDetector},
 };
@@ -54,8 +48,6 @@ pub(super) struct MirrorState {
     pub(super) progress_wanted: Notify,
     /// See [`MirrorState::is_following`].
     following: AtomicBool,
-    /// When the last successful quorum-read round began.
-    last_round: Mutex<Option<Instant>>,
 }
 
 /// Tells a new stream whether it can expect a mirror.
@@ -109,7 +101,6 @@ impl MirrorState {
                 stream_generation: watch::Sender::new(0),
                 progress_wanted: Notify::new(),
                 following: AtomicBool::new(false),
-                last_round: Mutex::new(None),
             }
         })
     }
@@ -185,7 +176,7 @@ impl MirrorState {
     /// Discards everything that was learnt from the upstream.
     pub(super) fn forget(&self) {
         self.rollback_detector.forget();
-        *self.last_round.lock() = None;
+        self.quorum_reads.forget_last_round();
         self.rollback.send_replace(None);
     }
 
@@ -208,25 +199,6 @@ impl MirrorState {
         !identity.is_anonymous() || self.has_common_name
     }
 
-    /// Asks the upstream whether a read is allowed. Returns the lowest revision at which it may be answered.
-    pub(super) async fn authorize(
-        &self,
-        identity: &CallerIdentity,
-        serializable: bool,
-        read_check: &ReadCheck,
-    ) -> Result<i64, Status> {
-        let began = Instant::now();
-        let revision = self.quorum_reads.join(identity, serializable, read_check).await?;
-        if !serializable {
-            let mut last = self.last_round.lock();
-            // The round began later than this call. The earlier time is the safe one.
-            if last.is_none_or(|other| other < began) {
-                *last = Some(began);
-            }
-        }
-        Ok(revision)
-    }
-
     /// Returns whether the upstream watch is open and a quorum has responded since it was opened. If not, the upstream
     /// may have been restored, and the response of a single member would not show that.
     pub(super) fn is_following(&self) -> bool {
@@ -244,7 +216,7 @@ impl MirrorState {
     /// quorum-read round is young. If the upstream has lost its leader, an old round is enough, because nothing new can
     /// be committed.
     pub(super) fn serializable_revision(&self) -> Option<i64> {
-        let began = (*self.last_round.lock())?;
+        let began = self.quorum_reads.last_round()?;
         let is_young = began.elapsed() <= STALENESS_MAX || self.leader.is_lost();
         (is_young && self.is_following()).then(|| self.rollback_detector.revision())
     }

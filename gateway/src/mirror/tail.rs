@@ -317,7 +317,7 @@ impl WatchTail<'_> {
     fn send_heartbeat(&self) -> BoxFuture<'static, Result<i64, Status>> {
         let (state, identity) = (Arc::clone(self.state), self.gateway_user.identity().clone());
         let read_check = ReadCheck { range: own_range(&state, &identity, &self.ranges), revision: self.oldest() };
-        Box::pin(async move { state.authorize(&identity, false, &read_check).await })
+        Box::pin(async move { state.quorum_reads.authorize(&identity, false, &read_check).await })
     }
 
     fn compare(&self) -> BoxFuture<'static, (AuditResult, AuditCursor)> {

@@ -73,12 +73,14 @@ impl WatchAuthorizer {
             let checks: Vec<(CallerIdentity, ReadCheck)> = self.checks();
             let results: FuturesUnordered<_> = checks
                 .iter()
-                .map(async |(identity, read_check)| match state.authorize(identity, true, read_check).await {
-                    Err(status) if matches!(FeedError::from(status.clone()), FeedError::Unauthorised(_)) => {
-                        Some(identity)
+                .map(async |(identity, read_check)| {
+                    match state.quorum_reads.authorize(identity, true, read_check).await {
+                        Err(status) if matches!(FeedError::from(status.clone()), FeedError::Unauthorised(_)) => {
+                            Some(identity)
+                        }
+                        // If the upstream does not respond, streams stay open.
+                        _ => None,
                     }
-                    // If the upstream does not respond, streams stay open.
-                    _ => None,
                 })
                 .collect();
             let denied: Vec<_> = results.filter_map(async |denied| denied).collect().await;

@@ -2,10 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::listener::{MemoryPermit, RequestMemory};
+use forebay_edge::{
+    Request, Response,
+    listener::{MemoryPermit, RequestMemory},
+};
 use forebay_keyspace::watch::{FeedItem, FeedRequest, HeaderBase};
 use forebay_proto::{KeyRange, etcdserverpb::WatchCreateRequest};
-use forebay_services::watch::{CreateDecision, WatchSource};
+use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
 use tokio::time;
 use tonic::{Code, Status};
@@ -14,6 +17,7 @@ use super::{
     catch_up::catch_up,
     feed_error::FeedError,
     quorum_read_request::ReadCheck,
+    start::ActiveMirror,
     state::{MirrorState, ServingMirror},
     watch_authorizer::StreamAuthorization,
 };
@@ -24,12 +28,36 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 /// Pause before the upstream is asked again whether a watcher may be created.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// Serves a watch stream until the mirror, the permissions or a required leader are lost.
+pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request: Request) -> Response {
+    let (authorization, mut denied) = mirror.authorizer.admit(CallerIdentity::of(request.headers()));
+    let streams_ended = mirror.state.streams_ended();
+    let lost_leader = mirror.state.leader.lost_by(request.headers());
+    let ended = async move {
+        tokio::select! {
+            // The client resumes its watches. Then the upstream serves them, or the next mirror does.
+            () = streams_ended => Status::unavailable("etcdserver: the gateway's mirror is unavailable"),
+            _ = denied.changed() => Status::unavailable("etcdserver: watch permissions must be checked again"),
+            lost = lost_leader => lost,
+        }
+    };
+    let watches = WatchService {
+        hub: serving.hub.clone(),
+        max_message: mirror.max_message,
+        progress_interval: mirror.progress_interval,
+    };
+    let memory = RequestMemory::of(request.extensions());
+    let source =
+        MirroredWatch { state: Arc::clone(&mirror.state), serving, authorization: Arc::new(authorization), memory };
+    watches.serve(request, Arc::new(source), ended.boxed())
+}
+
 /// One client's watch stream, as a source for the shared Watch service.
-pub(super) struct MirroredWatch {
-    pub(super) state: Arc<MirrorState>,
-    pub(super) serving: Arc<ServingMirror>,
-    pub(super) authorization: Arc<StreamAuthorization>,
-    pub(super) memory: RequestMemory,
+struct MirroredWatch {
+    state: Arc<MirrorState>,
+    serving: Arc<ServingMirror>,
+    authorization: Arc<StreamAuthorization>,
+    memory: RequestMemory,
 }
 
 impl WatchSource for MirroredWatch {
@@ -69,7 +97,7 @@ impl WatchSource for MirroredWatch {
             // the highest known revision is used: there is no key that every user may read, so the upstream cannot be
             // asked.
             if !state.may_be_user(&identity) {
-                let _ = state.authorize(&identity, true, &ReadCheck::default()).await;
+                let _ = state.quorum_reads.authorize(&identity, true, &ReadCheck::default()).await;
             }
             let revision = state.rollback_detector.revision();
             if serving.reached.revision() < revision {
@@ -110,7 +138,7 @@ impl PendingWatcher {
         };
         loop {
             let is_following = self.state.is_following();
-            let authorized = self.state.authorize(identity, is_following, &read_check).await;
+            let authorized = self.state.quorum_reads.authorize(identity, is_following, &read_check).await;
             // If the upstream watch broke meanwhile, another cluster may have answered. If the mirror does not serve,
             // it may contain revisions that the upstream has lost.
             let is_sure = self.state.serving().is_some() && (!is_following || self.state.is_following());

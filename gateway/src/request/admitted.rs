@@ -14,10 +14,7 @@ use forebay_policies::{Client, Cost, ExpectedObjects, RangeContent, Request, Req
 use forebay_proto::KeyRange;
 
 use super::summary::{RangeSummary, RequestSummary};
-use crate::{
-    admission::{flowcontrol::active_policy::ActivePolicy, identity::TokenId},
-    operator::traffic_recorder::TrafficEntry,
-};
+use crate::admission::{flowcontrol::active_policy::ActivePolicy, identity::TokenId};
 
 /// Facts about an admitted request. They travel with the request in its [`Call`](crate::request::call::Call).
 pub(crate) struct AdmittedRequest {
@@ -48,18 +45,6 @@ impl AdmittedRequest {
     /// Returns the attributes that policies look at.
     pub(crate) fn request(&self) -> Request<'_> {
         Request { watchers: self.watchers, ..attributes(&self.client, self.rpc, self.summary.as_ref()) }
-    }
-
-    /// Describes the request for the record of traffic.
-    pub(crate) fn traffic_entry<'a>(&'a self, request: &'a Request<'a>) -> TrafficEntry<'a> {
-        let summary = self.summary.as_ref();
-        TrafficEntry {
-            request,
-            puts: summary.map_or(&[], |summary| &summary.puts),
-            reveals_sizes: self.reveals_sizes(),
-            rule: &self.policy.policy.rule(self.class.rule).name,
-            wait_max: self.wait_max,
-        }
     }
 
     /// Returns whether the response shows how many objects the ranges have, and of which size.

@@ -85,6 +85,14 @@ pub(crate) trait Handler: Send + Sync + 'static {
     fn handle(&self, call: Box<Call>) -> impl Future<Output = Result<Box<Response>, CallFailure>> + Send;
 }
 
+/// A layer that concerns only some calls. `stack.rs` says which, and takes the others past it.
+pub(crate) trait SkippableLayer: Handler {
+    type Inner: Handler;
+
+    /// Returns the layer below.
+    fn inner(&self) -> &Self::Inner;
+}
+
 /// Reason why a call has no response, or why its body ended early. `error_mapping` turns it into a status.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallFailure {

@@ -15,7 +15,16 @@ use forebay_proto::KeyRange;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::BudgetUsage;
+/// The usage of a budget.
+#[derive(Clone, Debug)]
+pub(crate) struct BudgetUsage {
+    pub(crate) quota: Arc<str>,
+    pub(crate) prefix: String,
+    /// The resource, by its name in policy files.
+    pub(crate) resource: &'static str,
+    pub(crate) used: u64,
+    pub(crate) hard: u64,
+}
 
 /// The prefix of the guard keys. If auth is enabled, clients need permission to write them.
 const GUARDS: &[u8] = b"forebay/quota/";

@@ -1,9 +1,9 @@
-//! Counts the current usage of all quotas for the operator, also if no client has written recently.
+//! Counts the usage of quotas while no client writes: in the background, and when the operator asks.
 
 use std::{collections::HashSet, time::Duration};
 
 use bytes::Bytes;
-use forebay_policies::{Policy, Quota, prefix};
+use forebay_policies::{Mode, Policy, Quota, prefix};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
@@ -12,18 +12,28 @@ use forebay_proto::{
 use tokio::time;
 use tonic::Status;
 
-use super::{BudgetUsage, guard};
+use super::{BudgetUsage, byte_quotas::own_byte_quotas, guard};
 use crate::{
     admission::{Admission, AdmissionState},
     own_calls::gateway_client::GatewayClient,
 };
 
+/// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the upstream may take to count.
 const COUNT_MAX: Duration = Duration::from_secs(2);
 /// Budgets of one quota that are counted at most.
 const BUDGETS_MAX: usize = 1_000;
 
 impl Admission {
+    /// Updates the byte counts from the mirror for as long as the future is polled.
+    pub(super) async fn keep_counting_bytes(self) {
+        loop {
+            time::sleep(REFRESH_INTERVAL).await;
+            self.0.count_bytes();
+        }
+    }
+
     /// The usage of every budget in the active policy. A budget that could not be counted in time shows its last known
     /// count.
     pub(crate) async fn usage(&self) -> Vec<BudgetUsage> {
@@ -38,7 +48,7 @@ impl Admission {
             };
             let _ = time::timeout(COUNT_MAX, counting).await;
         }
-        shared.byte_quotas.refresh(shared);
+        shared.count_bytes();
         shared.known_usage(&active_policy.policy)
     }
 }
@@ -52,6 +62,15 @@ impl AdmissionState {
             .chain(self.byte_quotas.usage())
             .chain(self.upstream_quotas.usage())
             .collect()
+    }
+
+    /// Counts the changes that the mirror has seen by now, under the active policy.
+    fn count_bytes(&self) {
+        let Some(mirror) = self.byte_quotas.mirror() else { return };
+        let active_policy = self.active_policy.load_full();
+        for (mode, usage) in [(Mode::Enforce, &self.byte_quotas.enforced), (Mode::Shadow, &self.byte_quotas.shadowed)] {
+            usage.lock().refresh(&mirror, own_byte_quotas(self, &active_policy, mode));
+        }
     }
 
     /// Counts the objects in each budget of a quota.

@@ -205,7 +205,7 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
-    use super::*;
+    use super::{super::BypassLayer, *};
     use crate::request::response_reader::{ResponsePart, ResponseReader};
 
     type Frames = mpsc::UnboundedSender<Result<Frame<Bytes>, BoxError>>;
@@ -261,7 +261,8 @@ mod tests {
             let bypass = MirrorBypass::new(None);
             bypass.rollback_detector.watched(100);
             let request = http::Request::post(WATCH).header("token", "mine").body(requests).unwrap();
-            let response = bypass.pass(&upstream, Call::new(Method::find(WATCH), None, None, request)).await.unwrap();
+            let layer = BypassLayer { inner: Arc::clone(&upstream), bypass: bypass.clone() };
+            let response = layer.handle(Call::new(Method::find(WATCH), None, None, request)).await.unwrap();
             Stream { bypass, upstream, client, member, responses: ResponseReader::new(response) }
         }
 

@@ -1,19 +1,13 @@
 //! The policy file: read at start, and again whenever its content changes.
 
-use std::{fs, io, path::PathBuf, time::Duration};
+use std::{fs, io, path::PathBuf};
 
 use forebay_policies::{
     Policy,
-    accounting::PARTS,
     file::{self, Problem},
 };
-use tokio::time::{self, MissedTickBehavior};
 
-use super::{Admission, config::WINDOW};
-
-/// The time between two reads of the file. The gateway compares content, not file metadata: a Kubernetes mount swaps
-/// symbolic links and an editor renames files, and metadata does not show both in the same way.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use super::Admission;
 
 /// A policy file.
 #[derive(Clone, Debug)]
@@ -75,31 +69,21 @@ impl PolicyFile {
 }
 
 impl Admission {
-    /// Reloads the policy when the file changes, and updates gauges and the log, for as long as the future is polled.
+    /// Remembers the text of the file at start, to notice later changes.
+    pub(super) fn remember_policy_text(&self, file: Option<&PolicyFile>) {
+        *self.0.policy_text.lock() = file.and_then(|file| file.text().ok());
+    }
+
+    /// Reads the file, and loads its policy if the text has changed.
     ///
-    /// If the file cannot be used, the last good policy stays in force, and the log and a metric report the error.
-    pub async fn run(&self, file: Option<PolicyFile>) {
-        *self.0.policy_text.lock() = file.as_ref().and_then(|file| file.text().ok());
-        let mut polls = time::interval(POLL_INTERVAL);
-        let mut window_parts = time::interval(WINDOW / PARTS as u32);
-        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                _ = polls.tick() => self.0.update_gauges(),
-                _ = window_parts.tick() => {
-                    self.0.end_window_part().await;
-                    self.0.log_refusal_summaries();
-                    continue;
-                }
-            }
-            if let Some(file) = &file {
-                let reading = file.clone();
-                let Ok(read) = tokio::task::spawn_blocking(move || reading.text()).await else { continue };
-                if read.as_ref().ok() != self.0.policy_text.lock().as_ref() {
-                    self.load(file, read.as_deref());
-                    *self.0.policy_text.lock() = read.ok();
-                }
-            }
+    /// The gateway compares content, not file metadata: a Kubernetes mount swaps symbolic links and an editor renames
+    /// files, and metadata does not show both in the same way.
+    pub(super) async fn reload_if_changed(&self, file: &PolicyFile) {
+        let reading = file.clone();
+        let Ok(read) = tokio::task::spawn_blocking(move || reading.text()).await else { return };
+        if read.as_ref().ok() != self.0.policy_text.lock().as_ref() {
+            self.load(file, read.as_deref());
+            *self.0.policy_text.lock() = read.ok();
         }
     }
 
