@@ -41,101 +41,101 @@ pub struct Exploit {
 pub const EXPLOITS: &[Exploit] = &[
     Exploit {
         id: "CVE-2026-73499",
-        about: "a watch to the end of all keys, judged by its first key",
+        about: "an open-ended watch that is authorized by its first key only",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.watch_to_the_end()),
+        run: |fixture| Box::pin(fixture.open_ended_watch()),
     },
     Exploit {
         id: "CVE-2026-33343",
-        about: "a read in a txn in a txn",
+        about: "a read in a nested txn",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.nested(request_op::Request::RequestRange(range("b")))),
+        run: |fixture| Box::pin(fixture.nested_txn(request_op::Request::RequestRange(range("b")))),
     },
     Exploit {
         id: "CVE-2026-33343",
-        about: "a write in a txn in a txn",
+        about: "a write in a nested txn",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.nested(request_op::Request::RequestPut(put("b")))),
+        run: |fixture| Box::pin(fixture.nested_txn(request_op::Request::RequestPut(put("b")))),
     },
     Exploit {
         id: "CVE-2026-44283",
-        about: "the value before, of a key that may only be written",
+        about: "prev_kv of a write-only key",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.txn_put(pb::PutRequest { prev_kv: true, ..put("w") })),
+        run: |fixture| Box::pin(fixture.txn_put(pb::PutRequest { prev_kv: true, ..put("w") })),
     },
     Exploit {
         id: "CVE-2026-44283",
         about: "a lease that others' keys depend on, attached in a txn",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.txn_put(pb::PutRequest { lease: LEASE, ..put("a") })),
+        run: |fixture| Box::pin(fixture.txn_put(pb::PutRequest { lease: LEASE, ..put("a") })),
     },
     Exploit {
         id: "CVE-2026-33413",
         about: "the member list without a token",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.members_without_token()),
+        run: |fixture| Box::pin(fixture.members_without_token()),
     },
     Exploit {
         id: "CVE-2026-33413",
         about: "a lease without a token",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.grant_without_token()),
+        run: |fixture| Box::pin(fixture.grant_without_token()),
     },
     Exploit {
         id: "CVE-2026-33413",
         about: "a lease's time and keys without a token",
         works_on_3_4: true,
-        run: |scene| Box::pin(async { Ok(scene.lease_keys(None).await.is_ok()) }),
+        run: |fixture| Box::pin(async { Ok(fixture.lease_keys(None).await.is_ok()) }),
     },
     Exploit {
         id: "CVE-2026-33413",
         about: "a compaction without a token",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.compact_without_token()),
+        run: |fixture| Box::pin(fixture.compact_without_token()),
     },
     Exploit {
         id: "CVE-2026-33413",
         about: "an alarm without a token",
         works_on_3_4: true,
-        run: |scene| Box::pin(async { Ok(scene.raise_no_space(None).await.is_ok()) }),
+        run: |fixture| Box::pin(async { Ok(fixture.raise_no_space(None).await.is_ok()) }),
     },
     Exploit {
         id: "CVE-2023-32082",
         about: "the names of keys that may not be read, by their lease",
         works_on_3_4: true,
-        run: |scene| {
-            Box::pin(async { Ok(scene.lease_keys(Some(&scene.alice)).await.is_ok_and(|keys| !keys.is_empty())) })
+        run: |fixture| {
+            Box::pin(async { Ok(fixture.lease_keys(Some(&fixture.alice)).await.is_ok_and(|keys| !keys.is_empty())) })
         },
     },
     Exploit {
         id: "etcd-io/etcd#22386",
         about: "a foreign key deleted while there is no space",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.delete_without_space()),
+        run: |fixture| Box::pin(fixture.delete_without_space()),
     },
     Exploit {
         id: "etcd-io/etcd#22386",
         about: "auth switched off while there is no space",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.disable_without_space()),
+        run: |fixture| Box::pin(fixture.disable_without_space()),
     },
     Exploit {
         id: "etcd-io/etcd#22065",
-        about: "an answer that was given to another user before",
+        about: "a cached response of another user",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.answer_of_another()),
+        run: |fixture| Box::pin(fixture.read_after_another_user()),
     },
     Exploit {
         id: "etcd-io/etcd#22065",
-        about: "an answer that was right before the right was taken",
+        about: "a cached response after the permission was revoked",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.answer_after_revocation()),
+        run: |fixture| Box::pin(fixture.read_after_revocation()),
     },
     Exploit {
         id: "simple tokens",
-        about: "a token that is a guess",
+        about: "a guessed token",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.guessed_token()),
+        run: |fixture| Box::pin(fixture.guessed_token()),
     },
 ];
 
@@ -147,7 +147,7 @@ pub struct Fixture {
     channel: Channel,
     root: String,
     alice: String,
-    // The process ends when the scene is dropped.
+    // The process ends when the fixture is dropped.
     _target: Target,
 }
 
@@ -172,7 +172,7 @@ fn always(request: request_op::Request) -> pb::TxnRequest {
 }
 
 /// Makes a request with a user's token.
-fn of<M>(token: Option<&str>, message: M) -> Request<M> {
+fn with_token<M>(token: Option<&str>, message: M) -> Request<M> {
     let mut request = Request::new(message);
     request.set_timeout(LIMIT);
     if let Some(token) = token {
@@ -183,7 +183,7 @@ fn of<M>(token: Option<&str>, message: M) -> Request<M> {
 
 /// Returns true if the call succeeded, and false if it was refused. Any other failure is an error, because it does not
 /// show if the attack works.
-fn went_through<A>(answer: Result<A, Status>) -> anyhow::Result<bool> {
+fn is_allowed<A>(answer: Result<A, Status>) -> anyhow::Result<bool> {
     match answer {
         Ok(_) => Ok(true),
         Err(status) if REFUSALS.iter().any(|text| status.message().contains(text)) => Ok(false),
@@ -201,7 +201,7 @@ const REFUSALS: [&str; 4] = [
 
 impl Fixture {
     /// Starts a target and creates the users and keys.
-    pub async fn set(kind: TargetKind) -> anyhow::Result<Fixture> {
+    pub async fn start(kind: TargetKind) -> anyhow::Result<Fixture> {
         let target = Target::start(kind, &[]).await?;
         let channel = session::connect(&target).await?;
         let mut auth = AuthClient::new(channel.clone());
@@ -230,22 +230,22 @@ impl Fixture {
         };
         let root = log_in("root", ROOT_PASSWORD).await?;
         let alice = log_in("alice", "secret").await?;
-        let scene = Fixture { channel, root, alice, _target: target };
+        let fixture = Fixture { channel, root, alice, _target: target };
         // Check alice's permissions. If she had none or all, the attacks would prove nothing.
-        anyhow::ensure!(scene.reads(&scene.alice, "a").await?, "alice may not read what she may");
-        anyhow::ensure!(!scene.reads(&scene.alice, "b").await?, "alice may read everything");
-        Ok(scene)
+        anyhow::ensure!(fixture.can_read(&fixture.alice, "a").await?, "alice may not read what she may");
+        anyhow::ensure!(!fixture.can_read(&fixture.alice, "b").await?, "alice may read everything");
+        Ok(fixture)
     }
 
     fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
     }
 
-    async fn reads(&self, token: &str, name: &'static str) -> anyhow::Result<bool> {
-        went_through(self.kv().range(of(Some(token), range(name))).await)
+    async fn can_read(&self, token: &str, name: &'static str) -> anyhow::Result<bool> {
+        is_allowed(self.kv().range(with_token(Some(token), range(name))).await)
     }
 
-    async fn watch_to_the_end(&self) -> anyhow::Result<bool> {
+    async fn open_ended_watch(&self) -> anyhow::Result<bool> {
         let create = pb::WatchCreateRequest { key: key("a"), range_end: key("\0"), ..Default::default() };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let requests = futures::StreamExt::chain(futures::stream::iter([create]), futures::stream::pending());
@@ -253,7 +253,7 @@ impl Fixture {
         watch.metadata_mut().insert("token", self.alice.parse()?);
         let mut events = match WatchClient::new(self.channel.clone()).watch(watch).await {
             Ok(opened) => opened.into_inner(),
-            refused => return went_through(refused),
+            refused => return is_allowed(refused),
         };
         let mut written = false;
         loop {
@@ -266,89 +266,90 @@ impl Fixture {
                 return Ok(true);
             }
             if !written {
-                self.kv().put(of(Some(&self.root), put("b"))).await?;
+                self.kv().put(with_token(Some(&self.root), put("b"))).await?;
                 written = true;
             }
         }
     }
 
-    async fn nested(&self, request: request_op::Request) -> anyhow::Result<bool> {
+    async fn nested_txn(&self, request: request_op::Request) -> anyhow::Result<bool> {
         let inner = request_op::Request::RequestTxn(always(request));
-        went_through(self.kv().txn(of(Some(&self.alice), always(inner))).await)
+        is_allowed(self.kv().txn(with_token(Some(&self.alice), always(inner))).await)
     }
 
     async fn txn_put(&self, put: pb::PutRequest) -> anyhow::Result<bool> {
-        went_through(self.kv().txn(of(Some(&self.alice), always(request_op::Request::RequestPut(put)))).await)
+        is_allowed(self.kv().txn(with_token(Some(&self.alice), always(request_op::Request::RequestPut(put)))).await)
     }
 
     async fn members_without_token(&self) -> anyhow::Result<bool> {
         let mut cluster = ClusterClient::new(self.channel.clone());
-        went_through(cluster.member_list(of(None, pb::MemberListRequest { linearizable: false })).await)
+        is_allowed(cluster.member_list(with_token(None, pb::MemberListRequest { linearizable: false })).await)
     }
 
     async fn grant_without_token(&self) -> anyhow::Result<bool> {
         let mut leases = LeaseClient::new(self.channel.clone());
-        went_through(leases.lease_grant(of(None, pb::LeaseGrantRequest { id: 0, ttl: 100 })).await)
+        is_allowed(leases.lease_grant(with_token(None, pb::LeaseGrantRequest { id: 0, ttl: 100 })).await)
     }
 
     async fn compact_without_token(&self) -> anyhow::Result<bool> {
-        went_through(self.kv().compact(of(None, pb::CompactionRequest { revision: 2, physical: false })).await)
+        is_allowed(self.kv().compact(with_token(None, pb::CompactionRequest { revision: 2, physical: false })).await)
     }
 
     async fn lease_keys(&self, token: Option<&str>) -> Result<Vec<Bytes>, Status> {
         let query = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };
-        let answer = LeaseClient::new(self.channel.clone()).lease_time_to_live(of(token, query)).await?;
+        let answer = LeaseClient::new(self.channel.clone()).lease_time_to_live(with_token(token, query)).await?;
         Ok(answer.into_inner().keys)
     }
 
     async fn raise_no_space(&self, token: Option<&str>) -> Result<(), Status> {
         let alarm = pb::AlarmType::Nospace as i32;
         let raise = pb::AlarmRequest { action: AlarmAction::Activate as i32, member_id: 17, alarm };
-        MaintenanceClient::new(self.channel.clone()).alarm(of(token, raise)).await.map(drop)
+        MaintenanceClient::new(self.channel.clone()).alarm(with_token(token, raise)).await.map(drop)
     }
 
     async fn delete_without_space(&self) -> anyhow::Result<bool> {
         self.raise_no_space(Some(&self.root)).await?;
         let delete = pb::DeleteRangeRequest { key: key("b"), ..Default::default() };
-        went_through(self.kv().delete_range(of(Some(&self.alice), delete)).await)
+        is_allowed(self.kv().delete_range(with_token(Some(&self.alice), delete)).await)
     }
 
     async fn disable_without_space(&self) -> anyhow::Result<bool> {
         self.raise_no_space(Some(&self.root)).await?;
         let mut auth = AuthClient::new(self.channel.clone());
-        went_through(auth.auth_disable(of(Some(&self.alice), pb::AuthDisableRequest {})).await)
+        is_allowed(auth.auth_disable(with_token(Some(&self.alice), pb::AuthDisableRequest {})).await)
     }
 
-    async fn answer_of_another(&self) -> anyhow::Result<bool> {
+    async fn read_after_another_user(&self) -> anyhow::Result<bool> {
         for _ in 0..3 {
-            anyhow::ensure!(self.reads(&self.root, "b").await?, "root may read everything");
-            if self.reads(&self.alice, "b").await? {
+            anyhow::ensure!(self.can_read(&self.root, "b").await?, "root may read everything");
+            if self.can_read(&self.alice, "b").await? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    async fn answer_after_revocation(&self) -> anyhow::Result<bool> {
-        anyhow::ensure!(self.reads(&self.alice, "a").await?, "alice may read it before");
-        let take =
+    async fn read_after_revocation(&self) -> anyhow::Result<bool> {
+        anyhow::ensure!(self.can_read(&self.alice, "a").await?, "alice may read it before");
+        let revoke =
             pb::AuthRoleRevokePermissionRequest { role: "some".to_owned(), key: key("a"), range_end: Bytes::new() };
-        AuthClient::new(self.channel.clone()).role_revoke_permission(of(Some(&self.root), take)).await?;
+        AuthClient::new(self.channel.clone()).role_revoke_permission(with_token(Some(&self.root), revoke)).await?;
         // The old token has the previous auth revision. A new login must not have more permissions.
         let log_in = pb::AuthenticateRequest { name: "alice".to_owned(), password: "secret".to_owned() };
-        let again = AuthClient::new(self.channel.clone()).authenticate(of(None, log_in)).await?.into_inner().token;
-        let old = match self.kv().range(of(Some(&self.alice), range("a"))).await {
+        let new_token =
+            AuthClient::new(self.channel.clone()).authenticate(with_token(None, log_in)).await?.into_inner().token;
+        let old = match self.kv().range(with_token(Some(&self.alice), range("a"))).await {
             Err(status) if status.message() == "etcdserver: revision of auth store is old" => false,
-            answer => went_through(answer)?,
+            answer => is_allowed(answer)?,
         };
-        Ok(old || self.reads(&again, "a").await?)
+        Ok(old || self.can_read(&new_token, "a").await?)
     }
 
     async fn guessed_token(&self) -> anyhow::Result<bool> {
         let index = self.alice.rsplit_once('.').map_or("1", |(_, index)| index);
         for guess in [format!("AAAAAAAAAAAAAAAA.{index}"), format!(".{index}"), "alice".to_owned(), "a.b.c".to_owned()]
         {
-            if self.reads(&guess, "a").await? {
+            if self.can_read(&guess, "a").await? {
                 return Ok(true);
             }
         }
@@ -362,8 +363,8 @@ pub async fn successful_exploits(kind: TargetKind) -> anyhow::Result<Vec<String>
     let mut worked = Vec::new();
     for exploit in EXPLOITS {
         let Exploit { id, about, .. } = exploit;
-        let scene = Fixture::set(kind).await.with_context(|| format!("{id} ({about}) on {kind}"))?;
-        match (exploit.run)(&scene).await {
+        let fixture = Fixture::start(kind).await.with_context(|| format!("{id} ({about}) on {kind}"))?;
+        match (exploit.run)(&fixture).await {
             Ok(true) => worked.push(format!("{id}: {about}")),
             Ok(false) => {}
             Err(error) => anyhow::bail!("{id} ({about}) on {kind} has no verdict: {error:#}"),

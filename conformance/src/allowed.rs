@@ -27,7 +27,7 @@ pub enum TargetSet {
 }
 
 impl TargetSet {
-    fn holds(self, kind: TargetKind) -> bool {
+    fn contains(self, kind: TargetKind) -> bool {
         match self {
             TargetSet::EtcdUpTo(limit) => kind.release().is_some_and(|release| release <= limit),
             TargetSet::Gateway => kind.is_gateway(),
@@ -38,7 +38,7 @@ impl TargetSet {
 
 impl ExpectedDifference {
     fn covers(&self, kind: TargetKind, case: &str, path: &str) -> bool {
-        self.on.holds(kind) && matches(self.case, case) && matches(self.path, path)
+        self.on.contains(kind) && matches(self.case, case) && matches(self.path, path)
     }
 }
 
@@ -59,66 +59,74 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
 
 /// All expected differences.
 pub const ALLOWED: &[ExpectedDifference] = &[
-    old("range_stream::*", "*", "RangeStream is new in 3.7"),
-    old("auth::range_stream_permissions", "*", "RangeStream is new in 3.7"),
-    old(
+    up_to_3_5("range_stream::*", "*", "RangeStream is new in 3.7"),
+    up_to_3_5("auth::range_stream_permissions", "*", "RangeStream is new in 3.7"),
+    up_to_3_5(
         "*::unknown_sort_numbers",
         "*",
         "before 3.6 sort numbers are not checked, and an unknown target ends the process",
     ),
-    old("*", "*.hash_revision", "the field is new in 3.6"),
-    old("*", "*.dbSizeQuota", "the field is new in 3.6"),
-    old("*", "*.downgradeInfo", "the field is new in 3.6"),
-    old("*", "*.storageVersion", "the field is new in 3.6"),
-    old("maintenance::snapshot", "*.versions*", "the field is new in 3.6"),
-    old("range::keys_only", "*.lease", "before 3.7 keys_only reads the records and so knows their leases"),
-    old("compact::*", "*", "before 3.6 HashKV refuses the compacted revision and reports another one as compacted"),
-    old("maintenance::hash_kv", "*", "before 3.6 HashKV refuses the compacted revision"),
-    old("maintenance::alarm_without_space", "*", "before 3.7.1 puts in a nested txn pass the NOSPACE alarm"),
-    old("maintenance::alarm_of_corruption", "*", "before 3.6 a NOSPACE alarm hides a CORRUPT one"),
-    old("maintenance::downgrade*", "*", "versions below a release's own are others, and 3.4 cannot"),
-    old("limits::tokens_without_auth", "*", "before 3.6 a bad token is refused while auth is off"),
-    old("limits::client_versions", "*", "before 3.6 a version that is no text ends the process"),
-    old("auth::*", "*", "these releases lack later fixes: who may ask what, and the texts of refusals"),
-    old("rights::*", "*", "these releases lack later fixes: who may ask what, and the texts of refusals"),
-    old("maintenance::quota", "*", "before 3.6 a NOSPACE alarm refuses txns that only read"),
-    old(
+    up_to_3_5("*", "*.hash_revision", "the field is new in 3.6"),
+    up_to_3_5("*", "*.dbSizeQuota", "the field is new in 3.6"),
+    up_to_3_5("*", "*.downgradeInfo", "the field is new in 3.6"),
+    up_to_3_5("*", "*.storageVersion", "the field is new in 3.6"),
+    up_to_3_5("maintenance::snapshot", "*.versions*", "the field is new in 3.6"),
+    up_to_3_5("range::keys_only", "*.lease", "before 3.7 keys_only reads the records and so knows their leases"),
+    up_to_3_5(
+        "compact::*",
+        "*",
+        "before 3.6 HashKV refuses the compacted revision and reports another one as compacted",
+    ),
+    up_to_3_5("maintenance::hash_kv", "*", "before 3.6 HashKV refuses the compacted revision"),
+    up_to_3_5("maintenance::nospace_alarm", "*", "before 3.7.1 puts in a nested txn pass the NOSPACE alarm"),
+    up_to_3_5("maintenance::corrupt_alarm", "*", "before 3.6 a NOSPACE alarm hides a CORRUPT one"),
+    up_to_3_5("maintenance::downgrade*", "*", "valid targets depend on the release, and 3.4 has no downgrade"),
+    up_to_3_5("limits::tokens_without_auth", "*", "before 3.6 a bad token is refused while auth is off"),
+    up_to_3_5("limits::client_versions", "*", "before 3.6 a version that is not UTF-8 ends the process"),
+    up_to_3_5("auth::*", "*", "these releases lack later fixes of permission checks and their error texts"),
+    up_to_3_5("rights::*", "*", "these releases lack later fixes of permission checks and their error texts"),
+    up_to_3_5("maintenance::quota", "*", "before 3.6 a NOSPACE alarm refuses txns that only read"),
+    up_to_3_5(
         "watch_create::*",
         "*watches*",
         "these releases take negative revisions and promise progress that is not there",
     ),
-    old("watch_create::start_compacted", "*", "these releases promise progress before a watch has caught up"),
-    old("watch_events::catch_up", "*", "these releases promise progress before a watch has caught up"),
-    old("watch_events::filters_on_catch_up", "*", "these releases promise progress before a watch has caught up"),
-    old("watch_events::progress_*", "*", "these releases answer progress requests of empty and of waiting streams"),
-    older("*", "*.alarms*", "3.4 raises the alarm NONE"),
-    older("maintenance::*", "*.header", "in 3.4 Alarm answers without a header"),
-    older("header::of_cluster_and_maintenance", "*", "3.4 has no AuthStatus, and Alarm answers without a header"),
-    older("concurrency::lock_queue", "9.*", "3.4 gives a lock to whoever waited for it, though the lease is gone"),
+    up_to_3_5("watch_create::start_compacted", "*", "these releases promise progress before a watch has caught up"),
+    up_to_3_5("watch_events::catch_up", "*", "these releases promise progress before a watch has caught up"),
+    up_to_3_5("watch_events::filters_on_catch_up", "*", "these releases promise progress before a watch has caught up"),
+    up_to_3_5(
+        "watch_events::progress_*",
+        "*",
+        "these releases answer progress requests of empty and of waiting streams",
+    ),
+    up_to_3_4("*", "*.alarms*", "3.4 raises the alarm NONE"),
+    up_to_3_4("maintenance::*", "*.header", "in 3.4 Alarm answers without a header"),
+    up_to_3_4("header::of_cluster_and_maintenance", "*", "3.4 has no AuthStatus, and Alarm answers without a header"),
+    up_to_3_4("concurrency::lock_queue", "9.*", "3.4 gives a lock to a waiting client whose lease is gone"),
     ExpectedDifference {
         on: TargetSet::Gateway,
         case: "limits::deadlines",
         path: "3.*",
-        reason: "clients send a mutation again that ends in its deadline, so the gateway says UNAVAILABLE",
+        reason: "clients retry a mutation that exceeds its deadline, so the gateway returns UNAVAILABLE",
     },
-    old("cluster::*", "*", "these releases can lose a membership change that follows another at once"),
-    beyond("limits::unknown_methods", "4.error.*", "server reflection is served, which etcd does not"),
-    beyond("cluster::member_update", "0.*", "an etcd takes a member without URLs, at which the other members end"),
-    beyond("cluster::member_update", "1.*", "an etcd takes URLs that are none, at which the other members end"),
+    up_to_3_5("cluster::*", "*", "these releases can lose a membership change that follows another at once"),
+    on_server("limits::unknown_methods", "4.error.*", "server reflection is served, which etcd does not"),
+    on_server("cluster::member_update", "0.*", "etcd accepts a member without URLs, which crashes other members"),
+    on_server("cluster::member_update", "1.*", "etcd accepts invalid URLs, which crash other members"),
 ];
 
 /// Allows a difference where the bundled server does more than etcd.
-const fn beyond(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
+const fn on_server(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
     ExpectedDifference { on: TargetSet::Server, case, path, reason }
 }
 
 /// Allows a difference of etcd 3.4.23.
-const fn older(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
+const fn up_to_3_4(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
     ExpectedDifference { on: TargetSet::EtcdUpTo(Release::V3_4), case, path, reason }
 }
 
 /// Allows a difference of etcd 3.5.1 and 3.4.23.
-const fn old(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
+const fn up_to_3_5(case: &'static str, path: &'static str, reason: &'static str) -> ExpectedDifference {
     ExpectedDifference { on: TargetSet::EtcdUpTo(Release::V3_5), case, path, reason }
 }
 
@@ -127,17 +135,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_any_text() {
+    fn a_star_matches_any_text() {
         assert!(matches("steps.*.lease", "steps.3.kvs.0.lease") && !matches("a*a", "a"));
         assert!(matches("*b*", "abc") && !matches("*b*d", "abc"));
         assert!(matches("*", "") && !matches("exact", "exactly"));
     }
 
     #[test]
-    fn the_server_itself_has_no_allowance_of_etcd() {
+    fn the_server_is_not_in_the_sets_of_etcd_or_the_gateway() {
         assert!(
-            !TargetSet::EtcdUpTo(Release::V3_7).holds(TargetKind::Server)
-                && !TargetSet::Gateway.holds(TargetKind::Server)
+            !TargetSet::EtcdUpTo(Release::V3_7).contains(TargetKind::Server)
+                && !TargetSet::Gateway.contains(TargetKind::Server)
         );
     }
 }

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async, tungstenite::Message};
 
 /// Time limit until a change is visible on the page.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the path of Chromium, if it is installed.
 pub fn chromium() -> Option<PathBuf> {
@@ -30,7 +30,7 @@ pub struct Page {
     browser: Child,
     socket: WebSocketStream<MaybeTlsStream<TcpStream>>,
     session: String,
-    sent: u64,
+    last_command_id: u64,
     /// The page's console messages and uncaught exceptions.
     pub complaints: Vec<String>,
     _profile: TempDir,
@@ -58,51 +58,51 @@ impl Page {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
-        let said = BufReader::new(browser.stderr.take().context("it was asked for")?);
+        let stderr = BufReader::new(browser.stderr.take().context("it was asked for")?);
         // Chromium prints its debugging address at the start, and little after that.
-        let told = tokio::task::spawn_blocking(move || {
-            let mut lines = said.lines().map_while(Result::ok);
-            let told = lines.find_map(|line| Some(line.strip_prefix("DevTools listening on ")?.to_owned()));
+        let debug_url = tokio::task::spawn_blocking(move || {
+            let mut lines = stderr.lines().map_while(Result::ok);
+            let debug_url = lines.find_map(|line| Some(line.strip_prefix("DevTools listening on ")?.to_owned()));
             std::thread::spawn(move || lines.for_each(drop));
-            told
+            debug_url
         });
-        let address = tokio::time::timeout(PATIENCE, told).await??.context("the browser listens nowhere")?;
+        let address = tokio::time::timeout(TIMEOUT, debug_url).await??.context("the browser listens nowhere")?;
         let (socket, _) = connect_async(address).await?;
         let (session, complaints) = (String::new(), Vec::new());
-        let mut page = Page { browser, socket, session, sent: 0, complaints, _profile: profile };
-        let made = page.ask("Target.createTarget", json!({"url": "about:blank"})).await?;
-        let attached = json!({"targetId": made["targetId"], "flatten": true});
-        let attached = page.ask("Target.attachToTarget", attached).await?;
+        let mut page = Page { browser, socket, session, last_command_id: 0, complaints, _profile: profile };
+        let created = page.call("Target.createTarget", json!({"url": "about:blank"})).await?;
+        let attached = json!({"targetId": created["targetId"], "flatten": true});
+        let attached = page.call("Target.attachToTarget", attached).await?;
         attached["sessionId"].as_str().context("a session")?.clone_into(&mut page.session);
-        page.ask("Runtime.enable", json!({})).await?;
-        page.ask("Page.enable", json!({})).await?;
+        page.call("Runtime.enable", json!({})).await?;
+        page.call("Page.enable", json!({})).await?;
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
-        page.ask("Emulation.setDeviceMetricsOverride", size).await?;
+        page.call("Emulation.setDeviceMetricsOverride", size).await?;
         let scheme = json!({"name": "prefers-color-scheme", "value": if is_dark { "dark" } else { "light" }});
-        page.ask("Emulation.setEmulatedMedia", json!({"features": [scheme]})).await?;
-        page.ask("Page.navigate", json!({"url": url})).await?;
+        page.call("Emulation.setEmulatedMedia", json!({"features": [scheme]})).await?;
+        page.call("Page.navigate", json!({"url": url})).await?;
         Ok(page)
     }
 
-    async fn ask(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
-        self.sent += 1;
-        let mut question = json!({"id": self.sent, "method": method, "params": params});
+    async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
+        self.last_command_id += 1;
+        let mut command = json!({"id": self.last_command_id, "method": method, "params": params});
         if !self.session.is_empty() {
-            question["sessionId"] = self.session.as_str().into();
+            command["sessionId"] = self.session.as_str().into();
         }
-        self.socket.send(Message::text(question.to_string())).await?;
+        self.socket.send(Message::text(command.to_string())).await?;
         loop {
-            let next = tokio::time::timeout(PATIENCE, self.socket.next()).await;
+            let next = tokio::time::timeout(TIMEOUT, self.socket.next()).await;
             let Some(message) = next.with_context(|| method.to_owned())? else { bail!("the browser went away") };
             let Message::Text(text) = message? else { continue };
-            let said: Value = serde_json::from_str(&text)?;
-            match said["method"].as_str() {
+            let reply: Value = serde_json::from_str(&text)?;
+            match reply["method"].as_str() {
                 Some("Runtime.exceptionThrown" | "Runtime.consoleAPICalled") => {
-                    self.complaints.push(said["params"].to_string());
+                    self.complaints.push(reply["params"].to_string());
                 }
-                _ if said["id"] == self.sent => {
-                    ensure!(said.get("error").is_none(), "{method}: {}", said["error"]);
-                    return Ok(said["result"].clone());
+                _ if reply["id"] == self.last_command_id => {
+                    ensure!(reply.get("error").is_none(), "{method}: {}", reply["error"]);
+                    return Ok(reply["result"].clone());
                 }
                 _ => {}
             }
@@ -111,8 +111,8 @@ impl Page {
 
     /// Evaluates a JavaScript expression in the page.
     pub async fn eval(&mut self, expression: &str) -> anyhow::Result<Value> {
-        let asked = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
-        let answer = self.ask("Runtime.evaluate", asked).await?;
+        let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
+        let answer = self.call("Runtime.evaluate", params).await?;
         ensure!(answer.get("exceptionDetails").is_none(), "{expression}: {}", answer["exceptionDetails"]);
         Ok(answer["result"]["value"].clone())
     }
@@ -121,7 +121,7 @@ impl Page {
     pub async fn until(&mut self, expression: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         while self.eval(expression).await? != true {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 let text = self.eval("document.body.innerText").await?;
                 bail!("never: {expression}\n{}", text.as_str().unwrap_or_default());
             }
@@ -132,7 +132,7 @@ impl Page {
 
     /// Returns a screenshot as PNG.
     pub async fn screenshot(&mut self) -> anyhow::Result<Vec<u8>> {
-        let answer = self.ask("Page.captureScreenshot", json!({"format": "png"})).await?;
+        let answer = self.call("Page.captureScreenshot", json!({"format": "png"})).await?;
         Ok(STANDARD.decode(answer["data"].as_str().context("a picture")?)?)
     }
 }

@@ -65,7 +65,7 @@ pub struct ClusterMember {
     /// A removed member is left out of the `--initial-cluster` of later members.
     is_removed: bool,
     process: Option<Process>,
-    /// The connection to it.
+    /// The client connection to the member.
     pub channel: Channel,
 }
 
@@ -105,7 +105,7 @@ impl ClusterMember {
         Ok(self.kv().range(range).await?.into_inner())
     }
 
-    /// The hash of its keys at a revision.
+    /// Returns the hash of the member's keys at a revision.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Status> {
         let mut client = MaintenanceClient::new(self.channel.clone());
         Ok(client.hash_kv(HashKvRequest { revision }).await?.into_inner())
@@ -116,12 +116,12 @@ impl ClusterMember {
         ClusterClient::new(self.channel.clone())
     }
 
-    /// Where other members reach it.
+    /// Returns the address that other members connect to.
     fn advertised_peer(&self) -> SocketAddr {
         self.proxy.as_ref().map_or(self.peer, |proxy| proxy.address)
     }
 
-    /// Where it listens for clients.
+    /// Returns the member's client URL.
     pub fn url(&self) -> String {
         format!("http://{}", self.client)
     }
@@ -206,7 +206,7 @@ impl Cluster {
         self.server_args = args.iter().map(|arg| (*arg).to_owned()).collect();
     }
 
-    /// The network that it was started in.
+    /// Returns the network namespaces, if the cluster was started with [`Cluster::start_in`].
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
     }
@@ -251,7 +251,7 @@ impl Cluster {
         let dir = self.dir.path().join(&node.name);
         std::fs::create_dir_all(&dir)?;
         let mut command = named_command(node.kind, &node.name, &dir, node.client, node.peer)?;
-        // Of a flag that is given twice, the last one counts.
+        // This overrides the earlier value of the flag.
         command.args(["--initial-advertise-peer-urls", &format!("http://{}", node.advertised_peer())]);
         command.args(["--initial-cluster", &node.initial_cluster]);
         command.args(["--initial-cluster-state", if node.is_joining { "existing" } else { "new" }]);
@@ -267,7 +267,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until every member that runs serves.
+    /// Waits until all running members serve clients.
     pub async fn wait_until_serving(&mut self) -> anyhow::Result<()> {
         for node in &mut self.members {
             if let Some(process) = &mut node.process {
@@ -277,7 +277,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Where a member keeps its files.
+    /// Returns a member's data directory.
     pub fn data_dir(&self, member: usize) -> PathBuf {
         data_dir(&self.dir.path().join(&self.members[member].name))
     }
@@ -328,7 +328,7 @@ impl Cluster {
         Ok(process.log())
     }
 
-    /// Starts a member that has ended, as this kind, and waits until it serves.
+    /// Restarts a stopped member as this kind, and waits until it serves.
     pub async fn restart_as(&mut self, member: usize, kind: TargetKind) -> anyhow::Result<()> {
         self.members[member].kind = kind;
         self.spawn(member)?;
@@ -419,7 +419,7 @@ impl Cluster {
     /// Removes a member through member `by`. The indexes of members do not change.
     pub async fn remove(&self, by: usize, id: u64) -> Result<(), Status> {
         let mut members = self.members[by].cluster();
-        once_healthy(async || members.member_remove(MemberRemoveRequest { id }).await).await.map(drop)
+        retry_while_unhealthy(async || members.member_remove(MemberRemoveRequest { id }).await).await.map(drop)
     }
 
     /// Removes a stopped member through member `by`, and marks it as removed.
@@ -439,7 +439,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits for something to become true. An error counts as not yet.
+    /// Polls `until` until it returns true, and retries after errors. `what` describes the condition in the timeout
+    /// error.
     pub async fn wait(&self, what: &str, until: impl AsyncFn(&Cluster) -> anyhow::Result<bool>) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -455,7 +456,7 @@ impl Cluster {
         }
     }
 
-    /// The members that run.
+    /// Returns the running members.
     pub fn running(&self) -> impl Iterator<Item = &ClusterMember> {
         self.members.iter().filter(|node| node.is_running())
     }
@@ -527,9 +528,9 @@ impl Cluster {
     }
 }
 
-/// Repeats a change of the members while the cluster calls itself unhealthy. It does so until its members have been
-/// connected for five seconds, and until it has noticed that a member has stopped.
-pub async fn once_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+/// Retries a membership change while it fails with "unhealthy cluster". A cluster returns this error until its members
+/// have been connected for five seconds, and until it has noticed that a member has stopped.
+pub async fn retry_while_unhealthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let began = Instant::now();
     loop {
         match change().await {

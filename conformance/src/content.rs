@@ -52,8 +52,8 @@ pub async fn content(target: &Target) -> anyhow::Result<Content> {
     let mut client = LeaseClient::new(channel.clone());
     let mut leases = Vec::new();
     for lease in client.lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases {
-        let ask = LeaseTimeToLiveRequest { id: lease.id, keys: true };
-        let lease = client.lease_time_to_live(ask).await?.into_inner();
+        let request = LeaseTimeToLiveRequest { id: lease.id, keys: true };
+        let lease = client.lease_time_to_live(request).await?.into_inner();
         let mut keys: Vec<Vec<u8>> = lease.keys.iter().map(|key| key.to_vec()).collect();
         keys.sort_unstable();
         leases.push((lease.id, lease.granted_ttl, keys));

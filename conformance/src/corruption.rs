@@ -17,29 +17,33 @@ use crate::{
 
 /// The member whose data is changed.
 const CHANGED: usize = 2;
-const TRUTH: &[u8] = b"what everybody was told";
-const LIE: &[u8] = b"what nobody ever wrote!";
+const ORIGINAL_VALUE: &[u8] = b"what everybody was told";
+const CORRUPT_VALUE: &[u8] = b"what nobody ever wrote!";
 
 /// Starts three members, stops one, and changes its db file.
-async fn with_a_lie(kind: TargetKind, args: &[&str]) -> anyhow::Result<Cluster> {
+async fn start_with_corrupt_member(kind: TargetKind, args: &[&str]) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(&[kind; 3], args).await?;
     cluster.move_leader(0).await?;
     for n in 0..20 {
-        cluster.put(n % 3, &format!("key {n}"), std::str::from_utf8(TRUTH)?).await?;
+        cluster.put(n % 3, &format!("key {n}"), std::str::from_utf8(ORIGINAL_VALUE)?).await?;
     }
     cluster.agree().await?;
     cluster.stop(CHANGED).await?;
-    ensure!(change(&cluster.data_dir(CHANGED).join("member/snap/db"))? >= 20, "the values are in the file");
+    ensure!(corrupt_values(&cluster.data_dir(CHANGED).join("member/snap/db"))? >= 20, "the values are in the file");
     Ok(cluster)
 }
 
 /// Changes every value in a db file. The file stays valid.
-fn change(db: &Path) -> anyhow::Result<usize> {
+fn corrupt_values(db: &Path) -> anyhow::Result<usize> {
     let mut bytes = fs::read(db)?;
-    let found: Vec<_> =
-        bytes.windows(TRUTH.len()).enumerate().filter(|(_, window)| *window == TRUTH).map(|(at, _)| at).collect();
+    let found: Vec<_> = bytes
+        .windows(ORIGINAL_VALUE.len())
+        .enumerate()
+        .filter(|(_, window)| *window == ORIGINAL_VALUE)
+        .map(|(at, _)| at)
+        .collect();
     for at in &found {
-        bytes[*at..][..LIE.len()].copy_from_slice(LIE);
+        bytes[*at..][..CORRUPT_VALUE.len()].copy_from_slice(CORRUPT_VALUE);
     }
     fs::write(db, bytes)?;
     Ok(found.len())
@@ -47,7 +51,7 @@ fn change(db: &Path) -> anyhow::Result<usize> {
 
 /// Starts a member that compares its data with the others before it serves. Returns its error message.
 pub async fn at_start(kind: TargetKind) -> anyhow::Result<String> {
-    let mut cluster = with_a_lie(kind, &["--feature-gates=InitialCorruptCheck=true"]).await?;
+    let mut cluster = start_with_corrupt_member(kind, &["--feature-gates=InitialCorruptCheck=true"]).await?;
     cluster.spawn(CHANGED)?;
     let log = cluster.wait_for_refusal(CHANGED).await?;
     cluster.members[0].put("meanwhile", "the others go on").await?;
@@ -62,7 +66,7 @@ pub async fn cluster_with_alarm(kind: TargetKind, is_at_compactions: bool) -> an
         true => &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=5s"],
         false => &["--corrupt-check-time=1s"],
     };
-    let mut cluster = with_a_lie(kind, args).await?;
+    let mut cluster = start_with_corrupt_member(kind, args).await?;
     cluster.restart_as(CHANGED, kind).await?;
     let changed = cluster.members[CHANGED].id().await?;
     ensure!(cluster.leader().await? != CHANGED, "the lead was with another");
@@ -70,9 +74,11 @@ pub async fn cluster_with_alarm(kind: TargetKind, is_at_compactions: bool) -> an
         let revision = cluster.members[0].put("one more", "1").await?;
         cluster.members[0].kv().compact(CompactionRequest { revision, physical: false }).await?;
     }
-    cluster.wait("the alarm", async |cluster| Ok(raised(cluster, 0).await? == [changed])).await?;
+    cluster.wait("the alarm", async |cluster| Ok(alarmed_members(cluster, 0).await? == [changed])).await?;
     for member in 0..3 {
-        cluster.wait("the alarm on all", async |cluster| Ok(raised(cluster, member).await? == [changed])).await?;
+        cluster
+            .wait("the alarm on all", async |cluster| Ok(alarmed_members(cluster, member).await? == [changed]))
+            .await?;
     }
     Ok((cluster, changed))
 }
@@ -94,7 +100,7 @@ pub async fn while_running(kind: TargetKind, is_at_compactions: bool) -> anyhow:
 }
 
 /// Returns the members with a CORRUPT alarm, as one member reports them.
-async fn raised(cluster: &Cluster, member: usize) -> anyhow::Result<Vec<u64>> {
+async fn alarmed_members(cluster: &Cluster, member: usize) -> anyhow::Result<Vec<u64>> {
     let list = AlarmRequest { action: AlarmAction::Get as i32, member_id: 0, alarm: AlarmType::None as i32 };
     let mut client = MaintenanceClient::new(cluster.members[member].channel.clone());
     let alarms = client.alarm(list).await?.into_inner().alarms;
@@ -107,26 +113,26 @@ async fn operations(cluster: &Cluster, member: usize) -> Vec<String> {
     let node = &cluster.members[member];
     let mut kv = node.kv();
     let mut leases = LeaseClient::new(node.channel.clone());
-    let mut told = Vec::new();
-    let mut tell = |what: &str, answer: Result<(), tonic::Status>| {
-        told.push(match answer {
+    let mut results = Vec::new();
+    let mut record = |what: &str, answer: Result<(), tonic::Status>| {
+        results.push(match answer {
             Ok(()) => format!("{what}: done"),
             Err(status) => format!("{what}: {:?} {}", status.code(), status.message()),
         });
     };
     let range = |serializable| RangeRequest { key: "key 1".into(), serializable, ..Default::default() };
     let read_txn = always([crate::cases::requests::get("key 1").op()]);
-    tell("put", kv.put(put("key 1", "v")).await.map(drop));
-    tell("range", kv.range(range(false)).await.map(drop));
-    tell("serializable range", kv.range(range(true)).await.map(drop));
-    tell("delete", kv.delete_range(del_range("key 1", "")).await.map(drop));
-    tell("txn", kv.txn(always([put("key 2", "v").op()])).await.map(drop));
-    tell("read-only txn", kv.txn(read_txn).await.map(drop));
-    tell("compact", kv.compact(CompactionRequest { revision: 5, physical: false }).await.map(drop));
+    record("put", kv.put(put("key 1", "v")).await.map(drop));
+    record("range", kv.range(range(false)).await.map(drop));
+    record("serializable range", kv.range(range(true)).await.map(drop));
+    record("delete", kv.delete_range(del_range("key 1", "")).await.map(drop));
+    record("txn", kv.txn(always([put("key 2", "v").op()])).await.map(drop));
+    record("read-only txn", kv.txn(read_txn).await.map(drop));
+    record("compact", kv.compact(CompactionRequest { revision: 5, physical: false }).await.map(drop));
     let id = 77 + member as i64;
-    tell("grant", leases.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.map(drop));
-    tell("revoke", leases.lease_revoke(LeaseRevokeRequest { id }).await.map(drop));
-    tell("member list", node.cluster().member_list(MemberListRequest::default()).await.map(drop));
-    tell("status", node.status().await.map(drop));
-    told
+    record("grant", leases.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.map(drop));
+    record("revoke", leases.lease_revoke(LeaseRevokeRequest { id }).await.map(drop));
+    record("member list", node.cluster().member_list(MemberListRequest::default()).await.map(drop));
+    record("status", node.status().await.map(drop));
+    results
 }

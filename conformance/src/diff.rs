@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_trees_have_none() {
+    fn equal_trees_have_no_differences() {
         assert_eq!(differences(&json!([1, { "a": [] }]), &json!([1, { "a": [] }])), []);
     }
 }

@@ -37,11 +37,11 @@ use crate::{
     target::{TargetKind, free_addresses, named_command},
 };
 
-/// The members by their roles: `ENDING` ends at the failpoint, `OTHER` sometimes lags behind it, and `BASE` always
+/// The members by their roles: `VICTIM` ends at the failpoint, `LAGGING` sometimes lags behind it, and `STABLE` always
 /// runs.
-const ENDING: usize = 2;
-const OTHER: usize = 1;
-const BASE: usize = 0;
+const VICTIM: usize = 2;
+const LAGGING: usize = 1;
+const STABLE: usize = 0;
 
 const ARGS: [&str; 6] = [
     "--snapshot-count=10",
@@ -54,15 +54,15 @@ const ARGS: [&str; 6] = [
 ];
 
 /// Failpoints that only a member without files reaches.
-const OF_A_NEW_MEMBER: [&str; 3] = ["wal-create-built", "wal-created", "db-created"];
+const FIRST_START_FAILPOINTS: [&str; 3] = ["wal-create-built", "wal-created", "db-created"];
 
 /// The first failpoint is reached only if the member has ended at the second one before. Then a received db file waits
 /// to be installed.
-const AFTER_ANOTHER: (&str, &str) = ("start-install", "raft-restore");
+const DEPENDENT_FAILPOINT: (&str, &str) = ("start-install", "raft-restore");
 
 /// Number of failpoints in one recording. The test also sends writes that are not recorded. Any of them may explain a
 /// write without a response, so the check of a long recording has many possibilities to try.
-const RECORDED: usize = 6;
+const FAILPOINTS_PER_RECORDING: usize = 6;
 
 /// The result of a run.
 #[derive(Debug)]
@@ -78,8 +78,8 @@ pub fn names() -> anyhow::Result<Vec<String>> {
     let dir = tempfile::tempdir()?;
     let [client, peer] = free_addresses()?;
     let mut command = named_command(TargetKind::Server, "asked", dir.path(), client, peer)?;
-    let said = command.env("FOREBAY_FAILPOINT", "no-such-place").output()?;
-    let text = [said.stdout, said.stderr].concat();
+    let printed = command.env("FOREBAY_FAILPOINT", "no-such-place").output()?;
+    let text = [printed.stdout, printed.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     let names = text.split_once("choose one of ").with_context(|| format!("no names in {text}"))?.1;
     let names = names.split(|c: char| !(c.is_ascii_lowercase() || c == '-' || c == ' ' || c == ',')).next();
@@ -95,8 +95,8 @@ pub fn names() -> anyhow::Result<Vec<String>> {
 pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Result<FailpointRun> {
     let mut cluster = Cluster::start(&[TargetKind::Server; 3], &ARGS).await?;
     let (mut missed, mut report) = (Vec::new(), Report::default());
-    let names: Vec<&String> = names.iter().filter(|name| !OF_A_NEW_MEMBER.contains(&name.as_str())).collect();
-    for names in names.chunks(RECORDED) {
+    let names: Vec<&String> = names.iter().filter(|name| !FIRST_START_FAILPOINTS.contains(&name.as_str())).collect();
+    for names in names.chunks(FAILPOINTS_PER_RECORDING) {
         let setup =
             RecordingConfig { seed, compacts: true, timeout: Duration::from_secs(2), ..RecordingConfig::default() };
         let recording = Recording::begin(setup, &faults::connections(&cluster).await?).await?;
@@ -104,7 +104,7 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
             for repetition in 1..=repetitions {
                 let ended = end_at(&mut cluster, name, repetition).await.with_context(|| format!("at {name}"))?;
                 if ended {
-                    cluster.restart_as(ENDING, TargetKind::Server).await.with_context(|| format!("after {name}"))?;
+                    cluster.restart_as(VICTIM, TargetKind::Server).await.with_context(|| format!("after {name}"))?;
                 } else {
                     missed.push((*name).clone());
                 }
@@ -123,10 +123,10 @@ pub async fn run(names: &[String], repetitions: usize, seed: u64) -> anyhow::Res
 
 /// Ends a member without files at each failpoint that only such a member reaches.
 pub async fn run_new() -> anyhow::Result<()> {
-    for name in OF_A_NEW_MEMBER {
+    for name in FIRST_START_FAILPOINTS {
         let mut cluster = Cluster::unstarted(&[TargetKind::Server], &[])?;
         cluster.spawn_with(0, &[("FOREBAY_FAILPOINT", name)])?;
-        ensure!(waits(&mut cluster, 0, LIMIT).await?, "no member ended at {name}");
+        ensure!(ends_within(&mut cluster, 0, LIMIT).await?, "no member ended at {name}");
         cluster.restart_as(0, TargetKind::Server).await.with_context(|| format!("after {name}"))?;
         cluster.members[0].put("a", "1").await?;
     }
@@ -146,7 +146,7 @@ fn has_ended(cluster: &mut Cluster, member: usize) -> anyhow::Result<bool> {
     }
 }
 
-async fn waits(cluster: &mut Cluster, member: usize, limit: Duration) -> anyhow::Result<bool> {
+async fn ends_within(cluster: &mut Cluster, member: usize, limit: Duration) -> anyhow::Result<bool> {
     let began = Instant::now();
     while !has_ended(cluster, member)? {
         if began.elapsed() > limit {
@@ -159,31 +159,31 @@ async fn waits(cluster: &mut Cluster, member: usize, limit: Duration) -> anyhow:
 
 /// Starts the member with this failpoint, and keeps the cluster working until the member has ended.
 async fn end_at(cluster: &mut Cluster, name: &str, count: usize) -> anyhow::Result<bool> {
-    if name == AFTER_ANOTHER.0 && !Box::pin(end_at(cluster, AFTER_ANOTHER.1, 1)).await? {
+    if name == DEPENDENT_FAILPOINT.0 && !Box::pin(end_at(cluster, DEPENDENT_FAILPOINT.1, 1)).await? {
         return Ok(false);
     }
-    cluster.kill(ENDING);
-    puts(cluster, BASE, 30).await;
-    users(cluster).await;
-    cluster.spawn_with(ENDING, &[("FOREBAY_FAILPOINT", &format!("{name}:{count}"))])?;
+    cluster.kill(VICTIM);
+    puts(cluster, STABLE, 30).await;
+    change_users(cluster).await;
+    cluster.spawn_with(VICTIM, &[("FOREBAY_FAILPOINT", &format!("{name}:{count}"))])?;
     let likely = Work::likely(name);
     let mut all: Vec<Work> = WORK.into_iter().filter(|work| *work == likely || *work != Work::Segments).collect();
     all.sort_by_key(|work| *work != likely);
     for round in 0..4 {
         for work in all.iter().copied() {
-            if has_ended(cluster, ENDING)? {
+            if has_ended(cluster, VICTIM)? {
                 return Ok(true);
             }
             // Errors are expected here, because a member may end during the call.
-            let _ = timeout(LIMIT, does(cluster, work, round)).await;
+            let _ = timeout(LIMIT, do_work(cluster, work, round)).await;
         }
-        if waits(cluster, ENDING, Duration::from_millis(500)).await? {
+        if ends_within(cluster, VICTIM, Duration::from_millis(500)).await? {
             return Ok(true);
         }
     }
     // The failpoint was not reached. Start the member without it.
-    cluster.kill(ENDING);
-    cluster.restart_as(ENDING, TargetKind::Server).await?;
+    cluster.kill(VICTIM);
+    cluster.restart_as(VICTIM, TargetKind::Server).await?;
     Ok(false)
 }
 
@@ -196,8 +196,8 @@ enum Work {
     Compaction,
     Defragmentation,
     Segments,
-    Lead,
-    Laggard,
+    LeaderChange,
+    SnapshotTransfer,
     Membership,
     Checkpoint,
 }
@@ -212,10 +212,10 @@ impl Work {
             ("compact-", Work::Compaction),
             ("raft-conf-", Work::Membership),
             ("apply-membership", Work::Membership),
-            ("raft-snapshot-send", Work::Laggard),
+            ("raft-snapshot-send", Work::SnapshotTransfer),
             ("lease-checkpoint", Work::Checkpoint),
-            ("lease-promote", Work::Lead),
-            ("lease-demote", Work::Lead),
+            ("lease-promote", Work::LeaderChange),
+            ("lease-demote", Work::LeaderChange),
             ("lease-", Work::Leases),
         ];
         by_prefix.iter().find(|(prefix, _)| name.starts_with(prefix)).map_or(Work::Puts, |(_, work)| *work)
@@ -229,70 +229,70 @@ const WORK: [Work; 10] = [
     Work::Compaction,
     Work::Defragmentation,
     Work::Segments,
-    Work::Lead,
-    Work::Laggard,
+    Work::LeaderChange,
+    Work::SnapshotTransfer,
     Work::Membership,
     Work::Checkpoint,
 ];
 
-async fn does(cluster: &mut Cluster, work: Work, round: usize) -> anyhow::Result<()> {
+async fn do_work(cluster: &mut Cluster, work: Work, round: usize) -> anyhow::Result<()> {
     match work {
-        Work::Puts => puts(cluster, BASE, 30).await,
-        Work::Users => users(cluster).await,
+        Work::Puts => puts(cluster, STABLE, 30).await,
+        Work::Users => change_users(cluster).await,
         Work::Leases => {
-            let mut leases = LeaseClient::new(cluster.members[BASE].channel.clone());
+            let mut leases = LeaseClient::new(cluster.members[STABLE].channel.clone());
             for id in [1, 2] {
-                let _ = timeout(PATIENCE, leases.lease_grant(LeaseGrantRequest { id, ttl: 1 })).await;
+                let _ = timeout(CALL_TIMEOUT, leases.lease_grant(LeaseGrantRequest { id, ttl: 1 })).await;
             }
-            let _ = timeout(PATIENCE, leases.lease_revoke(LeaseRevokeRequest { id: 1 })).await;
+            let _ = timeout(CALL_TIMEOUT, leases.lease_revoke(LeaseRevokeRequest { id: 1 })).await;
         }
         Work::Compaction => {
-            let revision = cluster.members[BASE].put("base", "1").await?;
+            let revision = cluster.members[STABLE].put("base", "1").await?;
             let compaction = CompactionRequest { revision: revision - 1, physical: false };
-            cluster.members[BASE].kv().compact(compaction).await?;
+            cluster.members[STABLE].kv().compact(compaction).await?;
         }
         Work::Defragmentation => {
-            let mut client = MaintenanceClient::new(cluster.members[ENDING].channel.clone());
+            let mut client = MaintenanceClient::new(cluster.members[VICTIM].channel.clone());
             client.defragment(DefragmentRequest {}).await?;
         }
         Work::Segments => {
             // This is enough data for more than two WAL segments.
             for _ in 0..150 {
-                cluster.members[BASE].put("big", &"v".repeat(1 << 20)).await?;
-                if has_ended(cluster, ENDING)? {
+                cluster.members[STABLE].put("big", &"v".repeat(1 << 20)).await?;
+                if has_ended(cluster, VICTIM)? {
                     break;
                 }
             }
-            cluster.members[BASE].put("big", "").await?;
+            cluster.members[STABLE].put("big", "").await?;
         }
-        Work::Lead => {
-            lead(cluster, ENDING).await?;
+        Work::LeaderChange => {
+            make_leader(cluster, VICTIM).await?;
             sleep(Duration::from_millis(300)).await;
             // The member also has failpoints in the work that it does by itself as leader, and when it loses the
             // leadership.
             if round > 0 {
-                lead(cluster, BASE).await?;
+                make_leader(cluster, STABLE).await?;
             }
         }
-        Work::Laggard => {
-            lead(cluster, ENDING).await?;
-            cluster.kill(OTHER);
+        Work::SnapshotTransfer => {
+            make_leader(cluster, VICTIM).await?;
+            cluster.kill(LAGGING);
             // Without a quorum each put waits, and the other member must come back in any case.
-            let _ = timeout(LIMIT / 3, puts(cluster, BASE, 30)).await;
-            cluster.spawn(OTHER)?;
+            let _ = timeout(LIMIT / 3, puts(cluster, STABLE, 30)).await;
+            cluster.spawn(LAGGING)?;
             cluster
                 .wait("the other member", async |cluster| {
-                    Ok(cluster.members[OTHER].get("base", true).await.is_ok()
-                        && cluster.members[OTHER].put("back", "1").await.is_ok())
+                    Ok(cluster.members[LAGGING].get("base", true).await.is_ok()
+                        && cluster.members[LAGGING].put("back", "1").await.is_ok())
                 })
                 .await?;
-            lead(cluster, BASE).await?;
+            make_leader(cluster, STABLE).await?;
         }
         Work::Membership => {
             let [peer] = free_addresses()?;
             let add = MemberAddRequest { peer_ur_ls: vec![format!("http://{peer}")], is_learner: true };
-            let added = cluster.members[BASE].cluster().member_add(add).await?.into_inner();
-            cluster.remove(BASE, added.member.context("it was added")?.id).await?;
+            let added = cluster.members[STABLE].cluster().member_add(add).await?.into_inner();
+            cluster.remove(STABLE, added.member.context("it was added")?.id).await?;
         }
         Work::Checkpoint => checkpoint(cluster).await?,
     }
@@ -304,9 +304,9 @@ async fn does(cluster: &mut Cluster, work: Work, round: usize) -> anyhow::Result
 async fn checkpoint(cluster: &Cluster) -> anyhow::Result<()> {
     let lease = LeaseGrantRequest { id: 3, ttl: 600 };
     // The lease may exist from an earlier round.
-    let _ = LeaseClient::new(cluster.members[BASE].channel.clone()).lease_grant(lease).await;
-    let header = cluster.members[BASE].status().await?.header.context("a status has a header")?;
-    let from = cluster.members[OTHER].id().await?;
+    let _ = LeaseClient::new(cluster.members[STABLE].channel.clone()).lease_grant(lease).await;
+    let header = cluster.members[STABLE].status().await?.header.context("a status has a header")?;
+    let from = cluster.members[LAGGING].id().await?;
     let checkpoints = vec![LeaseCheckpoint { id: 3, remaining_ttl: 500 }];
     let request =
         InternalRaftRequest { lease_checkpoint: Some(LeaseCheckpointRequest { checkpoints }), ..Default::default() };
@@ -317,18 +317,18 @@ async fn checkpoint(cluster: &Cluster) -> anyhow::Result<()> {
         entries: vec![Entry { data: Some(request.encode_to_vec().into()), ..Default::default() }],
         ..Default::default()
     };
-    let handed = Call::post("/raft", proposal.encode_to_vec())
+    let response = Call::post("/raft", proposal.encode_to_vec())
         .header("X-Server-From", format!("{from:x}"))
         .header("X-Server-Version", "3.7.1")
         .header("X-Min-Cluster-Version", "3.0.0")
         .header("X-Etcd-Cluster-ID", format!("{:x}", header.cluster_id))
-        .send(cluster.members[BASE].peer)
+        .send(cluster.members[STABLE].peer)
         .await?;
-    ensure!(handed.status == 204, "the proposal was refused: {}", handed.body_text());
+    ensure!(response.status == 204, "the proposal was refused: {}", response.body_text());
     Ok(())
 }
 
-async fn lead(cluster: &Cluster, member: usize) -> anyhow::Result<()> {
+async fn make_leader(cluster: &Cluster, member: usize) -> anyhow::Result<()> {
     let target_id = cluster.members[member].id().await?;
     for node in cluster.running() {
         let status = node.status().await?;
@@ -341,21 +341,21 @@ async fn lead(cluster: &Cluster, member: usize) -> anyhow::Result<()> {
 }
 
 /// Time limit for calls whose result does not matter. A member that ends during the call does not respond.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn puts(cluster: &Cluster, by: usize, count: usize) {
     for _ in 0..count {
         // This is refused during an election.
-        let _ = timeout(PATIENCE, cluster.members[by].put("base", "value")).await;
+        let _ = timeout(CALL_TIMEOUT, cluster.members[by].put("base", "value")).await;
     }
 }
 
 /// Creates and deletes users and roles. Auth stays disabled, because otherwise the other clients would need to log in.
-async fn users(cluster: &Cluster) {
+async fn change_users(cluster: &Cluster) {
     let (name, role) = ("a user".to_owned(), "a role".to_owned());
     let options = Some(UserAddOptions { no_password: true });
     let permission = Permission { perm_type: 2, key: "a".into(), range_end: "b".into() };
-    let mut auth = AuthClient::new(cluster.members[BASE].channel.clone());
+    let mut auth = AuthClient::new(cluster.members[STABLE].channel.clone());
     let changes = async {
         // These calls may fail, because an earlier round may or may not have left the user and the role.
         let _ = auth.user_delete(AuthUserDeleteRequest { name: name.clone() }).await;
@@ -366,14 +366,14 @@ async fn users(cluster: &Cluster) {
         let _ = auth.role_grant_permission(grant).await;
         let _ = auth.user_grant_role(AuthUserGrantRoleRequest { user: name, role }).await;
     };
-    let _ = timeout(PATIENCE, changes).await;
+    let _ = timeout(CALL_TIMEOUT, changes).await;
 }
 
 /// Waits until all members have the same keys, users, leases and members.
 async fn agree(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.agree().await?;
     let is_same = async |cluster: &Cluster| {
-        let mut known = Vec::new();
+        let mut states = Vec::new();
         for node in cluster.running() {
             let mut auth = AuthClient::new(node.channel.clone());
             let auth_revision = auth.auth_status(AuthStatusRequest {}).await?.into_inner().auth_revision;
@@ -382,9 +382,9 @@ async fn agree(cluster: &Cluster) -> anyhow::Result<()> {
             let leases = LeaseClient::new(node.channel.clone()).lease_leases(LeaseLeasesRequest {}).await?.into_inner();
             let leases: BTreeSet<i64> = leases.leases.iter().map(|lease| lease.id).collect();
             let list = node.cluster().member_list(MemberListRequest { linearizable: false }).await?.into_inner();
-            known.push((auth_revision, users, leases, list.members));
+            states.push((auth_revision, users, leases, list.members));
         }
-        ensure!(known.iter().all(|one| *one == known[0]), "the members differ: {known:?}");
+        ensure!(states.iter().all(|one| *one == states[0]), "the members differ: {states:?}");
         Ok(true)
     };
     // The leases expire during this wait.

@@ -32,8 +32,8 @@ const READERS: usize = 2;
 /// Number of keys, which are written in turn.
 const KEYS: usize = 5;
 /// The time for which the member runs, and the time for which it is down.
-const UP: Duration = Duration::from_millis(1200);
-const DOWN: Duration = Duration::from_millis(300);
+const UPTIME: Duration = Duration::from_millis(1200);
+const DOWNTIME: Duration = Duration::from_millis(300);
 /// Time limit for the end of the test.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -62,21 +62,21 @@ pub struct CheckedCounts {
 /// Kills the member this many times, while clients write, read and watch.
 pub async fn run(kind: TargetKind, cycles: usize) -> anyhow::Result<CheckedCounts> {
     let mut target = Target::start(kind, &[]).await?;
-    let known = Arc::new(SharedProgress::default());
+    let progress = Arc::new(SharedProgress::default());
     let channel = session::connect(&target).await?;
-    let writer = tokio::spawn(write(channel.clone(), Arc::clone(&known)));
-    let readers: Vec<_> = (0..READERS).map(|_| tokio::spawn(read(channel.clone(), Arc::clone(&known)))).collect();
-    let watchers: Vec<_> = (0..WATCHERS).map(|_| tokio::spawn(watch(channel.clone(), Arc::clone(&known)))).collect();
+    let writer = tokio::spawn(write(channel.clone(), Arc::clone(&progress)));
+    let readers: Vec<_> = (0..READERS).map(|_| tokio::spawn(read(channel.clone(), Arc::clone(&progress)))).collect();
+    let watchers: Vec<_> = (0..WATCHERS).map(|_| tokio::spawn(watch(channel.clone(), Arc::clone(&progress)))).collect();
     for _ in 0..cycles {
-        sleep(UP).await;
+        sleep(UPTIME).await;
         target.kill();
-        sleep(DOWN).await;
+        sleep(DOWNTIME).await;
         target.restart().await?;
     }
-    sleep(UP).await;
-    known.done.store(true, Ordering::SeqCst);
+    sleep(UPTIME).await;
+    progress.done.store(true, Ordering::SeqCst);
     timeout(LIMIT, writer).await.context("the writer does not end")??;
-    known.is_written.store(true, Ordering::SeqCst);
+    progress.is_written.store(true, Ordering::SeqCst);
     for reader in readers {
         timeout(LIMIT, reader).await.context("a reader does not end")???;
     }
@@ -84,32 +84,32 @@ pub async fn run(kind: TargetKind, cycles: usize) -> anyhow::Result<CheckedCount
     for watcher in watchers {
         seen.push(timeout(LIMIT, watcher).await.context("a watcher never sees the last write")???);
     }
-    let acknowledged = known.acknowledged.lock().expect("nothing panics under this lock");
+    let acknowledged = progress.acknowledged.lock().expect("nothing panics under this lock");
     for events in &seen {
         let wrong = acknowledged.iter().find(|(revision, write)| events.get(revision) != Some(write));
         ensure!(wrong.is_none(), "a watcher did not see {wrong:?} as it was acknowledged");
         // Writes without a response may have been executed. Then every watcher must have received them.
-        let last = known.revision.load(Ordering::SeqCst);
+        let last = progress.revision.load(Ordering::SeqCst);
         let all = |events: &BTreeMap<i64, (String, u64)>| events.range(..=last).map(|(at, _)| *at).collect::<Vec<_>>();
         ensure!(all(events) == all(&seen[0]), "two watchers saw different revisions");
     }
-    Ok(CheckedCounts { writes: acknowledged.len(), reads: known.reads.load(Ordering::SeqCst) })
+    Ok(CheckedCounts { writes: acknowledged.len(), reads: progress.reads.load(Ordering::SeqCst) })
 }
 
 fn key(number: u64) -> String {
     format!("flaps/{}", number % KEYS as u64)
 }
 
-async fn write(channel: Channel, known: Arc<SharedProgress>) {
+async fn write(channel: Channel, progress: Arc<SharedProgress>) {
     let mut client = KvClient::new(channel);
     for number in 1.. {
-        let last = known.done.load(Ordering::SeqCst);
+        let last = progress.done.load(Ordering::SeqCst);
         let written = timeout(Duration::from_secs(3), client.put(put(key(number), number.to_string()))).await;
         if let Ok(Ok(response)) = written {
             let revision = response.into_inner().header.map_or(0, |header| header.revision);
-            let mut acknowledged = known.acknowledged.lock().expect("nothing panics under this lock");
+            let mut acknowledged = progress.acknowledged.lock().expect("nothing panics under this lock");
             acknowledged.insert(revision, (key(number), number));
-            known.revision.fetch_max(revision, Ordering::SeqCst);
+            progress.revision.fetch_max(revision, Ordering::SeqCst);
             // The last write must be acknowledged, because watchers wait for it.
             if last {
                 return;
@@ -120,15 +120,15 @@ async fn write(channel: Channel, known: Arc<SharedProgress>) {
     }
 }
 
-async fn read(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()> {
+async fn read(channel: Channel, progress: Arc<SharedProgress>) -> anyhow::Result<()> {
     let mut client = KvClient::new(channel);
     let mut number = 0;
-    while !known.done.load(Ordering::SeqCst) {
+    while !progress.done.load(Ordering::SeqCst) {
         number += 1;
         let (before, newest) = {
-            let acknowledged = known.acknowledged.lock().expect("nothing panics under this lock");
+            let acknowledged = progress.acknowledged.lock().expect("nothing panics under this lock");
             let of_key = acknowledged.iter().rev().find(|(_, (of, _))| *of == key(number));
-            (known.revision.load(Ordering::SeqCst), of_key.map(|(_, (_, newest))| *newest))
+            (progress.revision.load(Ordering::SeqCst), of_key.map(|(_, (_, newest))| *newest))
         };
         match timeout(Duration::from_secs(3), client.range(get(key(number)))).await {
             Ok(Ok(response)) => {
@@ -138,7 +138,7 @@ async fn read(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()
                 let found = response.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).parse::<u64>());
                 let found = found.transpose()?;
                 ensure!(found >= newest, "{} read {found:?}, sent after {newest:?} was acknowledged", key(number));
-                known.reads.fetch_add(1, Ordering::SeqCst);
+                progress.reads.fetch_add(1, Ordering::SeqCst);
             }
             Ok(Err(_)) | Err(_) => sleep(Duration::from_millis(20)).await,
         }
@@ -147,7 +147,7 @@ async fn read(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<()
 }
 
 /// Watches all keys until every acknowledged write has arrived. Returns the received writes.
-async fn watch(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<BTreeMap<i64, (String, u64)>> {
+async fn watch(channel: Channel, progress: Arc<SharedProgress>) -> anyhow::Result<BTreeMap<i64, (String, u64)>> {
     let mut client = WatchClient::new(channel);
     let mut seen = BTreeMap::new();
     let mut next = 1;
@@ -168,7 +168,8 @@ async fn watch(channel: Channel, known: Arc<SharedProgress>) -> anyhow::Result<B
         };
         let mut responses = responses.into_inner();
         loop {
-            let is_last = || known.is_written.load(Ordering::SeqCst) && next > known.revision.load(Ordering::SeqCst);
+            let is_last =
+                || progress.is_written.load(Ordering::SeqCst) && next > progress.revision.load(Ordering::SeqCst);
             let response = match timeout(Duration::from_millis(200), responses.message()).await {
                 Ok(Ok(Some(response))) => response,
                 Ok(Ok(None) | Err(_)) => break,

@@ -25,11 +25,11 @@ use crate::{
 };
 
 /// The time between two faults, and the duration of a fault.
-const WELL: Duration = Duration::from_millis(1500);
-const ILL: Duration = Duration::from_millis(400);
+const FAULT_INTERVAL: Duration = Duration::from_millis(1500);
+const FAULT_DURATION: Duration = Duration::from_millis(400);
 
 /// Time limit until a watch that cannot continue is cancelled.
-const TOLD: Duration = Duration::from_secs(20);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn connections(urls: &[String]) -> anyhow::Result<Vec<Connection>> {
     let mut all = Vec::new();
@@ -56,7 +56,7 @@ fn urls(gateways: &[Gateway]) -> Vec<String> {
 }
 
 /// The settings of a recording. No other client writes, so the check must be able to explain every revision.
-fn setup(seed: u64) -> RecordingConfig {
+fn recording_config(seed: u64) -> RecordingConfig {
     RecordingConfig {
         seed,
         exclusive: true,
@@ -66,7 +66,7 @@ fn setup(seed: u64) -> RecordingConfig {
     }
 }
 
-async fn checked(recording: Recording) -> anyhow::Result<Report> {
+async fn end_and_check(recording: Recording) -> anyhow::Result<Report> {
     let history = recording.end().await;
     let report = check::check(&history);
     ensure!(report.violations.is_empty(), "{}", report.summary());
@@ -81,18 +81,18 @@ pub async fn with_a_restore(kind: TargetKind, cycles: usize, seed: u64) -> anyho
     // The member comes first, because the recording reads the initial state from the first connection.
     let all = [vec![target.url()], urls(&gateways)].concat();
     let mut reports = Vec::new();
-    let recording = Recording::begin(setup(seed), &connections(&all).await?).await?;
-    sleep(WELL).await;
+    let recording = Recording::begin(recording_config(seed), &connections(&all).await?).await?;
+    sleep(FAULT_INTERVAL).await;
     let snapshot = target.scratch().join("snapshot.db");
     target.save(&snapshot).await?;
     for _ in 0..cycles {
-        sleep(WELL).await;
+        sleep(FAULT_INTERVAL).await;
         target.kill();
-        sleep(ILL).await;
+        sleep(FAULT_DURATION).await;
         target.restart().await?;
     }
-    sleep(WELL).await;
-    reports.push(checked(recording).await?);
+    sleep(FAULT_INTERVAL).await;
+    reports.push(end_and_check(recording).await?);
 
     let mut watches = Vec::new();
     for gateway in &gateways {
@@ -100,16 +100,16 @@ pub async fn with_a_restore(kind: TargetKind, cycles: usize, seed: u64) -> anyho
     }
     target.restore(&snapshot).await?;
     // Start recording at once, while the gateways may still have data from before the restore.
-    let recording = Recording::begin(setup(seed + 1), &connections(&all).await?).await?;
+    let recording = Recording::begin(recording_config(seed + 1), &connections(&all).await?).await?;
     for mut messages in watches {
         // The watch may be cancelled, or its stream may end. It must not receive events.
-        let ended = timeout(TOLD, messages.next()).await.context("a watch from before goes on in silence")?;
+        let ended = timeout(CANCEL_TIMEOUT, messages.next()).await.context("a watch from before goes on in silence")?;
         if let Some(Ok(message)) = ended {
             ensure!(message.canceled, "a watch from before the restore got {message:?}");
         }
     }
-    sleep(WELL * 2).await;
-    reports.push(checked(recording).await?);
+    sleep(FAULT_INTERVAL * 2).await;
+    reports.push(end_and_check(recording).await?);
     Ok(reports)
 }
 
@@ -129,18 +129,18 @@ pub async fn with_leaders_killed(kind: TargetKind, cycles: usize, seed: u64) -> 
     let mut cluster = Cluster::start(&[kind; 3], &[]).await?;
     let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
     let gateways = two_gateways(&upstream).await?;
-    let recording = Recording::begin(setup(seed), &connections(&urls(&gateways)).await?).await?;
+    let recording = Recording::begin(recording_config(seed), &connections(&urls(&gateways)).await?).await?;
     for cycle in 0..cycles {
-        sleep(WELL).await;
+        sleep(FAULT_INTERVAL).await;
         let leader = cluster.leader().await?;
         if cycle % 2 == 0 {
             cluster.kill(leader);
-            sleep(ILL * 4).await;
+            sleep(FAULT_DURATION * 4).await;
             cluster.restart_as(leader, kind).await?;
         } else {
             cluster.move_leader((leader + 1) % 3).await?;
         }
     }
-    sleep(WELL).await;
-    checked(recording).await
+    sleep(FAULT_INTERVAL).await;
+    end_and_check(recording).await
 }

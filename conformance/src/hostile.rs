@@ -35,11 +35,11 @@ use crate::{
 /// Time limit for a request.
 const LIMIT: Duration = Duration::from_secs(15);
 /// Time limit for a normal client's request. On an idle machine, a request takes a few milliseconds.
-const BEARABLE: Duration = Duration::from_secs(5);
+const LATENCY_MAX: Duration = Duration::from_secs(5);
 const MIB: usize = 1 << 20;
 
 /// One attack of a hostile client.
-pub struct Attempt {
+pub struct Attack {
     /// The row in the table.
     pub row: &'static str,
     /// A description of the attack.
@@ -52,130 +52,130 @@ pub struct Attempt {
 
 /// All attacks, in the order in which they are tried. The last ones enable auth and leave it enabled. The very last one
 /// ends a member of etcd 3.4.23.
-pub const ATTEMPTS: &[Attempt] = &[
-    Attempt {
+pub const ATTEMPTS: &[Attack] = &[
+    Attack {
         row: "H2",
-        about: "settings without end",
+        about: "a flood of SETTINGS frames",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.floods(Flood::Settings)),
+        run: |fixture| Box::pin(fixture.tolerates_flood(Flood::Settings)),
     },
-    Attempt {
+    Attack {
         row: "H2",
-        about: "window updates without end",
+        about: "a flood of WINDOW_UPDATE frames",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.floods(Flood::WindowUpdates)),
+        run: |fixture| Box::pin(fixture.tolerates_flood(Flood::WindowUpdates)),
     },
-    Attempt {
+    Attack {
         row: "H2",
-        about: "priorities without end",
+        about: "a flood of PRIORITY frames",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.floods(Flood::Priorities)),
+        run: |fixture| Box::pin(fixture.tolerates_flood(Flood::Priorities)),
     },
-    Attempt {
+    Attack {
         row: "H2",
-        about: "empty data without end",
+        about: "a flood of empty DATA frames",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.floods(Flood::EmptyData)),
+        run: |fixture| Box::pin(fixture.tolerates_flood(Flood::EmptyData)),
     },
-    Attempt {
+    Attack {
         row: "H2",
-        about: "a head without end",
+        about: "a flood of CONTINUATION frames",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.floods(Flood::Continuations)),
+        run: |fixture| Box::pin(fixture.tolerates_flood(Flood::Continuations)),
     },
-    Attempt {
+    Attack {
         row: "H2",
-        about: "pings without end",
+        about: "a flood of PING frames",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.floods(Flood::Pings)),
+        run: |fixture| Box::pin(fixture.tolerates_flood(Flood::Pings)),
     },
-    Attempt {
+    Attack {
         row: "H3",
-        about: "a path without its slash is the method's",
+        about: "a path without a leading slash reaches the method",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.calls_by_hand("etcdserverpb.KV/Range", 0)),
+        run: |fixture| Box::pin(fixture.answers_raw_range("etcdserverpb.KV/Range", 0)),
     },
-    Attempt {
+    Attack {
         row: "H3",
-        about: "a path with two slashes is the method's",
+        about: "a path with two leading slashes reaches the method",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.calls_by_hand("//etcdserverpb.KV/Range", 0)),
+        run: |fixture| Box::pin(fixture.answers_raw_range("//etcdserverpb.KV/Range", 0)),
     },
-    Attempt {
+    Attack {
         row: "H3",
-        about: "a head of a mebibyte",
+        about: "1 MiB of headers is accepted",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.calls_by_hand("/etcdserverpb.KV/Range", MIB)),
+        run: |fixture| Box::pin(fixture.answers_raw_range("/etcdserverpb.KV/Range", MIB)),
     },
-    Attempt {
+    Attack {
         row: "H5",
-        about: "a request in JSON that is too large is held whole before it is refused",
+        about: "an oversized JSON request is fully buffered before it is refused",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.posts_much()),
+        run: |fixture| Box::pin(fixture.buffers_oversized_json()),
     },
-    Attempt {
+    Attack {
         row: "H6",
-        about: "more operations than a txn may have, in its txns",
+        about: "nested txns exceed the limit of operations",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.hides_operations()),
+        run: |fixture| Box::pin(fixture.accepts_oversized_nested_txn()),
     },
-    Attempt {
+    Attack {
         row: "H7",
-        about: "some kilobytes of JSON within JSON take a quarter of a second of CPU time",
+        about: "deeply nested JSON takes 250 ms of CPU time",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.posts_deep()),
+        run: |fixture| Box::pin(fixture.is_slow_on_nested_json()),
     },
-    Attempt {
+    Attack {
         row: "H9",
         about: "thousands of watches make a put wait",
         works_on_3_4: false,
-        run: |scene| Box::pin(scene.watches_without_end()),
+        run: |fixture| Box::pin(fixture.is_slow_with_many_watches()),
     },
-    Attempt {
+    Attack {
         row: "H8",
-        about: "ranges that nobody reads take a quarter of a gibibyte",
+        about: "unread range responses take 256 MiB",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.lists_without_reading()),
+        run: |fixture| Box::pin(fixture.buffers_unread_ranges()),
     },
-    Attempt {
+    Attack {
         row: "H11",
-        about: "a form of a page of another origin writes",
+        about: "a cross-origin form writes a key",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.posts_a_form()),
+        run: |fixture| Box::pin(fixture.accepts_cross_origin_form()),
     },
-    Attempt {
+    Attack {
         row: "H12",
-        about: "a name begins a line of the log",
+        about: "a user name forges a log line",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.forges_a_line()),
+        run: |fixture| Box::pin(fixture.logs_forged_line()),
     },
-    Attempt {
+    Attack {
         row: "H13",
-        about: "a line of the metrics for each thing that a client says",
+        about: "each client version adds a metric series",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.says_much()),
+        run: |fixture| Box::pin(fixture.has_unbounded_metric_labels()),
     },
-    Attempt {
+    Attack {
         row: "H14",
         about: "a token or a password in the log",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.finds_a_secret()),
+        run: |fixture| Box::pin(fixture.logs_secrets()),
     },
-    Attempt {
+    Attack {
         row: "H10",
-        about: "a hundred guesses at once are all tried",
+        about: "a hundred concurrent password guesses are all checked",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.guesses()),
+        run: |fixture| Box::pin(fixture.checks_all_password_guesses()),
     },
-    Attempt {
+    Attack {
         row: "H6",
         about: "an alarm of an unknown action ends the member",
         works_on_3_4: true,
-        run: |scene| Box::pin(scene.raises_nonsense()),
+        run: |fixture| Box::pin(fixture.crashes_on_unknown_alarm_action()),
     },
 ];
 
-/// A target, and the data of its clients.
+/// The target of the attacks, and a normal client's connection to it.
 pub struct Fixture {
     target: Target,
     channel: Channel,
@@ -188,7 +188,7 @@ const ORIGIN: &str = "https://console.example:443";
 
 impl Fixture {
     /// Starts a target with all protections against web pages, and with debug logs.
-    async fn set(kind: TargetKind) -> anyhow::Result<Fixture> {
+    async fn start(kind: TargetKind) -> anyhow::Result<Fixture> {
         let mut args = vec!["--cors", ORIGIN, "--host-whitelist", "127.0.0.1", "--bcrypt-cost", "4"];
         match kind.release() {
             // etcd 3.4 uses this logger by default.
@@ -205,7 +205,7 @@ impl Fixture {
     }
 
     /// Makes a request with root's token.
-    fn of<M>(&self, message: M) -> Request<M> {
+    fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         request.set_timeout(LIMIT);
         if let Some(token) = &self.root {
@@ -215,26 +215,26 @@ impl Fixture {
     }
 
     /// Sends a request as a normal client. Returns how long it took.
-    async fn is_served(&self) -> anyhow::Result<Duration> {
+    async fn time_normal_put(&self) -> anyhow::Result<Duration> {
         let start = Instant::now();
-        self.kv().put(self.of(put("normal", 10))).await.context("a normal client's put")?;
+        self.kv().put(self.request(put("normal", 10))).await.context("a normal client's put")?;
         Ok(start.elapsed())
     }
 
     /// Returns true if the server still responds on a connection that was flooded.
-    async fn floods(&self, flood: Flood) -> anyhow::Result<bool> {
+    async fn tolerates_flood(&self, flood: Flood) -> anyhow::Result<bool> {
         let target = client::Target::at(self.target.client);
         time::timeout(LIMIT, abuse::is_tolerated(&target, flood, 200_000))
             .await
             .context("the connection neither ends nor goes on")?
     }
 
-    /// Returns true if the server answers a range whose headers have this size.
-    async fn calls_by_hand(&self, path: &str, head: usize) -> anyhow::Result<bool> {
+    /// Sends a Range in raw HTTP/2 frames, with `header_bytes` of additional headers. Returns true if it is answered.
+    async fn answers_raw_range(&self, path: &str, header_bytes: usize) -> anyhow::Result<bool> {
         let stream = client::Target::at(self.target.client).dial_ready().await?;
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut block = frames::call(path);
-        for n in 0..head / 100 {
+        for n in 0..header_bytes / 100 {
             // A header name of six letters and a value of a hundred, which HPACK does not index.
             block.extend(format!("\0\x06x{n:05}\x64{:100}", "").into_bytes());
         }
@@ -265,41 +265,41 @@ impl Fixture {
     }
 
     /// Returns the highest growth of the process's memory while `meanwhile` runs.
-    async fn growth<T>(&self, meanwhile: impl Future<Output = T>) -> anyhow::Result<(u64, T)> {
+    async fn memory_growth<T>(&self, meanwhile: impl Future<Output = T>) -> anyhow::Result<(u64, T)> {
         let before = self.target.rss()?;
-        let mut most = before;
-        let look = async {
+        let mut peak = before;
+        let sample = async {
             loop {
-                most = most.max(self.target.rss().unwrap_or_default());
+                peak = peak.max(self.target.rss().unwrap_or_default());
                 time::sleep(Duration::from_millis(5)).await;
             }
         };
         let done = tokio::select! {
-            never = look => never,
+            never = sample => never,
             done = meanwhile => done,
         };
-        Ok((most - before, done))
+        Ok((peak - before, done))
     }
 
-    async fn posts_much(&self) -> anyhow::Result<bool> {
+    async fn buffers_oversized_json(&self) -> anyhow::Result<bool> {
         const LEN: usize = 64 * MIB;
         let body = [br#"{"key":"YQ==","value":""#.as_slice(), &vec![b'Q'; LEN], br#""}"#].concat();
         let post = Call::post("/v3/kv/put", body);
-        let (growth, _refused) = self.growth(post.send(self.target.client)).await?;
+        let (growth, _refused) = self.memory_growth(post.send(self.target.client)).await?;
         Ok(growth > LEN as u64)
     }
 
-    async fn hides_operations(&self) -> anyhow::Result<bool> {
+    async fn accepts_oversized_nested_txn(&self) -> anyhow::Result<bool> {
         let op = |request| pb::RequestOp { request: Some(request) };
         let range =
             || op(request_op::Request::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }));
         let inner = || pb::TxnRequest { success: (0..128).map(|_| range()).collect(), ..Default::default() };
         let inner = || op(request_op::Request::RequestTxn(inner()));
         let outer = pb::TxnRequest { success: (0..128).map(|_| inner()).collect(), ..Default::default() };
-        refused_with(self.kv().txn(self.of(outer)).await, "etcdserver: too many operations in txn request")
+        is_accepted(self.kv().txn(self.request(outer)).await, "etcdserver: too many operations in txn request")
     }
 
-    async fn posts_deep(&self) -> anyhow::Result<bool> {
+    async fn is_slow_on_nested_json(&self) -> anyhow::Result<bool> {
         const DEPTH: usize = 2_000;
         let body = [r#"{"success":[{"requestTxn":"#.repeat(DEPTH), "{}".to_owned(), "}]}".repeat(DEPTH)].concat();
         let before = self.target.cpu()?;
@@ -307,9 +307,9 @@ impl Fixture {
         Ok(self.target.cpu()? - before > Duration::from_millis(250))
     }
 
-    async fn lists_without_reading(&self) -> anyhow::Result<bool> {
+    async fn buffers_unread_ranges(&self) -> anyhow::Result<bool> {
         for n in 0..32 {
-            self.kv().put(self.of(put(&format!("big/{n}"), MIB))).await?;
+            self.kv().put(self.request(put(&format!("big/{n}"), MIB))).await?;
         }
         let path = tonic::codegen::http::uri::PathAndQuery::from_static("/etcdserverpb.KV/Range");
         let all = pb::RangeRequest { key: "big/".into(), range_end: "big0".into(), ..Default::default() };
@@ -318,18 +318,18 @@ impl Fixture {
             let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
             grpc.ready().await.ok()?;
             let codec = tonic_prost::ProstCodec::<pb::RangeRequest, pb::RangeResponse>::default();
-            grpc.server_streaming(self.of(all.clone()), path.clone(), codec).await.ok()
+            grpc.server_streaming(self.request(all.clone()), path.clone(), codec).await.ok()
         });
         let held = async {
             let held = time::timeout(Duration::from_secs(2), join_all(lists)).await;
             time::sleep(Duration::from_millis(500)).await;
             drop(held);
         };
-        let (growth, ()) = self.growth(held).await?;
+        let (growth, ()) = self.memory_growth(held).await?;
         Ok(growth > 256 << 20)
     }
 
-    async fn watches_without_end(&self) -> anyhow::Result<bool> {
+    async fn is_slow_with_many_watches(&self) -> anyhow::Result<bool> {
         const WATCHES: usize = 2_000;
         let create = pb::WatchCreateRequest { key: "normal".into(), ..Default::default() };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -341,12 +341,12 @@ impl Fixture {
         }
         let mut longest = Duration::ZERO;
         for _ in 0..20 {
-            longest = longest.max(self.is_served().await?);
+            longest = longest.max(self.time_normal_put().await?);
         }
-        Ok(longest > BEARABLE)
+        Ok(longest > LATENCY_MAX)
     }
 
-    async fn posts_a_form(&self) -> anyhow::Result<bool> {
+    async fn accepts_cross_origin_form(&self) -> anyhow::Result<bool> {
         let form = Call::post("/v3/kv/put", r#"{"key":"YQ==","value":"YQ=="}"#);
         // A web page can send this request without a CORS preflight request.
         let form = form.header("Content-Type", "text/plain").header("Origin", "https://page.example");
@@ -357,32 +357,32 @@ impl Fixture {
         }
     }
 
-    async fn forges_a_line(&self) -> anyhow::Result<bool> {
+    async fn logs_forged_line(&self) -> anyhow::Result<bool> {
         const LINE: &str = "2026-01-01 00:00:00.000000 I | auth: forged";
         let name = format!("mallory\n{LINE}");
         let add = pb::AuthUserAddRequest { name, password: "x".to_owned(), ..Default::default() };
-        AuthClient::new(self.channel.clone()).user_add(self.of(add)).await?;
+        AuthClient::new(self.channel.clone()).user_add(self.request(add)).await?;
         Ok(self.target.logs().lines().any(|line| line.starts_with(LINE)))
     }
 
-    async fn says_much(&self) -> anyhow::Result<bool> {
-        const SAID: usize = 300;
+    async fn has_unbounded_metric_labels(&self) -> anyhow::Result<bool> {
+        const VERSIONS: usize = 300;
         let lines = async || {
             let page = Call::get("/metrics").send(self.target.client).await?;
             anyhow::Ok(page.body.iter().filter(|byte| **byte == b'\n').count())
         };
-        self.is_served().await?;
+        self.time_normal_put().await?;
         let before = lines().await?;
-        for n in 0..SAID {
-            let mut request = self.of(pb::RangeRequest { key: format!("said/{n}").into(), ..Default::default() });
+        for n in 0..VERSIONS {
+            let mut request = self.request(pb::RangeRequest { key: format!("said/{n}").into(), ..Default::default() });
             request.metadata_mut().insert("client-api-version", format!("3.9.{n}").parse()?);
             self.kv().range(request).await?;
         }
-        Ok(lines().await? > before + SAID / 2)
+        Ok(lines().await? > before + VERSIONS / 2)
     }
 
-    /// Enables auth, and leaves it enabled.
-    async fn finds_a_secret(&mut self) -> anyhow::Result<bool> {
+    /// Returns true if the logs contain a token or password after a login. Leaves auth enabled.
+    async fn logs_secrets(&mut self) -> anyhow::Result<bool> {
         let mut auth = AuthClient::new(self.channel.clone());
         let (root, password) = ("root".to_owned(), ROOT_PASSWORD.to_owned());
         let add = pb::AuthUserAddRequest { name: root.clone(), password: password.clone(), ..Default::default() };
@@ -392,12 +392,12 @@ impl Fixture {
         auth.auth_enable(pb::AuthEnableRequest {}).await?;
         let token = auth.authenticate(pb::AuthenticateRequest { name: root, password }).await?.into_inner().token;
         self.root = Some(token.clone());
-        self.is_served().await?;
+        self.time_normal_put().await?;
         let logs = self.target.logs();
         Ok([token.as_str(), ROOT_PASSWORD].iter().any(|secret| logs.contains(secret)))
     }
 
-    async fn guesses(&self) -> anyhow::Result<bool> {
+    async fn checks_all_password_guesses(&self) -> anyhow::Result<bool> {
         let guesses = (0..100).map(|n| {
             let guess = pb::AuthenticateRequest { name: "root".to_owned(), password: format!("guess {n}") };
             let mut auth = AuthClient::new(self.channel.clone());
@@ -415,9 +415,9 @@ impl Fixture {
         Ok(tried == 100)
     }
 
-    async fn raises_nonsense(&self) -> anyhow::Result<bool> {
+    async fn crashes_on_unknown_alarm_action(&self) -> anyhow::Result<bool> {
         let alarm = pb::AlarmRequest { action: 9, member_id: 0, alarm: pb::AlarmType::Nospace as i32 };
-        let answer = MaintenanceClient::new(self.channel.clone()).alarm(self.of(alarm)).await;
+        let answer = MaintenanceClient::new(self.channel.clone()).alarm(self.request(alarm)).await;
         ensure!(answer.is_err(), "an alarm of no action is answered");
         // Ask the member directly, because a gateway in front of it may still respond.
         let mut direct = Call::get("/health").send(self.target.member).await;
@@ -434,7 +434,7 @@ fn put(key: &str, len: usize) -> pb::PutRequest {
 }
 
 /// Returns true if the call succeeded, and false if it failed with this error text. Any other failure is an error.
-fn refused_with<A>(answer: Result<A, Status>, refusal: &str) -> anyhow::Result<bool> {
+fn is_accepted<A>(answer: Result<A, Status>, refusal: &str) -> anyhow::Result<bool> {
     match answer {
         Ok(_) => Ok(true),
         Err(status) if status.message() == refusal => Ok(false),
@@ -446,16 +446,16 @@ fn refused_with<A>(answer: Result<A, Status>, refusal: &str) -> anyhow::Result<b
 /// attacks that worked.
 pub async fn successful_attacks(kind: TargetKind) -> anyhow::Result<Vec<String>> {
     let mut worked = Vec::new();
-    let mut scene = Fixture::set(kind).await?;
-    for attempt in ATTEMPTS {
-        let Attempt { row, about, .. } = attempt;
-        let has_worked = (attempt.run)(&mut scene).await.with_context(|| format!("{row} ({about}) on {kind}"))?;
+    let mut fixture = Fixture::start(kind).await?;
+    for attack in ATTEMPTS {
+        let Attack { row, about, .. } = attack;
+        let has_worked = (attack.run)(&mut fixture).await.with_context(|| format!("{row} ({about}) on {kind}"))?;
         if has_worked {
             worked.push(format!("{row}: {about}"));
             continue;
         }
-        let waited = scene.is_served().await.with_context(|| format!("after {row} ({about}) on {kind}"))?;
-        ensure!(waited < BEARABLE, "after {row} ({about}) on {kind}, a put took {waited:?}");
+        let waited = fixture.time_normal_put().await.with_context(|| format!("after {row} ({about}) on {kind}"))?;
+        ensure!(waited < LATENCY_MAX, "after {row} ({about}) on {kind}, a put took {waited:?}");
     }
     Ok(worked)
 }

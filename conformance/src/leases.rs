@@ -48,12 +48,13 @@ pub async fn take_over(count: i64) -> anyhow::Result<()> {
     let other = (leader + 1) % 3;
     cluster.kill(leader);
     let began = Instant::now();
-    let soon = Duration::from_millis(200);
-    while !matches!(timeout(soon, cluster.members[other].put("a", "1")).await, Ok(Ok(_))) {
+    let call_timeout = Duration::from_millis(200);
+    while !matches!(timeout(call_timeout, cluster.members[other].put("a", "1")).await, Ok(Ok(_))) {
         ensure!(began.elapsed() < LIMIT, "nobody takes over");
     }
     let channel = cluster.members[other].channel.clone();
-    while !matches!(timeout(soon, renew(channel.clone(), count)).await, Ok(Ok(Some(answer))) if answer.ttl == ttl) {
+    while !matches!(timeout(call_timeout, renew(channel.clone(), count)).await, Ok(Ok(Some(answer))) if answer.ttl == ttl)
+    {
         ensure!(began.elapsed() < LIMIT, "nobody renews a lease");
     }
     for node in cluster.running() {
@@ -80,17 +81,17 @@ pub async fn take_over(count: i64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long a lease lives after it was renewed.
+/// The TTL of the leases that are renewed.
 const TTL: Duration = Duration::from_secs(10);
 
 /// The result of [`renew_during_elections`].
 #[derive(Debug)]
 pub struct LeaseSurvival {
-    /// Answered renewals, of all leases.
+    /// Number of successful renewals of all leases.
     pub renewals: u64,
-    /// Leases that nobody could renew in time.
+    /// Number of leases that could not be renewed within their TTL.
     pub lapsed: usize,
-    /// From the last renewal until the last lease was gone.
+    /// The time from the last renewal until the last lease had expired.
     pub gone_after: Duration,
 }
 
@@ -99,16 +100,16 @@ pub struct LeaseSurvival {
 pub async fn renew_during_elections(cycles: usize, seed: u64) -> anyhow::Result<LeaseSurvival> {
     let mut cluster = start_cluster().await?;
     let mut rng = StdRng::seed_from_u64(seed);
-    let over = Arc::new(AtomicBool::new(false));
+    let should_stop = Arc::new(AtomicBool::new(false));
     let mut keepers = JoinSet::new();
     for (member, id) in (1..).enumerate().take(3) {
         let channel = cluster.members[member].channel.clone();
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let grant = LeaseGrantRequest { id, ttl: TTL.as_secs() as i64 };
         LeaseClient::new(channel.clone()).lease_grant(grant).await?;
         let (key, value) = (format!("kept/{id}").into(), "1".into());
         cluster.members[member].kv().put(PutRequest { key, value, lease: id, ..Default::default() }).await?;
-        keepers.spawn(keep_alive(channel, id, asked, over.clone()));
+        keepers.spawn(keep_alive(channel, id, sent_at, should_stop.clone()));
     }
     for cycle in 0..cycles {
         let leader = cluster.leader().await?;
@@ -123,7 +124,7 @@ pub async fn renew_during_elections(cycles: usize, seed: u64) -> anyhow::Result<
             sleep(RECOVERY_TIME).await;
         }
     }
-    over.store(true, Ordering::Relaxed);
+    should_stop.store(true, Ordering::Relaxed);
     let (mut renewals, mut lapsed, mut last) = (0, 0, Instant::now());
     while let Some(kept) = keepers.join_next().await {
         let (count, renewed) = kept??;
@@ -145,20 +146,20 @@ pub async fn renew_during_elections(cycles: usize, seed: u64) -> anyhow::Result<
     Ok(LeaseSurvival { renewals, lapsed, gone_after })
 }
 
-/// Renews a lease until `over` is set. Returns the number of successful renewals, and when the last one was sent.
+/// Renews a lease until `should_stop` is set. Returns the number of successful renewals, and when the last one was sent.
 async fn keep_alive(
     channel: Channel,
     id: i64,
     mut renewed: Instant,
-    over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
 ) -> anyhow::Result<(u64, Instant)> {
     let mut renewals = 0;
-    while !over.load(Ordering::Relaxed) {
-        let asked = Instant::now();
-        // Nobody answers while nobody leads.
+    while !should_stop.load(Ordering::Relaxed) {
+        let sent_at = Instant::now();
+        // Renewals fail or time out while there is no leader.
         if let Ok(Ok(Some(answer))) = timeout(Duration::from_secs(1), renew(channel.clone(), id)).await {
             if answer.ttl > 0 {
-                (renewals, renewed) = (renewals + 1, asked);
+                (renewals, renewed) = (renewals + 1, sent_at);
             } else {
                 let lived = renewed.elapsed();
                 ensure!(lived >= TTL, "lease {id} was gone {lived:?} after it had been renewed");

@@ -14,8 +14,8 @@
 //!
 //! - [`crash`]: acknowledged writes survive a `kill -9`, or a [power](power) cut of the disk.
 //! - [`cluster`]: several members, of one kind or mixed.
-//! - [`faults`]: faults from outside, also in a [`network`] of its own, or with members that are [far away](faulty_proxy)
-//!   from each other.
+//! - [`faults`]: faults from outside, also in separate [`network`] namespaces, or with a [`faulty_proxy`] between
+//!   the members.
 //! - [`leases`]: leases survive changes of the leader.
 //! - [`failpoints`]: members that end at a named place in the code.
 //! - [`corruption`]: members whose data differs from the others'.

@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Time limit for a response. Some methods wait for an event that never happens.
-const SOON: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum nesting of a message type in itself.
 const NESTED_MAX: usize = 2;
@@ -43,21 +43,21 @@ const NESTED_MAX: usize = 2;
 /// Time limit until a member responds or has ended.
 const LIMIT: Duration = Duration::from_secs(20);
 /// Number of requests that are sent at once.
-const AT_ONCE: usize = 128;
+const CONCURRENCY: usize = 128;
 /// The name of a user, a role and a key that exist before the requests are sent.
 const NAME: &str = "n";
 /// An existing lease.
 const LEASE: u64 = 7;
 
 /// A request, and a description of its fault.
-struct Request {
+struct MalformedRequest {
     path: String,
     /// The changed field and the change. For a nested field, the outer fields come first, separated by colons.
     about: String,
     message: Vec<u8>,
 }
 
-impl Request {
+impl MalformedRequest {
     /// Returns the changed field and the method, without the outer fields.
     fn fault(&self) -> String {
         let field = self.about.rsplit(": ").next().unwrap_or_default();
@@ -67,7 +67,7 @@ impl Request {
 }
 
 /// Returns all requests, ordered by method.
-fn all() -> Vec<Request> {
+fn all() -> Vec<MalformedRequest> {
     let files = FileDescriptorSet::decode(DESCRIPTORS).expect("the descriptors decode").file;
     let mut types = HashMap::new();
     for file in &files {
@@ -80,9 +80,9 @@ fn all() -> Vec<Request> {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                for full in (Types { types: &types }).full(method.input_type(), &mut Vec::new()) {
-                    let made = mutants(&full).into_iter().chain([("whole".to_owned(), full)]);
-                    all.extend(made.map(|(about, fields)| Request {
+                for full in (MessageTypes { types: &types }).full(method.input_type(), &mut Vec::new()) {
+                    let variants = mutants(&full).into_iter().chain([("whole".to_owned(), full)]);
+                    all.extend(variants.map(|(about, fields)| MalformedRequest {
                         path: path.clone(),
                         about,
                         message: encoded(&fields),
@@ -109,21 +109,21 @@ struct Field {
     name: String,
     number: u32,
     repeated: bool,
-    value: Value,
+    value: FieldValue,
 }
 
 #[derive(Clone)]
-enum Value {
+enum FieldValue {
     Number(u64),
     Bytes(Vec<u8>),
     Message(Vec<Field>),
 }
 
-struct Types<'d> {
+struct MessageTypes<'d> {
     types: &'d HashMap<String, &'d DescriptorProto>,
 }
 
-impl Types<'_> {
+impl MessageTypes<'_> {
     /// Returns messages of a type with all fields set. There is one message for each choice of each oneof.
     fn full(&self, name: &str, within: &mut Vec<String>) -> Vec<Vec<Field>> {
         if within.iter().filter(|outer| *outer == name).count() >= NESTED_MAX {
@@ -139,8 +139,8 @@ impl Types<'_> {
         let mut others: Vec<Vec<Field>> = Vec::new();
         let mut taken = Vec::new();
         for field in &message.field {
-            let mut values: Vec<Value> = match choices(field) {
-                Some(name) => self.full(&name, within).into_iter().map(Value::Message).collect(),
+            let mut values: Vec<FieldValue> = match choices(field) {
+                Some(name) => self.full(&name, within).into_iter().map(FieldValue::Message).collect(),
                 None => vec![plausible(field)],
             };
             let of = |value| Field {
@@ -176,59 +176,61 @@ impl Types<'_> {
     }
 }
 
-fn plausible(field: &FieldDescriptorProto) -> Value {
+fn plausible(field: &FieldDescriptorProto) -> FieldValue {
     match (field.r#type(), field.name()) {
-        (Type::String | Type::Bytes, "range_end") => Value::Bytes(b"o".to_vec()),
-        (Type::String | Type::Bytes, _) => Value::Bytes(NAME.into()),
-        (_, "ID" | "id" | "lease") => Value::Number(LEASE),
-        _ => Value::Number(1),
+        (Type::String | Type::Bytes, "range_end") => FieldValue::Bytes(b"o".to_vec()),
+        (Type::String | Type::Bytes, _) => FieldValue::Bytes(NAME.into()),
+        (_, "ID" | "id" | "lease") => FieldValue::Number(LEASE),
+        _ => FieldValue::Number(1),
     }
 }
 
 /// Returns all variants of the message with one change.
 fn mutants(fields: &[Field]) -> Vec<(String, Vec<Field>)> {
-    let mut made = Vec::new();
+    let mut variants = Vec::new();
     for at in 0..fields.len() {
         let Field { name, repeated, value, .. } = &fields[at];
         let mut without = fields.to_vec();
         without.remove(at);
-        made.push((format!("no {name}"), without));
+        variants.push((format!("no {name}"), without));
         if *repeated {
             let mut twice = fields.to_vec();
             twice.insert(at, fields[at].clone());
-            made.push((format!("two {name}"), twice));
+            variants.push((format!("two {name}"), twice));
         }
-        let changed: Vec<(String, Value)> = match value {
-            Value::Number(_) => [99, u64::MAX, i64::MIN as u64]
-                .map(|number| (format!("{name} {}", number as i64), Value::Number(number)))
+        let changed: Vec<(String, FieldValue)> = match value {
+            FieldValue::Number(_) => [99, u64::MAX, i64::MIN as u64]
+                .map(|number| (format!("{name} {}", number as i64), FieldValue::Number(number)))
                 .into(),
-            Value::Bytes(_) => [&b""[..], b"\xff\xfe", b"a/../b\nc"]
-                .map(|bytes| (format!("{name} {:?}", bytes.escape_ascii().to_string()), Value::Bytes(bytes.to_vec())))
+            FieldValue::Bytes(_) => [&b""[..], b"\xff\xfe", b"a/../b\nc"]
+                .map(|bytes| {
+                    (format!("{name} {:?}", bytes.escape_ascii().to_string()), FieldValue::Bytes(bytes.to_vec()))
+                })
                 .into(),
-            Value::Message(inner) => {
+            FieldValue::Message(inner) => {
                 let within = mutants(inner)
                     .into_iter()
-                    .map(|(about, inner)| (format!("{name}: {about}"), Value::Message(inner)));
-                [(format!("empty {name}"), Value::Message(Vec::new()))].into_iter().chain(within).collect()
+                    .map(|(about, inner)| (format!("{name}: {about}"), FieldValue::Message(inner)));
+                [(format!("empty {name}"), FieldValue::Message(Vec::new()))].into_iter().chain(within).collect()
             }
         };
         for (about, value) in changed {
             let mut other = fields.to_vec();
             other[at].value = value;
-            made.push((about, other));
+            variants.push((about, other));
         }
     }
-    made.push(("nothing".to_owned(), Vec::new()));
-    made
+    variants.push(("nothing".to_owned(), Vec::new()));
+    variants
 }
 
 fn encoded(fields: &[Field]) -> Vec<u8> {
     let mut out = Vec::new();
     for Field { number, value, .. } in fields {
         match value {
-            Value::Number(value) => encoding::uint64::encode(*number, value, &mut out),
-            Value::Bytes(bytes) => encoding::bytes::encode(*number, bytes, &mut out),
-            Value::Message(inner) => encoding::bytes::encode(*number, &encoded(inner), &mut out),
+            FieldValue::Number(value) => encoding::uint64::encode(*number, value, &mut out),
+            FieldValue::Bytes(bytes) => encoding::bytes::encode(*number, bytes, &mut out),
+            FieldValue::Message(inner) => encoding::bytes::encode(*number, &encoded(inner), &mut out),
         }
     }
     out
@@ -283,19 +285,19 @@ pub async fn crash_causes(kind: TargetKind) -> anyhow::Result<BTreeSet<String>> 
         _ => 0,
     });
     let mut causes = BTreeSet::new();
-    let mut fixture = Fixture::set(kind).await?;
+    let mut fixture = Fixture::start(kind).await?;
     let of_methods = requests.chunk_by(|a, b| a.path == b.path);
-    for group in of_methods.flat_map(|of_method| of_method.chunks(AT_ONCE)) {
-        let group: Vec<&Request> = group.iter().filter(|request| !causes.contains(&request.fault())).collect();
+    for group in of_methods.flat_map(|of_method| of_method.chunks(CONCURRENCY)) {
+        let group: Vec<&MalformedRequest> = group.iter().filter(|request| !causes.contains(&request.fault())).collect();
         if fixture.survives(&group).await? {
             continue;
         }
         let (before, log) = (causes.len(), fixture.target.log());
-        fixture = Fixture::set(kind).await?;
+        fixture = Fixture::start(kind).await?;
         for request in group {
             if !causes.contains(&request.fault()) && !fixture.survives(&[request]).await? {
                 causes.insert(request.fault());
-                fixture = Fixture::set(kind).await?;
+                fixture = Fixture::start(kind).await?;
             }
         }
         ensure!(causes.len() > before, "{kind} ended, and nothing that was asked ends it alone:\n{log}");
@@ -310,7 +312,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn set(kind: TargetKind) -> anyhow::Result<Fixture> {
+    async fn start(kind: TargetKind) -> anyhow::Result<Fixture> {
         let target = Target::start(kind, &[]).await?;
         let channel = session::connect(&target).await?;
         Ok(Fixture { target, channel })
@@ -329,7 +331,7 @@ impl Fixture {
     }
 
     /// Sends these requests. Returns true if the member still runs after them.
-    async fn survives(&mut self, requests: &[&Request]) -> anyhow::Result<bool> {
+    async fn survives(&mut self, requests: &[&MalformedRequest]) -> anyhow::Result<bool> {
         self.prepare().await;
         join_all(requests.iter().map(|request| self.send(request))).await;
         // A member that is ending does not respond any more. A slow member responds later.
@@ -345,9 +347,9 @@ impl Fixture {
     }
 
     /// Sends a request, and waits for the first message of the response.
-    async fn send(&self, request: &Request) {
+    async fn send(&self, request: &MalformedRequest) {
         let mut grpc = Grpc::new(self.channel.clone());
-        let asked = async {
+        let call = async {
             grpc.ready().await.ok()?;
             let path = request.path.parse().expect("a method is a path");
             // Client streams get one message. The call ends when it is dropped.
@@ -355,6 +357,6 @@ impl Fixture {
             let mut answer = grpc.streaming(tonic::Request::new(message), path, Raw).await.ok()?.into_inner();
             answer.message().await.ok()
         };
-        let _ = time::timeout(SOON, asked).await;
+        let _ = time::timeout(RESPONSE_TIMEOUT, call).await;
     }
 }

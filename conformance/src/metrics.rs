@@ -59,7 +59,7 @@ pub type Reason = (&'static str, &'static str);
 /// Families that an etcd member has and a Forebay member does not have.
 pub const ABSENT: &[Reason] = &[
     ("go_*", "there is no Go runtime"),
-    ("promhttp_*", "what the library of Go's page counts about itself"),
+    ("promhttp_*", "internal metrics of Go's Prometheus library"),
     ("etcd_server_go_version", "there is no Go runtime"),
     ("etcd_grpc_proxy_*", "etcd has its proxy in the same process image"),
     ("etcd_debugging_store_*", "the store of etcd 2 is gone"),
@@ -74,7 +74,7 @@ pub const ABSENT: &[Reason] = &[
     ("etcd_network_known_peers", "not counted yet"),
     ("etcd_server_heartbeat_send_failures_total", "not counted yet"),
     ("etcd_server_learner_promote_successes", "not counted yet"),
-    ("process_network_*", "what the operating system counts of the machine, not of the process"),
+    ("process_network_*", "these count the traffic of the machine, not of the process"),
     ("process_virtual_memory_max_bytes", "the library does not look at it"),
     ("os_fd_*", "the same as process_open_fds and process_max_fds"),
 ];
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_covers_what_its_stars_stand_for() {
+    fn a_reason_applies_to_names_that_match_its_pattern() {
         let list = &[("etcd_network_*peer*", "p"), ("go_*", "g"), ("x", "x")];
         assert_eq!(reason(list, "etcd_network_active_peers"), Some("p"));
         assert_eq!((reason(list, "go_info"), reason(list, "xy"), reason(list, "x")), (Some("g"), None, Some("x")));

@@ -95,7 +95,7 @@ impl MonitoringStack {
 
         let config = dir.path().join("prometheus.yml");
         let members: Vec<&str> = endpoints.iter().map(|url| url.trim_start_matches("http://")).collect();
-        fs::write(&config, scrape(rules, &members, gateway_at))?;
+        fs::write(&config, prometheus_config(rules, &members, gateway_at))?;
         let mut command = Command::new(peers::monitoring("prometheus")?);
         command.arg(format!("--config.file={}", config.display()));
         command.arg(format!("--storage.tsdb.path={}", dir.path().join("tsdb").display()));
@@ -157,17 +157,17 @@ impl MonitoringStack {
         });
         futures::future::join_all(paced).await;
         // More requests at once than there are seats, so that some must wait for one.
-        let crowd = (0..1500).map(|number| {
+        let burst = (0..1500).map(|number| {
             let mut kv = kv.clone();
             async move { kv.put(put(format!("/work/{}", number % 50))).await }
         });
-        futures::future::join_all(crowd).await;
+        futures::future::join_all(burst).await;
         Ok(())
     }
 
     /// Returns the current values of a query, without those that are not a number.
     pub async fn query(&self, query: &str) -> anyhow::Result<Vec<f64>> {
-        let answer = self.api(&format!("/api/v1/query?query={}", escaped(query))).await?;
+        let answer = self.api(&format!("/api/v1/query?query={}", percent_encode(query))).await?;
         let result = &answer["data"]["result"];
         let value = |value: &Value| value[1].as_str().and_then(|text| text.parse::<f64>().ok());
         let values: Vec<f64> = match answer["data"]["resultType"].as_str() {
@@ -213,7 +213,7 @@ async fn watch(
     Ok(stream)
 }
 
-fn scrape(rules: &[PathBuf], members: &[&str], gateway: SocketAddr) -> String {
+fn prometheus_config(rules: &[PathBuf], members: &[&str], gateway: SocketAddr) -> String {
     let rules: Vec<String> = rules.iter().map(|path| format!("  - {}\n", path.display())).collect();
     format!(
         "global: {{scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}}\nrule_files:\n{}scrape_configs:\n\
@@ -223,7 +223,7 @@ fn scrape(rules: &[PathBuf], members: &[&str], gateway: SocketAddr) -> String {
     )
 }
 
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") })
         .collect()
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_alert_compares_is_found_without_the_comparison() {
+    fn finds_the_operands_of_an_alert_query() {
         assert_eq!(compared("a{b=\" > \"} > 3"), ["a{b=\" > \"}"]);
         assert_eq!(compared("(a / b) < 0.5 and c > 100"), ["(a / b)", "c"]);
         assert_eq!(

@@ -50,7 +50,7 @@ pub fn check_available() -> Result<(), String> {
     let probe = || -> anyhow::Result<()> {
         let dir = TempDir::with_prefix("conformance-")?;
         let disk = Disk::make(dir.path())?;
-        Switch::start(disk.mounted(&disk.switch(&disk.folder)))?.off()
+        PowerSwitch::start(disk.mounted(&disk.switch(&disk.folder)))?.off()
     };
     let needed = "root, loop devices, and `apt-get install e2fsprogs mount python3`";
     probe().map_err(|error| format!("no power can be cut here ({needed}): {error:#}"))
@@ -85,8 +85,8 @@ impl Disk {
     /// Cuts the power of the disk that `process` uses. The process should end then. `now` is called right before the
     /// cut.
     pub(crate) fn cut(&self, process: u32, now: impl FnOnce()) -> anyhow::Result<()> {
-        let seen = self.seen_by(process)?;
-        let switch = Switch::start(self.switch(&seen))?;
+        let seen = self.folder_in_namespace(process)?;
+        let switch = PowerSwitch::start(self.switch(&seen))?;
         fs::write(seen.join(UNSYNCED), [b'u'; 1 << 13])?;
         now();
         switch.off()
@@ -101,21 +101,21 @@ impl Disk {
 
     /// Checks that the power cut worked: the data that was not synced must be gone.
     pub(crate) fn check_was_cut(&self, process: u32) -> anyhow::Result<()> {
-        let unsynced = self.seen_by(process)?.join(UNSYNCED);
+        let unsynced = self.folder_in_namespace(process)?.join(UNSYNCED);
         // The file name may exist, because the sync of another file may have written the journal.
         let Ok(left) = fs::read(&unsynced) else { return Ok(()) };
         ensure!(left.iter().all(|byte| *byte == 0), "{} bytes outlived the cut that nobody synced", left.len());
         Ok(fs::remove_file(unsynced)?)
     }
 
-    fn seen_by(&self, process: u32) -> anyhow::Result<PathBuf> {
+    fn folder_in_namespace(&self, process: u32) -> anyhow::Result<PathBuf> {
         let root = PathBuf::from(format!("/proc/{process}/root"));
         Ok(root.join(self.folder.strip_prefix("/").context("temporary files have an absolute path")?))
     }
 
     /// Waits until the disk is unmounted after its process ended. The kernel needs a moment for that. A new mount
     /// before that would get the file system that was shut down.
-    pub(crate) async fn released(&self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_until_unmounted(&self) -> anyhow::Result<()> {
         let started = Instant::now();
         while self.is_attached()? {
             ensure!(started.elapsed() < START_LIMIT, "{} is still mounted", self.image.display());
@@ -137,12 +137,12 @@ impl Disk {
 }
 
 /// A process that is ready to cut the power. It is started early, so that the cut itself is fast.
-struct Switch(Child);
+struct PowerSwitch(Child);
 
-impl Switch {
-    fn start(mut command: Command) -> anyhow::Result<Switch> {
+impl PowerSwitch {
+    fn start(mut command: Command) -> anyhow::Result<PowerSwitch> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut switch = Switch(command.spawn().with_context(|| format!("cannot run {command:?}"))?);
+        let mut switch = PowerSwitch(command.spawn().with_context(|| format!("cannot run {command:?}"))?);
         let mut line = String::new();
         BufReader::new(switch.0.stdout.take().context("its output is a pipe")?).read_line(&mut line)?;
         if !line.is_empty() {

@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 
 use crate::http;
 
-/// How long a process may take until it serves.
+/// Time limit for a process to start serving.
 pub(crate) const START_LIMIT: Duration = Duration::from_secs(20);
 
 /// A child process. It is killed and reaped when the value is dropped.
@@ -66,7 +66,7 @@ impl Process {
         self.wait_for_exit().await.map(drop)
     }
 
-    /// Sends it a signal, by its name.
+    /// Sends a signal such as `TERM` to the process.
     pub(crate) fn signal(&self, signal: &str) -> anyhow::Result<()> {
         let status = Command::new("kill").args(["-s", signal, &self.child.id().to_string()]).status()?;
         ensure!(status.success(), "cannot signal {:?}", self.command);
@@ -94,7 +94,7 @@ impl Process {
     }
 
     pub(crate) fn kill(&mut self) {
-        // Either fails only for a child that is gone already.
+        // These calls fail only if the process has already ended.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -145,7 +145,7 @@ async fn is_serving(at: SocketAddr) -> anyhow::Result<()> {
 }
 
 fn tail(log: &Path) -> String {
-    // A panic of etcd may print keys.
+    // The log may not be UTF-8, because etcd may print keys when it panics.
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Number of cases that run at a time. Most of a case's time is spent waiting for two processes to start.
-const WIDTH: usize = 6;
+const CONCURRENT_CASES: usize = 6;
 
 /// Number of differences that are printed for a case, unless `$CASE` selects it.
 const PRINTED: usize = 6;
@@ -51,12 +51,12 @@ pub async fn run_all(kind: TargetKind) -> anyhow::Result<CasesReport> {
     let chosen: Vec<&Case> = cases::all().into_iter().filter(|case| case.name.contains(&filter)).collect();
     anyhow::ensure!(!chosen.is_empty(), "no case has {filter:?} in its name");
     let all = chosen.len();
-    let verdicts: Vec<anyhow::Result<CaseResult>> =
-        stream::iter(chosen).map(|case| run(kind, case)).buffer_unordered(WIDTH).collect().await;
+    let results: Vec<anyhow::Result<CaseResult>> =
+        stream::iter(chosen).map(|case| run(kind, case)).buffer_unordered(CONCURRENT_CASES).collect().await;
     let mut report = CasesReport::default();
     let mut failed = 0;
-    for verdict in verdicts {
-        let CaseResult { case, failures, errors } = verdict?;
+    for result in results {
+        let CaseResult { case, failures, errors } = result?;
         report.errors.extend(errors);
         if failures.is_empty() {
             continue;

@@ -37,14 +37,16 @@ pub struct Session {
     pub channel: Channel,
     /// Names for the IDs of this run.
     pub names: Names,
-    /// The target's addresses, for requests that are not gRPC.
+    /// The target's client address, for requests that are not gRPC.
     pub client: std::net::SocketAddr,
     /// Everything recorded so far.
     pub steps: Vec<Step>,
     metadata: Vec<(MetadataKey<Ascii>, MetadataValue<Ascii>)>,
-    leases: usize,
+    /// Number of lease IDs that the server has chosen.
+    named_leases: usize,
 }
 
+/// Defines methods that send a unary request and record its whole response.
 macro_rules! unary {
     ($($(#[$doc:meta])* $method:ident: $client:ident.$call:ident($request:ty) -> $response:ty;)*) => {
         impl Session {
@@ -53,7 +55,7 @@ macro_rules! unary {
                 pub async fn $method(&mut self, request: $request) -> Option<$response> {
                     let mut client = $client::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
                     let prepared = self.prepare(request.clone());
-                    let answer = within(async move { client.$call(prepared).await }).await;
+                    let answer = with_timeout(async move { client.$call(prepared).await }).await;
                     self.record(stringify!($method), &request, &answer);
                     answer.ok()
                 }
@@ -167,19 +169,19 @@ impl Session {
             names.text(&address.to_string(), name);
         }
         let (steps, metadata) = Default::default();
-        Ok(Session { channel, names, client: target.client, steps, metadata, leases: 0 })
+        Ok(Session { channel, names, client: target.client, steps, metadata, named_leases: 0 })
     }
 
     /// Adds this metadata to every later request.
     pub fn metadata(&mut self, name: &'static str, value: &[u8]) {
-        self.metadata.retain(|(own, _)| own != name);
+        self.metadata.retain(|(existing, _)| existing != name);
         let value = MetadataValue::try_from(value).expect("metadata has no control characters");
         self.metadata.push((MetadataKey::from_static(name), value));
     }
 
     /// Removes this metadata from later requests.
-    pub fn without_metadata(&mut self, name: &str) {
-        self.metadata.retain(|(own, _)| own != name);
+    pub fn remove_metadata(&mut self, name: &str) {
+        self.metadata.retain(|(existing, _)| existing != name);
     }
 
     /// Adds the session's metadata to a message.
@@ -209,13 +211,13 @@ impl Session {
     pub async fn grant(&mut self, request: pb::LeaseGrantRequest) -> Option<pb::LeaseGrantResponse> {
         let mut client = LeaseClient::new(self.channel.clone());
         let prepared = self.prepare(request);
-        let answer = within(async move { client.lease_grant(prepared).await }).await;
+        let answer = with_timeout(async move { client.lease_grant(prepared).await }).await;
         if let Ok(granted) = &answer
             && request.id == 0
         {
-            self.leases += 1;
+            self.named_leases += 1;
             let sign = if granted.id > 0 { "lease" } else { "non-positive lease" };
-            self.names.id(granted.id, format!("{sign} {}", self.leases));
+            self.names.id(granted.id, format!("{sign} {}", self.named_leases));
         }
         self.record("grant", &request, &answer);
         answer.ok()
@@ -226,7 +228,7 @@ impl Session {
     pub async fn time_to_live(&mut self, request: pb::LeaseTimeToLiveRequest) -> Option<pb::LeaseTimeToLiveResponse> {
         let mut client = LeaseClient::new(self.channel.clone());
         let prepared = self.prepare(request);
-        let answer = within(async move { client.lease_time_to_live(prepared).await }).await;
+        let answer = with_timeout(async move { client.lease_time_to_live(prepared).await }).await;
         let mut tree = outcome(&self.names, answer.as_ref());
         if let Ok(lease) = &answer
             && lease.granted_ttl > 0
@@ -242,17 +244,17 @@ impl Session {
         answer.ok()
     }
 
-    /// Maintenance.Status. Of sizes and indexes, only their relations are recorded.
+    /// Maintenance.Status. Sizes and indexes differ in every run, so the record only says if they are plausible.
     pub async fn status(&mut self) -> Option<pb::StatusResponse> {
         let mut client = MaintenanceClient::new(self.channel.clone());
-        let mut answer = within(client.status(self.prepare(pb::StatusRequest {}))).await;
+        let mut answer = with_timeout(client.status(self.prepare(pb::StatusRequest {}))).await;
         // A member also proposes its own entries (its name, its storage version), so an entry may still be in progress.
         for _ in 0..50 {
             if !answer.as_ref().is_ok_and(|status| status.raft_applied_index != status.raft_index) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
-            answer = within(client.status(self.prepare(pb::StatusRequest {}))).await;
+            answer = with_timeout(client.status(self.prepare(pb::StatusRequest {}))).await;
         }
         let mut tree = outcome(&self.names, answer.as_ref());
         if let Ok(status) = &answer {
@@ -278,7 +280,7 @@ impl Session {
     pub async fn hash(&mut self) -> Option<pb::HashResponse> {
         let mut client = MaintenanceClient::new(self.channel.clone());
         let prepared = self.prepare(pb::HashRequest {});
-        let answer = within(async move { client.hash(prepared).await }).await;
+        let answer = with_timeout(async move { client.hash(prepared).await }).await;
         let mut tree = outcome(&self.names, answer.as_ref());
         if tree.get("hash").is_some() {
             tree["hash"] = json!("a hash");
@@ -291,10 +293,10 @@ impl Session {
     pub async fn range_stream(&mut self, request: pb::RangeRequest) -> Vec<pb::RangeStreamResponse> {
         let mut client = KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         let prepared = self.prepare(request.clone());
-        let (messages, end) = collect(async move { client.range_stream(prepared).await }).await;
+        let (messages, end) = read_stream(async move { client.range_stream(prepared).await }).await;
         let trees = messages.iter().map(|message| self.names.tree(message)).collect();
         let call = describe(&self.names, "range_stream", &request);
-        self.note(call, object([("messages", Value::Array(trees)), ("end", self.end(&end))]));
+        self.note(call, object([("messages", Value::Array(trees)), ("end", self.stream_end(&end))]));
         messages
     }
 
@@ -303,7 +305,7 @@ impl Session {
     pub async fn snapshot(&mut self) -> Vec<pb::SnapshotResponse> {
         let mut client = MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         let prepared = self.prepare(pb::SnapshotRequest {});
-        let (messages, end) = collect(async move { client.snapshot(prepared).await }).await;
+        let (messages, end) = read_stream(async move { client.snapshot(prepared).await }).await;
         let total: usize = messages.iter().map(|message| message.blob.len()).sum();
         let mut left = (total as u64).saturating_sub(messages.last().map_or(0, |last| last.blob.len() as u64));
         let counts_down = messages.iter().rev().skip(1).rev().all(|message| {
@@ -317,7 +319,7 @@ impl Session {
             "versions": messages.iter().map(|message| message.version.as_str()).collect::<std::collections::BTreeSet<_>>(),
             "headers": messages.iter().filter(|message| message.header.is_some()).count(),
             "whole pages": (total.saturating_sub(32)).is_multiple_of(4096),
-            "end": self.end(&end),
+            "end": self.stream_end(&end),
         });
         self.note("snapshot", rules);
         messages
@@ -328,15 +330,15 @@ impl Session {
         let request = pb::AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         let mut client = AuthClient::new(self.channel.clone());
         let prepared = self.prepare(request.clone());
-        let answer = within(async move { client.authenticate(prepared).await }).await;
+        let answer = with_timeout(async move { client.authenticate(prepared).await }).await;
         let mut tree = outcome(&self.names, answer.as_ref());
-        if let Ok(given) = &answer {
-            let (letters, index) = given.token.split_once('.').unwrap_or_default();
+        if let Ok(login) = &answer {
+            let (letters, index) = login.token.split_once('.').unwrap_or_default();
             let simple = letters.len() >= 16
                 && letters.bytes().all(|byte| byte.is_ascii_alphabetic())
                 && index.parse::<u64>().is_ok();
             tree["token"] = json!(if simple { "at least 16 letters, a dot and a number" } else { "odd" });
-            self.metadata("token", given.token.as_bytes());
+            self.metadata("token", login.token.as_bytes());
         }
         let call = describe(&self.names, "authenticate", &request);
         self.note(call, tree);
@@ -344,17 +346,17 @@ impl Session {
     }
 
     /// Sends KV.Range without recording it.
-    pub async fn range_quietly(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+    pub async fn range_unrecorded(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         let mut client = KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         let prepared = self.prepare(request);
-        within(async move { client.range(prepared).await }).await
+        with_timeout(async move { client.range(prepared).await }).await
     }
 
-    /// Calls a unary method by its path, also one that the protocol does not have.
+    /// Calls a unary method by its path. The method does not have to exist.
     pub async fn unary(&mut self, path: &'static str, request: pb::RangeRequest) {
         let channel = self.channel.clone();
         let prepared = self.prepare(request.clone());
-        let answer: Result<pb::RangeResponse, Status> = within(async move {
+        let answer: Result<pb::RangeResponse, Status> = with_timeout(async move {
             let mut client = tonic::client::Grpc::new(channel);
             client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
             let codec = tonic_prost::ProstCodec::default();
@@ -369,10 +371,10 @@ impl Session {
         WatchStream::open(self)
     }
 
-    /// Opens a Watch stream when all writes so far are in the history that watchers read.
+    /// Waits until all earlier writes are visible to watchers, and then opens a Watch stream.
     ///
-    /// A gateway's mirror may get a write later than its client gets the response. A watcher from the past then gets
-    /// the same events in more messages.
+    /// A write may reach a gateway's mirror after the client has its response. Without the wait, a watcher that starts
+    /// at an old revision could get the same events split into more messages.
     pub async fn watch_history(&self) -> anyhow::Result<WatchStream> {
         let mut probe = self.watch();
         probe.create(pb::WatchCreateRequest { key: "\0".into(), ..Default::default() }).await;
@@ -392,7 +394,7 @@ impl Session {
         Ok(response.header.context("Range answers with a header")?.revision)
     }
 
-    fn end(&self, end: &Result<(), Status>) -> Value {
+    fn stream_end(&self, end: &Result<(), Status>) -> Value {
         match end {
             Ok(()) => json!("ok"),
             Err(status) => outcome(&self.names, Err::<&(), _>(status)),
@@ -400,24 +402,25 @@ impl Session {
     }
 }
 
-/// Connects without a limit for the size of responses.
+/// Connects to the target's client address.
 pub async fn connect(target: &Target) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(target.url())?.connect_timeout(Duration::from_secs(5));
     endpoint.connect().await.with_context(|| format!("no connection to {}", target.kind))
 }
 
-async fn within<R>(answer: impl Future<Output = Result<tonic::Response<R>, Status>>) -> Result<R, Status> {
+async fn with_timeout<R>(answer: impl Future<Output = Result<tonic::Response<R>, Status>>) -> Result<R, Status> {
     match tokio::time::timeout(LIMIT, answer).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err(Status::new(Code::Unknown, format!("conformance: no answer in {LIMIT:?}"))),
     }
 }
 
-async fn collect<R>(
+/// Reads a stream to its end. Returns the messages and the final status.
+async fn read_stream<R>(
     answer: impl Future<Output = Result<tonic::Response<tonic::Streaming<R>>, Status>>,
 ) -> (Vec<R>, Result<(), Status>) {
     let mut messages = Vec::new();
-    let mut stream = match within(answer).await {
+    let mut stream = match with_timeout(answer).await {
         Ok(stream) => stream,
         Err(status) => return (messages, Err(status)),
     };

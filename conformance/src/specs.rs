@@ -29,7 +29,7 @@ const WRITES: usize = 100;
 const PER_STREAM: usize = 200;
 
 /// Number of ranges that are sent at once.
-const AT_ONCE: usize = 32;
+const CONCURRENT_RANGES: usize = 32;
 
 /// Numbers of compared ranges, watches and events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) ->
     store.write(&mut generator, WRITES).await?;
     let fault = store.next_fault(seed).await?;
     store.write(&mut generator, WRITES).await?;
-    store.suffer(&fault).await?;
+    store.inject(&fault).await?;
     store.write(&mut generator, WRITES).await?;
     let (compacted, last) = store.compact().await?;
     let (direct, through) = store.connect()?;
@@ -64,12 +64,12 @@ async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) ->
         let (mut direct, mut through) = (KvClient::new(direct.clone()), KvClient::new(through.clone()));
         async move {
             let (one, other) = tokio::join!(direct.range(request.clone()), through.range(request.clone()));
-            let (one, other) = (settled(&request, one), settled(&request, other));
+            let (one, other) = (normalize(&request, one), normalize(&request, other));
             ensure!(one == other, "{request:?}\n  directly: {one:?}\n  through:  {other:?}");
             Ok(())
         }
     });
-    let mut compared = compared.buffer_unordered(AT_ONCE);
+    let mut compared = compared.buffer_unordered(CONCURRENT_RANGES);
     while let Some(same) = compared.next().await {
         same?;
     }
@@ -78,7 +78,8 @@ async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) ->
     // No watch has a future start, because etcd sends no progress on a stream with such a watcher.
     let creates: Vec<WatchCreateRequest> = (0..watches).map(|_| generator.watch_from(compacted - 3, last)).collect();
     for creates in creates.chunks(PER_STREAM) {
-        let (one, other) = tokio::join!(watched(&direct, creates, last), watched(&through, creates, last));
+        let (one, other) =
+            tokio::join!(collect_watches(&direct, creates, last), collect_watches(&through, creates, last));
         let (one, other) = (one.context("directly")?, other.context("through the gateway")?);
         for (id, (create, (one, other))) in creates.iter().zip(one.iter().zip(&other)).enumerate() {
             ensure!(one == other, "watch {id} {create:?}\n  directly: {one:?}\n  through:  {other:?}");
@@ -90,22 +91,22 @@ async fn compare(store: &mut Store, seed: u64, ranges: usize, watches: usize) ->
 }
 
 /// Removes the fields that depend on which member responded.
-fn forget_who(response: &mut RangeResponse) {
+fn clear_member_fields(response: &mut RangeResponse) {
     if let Some(header) = &mut response.header {
         (header.member_id, header.raft_term) = (0, 0);
     }
 }
 
 /// Removes everything from a response that etcd does not guarantee.
-fn settled(
+fn normalize(
     request: &RangeRequest,
     answer: Result<tonic::Response<RangeResponse>, Status>,
 ) -> Result<RangeResponse, String> {
     let mut response = match answer {
-        Ok(response) => crate::programs::settle(request, response.into_inner()),
+        Ok(response) => crate::programs::normalize_ties(request, response.into_inner()),
         Err(status) => return Err(format!("{:?}: {}", status.code(), status.message())),
     };
-    forget_who(&mut response);
+    clear_member_fields(&mut response);
     Ok(response)
 }
 
@@ -118,7 +119,11 @@ struct WatchTranscript {
 }
 
 /// Creates watches on one stream. Returns what each received up to revision `last`.
-async fn watched(channel: &Channel, creates: &[WatchCreateRequest], last: i64) -> anyhow::Result<Vec<WatchTranscript>> {
+async fn collect_watches(
+    channel: &Channel,
+    creates: &[WatchCreateRequest],
+    last: i64,
+) -> anyhow::Result<Vec<WatchTranscript>> {
     let (requests, receiver) = tokio::sync::mpsc::channel(creates.len() + 64);
     for (id, create) in creates.iter().enumerate() {
         let watch_id = i64::try_from(id).expect("an id fits");
@@ -128,34 +133,34 @@ async fn watched(channel: &Channel, creates: &[WatchCreateRequest], last: i64) -
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut messages: Streaming<_> =
         WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX).watch(receiver).await?.into_inner();
-    let mut told: BTreeMap<i64, WatchTranscript> = BTreeMap::new();
-    let mut asked_at = 0;
+    let mut transcripts: BTreeMap<i64, WatchTranscript> = BTreeMap::new();
+    let mut progress_requests = 0;
     loop {
         let wait = tokio::time::timeout(std::time::Duration::from_millis(200), messages.message());
         let Ok(message) = wait.await else {
             // Nothing arrived for a while, so all events may be there. etcd sends no progress while a watcher is
             // unsynced.
-            asked_at += 1;
-            ensure!(asked_at < 150, "no progress in 30 s");
+            progress_requests += 1;
+            ensure!(progress_requests < 150, "no progress in 30 s");
             requests.send(request(RequestUnion::ProgressRequest(WatchProgressRequest {}))).await?;
             continue;
         };
         let message = message?.context("the stream goes on")?;
-        let told = told.entry(message.watch_id).or_default();
+        let transcript = transcripts.entry(message.watch_id).or_default();
         let is_progress = message.events.is_empty() && !message.created && !message.canceled;
         if message.canceled {
             // After a compaction has cancelled a watcher, etcd sends no progress until the client cancels it too. Then
             // etcd sends another cancellation.
-            told.ended.get_or_insert((message.compact_revision, message.cancel_reason));
+            transcript.ended.get_or_insert((message.compact_revision, message.cancel_reason));
             let cancel = WatchCancelRequest { watch_id: message.watch_id };
             requests.send(request(RequestUnion::CancelRequest(cancel))).await?;
         }
-        told.events.extend(message.events);
+        transcript.events.extend(message.events);
         if is_progress && message.header.is_some_and(|header| header.revision >= last) {
             break;
         }
     }
-    Ok((0..creates.len() as i64).map(|id| told.remove(&id).unwrap_or_default()).collect())
+    Ok((0..creates.len() as i64).map(|id| transcripts.remove(&id).unwrap_or_default()).collect())
 }
 
 fn request(union: RequestUnion) -> WatchRequest {

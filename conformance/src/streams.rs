@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Time limit for an expected message.
-const PATIENCE: Duration = Duration::from_secs(6);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A stream is quiet if no message arrives for this time.
 const QUIET: Duration = Duration::from_millis(250);
@@ -110,7 +110,7 @@ impl WatchStream {
             stream.seen.iter().any(|response| is_progress(response) && revision_of(response) >= revision)
         };
         let before = self.seen.iter().filter(|response| is_progress(response)).count();
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + MESSAGE_TIMEOUT;
         while !reached(self) && tokio::time::Instant::now() < deadline && self.end.is_none() {
             self.send_progress();
             self.wait(Duration::from_millis(60), reached).await;
@@ -129,7 +129,7 @@ impl WatchStream {
 
     /// Reads until `done` returns true. After the time limit, `what` is recorded as missing.
     pub async fn until(&mut self, what: &str, done: impl Fn(&WatchStream) -> bool) {
-        if !self.wait(PATIENCE, done).await {
+        if !self.wait(MESSAGE_TIMEOUT, done).await {
             self.missed.push(what.to_owned());
         }
     }
@@ -186,16 +186,16 @@ impl WatchStream {
     }
 
     /// Converts the stream to a tree: the messages of each watcher, the end of the stream, and missing messages.
-    pub fn tree(&self, names: &Names, shape: WatchComparison) -> Value {
-        self.tree_by(names, |_| shape)
+    pub fn tree(&self, names: &Names, comparison: WatchComparison) -> Value {
+        self.tree_by(names, |_| comparison)
     }
 
-    /// Like [`WatchStream::tree`], with a different shape for each watcher.
-    pub fn tree_by(&self, names: &Names, shape: impl Fn(i64) -> WatchComparison) -> Value {
+    /// Like [`WatchStream::tree`], with a separate comparison for each watch ID.
+    pub fn tree_by(&self, names: &Names, comparison: impl Fn(i64) -> WatchComparison) -> Value {
         let mut watches: BTreeMap<String, Vec<Value>> = BTreeMap::new();
         for response in &self.seen {
             let messages = watches.entry(format!("watch {}", response.watch_id)).or_default();
-            if shape(response.watch_id) == WatchComparison::Messages || response.events.is_empty() {
+            if comparison(response.watch_id) == WatchComparison::Messages || response.events.is_empty() {
                 messages.push(names.tree(response));
             } else {
                 messages.extend(response.events.iter().map(|event| names.tree(event)));
@@ -250,7 +250,7 @@ impl KeepAliveStream {
         let request = pb::LeaseKeepAliveRequest { id };
         // This fails if the stream has ended. The response shows that.
         let _ = self.requests.send(request);
-        let answer = match tokio::time::timeout(PATIENCE, self.responses.recv()).await {
+        let answer = match tokio::time::timeout(MESSAGE_TIMEOUT, self.responses.recv()).await {
             Ok(Some(answer)) => answer,
             Ok(None) => Err(Status::unknown("conformance: the stream has ended")),
             Err(_) => Err(Status::unknown("conformance: no answer in time")),
@@ -262,8 +262,8 @@ impl KeepAliveStream {
 
 impl Session {
     /// Records all messages of a stream.
-    pub fn record_watch(&mut self, what: &str, stream: &WatchStream, shape: WatchComparison) {
-        let tree = stream.tree(&self.names, shape);
+    pub fn record_watch(&mut self, what: &str, stream: &WatchStream, comparison: WatchComparison) {
+        let tree = stream.tree(&self.names, comparison);
         self.note(format!("watch: {what}"), tree);
     }
 }

@@ -96,11 +96,11 @@ pub fn require(kinds: &[TargetKind]) -> Result<(), Missing> {
 pub struct Target {
     /// The kind of server.
     pub kind: TargetKind,
-    /// Where clients connect.
+    /// The address that clients connect to.
     pub client: SocketAddr,
-    /// Where the member behind it listens for clients; the same as `client` without a gateway.
+    /// The member's client address; the same as `client` without a gateway.
     pub member: SocketAddr,
-    /// Where the member listens for peers.
+    /// The member's peer address.
     pub peer: SocketAddr,
     member_process: Process,
     gateway_process: Option<Process>,
@@ -122,7 +122,7 @@ impl Target {
         args: &[&str],
         prepare: &dyn Fn(&Path, &str) -> anyhow::Result<()>,
     ) -> anyhow::Result<Target> {
-        // A free port can be taken by somebody else before the process binds it: try again then.
+        // Retry if another process takes a free port before the target binds it.
         let mut last = None;
         for _ in 0..3 {
             match Target::try_start(kind, args, prepare).await {
@@ -137,8 +137,8 @@ impl Target {
     /// Starts a member on a private disk of `mib` MiB, which [`Target::enlarge_disk`] doubles. Fails with [`Missing`]
     /// if this user may not mount one.
     pub async fn on_small_disk(kind: TargetKind, mib: u32, args: &[&str]) -> anyhow::Result<Target> {
-        let may = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
-        if !may.is_ok_and(|status| status.success()) {
+        let probe = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
+        if !probe.is_ok_and(|status| status.success()) {
             bail!(Missing::optional("this user may not mount a disk of its own"));
         }
         let dir = TempDir::with_prefix("conformance-")?;
@@ -165,10 +165,10 @@ impl Target {
 
     /// Doubles the disk of a member that was started on a small one.
     pub async fn enlarge_disk(&self) -> anyhow::Result<()> {
-        let asked = self.dir.path().join("data.enlarge");
-        std::fs::write(&asked, "")?;
+        let marker = self.dir.path().join("data.enlarge");
+        std::fs::write(&marker, "")?;
         let started = Instant::now();
-        while asked.exists() {
+        while marker.exists() {
             ensure!(started.elapsed() < START_LIMIT, "the disk did not grow within {START_LIMIT:?}");
             tokio::time::sleep(Duration::from_millis(15)).await;
         }
@@ -196,7 +196,7 @@ impl Target {
         let disk = self.disk.as_ref().context("the member has a disk of its own")?;
         disk.cut(self.member_process.id(), now)?;
         self.member_process.kill();
-        disk.released().await
+        disk.wait_until_unmounted().await
     }
 
     /// Checks after a restart that the disk has really lost its unsynced data.
@@ -235,17 +235,17 @@ impl Target {
         Ok(())
     }
 
-    /// Starts the gateway. Of the member's `args`, it gets those in [`SHARED_FLAGS`].
+    /// Starts the gateway, and passes on those of the member's `args` that are in [`SHARED_FLAGS`].
     async fn start_gateway(&self, args: &[&str]) -> anyhow::Result<Process> {
         let mut command = Command::new(peers::forebay()?);
         command.arg("gateway").args(["--endpoints", &format!("http://{}", self.member)]);
-        // The comparison needs the members' own list.
+        // Return the upstream's member list unchanged, so that it can be compared with the reference's.
         command.arg("--member-list=members");
         command.args(["--listen-client-urls", &format!("http://{}", self.client)]);
         command.args(args.chunks(2).filter(|pair| SHARED_FLAGS.contains(&pair[0])).flatten());
         let mirrors = !matches!(self.kind, TargetKind::PassThroughOverEtcd(_));
         if mirrors {
-            // The user that the cases make and with which they enable auth.
+            // The mirror logs in as root after a test has enabled auth.
             let password = self.dir.path().join("password");
             std::fs::write(&password, ROOT_PASSWORD)?;
             command.args(["--upstream-user", "root", "--upstream-password-file"]).arg(password);
@@ -274,7 +274,7 @@ impl Target {
         format!("http://{}", self.client)
     }
 
-    /// Where the member keeps its files.
+    /// Returns the member's data directory.
     pub fn data_dir(&self) -> PathBuf {
         data_dir(self.dir.path())
     }
@@ -294,7 +294,7 @@ impl Target {
         Ok(self.member_process.exit()?.is_some())
     }
 
-    /// Everything that member and gateway logged.
+    /// Returns the complete logs of member and gateway.
     pub fn logs(&self) -> String {
         let files = ["member.log", "gateway.log"].map(|name| self.dir.path().join(name));
         files
@@ -304,7 +304,7 @@ impl Target {
             .collect()
     }
 
-    /// The memory that member and gateway have resident, in bytes.
+    /// The resident memory of member and gateway, in bytes.
     pub fn rss(&self) -> anyhow::Result<u64> {
         self.processes().map(|process| rss_of(process.id())).sum()
     }
@@ -333,17 +333,17 @@ impl Target {
         self.member_process.log()
     }
 
-    /// Sends the member a signal, by its name.
+    /// Sends a signal such as `STOP` to the member.
     pub fn signal(&self, signal: &str) -> anyhow::Result<()> {
         self.member_process.signal(signal)
     }
 
-    /// Ends the member with SIGKILL, in the middle of whatever it does.
+    /// Ends the member with SIGKILL.
     pub fn kill(&mut self) {
         self.member_process.kill();
     }
 
-    /// Starts another kind of member on what is left in the data directory, and waits until it serves.
+    /// Kills the member, starts one of this kind on the same data directory, and waits until it serves.
     pub async fn restart_as(&mut self, kind: TargetKind, args: &[&str]) -> anyhow::Result<()> {
         self.kill();
         let mut command = member_command(kind, self.dir.path(), self.member, self.peer)?;
@@ -353,7 +353,7 @@ impl Target {
         Ok(())
     }
 
-    /// Saves a snapshot of what the member holds.
+    /// Saves a snapshot of the member's data to a file.
     pub async fn save(&self, snapshot: &Path) -> anyhow::Result<()> {
         let mut client = MaintenanceClient::new(session::connect(self).await?);
         let mut parts = client.snapshot(SnapshotRequest {}).await?.into_inner();
@@ -379,7 +379,7 @@ impl Target {
         self.member_process.restart().await
     }
 
-    /// Starts the member again on what is left in its data directory, and waits until it serves.
+    /// Restarts the member on the same data directory, and waits until it serves.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.member_process.restart().await
     }
@@ -434,13 +434,13 @@ pub(crate) fn data_dir(dir: &Path) -> PathBuf {
 const SHARED_FLAGS: [&str; 5] =
     ["--max-request-bytes", "--watch-progress-notify-interval", "--cors", "--host-whitelist", "--log-level"];
 
-/// The password of user root, where there is one.
+/// The password that tests give to the user root.
 pub const ROOT_PASSWORD: &str = "toor";
 
-/// The name of the one member.
+/// The name of a target's member.
 pub const NAME: &str = "conformance";
 
-/// See [`free_address`].
+/// Returns `N` different addresses from [`free_address`].
 pub(crate) fn free_addresses<const N: usize>() -> anyhow::Result<[SocketAddr; N]> {
     let addresses = (0..N).map(|_| free_address()).collect::<std::io::Result<Vec<_>>>()?;
     Ok(addresses.try_into().expect("there are as many as were asked for"))

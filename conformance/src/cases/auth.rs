@@ -5,27 +5,27 @@ use forebay_proto::{
     etcdserverpb as pb,
 };
 
-use super::{cases, maintenance::settle, requests::*};
+use super::{cases, maintenance::wait_for_storage_version, requests::*};
 use crate::{session::Session, streams::WatchComparison};
 
 cases! { "auth":
     users: "adding, listing, granting, deleting";
     roles: "adding, listing, permissions, deleting";
-    enable_and_disable: "what is needed, what it changes";
+    enable_and_disable: "preconditions and effects of enabling and disabling auth";
     without_a_token: "every service without a token while auth is on";
-    with_a_bad_token: "a token that nobody gave";
+    with_a_bad_token: "a token that no server issued";
     passwords: "wrong, empty, changed, forbidden, too long";
     key_permissions: "reads and writes inside and outside of a user's ranges";
-    range_stream_permissions: "the same for RangeStream";
-    admin_only: "what only root may do";
-    watch_permissions: "a watch that may not be";
+    range_stream_permissions: "RangeStream inside and outside of a user's ranges";
+    admin_only: "methods that only root may call";
+    watch_permissions: "watches with and without read permission";
     lease_permissions: "leases and the keys on them";
-    management_rules: "what may not be taken from root";
+    root_is_protected: "the root user and role cannot be removed while auth is on";
     revisions: "which changes raise the auth revision";
 }
 
 /// A token that no server issued. Its number is an earlier raft index, because a member would wait for a later one.
-const NOBODYS: &[u8] = b"AAAAAAAAAAAAAAAA.1";
+const UNKNOWN_TOKEN: &[u8] = b"AAAAAAAAAAAAAAAA.1";
 
 fn user(name: &str, password: &str) -> pb::AuthUserAddRequest {
     pb::AuthUserAddRequest { name: name.to_owned(), password: password.to_owned(), ..Default::default() }
@@ -35,27 +35,27 @@ fn role(name: &str) -> pb::AuthRoleAddRequest {
     pb::AuthRoleAddRequest { name: name.to_owned() }
 }
 
-fn give(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
+fn grant_role(user: &str, role: &str) -> pb::AuthUserGrantRoleRequest {
     pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() }
 }
 
 /// Grants a permission to a role. `kind` is 0 for reads, 1 for writes, and 2 for both.
-fn permit(role: &str, kind: i32, key: &'static str, end: &'static str) -> pb::AuthRoleGrantPermissionRequest {
+fn grant_permission(role: &str, kind: i32, key: &'static str, end: &'static str) -> pb::AuthRoleGrantPermissionRequest {
     let perm = Permission { perm_type: kind, key: key.into(), range_end: end.into() };
     pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) }
 }
 
 /// Creates the users: root has the role root, alice may read a..c and write b..d, and eve has no permissions for keys.
-pub(super) async fn people(s: &mut Session) {
+pub(super) async fn set_up_auth(s: &mut Session) {
     s.user_add(user("root", "toor")).await;
     s.role_add(role("root")).await;
-    s.user_grant_role(give("root", "root")).await;
+    s.user_grant_role(grant_role("root", "root")).await;
     s.user_add(user("alice", "secret")).await;
     s.user_add(user("eve", "secret")).await;
     s.role_add(role("some")).await;
-    s.role_grant_permission(permit("some", 0, "a", "c")).await;
-    s.role_grant_permission(permit("some", 1, "b", "d")).await;
-    s.user_grant_role(give("alice", "some")).await;
+    s.role_grant_permission(grant_permission("some", 0, "a", "c")).await;
+    s.role_grant_permission(grant_permission("some", 1, "b", "d")).await;
+    s.user_grant_role(grant_role("alice", "some")).await;
     for key in ["a", "b", "c", "d"] {
         s.put(put(key, key)).await;
     }
@@ -74,18 +74,19 @@ async fn users(s: &mut Session) -> anyhow::Result<()> {
     s.user_list(pb::AuthUserListRequest {}).await;
     s.user_get(get_user("bob")).await;
     s.user_get(get_user("nobody")).await;
-    s.user_grant_role(give("bob", "no role")).await;
+    s.user_grant_role(grant_role("bob", "no role")).await;
     s.role_add(role("r2")).await;
     s.role_add(role("r1")).await;
-    s.user_grant_role(give("nobody", "r1")).await;
-    s.user_grant_role(give("bob", "r2")).await;
-    s.user_grant_role(give("bob", "r1")).await;
-    s.user_grant_role(give("bob", "r1")).await;
+    s.user_grant_role(grant_role("nobody", "r1")).await;
+    s.user_grant_role(grant_role("bob", "r2")).await;
+    s.user_grant_role(grant_role("bob", "r1")).await;
+    s.user_grant_role(grant_role("bob", "r1")).await;
     s.user_get(get_user("bob")).await;
-    let take = |user: &str, role: &str| pb::AuthUserRevokeRoleRequest { name: user.to_owned(), role: role.to_owned() };
-    s.user_revoke_role(take("bob", "r1")).await;
-    s.user_revoke_role(take("bob", "r1")).await;
-    s.user_revoke_role(take("nobody", "r1")).await;
+    let revoke_role =
+        |user: &str, role: &str| pb::AuthUserRevokeRoleRequest { name: user.to_owned(), role: role.to_owned() };
+    s.user_revoke_role(revoke_role("bob", "r1")).await;
+    s.user_revoke_role(revoke_role("bob", "r1")).await;
+    s.user_revoke_role(revoke_role("nobody", "r1")).await;
     s.user_get(get_user("bob")).await;
     for name in ["bob", "bob", "nobody"] {
         s.user_delete(pb::AuthUserDeleteRequest { name: name.to_owned() }).await;
@@ -114,9 +115,9 @@ async fn roles(s: &mut Session) -> anyhow::Result<()> {
         (0, "c", "c"),
         (9, "k", ""),
     ] {
-        s.role_grant_permission(permit("r", kind, key, end)).await;
+        s.role_grant_permission(grant_permission("r", kind, key, end)).await;
     }
-    s.role_grant_permission(permit("nobody", 0, "a", "")).await;
+    s.role_grant_permission(grant_permission("nobody", 0, "a", "")).await;
     s.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm: None }).await;
     s.role_get(get_role("r")).await;
     for (role, key, end) in [("r", "b", ""), ("r", "b", ""), ("r", "a", "b"), ("r", "a", "c"), ("nobody", "a", "")] {
@@ -125,7 +126,7 @@ async fn roles(s: &mut Session) -> anyhow::Result<()> {
     }
     s.role_get(get_role("r")).await;
     s.user_add(user("bob", "x")).await;
-    s.user_grant_role(give("bob", "r")).await;
+    s.user_grant_role(grant_role("bob", "r")).await;
     for name in ["r", "r", "root"] {
         s.role_delete(pb::AuthRoleDeleteRequest { role: name.to_owned() }).await;
     }
@@ -141,7 +142,7 @@ async fn enable_and_disable(s: &mut Session) -> anyhow::Result<()> {
     s.auth_enable(pb::AuthEnableRequest {}).await;
     s.user_add(user("root", "toor")).await;
     s.auth_enable(pb::AuthEnableRequest {}).await;
-    s.user_grant_role(give("root", "root")).await;
+    s.user_grant_role(grant_role("root", "root")).await;
     s.auth_enable(pb::AuthEnableRequest {}).await;
     s.auth_status(pb::AuthStatusRequest {}).await;
     s.auth_disable(pb::AuthDisableRequest {}).await;
@@ -155,7 +156,7 @@ async fn enable_and_disable(s: &mut Session) -> anyhow::Result<()> {
 }
 
 /// Sends one request to every service.
-async fn everything(s: &mut Session) {
+async fn send_all_requests(s: &mut Session) {
     s.range(get("a")).await;
     s.range(pb::RangeRequest { serializable: true, ..get("a") }).await;
     s.put(put("b", "1")).await;
@@ -193,17 +194,17 @@ async fn everything(s: &mut Session) {
 }
 
 async fn without_a_token(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
-    everything(s).await;
+    set_up_auth(s).await;
+    send_all_requests(s).await;
     s.snapshot().await;
     s.auth_disable(pb::AuthDisableRequest {}).await;
     Ok(())
 }
 
 async fn with_a_bad_token(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
-    s.metadata("token", NOBODYS);
-    everything(s).await;
+    set_up_auth(s).await;
+    s.metadata("token", UNKNOWN_TOKEN);
+    send_all_requests(s).await;
     s.snapshot().await;
     s.log_in("alice", "secret").await;
     Ok(())
@@ -220,7 +221,7 @@ async fn passwords(s: &mut Session) -> anyhow::Result<()> {
     s.user_add(pb::AuthUserAddRequest { options, ..user("certificate", "") }).await;
     s.user_add(user("long", &"x".repeat(73))).await;
     s.user_add(user("just right", &"x".repeat(72))).await;
-    people(s).await;
+    set_up_auth(s).await;
     for (name, password) in [
         ("alice", "wrong"),
         ("alice", ""),
@@ -240,7 +241,7 @@ async fn passwords(s: &mut Session) -> anyhow::Result<()> {
     s.user_change_password(change("alice", "changed")).await;
     s.user_change_password(change("nobody", "changed")).await;
     s.user_change_password(change("alice", &"x".repeat(73))).await;
-    s.without_metadata("token");
+    s.remove_metadata("token");
     s.log_in("alice", "secret").await;
     s.log_in("alice", "changed").await;
     s.range(get("a")).await;
@@ -248,7 +249,7 @@ async fn passwords(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn key_permissions(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
+    set_up_auth(s).await;
     s.log_in("alice", "secret").await;
     for (key, end) in [("a", ""), ("b", ""), ("c", ""), ("a", "b"), ("a", "c"), ("a", "cc"), ("a", FROM), (FROM, FROM)]
     {
@@ -271,7 +272,7 @@ async fn key_permissions(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn range_stream_permissions(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
+    set_up_auth(s).await;
     s.range_stream(get("a")).await;
     s.log_in("alice", "secret").await;
     s.range_stream(range("a", "c")).await;
@@ -280,26 +281,26 @@ async fn range_stream_permissions(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn admin_only(s: &mut Session) -> anyhow::Result<()> {
-    settle(s).await?;
-    people(s).await;
+    wait_for_storage_version(s).await?;
+    set_up_auth(s).await;
     s.log_in("alice", "secret").await;
-    everything(s).await;
+    send_all_requests(s).await;
     s.snapshot().await;
     s.log_in("root", "toor").await;
-    everything(s).await;
+    send_all_requests(s).await;
     Ok(())
 }
 
 async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
+    set_up_auth(s).await;
     let mut stream = s.watch();
     stream.create(watch("a")).await;
     s.record_watch("no token", &stream, WatchComparison::Messages);
-    s.metadata("token", NOBODYS);
+    s.metadata("token", UNKNOWN_TOKEN);
     let mut stream = s.watch();
     stream.create(watch("a")).await;
     s.record_watch("a bad token", &stream, WatchComparison::Messages);
-    s.without_metadata("token");
+    s.remove_metadata("token");
     s.log_in("alice", "secret").await;
     let mut stream = s.watch();
     for (key, end) in [("d", ""), ("a", ""), ("a", "d"), ("", FROM), ("a", "c"), ("a", FROM), ("c", "a")] {
@@ -313,7 +314,7 @@ async fn watch_permissions(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn lease_permissions(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
+    set_up_auth(s).await;
     s.log_in("root", "toor").await;
     s.grant(lease(5, 1000)).await;
     s.grant(lease(6, 1000)).await;
@@ -334,39 +335,39 @@ async fn lease_permissions(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn management_rules(s: &mut Session) -> anyhow::Result<()> {
+async fn root_is_protected(s: &mut Session) -> anyhow::Result<()> {
     let delete_root = pb::AuthUserDeleteRequest { name: "root".to_owned() };
-    let take_root = pb::AuthUserRevokeRoleRequest { name: "root".to_owned(), role: "root".to_owned() };
-    people(s).await;
+    let revoke_root = pb::AuthUserRevokeRoleRequest { name: "root".to_owned(), role: "root".to_owned() };
+    set_up_auth(s).await;
     s.log_in("root", "toor").await;
     s.user_delete(delete_root.clone()).await;
-    s.user_revoke_role(take_root.clone()).await;
+    s.user_revoke_role(revoke_root.clone()).await;
     s.role_delete(pb::AuthRoleDeleteRequest { role: "root".to_owned() }).await;
     s.user_delete(pb::AuthUserDeleteRequest { name: "alice".to_owned() }).await;
     s.role_delete(pb::AuthRoleDeleteRequest { role: "some".to_owned() }).await;
     s.auth_disable(pb::AuthDisableRequest {}).await;
-    s.user_revoke_role(take_root).await;
+    s.user_revoke_role(revoke_root).await;
     s.user_delete(delete_root).await;
     s.user_list(pb::AuthUserListRequest {}).await;
     Ok(())
 }
 
 async fn revisions(s: &mut Session) -> anyhow::Result<()> {
-    let ask = pb::AuthStatusRequest {};
-    s.auth_status(ask).await;
+    let request = pb::AuthStatusRequest {};
+    s.auth_status(request).await;
     s.user_add(user("bob", "x")).await;
-    s.auth_status(ask).await;
+    s.auth_status(request).await;
     s.user_add(user("bob", "x")).await;
-    s.auth_status(ask).await;
+    s.auth_status(request).await;
     s.role_add(role("r")).await;
-    s.role_grant_permission(permit("r", 0, "a", "")).await;
-    s.auth_status(ask).await;
-    s.user_grant_role(give("bob", "r")).await;
-    s.auth_status(ask).await;
-    people(s).await;
+    s.role_grant_permission(grant_permission("r", 0, "a", "")).await;
+    s.auth_status(request).await;
+    s.user_grant_role(grant_role("bob", "r")).await;
+    s.auth_status(request).await;
+    set_up_auth(s).await;
     s.log_in("root", "toor").await;
-    s.auth_status(ask).await;
+    s.auth_status(request).await;
     s.auth_disable(pb::AuthDisableRequest {}).await;
-    s.auth_status(ask).await;
+    s.auth_status(request).await;
     Ok(())
 }

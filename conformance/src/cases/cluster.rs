@@ -7,11 +7,11 @@ use crate::session::Session;
 
 cases! { "cluster":
     member_list: "the one member, linearizable and not";
-    member_add_refuses: "URLs that are none and URLs in use";
+    member_add_refuses: "invalid URLs and URLs in use";
     member_remove_refuses: "unknown ids, and the last member";
-    member_update: "peer URLs that are none, unknown ids";
+    member_update: "invalid peer URLs and unknown ids";
     member_promote_refuses: "unknown ids and members that vote already";
-    a_learner_joins_on_paper: "adding a learner that never starts";
+    unstarted_learner: "adding a learner that never starts";
 }
 
 async fn member_list(s: &mut Session) -> anyhow::Result<()> {
@@ -74,7 +74,7 @@ async fn member_promote_refuses(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn a_learner_joins_on_paper(s: &mut Session) -> anyhow::Result<()> {
+async fn unstarted_learner(s: &mut Session) -> anyhow::Result<()> {
     let mut client = pb::cluster_client::ClusterClient::new(s.channel.clone());
     let added = client.member_add(add(&["http://127.0.0.1:1"], true)).await;
     let id = match added {

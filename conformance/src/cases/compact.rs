@@ -6,15 +6,15 @@ use super::{cases, requests::*};
 use crate::session::Session;
 
 cases! { "compact":
-    refuses: "revisions that are compacted, in the future, negative";
+    invalid_revisions: "revisions that are compacted, in the future, negative";
     of_a_new_store: "revision 0 can be compacted once";
-    of_a_new_store_negative: "revision -1 never";
-    to_the_current_revision: "everything old goes, everything live stays";
+    of_a_new_store_negative: "negative revisions are refused";
+    to_the_current_revision: "the history is removed, and the current keys stay";
     makes_no_revision: "the revision after a compaction";
-    keeps_what_is_readable: "every revision from the compacted one on reads as before";
+    keeps_later_revisions: "every revision from the compacted one on reads as before";
     tombstones: "a tombstone at the compacted revision stays in the hash";
-    scheduled: "physical and not, reads below fail at once";
-    again_and_again: "several compactions, hashes at every revision after each";
+    scheduled: "reads of compacted revisions fail at once, with and without physical";
+    repeated: "several compactions, hashes at every revision after each";
 }
 
 fn at(revision: i64) -> pb::CompactionRequest {
@@ -22,7 +22,7 @@ fn at(revision: i64) -> pb::CompactionRequest {
 }
 
 /// Writes a history with creates, updates, deletes, a txn, and a key that is deleted and created again.
-async fn history(s: &mut Session) {
+async fn write_history(s: &mut Session) {
     s.put(put("a", "2")).await;
     s.put(put("b", "3")).await;
     s.put(put("a", "4")).await;
@@ -33,15 +33,15 @@ async fn history(s: &mut Session) {
     s.put(put("d", "9")).await;
 }
 
-async fn read_everything(s: &mut Session) {
+async fn read_all_revisions(s: &mut Session) {
     for revision in 1..=10 {
         s.range(pb::RangeRequest { revision, ..all() }).await;
         s.hash_kv(pb::HashKvRequest { revision }).await;
     }
 }
 
-async fn refuses(s: &mut Session) -> anyhow::Result<()> {
-    history(s).await;
+async fn invalid_revisions(s: &mut Session) -> anyhow::Result<()> {
+    write_history(s).await;
     for revision in [10, 99, i64::MAX, 4, 4, 3, 0, -1, i64::MIN, 5, 9, 9, 10] {
         s.compact(at(revision)).await;
     }
@@ -65,15 +65,15 @@ async fn of_a_new_store_negative(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn to_the_current_revision(s: &mut Session) -> anyhow::Result<()> {
-    history(s).await;
+    write_history(s).await;
     s.compact(at(9)).await;
-    read_everything(s).await;
+    read_all_revisions(s).await;
     s.range(all()).await;
     Ok(())
 }
 
 async fn makes_no_revision(s: &mut Session) -> anyhow::Result<()> {
-    history(s).await;
+    write_history(s).await;
     s.compact(at(3)).await;
     s.put(put("next", "")).await;
     s.compact(at(10)).await;
@@ -81,28 +81,28 @@ async fn makes_no_revision(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn keeps_what_is_readable(s: &mut Session) -> anyhow::Result<()> {
-    history(s).await;
+async fn keeps_later_revisions(s: &mut Session) -> anyhow::Result<()> {
+    write_history(s).await;
     for revision in [4, 7] {
         s.compact(at(revision)).await;
-        read_everything(s).await;
+        read_all_revisions(s).await;
     }
     Ok(())
 }
 
 async fn tombstones(s: &mut Session) -> anyhow::Result<()> {
-    history(s).await;
+    write_history(s).await;
     s.compact(at(5)).await;
-    read_everything(s).await;
+    read_all_revisions(s).await;
     s.compact(at(6)).await;
-    read_everything(s).await;
+    read_all_revisions(s).await;
     s.compact(at(8)).await;
-    read_everything(s).await;
+    read_all_revisions(s).await;
     Ok(())
 }
 
 async fn scheduled(s: &mut Session) -> anyhow::Result<()> {
-    history(s).await;
+    write_history(s).await;
     s.compact(pb::CompactionRequest { revision: 5, physical: false }).await;
     s.range(pb::RangeRequest { revision: 4, ..all() }).await;
     s.range(pb::RangeRequest { revision: 5, ..all() }).await;
@@ -112,7 +112,7 @@ async fn scheduled(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn again_and_again(s: &mut Session) -> anyhow::Result<()> {
+async fn repeated(s: &mut Session) -> anyhow::Result<()> {
     for round in 0..4i64 {
         for n in 0..10i64 {
             s.put(put(format!("k{}", n % 4), format!("{round}{n}"))).await;

@@ -16,12 +16,12 @@ use super::{cases, requests::*};
 use crate::session::{LIMIT, Session};
 
 cases! { "concurrency":
-    lock: "taking and giving back a lock";
-    lock_without_a_lease: "a lease that the server grants, or that is not there";
+    lock: "acquiring and releasing a lock";
+    lock_without_a_lease: "a lease that the server grants, and an unknown lease";
     election: "campaign, proclaim, leader, resign";
     lock_queue: "waiting for a lock, and for a lease that ends meanwhile";
-    observe: "an observer from before the first leader on";
-    resign_in_front: "a candidate that waits, and wins";
+    observe: "an observer that starts before there is a leader";
+    resign_with_a_waiting_candidate: "the next candidate wins when the leader resigns";
     election_errors: "no leader, not the leader, no leader named";
 }
 
@@ -69,10 +69,10 @@ async fn election(s: &mut Session) -> anyhow::Result<()> {
 }
 
 /// Waits until there are this many keys under a prefix that ends in a slash.
-async fn stand_under(s: &Session, prefix: &'static str, count: i64) -> anyhow::Result<()> {
+async fn wait_for_key_count(s: &Session, prefix: &'static str, count: i64) -> anyhow::Result<()> {
     let end = prefix.replace('/', "0");
     for _ in 0..500 {
-        if s.range_quietly(range(prefix, end.clone())).await?.count == count {
+        if s.range_unrecorded(range(prefix, end.clone())).await?.count == count {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -95,9 +95,9 @@ async fn lock_queue(s: &mut Session) -> anyhow::Result<()> {
     }
     s.lock(LockRequest { name: "l".into(), lease: 5 }).await;
     let second = wait_for_lock(s, 6);
-    stand_under(s, "l/", 2).await?;
+    wait_for_key_count(s, "l/", 2).await?;
     let third = wait_for_lock(s, 7);
-    stand_under(s, "l/", 3).await?;
+    wait_for_key_count(s, "l/", 3).await?;
     s.range(range("l/", "l0")).await;
     s.unlock(UnlockRequest { key: "l/5".into() }).await;
     s.record("the second", &6, &second.await?);
@@ -118,27 +118,27 @@ async fn observe(s: &mut Session) -> anyhow::Result<()> {
     // The observer may or may not be ready by now. It receives the first leader in both cases.
     let campaign = |lease, value: &'static str| CampaignRequest { name: "e".into(), lease, value: value.into() };
     let first = s.campaign(campaign(5, "one")).await.and_then(|won| won.leader);
-    let mut news = opened.await??.into_inner();
-    let mut told = async |s: &mut Session, what: &str| -> anyhow::Result<()> {
-        let news = tokio::time::timeout(LIMIT, news.message()).await?;
-        let news = news.and_then(|news| news.ok_or_else(|| Status::unknown("the end")));
-        s.record(what, &"", &news);
+    let mut updates = opened.await??.into_inner();
+    let mut record_next = async |s: &mut Session, what: &str| -> anyhow::Result<()> {
+        let updates = tokio::time::timeout(LIMIT, updates.message()).await?;
+        let updates = updates.and_then(|updates| updates.ok_or_else(|| Status::unknown("the end")));
+        s.record(what, &"", &updates);
         Ok(())
     };
-    told(s, "the first leader").await?;
+    record_next(s, "the first leader").await?;
     s.proclaim(ProclaimRequest { leader: first.clone(), value: "uno".into() }).await;
-    told(s, "another value").await?;
+    record_next(s, "another value").await?;
     s.resign(ResignRequest { leader: first }).await;
     s.campaign(campaign(6, "two")).await;
-    told(s, "the second leader").await?;
+    record_next(s, "the second leader").await?;
     s.put(put("e/6", "by hand")).await;
-    told(s, "a value put by hand").await?;
+    record_next(s, "a value put by hand").await?;
     s.delete(del("e/6")).await;
     s.put(put("e/anybody", "a key put by hand")).await;
-    told(s, "a key that is no candidate's").await
+    record_next(s, "a key that is no candidate's").await
 }
 
-async fn resign_in_front(s: &mut Session) -> anyhow::Result<()> {
+async fn resign_with_a_waiting_candidate(s: &mut Session) -> anyhow::Result<()> {
     for id in [5, 6] {
         s.grant(lease(id, 1000)).await;
     }
@@ -146,7 +146,7 @@ async fn resign_in_front(s: &mut Session) -> anyhow::Result<()> {
     let first = s.campaign(campaign(5, "one")).await.and_then(|won| won.leader);
     let mut client = ElectionClient::new(s.channel.clone());
     let second = tokio::spawn(async move { client.campaign(campaign(6, "two")).await });
-    stand_under(s, "e/", 2).await?;
+    wait_for_key_count(s, "e/", 2).await?;
     s.election_leader(LeaderRequest { name: "e".into() }).await;
     s.resign(ResignRequest { leader: first }).await;
     let won = second.await?.map(tonic::Response::into_inner);

@@ -6,20 +6,20 @@ use super::{cases, requests::*};
 use crate::session::Session;
 
 cases! { "kv":
-    put_refuses_what_is_no_request: "empty key, ignore_value with a value, ignore_lease with a lease";
-    put_revisions: "create_revision, mod_revision and version over a key's lives";
-    put_prev_kv: "prev_kv when asked and when there is one";
+    invalid_puts: "empty key, ignore_value with a value, ignore_lease with a lease";
+    put_revisions: "revisions and version of a key that is updated, deleted and created again";
+    put_prev_kv: "prev_kv is returned only if it is requested and the key existed";
     put_ignore_value: "ignore_value keeps the value and takes the lease";
     put_ignore_lease: "ignore_lease keeps the lease";
     put_leases: "attaching, moving and detaching";
-    put_empty_value: "a value of nothing";
+    put_empty_value: "an empty value";
     delete_ranges: "one key, ranges, from a key on, everything, nothing";
     delete_prev_kvs: "prev_kvs in key order";
-    delete_makes_revisions: "only when something went";
+    delete_makes_revisions: "a delete creates a revision only if it removes a key";
     hash_follows_the_revision: "HashKV at every revision of a short history";
 }
 
-async fn put_refuses_what_is_no_request(s: &mut Session) -> anyhow::Result<()> {
+async fn invalid_puts(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("", "v")).await;
     s.put(put("", "")).await;
     s.put(pb::PutRequest { ignore_value: true, ..put("a", "v") }).await;
@@ -50,13 +50,13 @@ async fn put_revisions(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn put_prev_kv(s: &mut Session) -> anyhow::Result<()> {
-    let asking = |value| pb::PutRequest { prev_kv: true, ..put("a", value) };
-    s.put(asking("1")).await;
-    s.put(asking("2")).await;
+    let with_prev_kv = |value| pb::PutRequest { prev_kv: true, ..put("a", value) };
+    s.put(with_prev_kv("1")).await;
+    s.put(with_prev_kv("2")).await;
     s.put(put("a", "3")).await;
-    s.put(asking("4")).await;
+    s.put(with_prev_kv("4")).await;
     s.delete(del("a")).await;
-    s.put(asking("5")).await;
+    s.put(with_prev_kv("5")).await;
     Ok(())
 }
 

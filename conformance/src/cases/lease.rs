@@ -10,15 +10,15 @@ use crate::session::Session;
 cases! { "lease":
     grant_ids: "ids that the server picks, ids that are taken, negative ids";
     grant_ttls: "TTLs below the minimum are raised, TTLs above the maximum refused";
-    keep_alive: "renewals, and leases that are not there";
+    keep_alive: "renewals of existing and unknown leases";
     keep_alive_after_expiry: "renewing a lease that ran out";
-    remaining: "known, unknown, with and without keys";
-    list: "every lease, the one that runs out first in front";
+    remaining_ttl: "LeaseTimeToLive of existing and unknown leases, with and without keys";
+    list: "all leases, ordered by expiry";
     revoke_deletes_keys: "all keys of a lease in one revision";
-    revoke_without_keys: "no keys, no revision";
-    revoke_twice: "a lease that is not there";
-    expiry: "keys go with a lease that runs out";
-    renewal_keeps_it: "a lease that is renewed outlives its TTL";
+    revoke_without_keys: "revoking a lease without keys creates no revision";
+    revoke_twice: "revoking an unknown or revoked lease";
+    expiry: "keys are deleted when their lease expires";
+    renewal_prevents_expiry: "a lease that is renewed outlives its TTL";
     id_after_revoke: "an id can be used again";
 }
 
@@ -68,19 +68,18 @@ async fn keep_alive_after_expiry(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn remaining(s: &mut Session) -> anyhow::Result<()> {
-    let ask = time_to_live;
+async fn remaining_ttl(s: &mut Session) -> anyhow::Result<()> {
     s.grant(lease(5, 1000)).await;
-    s.time_to_live(ask(5)).await;
+    s.time_to_live(time_to_live(5)).await;
     for key in ["c", "a", "b"] {
         s.put(pb::PutRequest { lease: 5, ..put(key, "") }).await;
     }
-    s.time_to_live(ask(5)).await;
+    s.time_to_live(time_to_live(5)).await;
     s.time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: false }).await;
-    s.time_to_live(ask(404)).await;
-    s.time_to_live(ask(0)).await;
+    s.time_to_live(time_to_live(404)).await;
+    s.time_to_live(time_to_live(0)).await;
     s.delete(del("b")).await;
-    s.time_to_live(ask(5)).await;
+    s.time_to_live(time_to_live(5)).await;
     Ok(())
 }
 
@@ -136,7 +135,7 @@ async fn expiry(s: &mut Session) -> anyhow::Result<()> {
     }
     s.range(all()).await;
     let began = Instant::now();
-    while s.range_quietly(all()).await?.count > 1 && began.elapsed() < Duration::from_secs(9) {
+    while s.range_unrecorded(all()).await?.count > 1 && began.elapsed() < Duration::from_secs(9) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     s.range(all()).await;
@@ -147,7 +146,7 @@ async fn expiry(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn renewal_keeps_it(s: &mut Session) -> anyhow::Result<()> {
+async fn renewal_prevents_expiry(s: &mut Session) -> anyhow::Result<()> {
     s.grant(lease(5, 6)).await;
     s.put(pb::PutRequest { lease: 5, ..put("a", "") }).await;
     let mut stream = s.keep_alive();

@@ -13,12 +13,12 @@ use crate::session::Session;
 
 cases! { "limits":
     request_size: "1.5 MiB as etcd counts it, and the gRPC limit above it";
-    request_size_by_flag: "the same with --max-request-bytes" with ["--max-request-bytes", "10000"];
+    request_size_by_flag: "the limit of --max-request-bytes" with ["--max-request-bytes", "10000"];
     large_keys: "keys have no limit of their own";
-    unknown_methods: "methods and services that nobody has";
-    leader_wanted: "hasleader on a member that has one";
+    unknown_methods: "methods and services that do not exist";
+    require_leader: "the hasleader metadata on a member with a leader";
     tokens_without_auth: "tokens while auth is off";
-    client_versions: "the client's version, and one that is no text";
+    client_versions: "a valid client version, and one that is not UTF-8";
     deadlines: "a deadline that has passed";
     deep_txns: "txns nested deeply";
 }
@@ -69,7 +69,7 @@ async fn unknown_methods(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn leader_wanted(s: &mut Session) -> anyhow::Result<()> {
+async fn require_leader(s: &mut Session) -> anyhow::Result<()> {
     s.metadata("hasleader", b"true");
     s.put(put("a", "1")).await;
     s.range(get("a")).await;
@@ -81,7 +81,7 @@ async fn tokens_without_auth(s: &mut Session) -> anyhow::Result<()> {
     s.metadata("token", b"nonsense");
     s.range(get("a")).await;
     s.auth_status(pb::AuthStatusRequest {}).await;
-    s.without_metadata("token");
+    s.remove_metadata("token");
     s.metadata("authorization", b"Bearer nonsense");
     s.range(get("a")).await;
     Ok(())

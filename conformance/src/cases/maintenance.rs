@@ -9,17 +9,17 @@ use crate::session::Session;
 
 cases! { "maintenance":
     status: "every field of Status";
-    status_with_alarms: "alarms are printed among its errors";
+    status_with_alarms: "Status lists alarms as errors";
     alarms: "raising, listing and clearing";
-    alarm_without_space: "what NOSPACE refuses and what it lets through";
-    alarm_of_corruption: "what CORRUPT refuses and what it lets through";
+    nospace_alarm: "requests during a NOSPACE alarm";
+    corrupt_alarm: "requests during a CORRUPT alarm";
     quota: "the quota raises NOSPACE by itself" with ["--quota-backend-bytes", "2000000"];
     hash_kv: "revisions, compaction, errors";
-    defragment: "the data after it is the data before it";
+    defragment: "defragmentation does not change the data";
     snapshot: "chunks, remaining bytes, version and checksum";
-    move_leader: "to itself and to nobody";
-    downgrade_twice: "one downgrade at a time, and its end";
-    downgrade: "versions that fit and versions that do not";
+    move_leader: "transfers to the leader itself and to unknown members";
+    downgrade_twice: "enabling and cancelling a downgrade twice";
+    downgrade: "valid and invalid target versions";
 }
 
 const GET: i32 = 0;
@@ -35,7 +35,7 @@ fn alarm(action: i32, member_id: u64, alarm: i32) -> pb::AlarmRequest {
 
 /// Waits until the storage version has followed the cluster version. Until then, it is the version of the first release
 /// that has this field. Releases without the field never report it, so the wait is short.
-pub(super) async fn settle(s: &mut Session) -> anyhow::Result<()> {
+pub(super) async fn wait_for_storage_version(s: &mut Session) -> anyhow::Result<()> {
     for _ in 0..100 {
         let mut client = MaintenanceClient::new(s.channel.clone());
         let status = client.status(pb::StatusRequest {}).await?.into_inner();
@@ -48,7 +48,7 @@ pub(super) async fn settle(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn status(s: &mut Session) -> anyhow::Result<()> {
-    settle(s).await?;
+    wait_for_storage_version(s).await?;
     s.status().await;
     s.put(put("a", "1")).await;
     s.status().await;
@@ -56,7 +56,7 @@ async fn status(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn status_with_alarms(s: &mut Session) -> anyhow::Result<()> {
-    settle(s).await?;
+    wait_for_storage_version(s).await?;
     s.alarm(alarm(ACTIVATE, 17, NOSPACE)).await;
     s.status().await;
     s.alarm(alarm(ACTIVATE, 18, CORRUPT)).await;
@@ -84,7 +84,7 @@ async fn alarms(s: &mut Session) -> anyhow::Result<()> {
 }
 
 /// Sends one request of every kind that an alarm may refuse.
-async fn everything(s: &mut Session) {
+async fn send_all_requests(s: &mut Session) {
     s.range(all()).await;
     s.range(pb::RangeRequest { serializable: true, ..all() }).await;
     s.put(put("a", "2")).await;
@@ -110,27 +110,27 @@ async fn everything(s: &mut Session) {
     s.range(all()).await;
 }
 
-async fn alarm_without_space(s: &mut Session) -> anyhow::Result<()> {
+async fn nospace_alarm(s: &mut Session) -> anyhow::Result<()> {
     s.grant(lease(5, 1000)).await;
     for key in ["a", "b", "c", "d"] {
         s.put(put(key, "1")).await;
     }
     s.alarm(alarm(ACTIVATE, 17, NOSPACE)).await;
-    everything(s).await;
+    send_all_requests(s).await;
     s.alarm(alarm(DEACTIVATE, 17, NOSPACE)).await;
     s.put(put("a", "free again")).await;
     Ok(())
 }
 
-async fn alarm_of_corruption(s: &mut Session) -> anyhow::Result<()> {
+async fn corrupt_alarm(s: &mut Session) -> anyhow::Result<()> {
     s.grant(lease(5, 1000)).await;
     for key in ["a", "b", "c", "d"] {
         s.put(put(key, "1")).await;
     }
     s.alarm(alarm(ACTIVATE, 17, CORRUPT)).await;
-    everything(s).await;
+    send_all_requests(s).await;
     s.alarm(alarm(ACTIVATE, 17, NOSPACE)).await;
-    everything(s).await;
+    send_all_requests(s).await;
     s.alarm(alarm(DEACTIVATE, 17, CORRUPT)).await;
     s.put(put("a", "only NOSPACE is left")).await;
     Ok(())
@@ -190,7 +190,7 @@ async fn defragment(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn snapshot(s: &mut Session) -> anyhow::Result<()> {
-    settle(s).await?;
+    wait_for_storage_version(s).await?;
     for n in 0..20 {
         s.put(put(format!("k{n}"), "x".repeat(10_000))).await;
     }
@@ -208,9 +208,9 @@ async fn move_leader(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn downgrade_twice(s: &mut Session) -> anyhow::Result<()> {
-    let ask = |action| pb::DowngradeRequest { action, version: "3.6.0".to_owned() };
+    let request = |action| pb::DowngradeRequest { action, version: "3.6.0".to_owned() };
     for action in [1, 1, 0, 2, 2] {
-        s.downgrade(ask(action)).await;
+        s.downgrade(request(action)).await;
     }
     Ok(())
 }

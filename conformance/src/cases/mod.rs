@@ -60,7 +60,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_case_has_a_name_of_its_own() {
+    fn case_names_are_unique() {
         let names: BTreeSet<&str> = all().iter().map(|case| case.name).collect();
         assert_eq!(names.len(), all().len());
     }

@@ -9,10 +9,10 @@ use super::{cases, requests::*};
 use crate::session::Session;
 
 cases! { "range":
-    refuses_what_is_no_request: "empty keys and revisions that are not there";
+    invalid_requests: "empty keys and future revisions";
     unknown_sort_numbers: "sort orders and targets outside of the protocol";
-    ends: "one key, a range, from a key on, every key, and ranges that hold nothing";
-    revisions: "the present, the past, the compacted revision itself";
+    range_ends: "one key, a range, an open-ended range, all keys, and empty ranges";
+    revisions: "current, past and compacted revisions";
     limit_more_and_count: "limit, more and count";
     count_only: "count_only leaves everything else out";
     keys_only: "keys_only, with leases and with a sort by value";
@@ -20,10 +20,10 @@ cases! { "range":
     sorting: "every target in every order";
     sorting_with_a_limit: "which keys a limit leaves, by order and target";
     negative_numbers: "negative limits, revisions and filters";
-    bytes_are_not_text: "keys and values of any bytes";
+    binary_keys_and_values: "keys and values that are not UTF-8";
     serializable: "serializable reads on a healthy member";
     many_keys: "a few thousand keys in one answer";
-    large_values: "an answer past four mebibytes";
+    large_values: "a response larger than 4 MiB";
 }
 
 const TARGETS: [SortTarget; 5] =
@@ -47,7 +47,7 @@ async fn five_keys(s: &mut Session) {
     s.put(put("d", "4")).await;
 }
 
-async fn refuses_what_is_no_request(s: &mut Session) -> anyhow::Result<()> {
+async fn invalid_requests(s: &mut Session) -> anyhow::Result<()> {
     s.range(get("")).await;
     s.range(range("", FROM)).await;
     s.range(pb::RangeRequest { revision: 2, ..get("a") }).await;
@@ -65,7 +65,7 @@ async fn unknown_sort_numbers(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn ends(s: &mut Session) -> anyhow::Result<()> {
+async fn range_ends(s: &mut Session) -> anyhow::Result<()> {
     for key in ["a", "aa", "ab", "b", "c"] {
         s.put(put(key, key)).await;
     }
@@ -209,7 +209,7 @@ async fn negative_numbers(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn bytes_are_not_text(s: &mut Session) -> anyhow::Result<()> {
+async fn binary_keys_and_values(s: &mut Session) -> anyhow::Result<()> {
     for key in [&b"\0"[..], b"\0\0", b"\xff", b"\xff\xff", b"a\0b", b"\x80\xfe"] {
         s.put(put(key, [key, b"\xff\0"].concat())).await;
     }

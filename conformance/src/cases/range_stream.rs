@@ -7,9 +7,9 @@ use crate::session::Session;
 
 cases! { "range_stream":
     chunks: "ten keys first, then twice as many as long as chunks stay small";
-    what_it_does_not_do: "sort orders and filters are refused by name";
+    unsupported_options: "sort orders and filters are refused by name";
     limits_counts_and_ends: "limit, count_only, keys_only, past revisions, nothing found";
-    refuses_what_is_no_request: "empty key, future and compacted revisions";
+    invalid_requests: "empty key, future and compacted revisions";
     large_values: "chunks shrink when values are large";
 }
 
@@ -29,7 +29,7 @@ async fn chunks(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn what_it_does_not_do(s: &mut Session) -> anyhow::Result<()> {
+async fn unsupported_options(s: &mut Session) -> anyhow::Result<()> {
     fill(s, 3).await;
     for (order, target) in [(0, 0), (0, 1), (0, 2), (0, 3), (0, 4), (1, 0), (1, 1), (2, 0), (2, 4), (3, 0), (0, 9)] {
         s.range_stream(pb::RangeRequest { sort_order: order, sort_target: target, ..all() }).await;
@@ -62,7 +62,7 @@ async fn limits_counts_and_ends(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn refuses_what_is_no_request(s: &mut Session) -> anyhow::Result<()> {
+async fn invalid_requests(s: &mut Session) -> anyhow::Result<()> {
     fill(s, 3).await;
     s.put(put("a", "1")).await;
     s.put(put("a", "2")).await;

@@ -50,7 +50,7 @@ pub fn txn(
     TxnRequest { compare: compare.into(), success: success.into(), failure: failure.into() }
 }
 
-/// A transaction without compares, so that `success` is what runs.
+/// A transaction without compares, which always runs `success`.
 pub fn always(success: impl Into<Vec<RequestOp>>) -> TxnRequest {
     txn([], success, [])
 }

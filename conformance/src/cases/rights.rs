@@ -16,94 +16,102 @@ use tonic::{
     codegen::http::uri::PathAndQuery,
 };
 
-use super::{auth::people, cases, requests::*};
+use super::{auth::set_up_auth, cases, requests::*};
 use crate::session::{LIMIT, Session};
 
 cases! { "rights":
-    matrix: "every method without a token, with a bad one, without the right, with it, as root";
+    matrix: "every method without a token, with a bad token, with and without permission, and as root";
 }
 
 /// Returns a request for each method.
 fn requests() -> BTreeMap<&'static str, Bytes> {
-    fn of(message: impl Message) -> Bytes {
+    fn encode(message: impl Message) -> Bytes {
         message.encode_to_vec().into()
     }
     let leader = || Some(v3electionpb::LeaderKey { name: "b".into(), key: "b/404".into(), rev: 404, lease: 404 });
     let (alice, some) = (|| "alice".to_owned(), || "some".to_owned());
     BTreeMap::from([
-        ("/etcdserverpb.KV/Range", of(get("b"))),
-        ("/etcdserverpb.KV/RangeStream", of(get("b"))),
-        ("/etcdserverpb.KV/Put", of(put("b", "v"))),
-        ("/etcdserverpb.KV/DeleteRange", of(del("b"))),
-        ("/etcdserverpb.KV/Txn", of(always([put("b", "v").op()]))),
-        ("/etcdserverpb.KV/Compact", of(pb::CompactionRequest { revision: 404, physical: true })),
+        ("/etcdserverpb.KV/Range", encode(get("b"))),
+        ("/etcdserverpb.KV/RangeStream", encode(get("b"))),
+        ("/etcdserverpb.KV/Put", encode(put("b", "v"))),
+        ("/etcdserverpb.KV/DeleteRange", encode(del("b"))),
+        ("/etcdserverpb.KV/Txn", encode(always([put("b", "v").op()]))),
+        ("/etcdserverpb.KV/Compact", encode(pb::CompactionRequest { revision: 404, physical: true })),
         (
             "/etcdserverpb.Watch/Watch",
-            of(pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(watch("b"))) }),
+            encode(pb::WatchRequest {
+                request_union: Some(pb::watch_request::RequestUnion::CreateRequest(watch("b"))),
+            }),
         ),
-        ("/etcdserverpb.Lease/LeaseGrant", of(lease(0, 100))),
-        ("/etcdserverpb.Lease/LeaseRevoke", of(revoke(404))),
-        ("/etcdserverpb.Lease/LeaseKeepAlive", of(pb::LeaseKeepAliveRequest { id: 404 })),
-        ("/etcdserverpb.Lease/LeaseTimeToLive", of(time_to_live(404))),
-        ("/etcdserverpb.Lease/LeaseLeases", of(pb::LeaseLeasesRequest {})),
-        ("/etcdserverpb.Cluster/MemberList", of(pb::MemberListRequest { linearizable: true })),
+        ("/etcdserverpb.Lease/LeaseGrant", encode(lease(0, 100))),
+        ("/etcdserverpb.Lease/LeaseRevoke", encode(revoke(404))),
+        ("/etcdserverpb.Lease/LeaseKeepAlive", encode(pb::LeaseKeepAliveRequest { id: 404 })),
+        ("/etcdserverpb.Lease/LeaseTimeToLive", encode(time_to_live(404))),
+        ("/etcdserverpb.Lease/LeaseLeases", encode(pb::LeaseLeasesRequest {})),
+        ("/etcdserverpb.Cluster/MemberList", encode(pb::MemberListRequest { linearizable: true })),
         (
             "/etcdserverpb.Cluster/MemberAdd",
-            of(pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true }),
+            encode(pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true }),
         ),
-        ("/etcdserverpb.Cluster/MemberRemove", of(pb::MemberRemoveRequest { id: 404 })),
+        ("/etcdserverpb.Cluster/MemberRemove", encode(pb::MemberRemoveRequest { id: 404 })),
         (
             "/etcdserverpb.Cluster/MemberUpdate",
-            of(pb::MemberUpdateRequest { id: 404, peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()] }),
+            encode(pb::MemberUpdateRequest { id: 404, peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()] }),
         ),
-        ("/etcdserverpb.Cluster/MemberPromote", of(pb::MemberPromoteRequest { id: 404 })),
-        ("/etcdserverpb.Maintenance/Alarm", of(pb::AlarmRequest { action: 2, member_id: 1, alarm: 1 })),
-        ("/etcdserverpb.Maintenance/Status", of(pb::StatusRequest {})),
-        ("/etcdserverpb.Maintenance/Defragment", of(pb::DefragmentRequest {})),
-        ("/etcdserverpb.Maintenance/Hash", of(pb::HashRequest {})),
-        ("/etcdserverpb.Maintenance/HashKV", of(pb::HashKvRequest::default())),
-        ("/etcdserverpb.Maintenance/Snapshot", of(pb::SnapshotRequest {})),
-        ("/etcdserverpb.Maintenance/MoveLeader", of(pb::MoveLeaderRequest { target_id: 404 })),
-        ("/etcdserverpb.Maintenance/Downgrade", of(pb::DowngradeRequest { action: 0, version: "x".to_owned() })),
-        ("/etcdserverpb.Auth/AuthEnable", of(pb::AuthEnableRequest {})),
-        ("/etcdserverpb.Auth/AuthDisable", of(pb::AuthDisableRequest {})),
-        ("/etcdserverpb.Auth/AuthStatus", of(pb::AuthStatusRequest {})),
-        ("/etcdserverpb.Auth/Authenticate", of(pb::AuthenticateRequest { name: alice(), password: "no".to_owned() })),
-        ("/etcdserverpb.Auth/UserAdd", of(pb::AuthUserAddRequest { name: alice(), ..Default::default() })),
-        ("/etcdserverpb.Auth/UserGet", of(pb::AuthUserGetRequest { name: alice() })),
-        ("/etcdserverpb.Auth/UserList", of(pb::AuthUserListRequest {})),
-        ("/etcdserverpb.Auth/UserDelete", of(pb::AuthUserDeleteRequest { name: "404".to_owned() })),
+        ("/etcdserverpb.Cluster/MemberPromote", encode(pb::MemberPromoteRequest { id: 404 })),
+        ("/etcdserverpb.Maintenance/Alarm", encode(pb::AlarmRequest { action: 2, member_id: 1, alarm: 1 })),
+        ("/etcdserverpb.Maintenance/Status", encode(pb::StatusRequest {})),
+        ("/etcdserverpb.Maintenance/Defragment", encode(pb::DefragmentRequest {})),
+        ("/etcdserverpb.Maintenance/Hash", encode(pb::HashRequest {})),
+        ("/etcdserverpb.Maintenance/HashKV", encode(pb::HashKvRequest::default())),
+        ("/etcdserverpb.Maintenance/Snapshot", encode(pb::SnapshotRequest {})),
+        ("/etcdserverpb.Maintenance/MoveLeader", encode(pb::MoveLeaderRequest { target_id: 404 })),
+        ("/etcdserverpb.Maintenance/Downgrade", encode(pb::DowngradeRequest { action: 0, version: "x".to_owned() })),
+        ("/etcdserverpb.Auth/AuthEnable", encode(pb::AuthEnableRequest {})),
+        ("/etcdserverpb.Auth/AuthDisable", encode(pb::AuthDisableRequest {})),
+        ("/etcdserverpb.Auth/AuthStatus", encode(pb::AuthStatusRequest {})),
+        (
+            "/etcdserverpb.Auth/Authenticate",
+            encode(pb::AuthenticateRequest { name: alice(), password: "no".to_owned() }),
+        ),
+        ("/etcdserverpb.Auth/UserAdd", encode(pb::AuthUserAddRequest { name: alice(), ..Default::default() })),
+        ("/etcdserverpb.Auth/UserGet", encode(pb::AuthUserGetRequest { name: alice() })),
+        ("/etcdserverpb.Auth/UserList", encode(pb::AuthUserListRequest {})),
+        ("/etcdserverpb.Auth/UserDelete", encode(pb::AuthUserDeleteRequest { name: "404".to_owned() })),
         (
             "/etcdserverpb.Auth/UserChangePassword",
-            of(pb::AuthUserChangePasswordRequest { name: "404".to_owned(), ..Default::default() }),
+            encode(pb::AuthUserChangePasswordRequest { name: "404".to_owned(), ..Default::default() }),
         ),
-        ("/etcdserverpb.Auth/UserGrantRole", of(pb::AuthUserGrantRoleRequest { user: alice(), role: some() })),
-        ("/etcdserverpb.Auth/UserRevokeRole", of(pb::AuthUserRevokeRoleRequest::default())),
-        ("/etcdserverpb.Auth/RoleAdd", of(pb::AuthRoleAddRequest { name: some() })),
-        ("/etcdserverpb.Auth/RoleGet", of(pb::AuthRoleGetRequest { role: some() })),
-        ("/etcdserverpb.Auth/RoleList", of(pb::AuthRoleListRequest {})),
-        ("/etcdserverpb.Auth/RoleDelete", of(pb::AuthRoleDeleteRequest { role: "404".to_owned() })),
-        ("/etcdserverpb.Auth/RoleGrantPermission", of(pb::AuthRoleGrantPermissionRequest::default())),
-        ("/etcdserverpb.Auth/RoleRevokePermission", of(pb::AuthRoleRevokePermissionRequest::default())),
-        ("/v3lockpb.Lock/Lock", of(v3lockpb::LockRequest { name: "b".into(), lease: 0 })),
-        ("/v3lockpb.Lock/Unlock", of(v3lockpb::UnlockRequest { key: "b".into() })),
+        ("/etcdserverpb.Auth/UserGrantRole", encode(pb::AuthUserGrantRoleRequest { user: alice(), role: some() })),
+        ("/etcdserverpb.Auth/UserRevokeRole", encode(pb::AuthUserRevokeRoleRequest::default())),
+        ("/etcdserverpb.Auth/RoleAdd", encode(pb::AuthRoleAddRequest { name: some() })),
+        ("/etcdserverpb.Auth/RoleGet", encode(pb::AuthRoleGetRequest { role: some() })),
+        ("/etcdserverpb.Auth/RoleList", encode(pb::AuthRoleListRequest {})),
+        ("/etcdserverpb.Auth/RoleDelete", encode(pb::AuthRoleDeleteRequest { role: "404".to_owned() })),
+        ("/etcdserverpb.Auth/RoleGrantPermission", encode(pb::AuthRoleGrantPermissionRequest::default())),
+        ("/etcdserverpb.Auth/RoleRevokePermission", encode(pb::AuthRoleRevokePermissionRequest::default())),
+        ("/v3lockpb.Lock/Lock", encode(v3lockpb::LockRequest { name: "b".into(), lease: 0 })),
+        ("/v3lockpb.Lock/Unlock", encode(v3lockpb::UnlockRequest { key: "b".into() })),
         (
             "/v3electionpb.Election/Campaign",
-            of(v3electionpb::CampaignRequest { name: "bb".into(), ..Default::default() }),
+            encode(v3electionpb::CampaignRequest { name: "bb".into(), ..Default::default() }),
         ),
-        ("/v3electionpb.Election/Proclaim", of(v3electionpb::ProclaimRequest { leader: leader(), value: "v".into() })),
-        ("/v3electionpb.Election/Leader", of(v3electionpb::LeaderRequest { name: "b".into() })),
+        (
+            "/v3electionpb.Election/Proclaim",
+            encode(v3electionpb::ProclaimRequest { leader: leader(), value: "v".into() }),
+        ),
+        ("/v3electionpb.Election/Leader", encode(v3electionpb::LeaderRequest { name: "b".into() })),
         ("/v3electionpb.Election/Observe", Bytes::new()),
-        ("/v3electionpb.Election/Resign", of(v3electionpb::ResignRequest { leader: leader() })),
+        ("/v3electionpb.Election/Resign", encode(v3electionpb::ResignRequest { leader: leader() })),
     ])
 }
 
 async fn matrix(s: &mut Session) -> anyhow::Result<()> {
-    people(s).await;
+    set_up_auth(s).await;
     let requests = requests();
-    for who in ["nobody", "a bad token", "eve", "alice", "root"] {
-        s.without_metadata("token");
-        match who {
+    for caller in ["nobody", "a bad token", "eve", "alice", "root"] {
+        s.remove_metadata("token");
+        match caller {
             "nobody" => {}
             "a bad token" => s.metadata("token", b"AAAAAAAAAAAAAAAA.1"),
             name => drop(s.log_in(name, if name == "root" { "toor" } else { "secret" }).await),
@@ -113,18 +121,18 @@ async fn matrix(s: &mut Session) -> anyhow::Result<()> {
             // Skip calls that would not return, or would end the case: Observe waits for every caller, Lock and
             // Campaign would wait for alice's key, and AuthDisable would turn off auth.
             let last = path.rsplit('/').next().unwrap_or_default();
-            if last == "Observe" || who == "root" && ["Lock", "Campaign", "AuthDisable"].contains(&last) {
+            if last == "Observe" || caller == "root" && ["Lock", "Campaign", "AuthDisable"].contains(&last) {
                 continue;
             }
-            let answer = first_answer(s, &path, request.clone()).await;
-            s.note(format!("{path} as {who}"), verdict(&path, answer));
+            let answer = first_response(s, &path, request.clone()).await;
+            s.note(format!("{path} as {caller}"), summarize(&path, answer));
         }
     }
     Ok(())
 }
 
 /// Records a success without its content, and an error with its text.
-fn verdict(path: &str, answer: Result<Bytes, Status>) -> Value {
+fn summarize(path: &str, answer: Result<Bytes, Status>) -> Value {
     let refused = |code: Code, text: &str| json!({ "error": { "code": format!("{code:?}"), "message": text } });
     match answer {
         Ok(message) if path == "/etcdserverpb.Watch/Watch" => {
@@ -137,7 +145,7 @@ fn verdict(path: &str, answer: Result<Bytes, Status>) -> Value {
 }
 
 /// Returns the first message of the response, or the status if there is no message.
-async fn first_answer(s: &Session, path: &str, request: Bytes) -> Result<Bytes, Status> {
+async fn first_response(s: &Session, path: &str, request: Bytes) -> Result<Bytes, Status> {
     let mut client = tonic::client::Grpc::new(s.channel.clone()).max_decoding_message_size(usize::MAX);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::try_from(path).expect("a path");

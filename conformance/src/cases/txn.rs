@@ -9,28 +9,28 @@ use super::{cases, requests::*};
 use crate::session::Session;
 
 cases! { "txn":
-    compares_every_target: "every target against less, equal and more with every result";
-    compares_a_missing_key: "numbers compare with zero, values never hold";
+    compares_every_target: "every target and operator, with a smaller, equal and larger operand";
+    compares_a_missing_key: "numbers count as zero, and value compares always fail";
     compares_a_range: "a range compare holds for every key; an empty range is a missing key";
-    compares_odd_unions: "unions that do not fit the target, unknown results and targets";
-    all_compares_must_hold: "AND over compares, success without any";
+    compares_mismatched_unions: "unions that do not fit the target, unknown results and targets";
+    all_compares_must_hold: "a txn succeeds if all compares hold, or if it has none";
     compares_see_the_state_before: "nested compares are decided before any write";
     reads_its_own_writes: "ranges inside see the writes before them, but not their revision";
     one_revision_for_all: "main and sub revisions of everything a txn writes";
-    answers_have_the_shape_of_the_branch: "one answer per operation, nested ones too";
+    one_response_per_operation: "responses match the executed branch, also in nested txns";
     checks_only_the_branch_taken: "revision, lease and ignore errors of the branch not taken do not count";
     fails_as_a_whole: "an error in the branch taken leaves nothing behind";
     read_only: "txns that only read";
     revisions_inside: "negative, compacted and future revisions of ranges inside";
     leases_inside: "puts with leases inside, and a lease that is not there";
-    changes_nothing: "deletes of nothing make no revision";
+    changes_nothing: "deletes of missing keys create no revision";
 }
 
 const RESULTS: [CompareResult; 4] =
     [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
 
 /// Sends a txn with one compare, to see if it succeeds.
-async fn holds(s: &mut Session, compare: pb::Compare) {
+async fn send_compare(s: &mut Session, compare: pb::Compare) {
     s.txn(txn([compare], [], [])).await;
 }
 
@@ -40,14 +40,14 @@ async fn compares_every_target(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "m")).await;
     s.put(pb::PutRequest { lease: 50, ..put("a", "m") }).await;
     for result in RESULTS {
-        for around in [-1, 0, 1] {
-            holds(s, compare("a", result, TargetUnion::Version(2 + around))).await;
-            holds(s, compare("a", result, TargetUnion::CreateRevision(3 + around))).await;
-            holds(s, compare("a", result, TargetUnion::ModRevision(4 + around))).await;
-            holds(s, compare("a", result, TargetUnion::Lease(50 + around))).await;
+        for offset in [-1, 0, 1] {
+            send_compare(s, compare("a", result, TargetUnion::Version(2 + offset))).await;
+            send_compare(s, compare("a", result, TargetUnion::CreateRevision(3 + offset))).await;
+            send_compare(s, compare("a", result, TargetUnion::ModRevision(4 + offset))).await;
+            send_compare(s, compare("a", result, TargetUnion::Lease(50 + offset))).await;
         }
         for value in ["", "l", "m", "ma", "n"] {
-            holds(s, compare("a", result, TargetUnion::Value(value.into()))).await;
+            send_compare(s, compare("a", result, TargetUnion::Value(value.into()))).await;
         }
     }
     Ok(())
@@ -56,13 +56,13 @@ async fn compares_every_target(s: &mut Session) -> anyhow::Result<()> {
 async fn compares_a_missing_key(s: &mut Session) -> anyhow::Result<()> {
     for result in RESULTS {
         for number in [-1, 0, 1] {
-            holds(s, compare("a", result, TargetUnion::Version(number))).await;
-            holds(s, compare("a", result, TargetUnion::CreateRevision(number))).await;
-            holds(s, compare("a", result, TargetUnion::ModRevision(number))).await;
-            holds(s, compare("a", result, TargetUnion::Lease(number))).await;
+            send_compare(s, compare("a", result, TargetUnion::Version(number))).await;
+            send_compare(s, compare("a", result, TargetUnion::CreateRevision(number))).await;
+            send_compare(s, compare("a", result, TargetUnion::ModRevision(number))).await;
+            send_compare(s, compare("a", result, TargetUnion::Lease(number))).await;
         }
-        holds(s, compare("a", result, TargetUnion::Value("".into()))).await;
-        holds(s, compare("a", result, TargetUnion::Value("x".into()))).await;
+        send_compare(s, compare("a", result, TargetUnion::Value("".into()))).await;
+        send_compare(s, compare("a", result, TargetUnion::Value("x".into()))).await;
     }
     Ok(())
 }
@@ -82,23 +82,23 @@ async fn compares_a_range(s: &mut Session) -> anyhow::Result<()> {
                 TargetUnion::Value("2".into()),
                 TargetUnion::Lease(0),
             ] {
-                holds(s, pb::Compare { range_end: end.into(), ..compare(key, result, against) }).await;
+                send_compare(s, pb::Compare { range_end: end.into(), ..compare(key, result, against) }).await;
             }
         }
     }
     Ok(())
 }
 
-async fn compares_odd_unions(s: &mut Session) -> anyhow::Result<()> {
+async fn compares_mismatched_unions(s: &mut Session) -> anyhow::Result<()> {
     s.put(put("a", "")).await;
     s.put(put("b", "v")).await;
     for key in ["a", "b", "missing"] {
         for target in 0..=6 {
             for result in [0, 1, 2, 3, 4, -1] {
                 let odd = pb::Compare { target, result, key: key.into(), ..Default::default() };
-                holds(s, odd.clone()).await;
-                holds(s, pb::Compare { target_union: Some(TargetUnion::Version(1)), ..odd.clone() }).await;
-                holds(s, pb::Compare { target_union: Some(TargetUnion::Value("v".into())), ..odd }).await;
+                send_compare(s, odd.clone()).await;
+                send_compare(s, pb::Compare { target_union: Some(TargetUnion::Version(1)), ..odd.clone() }).await;
+                send_compare(s, pb::Compare { target_union: Some(TargetUnion::Value("v".into())), ..odd }).await;
             }
         }
     }
@@ -158,7 +158,7 @@ async fn one_revision_for_all(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn answers_have_the_shape_of_the_branch(s: &mut Session) -> anyhow::Result<()> {
+async fn one_response_per_operation(s: &mut Session) -> anyhow::Result<()> {
     let no = compare("a", CompareResult::Equal, TargetUnion::Version(9));
     let nested = |inner: pb::RequestOp| txn([no.clone()], [], [inner]);
     s.txn(txn([no.clone()], [], [])).await;
@@ -215,17 +215,17 @@ async fn read_only(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn revisions_inside(s: &mut Session) -> anyhow::Result<()> {
-    let ask = |revision| pb::RangeRequest { revision, ..get("a") }.op();
+    let get_at = |revision| pb::RangeRequest { revision, ..get("a") }.op();
     s.put(put("a", "1")).await;
     s.put(put("a", "2")).await;
     for revision in [-2, -1, 0, 1, 2, 3, 4] {
-        s.txn(always([ask(revision)])).await;
-        s.txn(always([put("b", "").op(), ask(revision)])).await;
+        s.txn(always([get_at(revision)])).await;
+        s.txn(always([put("b", "").op(), get_at(revision)])).await;
     }
     s.compact(pb::CompactionRequest { revision: 3, physical: true }).await;
     for revision in [-2, -1, 0, 1, 2, 3, 4, 20] {
-        s.txn(always([ask(revision)])).await;
-        s.txn(always([put("b", "").op(), ask(revision)])).await;
+        s.txn(always([get_at(revision)])).await;
+        s.txn(always([put("b", "").op(), get_at(revision)])).await;
     }
     s.range(all()).await;
     Ok(())

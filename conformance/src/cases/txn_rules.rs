@@ -9,15 +9,15 @@ use super::{cases, requests::*};
 use crate::session::Session;
 
 cases! { "txn_rules":
-    size: "128 at each level, less for what is nested";
-    size_by_flag: "the same with --max-txn-ops" with ["--max-txn-ops", "5"];
-    size_is_checked_before_the_operations: "which error of several is given";
-    every_operation_is_one: "empty operations, empty keys, nested and in both branches";
-    duplicate_keys: "two puts, a put under a delete, in any order";
+    size: "at most 128 operations, and fewer in nested txns";
+    size_by_flag: "the limit of --max-txn-ops" with ["--max-txn-ops", "5"];
+    size_is_checked_before_the_operations: "the precedence of validation errors";
+    invalid_operations: "empty operations, empty keys, nested and in both branches";
+    duplicate_keys: "two puts of a key, or a put in a deleted range, in any order";
     duplicate_keys_nested: "parents, siblings and the two branches of one nested txn";
-    holes: "the duplicates that are let through, and what they do";
-    puts_are_checked_like_requests: "ignore flags inside";
-    unknown_sort_numbers: "sort options inside";
+    undetected_duplicates: "duplicate keys that pass validation, and their effects";
+    puts_are_checked_like_requests: "invalid ignore_value and ignore_lease in a txn";
+    unknown_sort_numbers: "unknown sort orders and targets in a txn";
 }
 
 fn puts(count: usize) -> Vec<pb::RequestOp> {
@@ -65,7 +65,7 @@ async fn size_is_checked_before_the_operations(s: &mut Session) -> anyhow::Resul
     Ok(())
 }
 
-async fn every_operation_is_one(s: &mut Session) -> anyhow::Result<()> {
+async fn invalid_operations(s: &mut Session) -> anyhow::Result<()> {
     let empty = pb::RequestOp { request: None };
     s.txn(always([empty.clone()])).await;
     s.txn(txn([], [], [empty.clone()])).await;
@@ -129,7 +129,7 @@ async fn duplicate_keys_nested(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn holes(s: &mut Session) -> anyhow::Result<()> {
+async fn undetected_duplicates(s: &mut Session) -> anyhow::Result<()> {
     for key in ["a", "b", "c"] {
         s.put(put(key, "before")).await;
     }
@@ -149,10 +149,10 @@ async fn holes(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn unknown_sort_numbers(s: &mut Session) -> anyhow::Result<()> {
-    for ask in [pb::RangeRequest { sort_order: 9, ..all() }, pb::RangeRequest { sort_target: 9, ..all() }] {
-        s.txn(always([ask.clone().op()])).await;
-        s.txn(txn([], [], [ask.clone().op()])).await;
-        s.txn(always([always([ask.op()]).op()])).await;
+    for request in [pb::RangeRequest { sort_order: 9, ..all() }, pb::RangeRequest { sort_target: 9, ..all() }] {
+        s.txn(always([request.clone().op()])).await;
+        s.txn(txn([], [], [request.clone().op()])).await;
+        s.txn(always([always([request.op()]).op()])).await;
     }
     Ok(())
 }

@@ -6,18 +6,18 @@ use super::{cases, requests::*};
 use crate::{session::Session, streams::WatchComparison};
 
 cases! { "watch_create":
-    ids_are_the_lowest_free: "ids that the server picks, around ids that clients took";
+    ids_are_the_lowest_free: "ids chosen by the server skip those chosen by the client";
     ids_of_clients: "positive, negative and duplicate ids";
-    ids_come_back_after_a_cancel: "which ids are free again";
+    id_reuse_after_a_cancel: "reusing the id of a cancelled watcher";
     ranges: "empty keys, ends of one zero byte, ranges that hold nothing";
     unset_requests_are_ignored: "a request without a union, first and later";
-    start_revisions: "the past, the present, negative revisions";
-    start_in_the_future: "nothing until the revision is reached, and nothing below it";
+    start_revisions: "past, current and negative revisions";
+    start_in_the_future: "no events before the start revision";
     start_compacted: "created first, then cancelled with the compacted revision";
-    start_compacted_keeps_its_id: "what an id is worth after such a cancel";
+    start_compacted_keeps_its_id: "the id of a compacted watcher stays in use until the client cancels it";
     cancel: "a live id, an unknown id, the same id twice";
     cancel_is_final: "no event after a cancel";
-    half_close: "closing the client's side ends nothing";
+    half_close: "watchers continue after the client closes its side";
     header_of_created: "the revision at creation, and no event at or below it";
 }
 
@@ -47,7 +47,7 @@ async fn ids_of_clients(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn ids_come_back_after_a_cancel(s: &mut Session) -> anyhow::Result<()> {
+async fn id_reuse_after_a_cancel(s: &mut Session) -> anyhow::Result<()> {
     let mut stream = s.watch();
     stream.create(watch("a")).await;
     stream.create(watch("a")).await;

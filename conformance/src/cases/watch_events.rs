@@ -8,26 +8,26 @@ use crate::{session::Session, streams::WatchComparison};
 cases! { "watch_events":
     live: "one message for each revision, with its revision in the header";
     one_message_for_a_revision: "all events of a txn or a range delete together, in sub order";
-    catch_up: "the past in one message, with the current revision in the header";
-    catch_up_with_many_revisions: "a thousand revisions a message";
-    deletes_have_little: "a delete event has a key and a revision";
-    prev_kv: "the value before, when asked and when there was one";
-    prev_kv_compacted: "the value before, when it is compacted away";
+    catch_up: "past events in one message, with the current revision in the header";
+    catch_up_with_many_revisions: "at most a thousand revisions per message";
+    delete_events: "a delete event has only a key and a revision";
+    prev_kv: "prev_kv is sent only if it is requested and the key existed";
+    prev_kv_compacted: "prev_kv after the previous value was compacted";
     filters: "NOPUT, NODELETE, both, and unknown numbers";
-    filters_on_catch_up: "the same over the past";
-    lease_revoke: "keys that go with their lease";
-    lease_expiry: "keys that go when a lease runs out";
+    filters_on_catch_up: "filters applied to past events";
+    lease_revoke: "delete events when a lease is revoked";
+    lease_expiry: "delete events when a lease expires";
     twice_in_a_revision: "a key deleted and put in one revision gives two events";
-    nothing_for_others: "revisions without a matching event send nothing";
+    no_events_for_other_keys: "revisions without a matching event send nothing";
     progress_on_request: "one answer for the stream, when every watch is up to date";
     progress_without_watches: "no answer on an empty stream";
-    progress_notify: "periodic progress, for the watches that asked, when quiet"
+    progress_notify: "periodic progress for idle watchers that requested it"
         with ["--watch-progress-notify-interval", "3s"];
-    fragments: "a large message in pieces, when asked"
+    fragments: "a large message is fragmented on request"
         with ["--max-request-bytes", "600000"];
-    large_messages_whole: "a large message whole, when not asked for pieces";
+    large_messages_whole: "a large message is not fragmented by default";
     several_watches_of_a_key: "each watch has its own messages";
-    without_a_leader_asked_for: "hasleader on a member that has one";
+    require_leader: "the hasleader metadata on a member with a leader";
 }
 
 async fn live(s: &mut Session) -> anyhow::Result<()> {
@@ -101,7 +101,7 @@ async fn catch_up_with_many_revisions(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn deletes_have_little(s: &mut Session) -> anyhow::Result<()> {
+async fn delete_events(s: &mut Session) -> anyhow::Result<()> {
     s.grant(lease(9, 1000)).await;
     let mut stream = s.watch();
     stream.create(watch("a")).await;
@@ -221,7 +221,7 @@ async fn twice_in_a_revision(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn nothing_for_others(s: &mut Session) -> anyhow::Result<()> {
+async fn no_events_for_other_keys(s: &mut Session) -> anyhow::Result<()> {
     let mut stream = s.watch();
     stream.create(watch("b")).await;
     for key in ["a", "c", "bb", "b\0"] {
@@ -326,7 +326,7 @@ async fn several_watches_of_a_key(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn without_a_leader_asked_for(s: &mut Session) -> anyhow::Result<()> {
+async fn require_leader(s: &mut Session) -> anyhow::Result<()> {
     s.metadata("hasleader", b"true");
     let mut stream = s.watch();
     stream.create(watch("a")).await;

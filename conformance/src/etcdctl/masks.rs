@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masks_what_depends_on_the_run_and_nothing_else() {
+    fn masks_only_values_that_differ_between_runs() {
         let mask = |line| mask_line(line, false);
         assert_eq!(
             mask(r#"{"revision":5,"raft_term":2},"dbSize":20480"#),

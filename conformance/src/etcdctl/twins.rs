@@ -45,11 +45,11 @@ const fn allowed(
 
 /// All expected differences, except for [`USAGE`].
 pub const ALLOWED: &[ExpectedDifference] = &[
-    allowed("3.7", "user", "stdout.*", "help is in words of our own"),
-    allowed("3.7", "* -w protobuf", "stdout.*", "ids that the run chose are no text there"),
-    allowed("3.7", "endpoint hashkv --cluster", "stdout.0", "keys of locks are named after leases, which are others"),
-    allowed("3.6.14", "* -w table", "stdout.*", "tables have other lines"),
-    allowed("3.6.14", "txn -w json", "stdout.0", "what a txn did has other names in JSON"),
+    allowed("3.7", "user", "stdout.*", "our help text is different"),
+    allowed("3.7", "* -w protobuf", "stdout.*", "binary IDs cannot be masked"),
+    allowed("3.7", "endpoint hashkv --cluster", "stdout.0", "lock keys contain lease IDs, which differ in every run"),
+    allowed("3.6.14", "* -w table", "stdout.*", "tables have different borders"),
+    allowed("3.6.14", "txn -w json", "stdout.0", "txn responses have different field names in JSON"),
     allowed("3.6.14", "watch * -w json", "stdout.0", "CancelReason is new in 3.7"),
     allowed("3.6.14", "get a --stream", "*", "the flag is new in 3.7"),
     allowed("3.5.33", "endpoint hashkv*", "stdout.*", "the revision of the hash is new in 3.6"),
@@ -97,7 +97,7 @@ fn without_help(outcome: &Value) -> Value {
 }
 
 /// Wrong command lines, and lines that would not test a server.
-const MORE: &[&str] = &[
+const EXTRA_LINES: &[&str] = &[
     "get",
     "get a b c --prefix",
     "get a --prefix --from-key",
@@ -234,7 +234,7 @@ pub async fn compare(release: &'static str) -> anyhow::Result<Vec<String>> {
         let mut lines = script(Release::V3_7);
         // Insert the additional lines before the part that enables auth.
         let at = lines.iter().position(|line| line.args.join(" ").starts_with("user add")).unwrap_or(lines.len());
-        let more = MORE.iter().map(|text| line(text));
+        let more = EXTRA_LINES.iter().map(|text| line(text));
         let txns = TXNS.iter().map(|stdin| Line { stdin, ..line("txn") });
         let passwords = PASSWORDS.iter().map(|(text, stdin)| Line { stdin, ..line(text) });
         lines.splice(at..at, more.chain(txns).chain(passwords));
@@ -250,10 +250,10 @@ pub async fn compare(release: &'static str) -> anyhow::Result<Vec<String>> {
         }));
     }
     let [theirs, ours] = [runs.remove(0).await??, runs.remove(0).await??];
-    Ok(theirs.iter().zip(&ours).flat_map(|(theirs, ours)| judge(release, theirs, ours)).collect())
+    Ok(theirs.iter().zip(&ours).flat_map(|(theirs, ours)| unexpected_differences(release, theirs, ours)).collect())
 }
 
-fn judge(release: &str, theirs: &Step, ours: &Step) -> Vec<String> {
+fn unexpected_differences(release: &str, theirs: &Step, ours: &Step) -> Vec<String> {
     let line = theirs.call.trim_start_matches("etcdctl ");
     let found = differences(&without_help(&theirs.outcome), &without_help(&ours.outcome)).into_iter();
     let faults = found.filter(|difference| !ALLOWED.iter().any(|allowed| allowed.covers(release, line, difference)));
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn every_allowance_has_a_reason_and_a_line_that_is_run() {
         let mut lines: Vec<String> = script(Release::V3_7).iter().map(|line| line.args.join(" ")).collect();
-        lines.extend(MORE.iter().chain(&["txn"]).map(|text| line(text).args.join(" ")));
+        lines.extend(EXTRA_LINES.iter().chain(&["txn"]).map(|text| line(text).args.join(" ")));
         lines.extend(PASSWORDS.iter().map(|(text, _)| line(text).args.join(" ")));
         for allowed in ALLOWED {
             assert!(lines.iter().any(|line| matches(allowed.line, line)), "no line is {:?}", allowed.line);

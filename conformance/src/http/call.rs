@@ -122,7 +122,7 @@ impl Response {
 
     /// Parses the data that has arrived so far. Returns the response, and true if it is complete. Returns `None` until
     /// all headers have arrived.
-    fn parse(received: &[u8], headless: bool) -> Option<(Response, bool)> {
+    fn parse(received: &[u8], is_head_request: bool) -> Option<(Response, bool)> {
         let end = received.windows(4).position(|window| window == b"\r\n\r\n")?;
         let head = String::from_utf8_lossy(&received[..end]).into_owned();
         let mut lines = head.split("\r\n");
@@ -132,7 +132,7 @@ impl Response {
             .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
             .collect();
         let mut response = Response { status, headers, body: received[end + 4..].to_vec() };
-        if headless {
+        if is_head_request {
             response.body.clear();
             return Some((response, true));
         }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_is_awaited_before_anything_is_said() {
+    fn parsing_waits_for_all_headers() {
         assert_eq!(Response::parse(b"HTTP/1.1 200 OK\r\nA: b\r\n", false), None);
         let answer = b"HTTP/1.1 404 Not Found\r\nA: b\r\n\r\nxy";
         let (response, whole) = Response::parse(answer, false).expect("the head is whole");

@@ -52,7 +52,7 @@ pub async fn record(session: &Session, to: SocketAddr) -> Vec<Step> {
             Ok(mut response) => {
                 // etcd allows all web pages to read its metrics. Forebay does not.
                 response.headers.retain(|(name, _)| call.path != "/metrics" || !name.starts_with("access-control-"));
-                answer(&session.names, &response, *compare)
+                response_tree(&session.names, &response, *compare)
             }
             Err(error) => json!({ "no answer": error.to_string() }),
         };
@@ -62,13 +62,13 @@ pub async fn record(session: &Session, to: SocketAddr) -> Vec<Step> {
     steps
 }
 
-fn answer(names: &Names, response: &Response, compare: Compare) -> Value {
+fn response_tree(names: &Names, response: &Response, compare: Compare) -> Value {
     let headers = response.headers.iter().filter(|(name, _)| HEADERS.contains(&name.as_str()));
     // List the names of trailers. They are equal in any letter case.
-    let told =
+    let normalize =
         |name: &str, value: &str| if name == "trailer" { json!(value.to_ascii_lowercase()) } else { json!(value) };
     let headers: serde_json::Map<String, Value> =
-        headers.map(|(name, value)| (name.clone(), told(name, value))).collect();
+        headers.map(|(name, value)| (name.clone(), normalize(name, value))).collect();
     let parsed = |text: &str| {
         serde_json::from_str(text).map_or_else(|_| json!(names.in_text(text)), |value| names.tree_of(value))
     };
@@ -379,7 +379,7 @@ mod tests {
     #[test]
     fn every_line_of_a_stream_is_a_tree() {
         let response = Response { status: 200, headers: vec![], body: b"{\"a\":1}\n{\"b\":2}\n".to_vec() };
-        let tree = answer(&Names::default(), &response, Compare::Everything);
+        let tree = response_tree(&Names::default(), &response, Compare::Everything);
         assert_eq!(tree["body"], json!([{ "a": 1 }, { "b": 2 }]));
     }
 }

@@ -1,4 +1,4 @@
-//! Requests of clients to a cluster, made from a seed.
+//! Generates random client requests from a seed.
 
 use std::fmt;
 
@@ -7,14 +7,14 @@ use forebay_proto::{authpb::Permission, etcdserverpb::*};
 
 use crate::programs::{Generator, Op};
 
-/// Users beside root, whose passwords are their names.
+/// The users other than root. Each user's password is its name.
 const USERS: [&str; 2] = ["u1", "u2"];
 const ROLES: [&str; 3] = ["r1", "r2", "r3"];
 
-/// One request, or a change that takes a few.
+/// One change to the cluster. Most need a single request.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// About keys, leases or the history.
+    /// An operation on keys, leases or the history.
     Keys(Op),
     UserAdd(AuthUserAddRequest),
     UserDelete(AuthUserDeleteRequest),
@@ -31,40 +31,41 @@ pub enum Action {
     Alarm(AlarmRequest),
     /// Adds a learner that never starts.
     LearnerAdd(MemberAddRequest),
-    /// Gives the learner other URLs.
+    /// Changes the learner's peer URLs.
     LearnerUpdate(Vec<String>),
     /// Removes the learner.
     LearnerRemove,
     /// Transfers leadership to the member with this index.
-    Lead(usize),
+    MoveLeader(usize),
 }
 
 impl Action {
-    /// True for an action that may be sent together with others.
-    pub fn is_about_keys(&self) -> bool {
+    /// Returns true for operations on keys, leases or the history. Only these are sent concurrently.
+    pub fn is_key_operation(&self) -> bool {
         matches!(self, Action::Keys(_))
     }
 }
 
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Long values say nothing.
+        // Truncate long values, which do not help in a failure report.
         let text = format!("{self:?}");
         f.write_str(&text[..text.floor_char_boundary(text.len().min(1200))])
     }
 }
 
-/// A source of them.
+/// Generates the actions of a seed.
 #[derive(Debug)]
-pub struct Actions {
+pub struct ActionGenerator {
     keys: Generator,
-    /// The role with many permissions, as etcd's tree has its say only then.
+    /// Number of permission changes so far. It selects further keys, because the shape of etcd's interval tree matters
+    /// only for roles with many permissions.
     permissions: u32,
 }
 
-impl Actions {
-    pub fn new(seed: u64) -> Actions {
-        Actions { keys: Generator::new(seed), permissions: 0 }
+impl ActionGenerator {
+    pub fn new(seed: u64) -> ActionGenerator {
+        ActionGenerator { keys: Generator::new(seed), permissions: 0 }
     }
 
     pub fn next(&mut self) -> Action {
@@ -76,7 +77,7 @@ impl Actions {
             90..92 => Action::AuthEnable,
             92 => Action::AuthDisable,
             93..95 => {
-                // An alarm that nobody clears leaves little to do.
+                // Clear alarms more often than raising them, because an active alarm blocks most requests.
                 let is_raised = self.keys.percent(30);
                 let is_corruption = self.keys.percent(if is_raised { 20 } else { 50 });
                 let (action, alarm) = (2 - i32::from(is_raised), 1 + i32::from(is_corruption));
@@ -85,16 +86,16 @@ impl Actions {
             95 => Action::LearnerAdd(MemberAddRequest { peer_ur_ls: self.urls(), is_learner: true }),
             96 => Action::LearnerUpdate(self.urls()),
             97 => Action::LearnerRemove,
-            _ => Action::Lead(self.keys.below(3) as usize),
+            _ => Action::MoveLeader(self.keys.below(3) as usize),
         }
     }
 
-    /// Something that may change keys, leases or the history.
+    /// Returns an operation that may change keys, leases or the history.
     fn op(&mut self) -> Op {
         loop {
             match self.keys.op() {
                 Op::Range(_) | Op::RangeStream(_) | Op::TimeToLive(_) | Op::Leases | Op::HashKv(_) => {}
-                // Of many compactions little is left to compare.
+                // Skip most compactions, so that enough history remains to compare.
                 Op::Compact(_) if self.keys.percent(70) => {}
                 op => return op,
             }
@@ -105,7 +106,7 @@ impl Actions {
         names[self.keys.below(names.len() as i64) as usize].to_owned()
     }
 
-    /// A port that nobody listens at.
+    /// Returns a peer URL with an unused port.
     fn urls(&mut self) -> Vec<String> {
         vec![format!("http://127.0.0.1:{}", 1 + self.keys.below(5))]
     }
@@ -137,7 +138,7 @@ impl Actions {
         let name = self.one_of(&ROLES);
         self.permissions += 1;
         let (mut key, mut range_end) = self.keys.key_and_end();
-        // More keys than the programs have, so that roles have dozens of permissions.
+        // Use more keys than the generator has, so that roles get dozens of permissions.
         if self.keys.percent(50) {
             key = Bytes::from(format!("c/{}", self.permissions % 40));
             if self.keys.percent(70) {

@@ -1,8 +1,8 @@
-//! Random histories of data directories.
+//! Checks that Forebay and etcd can take over each other's data directories after a random history.
 //!
-//! A cluster of etcds of one release gets requests of every kind. Between them, members are added, promoted, removed,
-//! killed, defragmented and restored from a snapshot. Then Forebay takes over every data directory, has to hold the same as
-//! etcd did, and goes on in the same way. At the end, that etcd gets the directories back, and has to hold what Forebay did.
+//! An etcd cluster of one release gets requests of every kind. Between them, members are added, promoted, removed,
+//! killed, defragmented and restored from a snapshot. Then Forebay takes over every data directory and continues in the
+//! same way. At the end, etcd gets the directories back. Both handovers must leave the data unchanged.
 
 use std::time::{Duration, Instant};
 
@@ -12,21 +12,22 @@ use futures::future::join_all;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{
-    actions::{Action, Actions},
-    end,
+    actions::{Action, ActionGenerator},
+    kill_or_stop,
     member_state::MemberState,
-    same, send,
-    sender::Senders,
+    send_batch,
+    sender::ActionSender,
+    wait_for_equal_state,
 };
 use crate::{cluster::Cluster, peers::Release, target::TargetKind, tools::Tool};
 
-/// Requests between two steps.
+/// Number of requests between two steps.
 const BATCH: usize = 30;
-/// Steps of the etcds, and then of Forebay.
+/// Number of steps with etcd, and then with Forebay.
 const STEPS: [usize; 2] = [6, 3];
-/// Members that a cluster grows to at most.
+/// Maximum size of a cluster.
 const MEMBERS_MAX: usize = 4;
-/// Writes to a leader that no other member hears of.
+/// Number of writes to a leader while its followers are paused.
 const ISOLATED_WRITES: usize = 20;
 
 /// Runs histories until `length` has passed, and at least one. Their seeds count up from `seed`.
@@ -37,9 +38,9 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
         if let Err(error) = history.run().await {
             let events = history.events.join("\n  ");
             let logs: Vec<String> = history.cluster.running().map(|node| node.log()).collect();
-            let (logs, senders) = (logs.join("\n"), &history.senders);
+            let (logs, sender) = (logs.join("\n"), &history.sender);
             return Err(
-                error.context(format!("seed {seed} of etcd {release} ({senders}), after\n  {events}\nlogs:\n{logs}"))
+                error.context(format!("seed {seed} of etcd {release} ({sender}), after\n  {events}\nlogs:\n{logs}"))
             );
         }
         if began.elapsed() >= length {
@@ -49,14 +50,14 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
     Ok(())
 }
 
-/// One cluster, and what happened to it.
+/// One cluster and the record of its events.
 struct History {
     release: Release,
     /// The program that the members run now.
     kind: TargetKind,
     cluster: Cluster,
-    senders: Senders,
-    actions: Actions,
+    sender: ActionSender,
+    actions: ActionGenerator,
     random: StdRng,
     events: Vec<String>,
 }
@@ -68,7 +69,7 @@ impl History {
         let snapshot_count =
             format!("--snapshot-count={}", [5, 50, 10_000].choose(&mut random).expect("there are some"));
         let mut args = vec!["--strict-reconfig-check=false", "--bcrypt-cost=4", &snapshot_count];
-        // Until then, all that a member has since its start is in its log alone.
+        // Delay backend commits, so that all changes since a member's start are only in its WAL.
         if random.random_bool(0.5) {
             args.extend(["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]);
         }
@@ -78,26 +79,26 @@ impl History {
         let size = if random.random_bool(0.5) { 1 } else { 3 };
         let mut cluster = Cluster::start(&vec![kind; size], &args).await?;
         cluster.set_server_args(&["--hold-cluster-version"]);
-        let mut senders = Senders::new(release);
-        senders.follow(cluster.running()).await?;
-        senders.add_root().await?;
+        let mut sender = ActionSender::new(release);
+        sender.set_members(cluster.running()).await?;
+        sender.add_root().await?;
         let events = vec![format!("{size} members with {}", args.join(" "))];
-        Ok(History { release, kind, cluster, senders, actions: Actions::new(seed), random, events })
+        Ok(History { release, kind, cluster, sender, actions: ActionGenerator::new(seed), random, events })
     }
 
     async fn run(&mut self) -> anyhow::Result<()> {
-        self.live(STEPS[0]).await?;
+        self.run_steps(STEPS[0]).await?;
         self.hand_over(TargetKind::Server).await?;
-        self.live(STEPS[1]).await?;
+        self.run_steps(STEPS[1]).await?;
         self.hand_over(TargetKind::Etcd(self.release)).await?;
-        self.requests().await;
-        same(&mut self.senders).await.map(drop)
+        self.send_requests().await;
+        wait_for_equal_state(&mut self.sender).await.map(drop)
     }
 
-    async fn live(&mut self, steps: usize) -> anyhow::Result<()> {
+    async fn run_steps(&mut self, steps: usize) -> anyhow::Result<()> {
         for _ in 0..steps {
-            self.requests().await;
-            same(&mut self.senders).await?;
+            self.send_requests().await;
+            wait_for_equal_state(&mut self.sender).await?;
             match self.random.random_range(0..9) {
                 0 => self.kill_one().await?,
                 1 | 2 => self.kill_isolated_leader().await?,
@@ -107,25 +108,25 @@ impl History {
                 7 => self.restore().await?,
                 _ => {
                     self.events.push("all alarms are cleared".to_owned());
-                    self.senders.disarm().await?;
+                    self.sender.disarm().await?;
                 }
             }
-            self.senders.follow(self.cluster.running()).await?;
-            same(&mut self.senders).await?;
+            self.sender.set_members(self.cluster.running()).await?;
+            wait_for_equal_state(&mut self.sender).await?;
         }
         Ok(())
     }
 
-    async fn requests(&mut self) {
-        // An old etcd that lets everybody do everything gets no requests.
-        if self.senders.is_lawless() && self.senders.disarm().await.is_ok() {
+    async fn send_requests(&mut self) {
+        // Requests are not sent to an old etcd while it skips permission checks, so clear the alarms that cause this.
+        if self.sender.skips_permission_checks() && self.sender.disarm().await.is_ok() {
             self.events.push("all alarms are cleared".to_owned());
         }
-        let sent = send(&mut self.senders, &mut self.actions, &mut self.random, BATCH).await;
+        let sent = send_batch(&mut self.sender, &mut self.actions, &mut self.random, BATCH).await;
         self.events.extend(sent);
     }
 
-    /// Places of the members that run.
+    /// Returns the indexes of the running members.
     fn running_members(&self) -> Vec<usize> {
         (0..self.cluster.members.len()).filter(|member| self.cluster.members[*member].is_running()).collect()
     }
@@ -134,9 +135,9 @@ impl History {
         *self.running_members().choose(&mut self.random).expect("a member runs")
     }
 
-    /// Ends all members and has others of this kind go on with their files.
+    /// Stops or kills all members, restarts them as `kind`, and checks that the data is unchanged.
     async fn hand_over(&mut self, kind: TargetKind) -> anyhow::Result<()> {
-        let had = same(&mut self.senders).await?;
+        let before = wait_for_equal_state(&mut self.sender).await?;
         let is_killed = self.random.random_bool(0.7);
         self.events.push(format!(
             "{kind} takes over from {} ({})",
@@ -145,19 +146,19 @@ impl History {
         ));
         for member in self.running_members() {
             match is_killed {
-                true => end(&mut self.cluster, member).await?,
+                true => kill_or_stop(&mut self.cluster, member).await?,
                 false => self.cluster.stop(member).await?,
             }
         }
         self.kind = kind;
         self.cluster.start_all_as(kind).await?;
-        self.senders.follow(self.cluster.running()).await?;
-        self.still_hold(&had).await
+        self.sender.set_members(self.cluster.running()).await?;
+        self.check_unchanged(&before).await
     }
 
-    async fn still_hold(&mut self, had: &MemberState) -> anyhow::Result<()> {
-        let has = same(&mut self.senders).await?;
-        let differences = had.differences(&has);
+    async fn check_unchanged(&mut self, before: &MemberState) -> anyhow::Result<()> {
+        let after = wait_for_equal_state(&mut self.sender).await?;
+        let differences = before.differences(&after);
         ensure!(differences.is_empty(), "{} holds something else than before:\n{}", self.kind, differences.join("\n"));
         Ok(())
     }
@@ -165,7 +166,7 @@ impl History {
     async fn kill_one(&mut self) -> anyhow::Result<()> {
         let member = self.random_member();
         self.events.push(format!("member {member} is killed and comes back"));
-        end(&mut self.cluster, member).await?;
+        kill_or_stop(&mut self.cluster, member).await?;
         self.cluster.restart_as(member, self.kind).await
     }
 
@@ -174,7 +175,7 @@ impl History {
         if self.running_members().len() < 3 || self.kind == TargetKind::Etcd(Release::V3_5) {
             return self.kill_one().await;
         }
-        self.senders.disable_auth().await?;
+        self.sender.disable_auth().await?;
         let leader = self.cluster.leader().await?;
         self.events.push(format!("leader {leader} is cut off and killed, and comes back later"));
         let followers: Vec<usize> = self.running_members().into_iter().filter(|member| *member != leader).collect();
@@ -183,7 +184,7 @@ impl History {
         }
         let node = &self.cluster.members[leader];
         let writes = (0..ISOLATED_WRITES).map(|n| async move {
-            // Nobody is told what became of it.
+            // The write times out, and may or may not be committed later.
             let _ = tokio::time::timeout(Duration::from_millis(300), node.put(&format!("isolated/{n}"), "x")).await;
         });
         join_all(writes).await;
@@ -192,8 +193,8 @@ impl History {
             self.cluster.signal(*follower, "CONT")?;
         }
         self.cluster.leader().await?;
-        self.senders.follow(self.cluster.running()).await?;
-        self.requests().await;
+        self.sender.set_members(self.cluster.running()).await?;
+        self.send_requests().await;
         self.cluster.restart_as(leader, self.kind).await
     }
 
@@ -202,14 +203,14 @@ impl History {
         if self.running_members().len() >= MEMBERS_MAX {
             return self.remove_member().await;
         }
-        self.senders.disable_auth().await?;
-        self.senders.remove_learner().await?;
+        self.sender.disable_auth().await?;
+        self.sender.remove_learner().await?;
         let by = self.random_member();
         let added = self.cluster.join(by, self.kind, true).await?;
         self.events.push(format!("member {added} joins as a learner"));
-        // Other requests could remove it again.
-        let actions = (0..BATCH).map(|_| self.actions.next()).filter(Action::is_about_keys).collect();
-        self.events.extend(self.senders.send_together(actions, &mut self.random).await);
+        // Send only key operations, because other actions could remove the learner.
+        let actions = (0..BATCH).map(|_| self.actions.next()).filter(Action::is_key_operation).collect();
+        self.events.extend(self.sender.send_concurrently(actions, &mut self.random).await);
         let id = self.cluster.members[added].id().await?;
         self.cluster.promote(by, id).await?;
         self.events.push(format!("member {added}, {id:x}, is promoted"));
@@ -220,7 +221,7 @@ impl History {
         if self.running_members().len() < 2 {
             return self.kill_one().await;
         }
-        self.senders.disable_auth().await?;
+        self.sender.disable_auth().await?;
         let removed = self.random_member();
         let by = *self.running_members().iter().find(|member| **member != removed).expect("there are two");
         let id = self.cluster.members[removed].id().await?;
@@ -243,9 +244,9 @@ impl History {
         self.cluster.restart_as(member, self.kind).await
     }
 
-    /// Makes a new cluster of a snapshot.
+    /// Restores all members from a snapshot, which makes them a new cluster.
     async fn restore(&mut self) -> anyhow::Result<()> {
-        let had = same(&mut self.senders).await?;
+        let before = wait_for_equal_state(&mut self.sender).await?;
         let release = self.release;
         let mut tools = vec![Tool::ours(&[]), Tool::etcd(&format!("{release}/etcdutl"))];
         tools.push(match release >= Release::V3_6_14 {
@@ -255,7 +256,7 @@ impl History {
         let tools: Vec<Tool> = tools.into_iter().flatten().collect();
         let tool = tools.choose(&mut self.random).context("a tool is installed")?;
         self.events.push(format!("all members are restored from a snapshot by {tool:?}"));
-        let root = self.senders.root(0).await;
+        let root = self.sender.root(0).await;
         let mut pieces = root.maintenance().snapshot(root.request(SnapshotRequest {})).await?.into_inner();
         let mut snapshot = Vec::new();
         while let Some(piece) = pieces.message().await? {
@@ -265,8 +266,8 @@ impl History {
         std::fs::write(&path, snapshot)?;
         self.cluster.restore(&path, tool)?;
         self.cluster.start_all_as(self.kind).await?;
-        self.senders.follow(self.cluster.running()).await?;
-        let restored = same(&mut self.senders).await?;
-        self.still_hold(&had.with_members_of(restored)).await
+        self.sender.set_members(self.cluster.running()).await?;
+        let restored = wait_for_equal_state(&mut self.sender).await?;
+        self.check_unchanged(&before.with_members_of(restored)).await
     }
 }

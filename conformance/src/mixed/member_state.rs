@@ -14,7 +14,7 @@ type Lease = (i64, i64, Vec<Bytes>);
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberState {
     revision: i64,
-    /// Of the whole history, with the revision before which it is compacted.
+    /// The hash of the whole history and the compact revision; `None` if hashes cannot be compared.
     history: Option<(u32, i64)>,
     members: Vec<Member>,
     alarms: Vec<(u64, i32)>,
@@ -24,11 +24,11 @@ pub struct MemberState {
 }
 
 impl MemberState {
-    /// Asks a member, as somebody who may know everything.
+    /// Reads the state of a member as root.
     ///
-    /// An etcd before 3.5.9 sorts permissions of the same key as the version of Go does that it was built with. So their order
-    /// counts only where `is_ordered` says so.
-    pub async fn by(root: Caller, is_ordered: bool) -> anyhow::Result<MemberState> {
+    /// Before etcd 3.5.9, the order of permissions with the same key depends on the Go version of the build. So the
+    /// order is compared only if `is_ordered` is true.
+    pub async fn read(root: Caller, is_ordered: bool) -> anyhow::Result<MemberState> {
         let mut maintenance = root.maintenance();
         let range = |revision| RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
         let now = root.kv().range(root.request(range(0))).await?.into_inner();
@@ -54,8 +54,8 @@ impl MemberState {
         alarms.sort_unstable();
         let mut leases = Vec::new();
         for lease in root.leases().lease_leases(root.request(LeaseLeasesRequest {})).await?.into_inner().leases {
-            let ask = root.request(LeaseTimeToLiveRequest { id: lease.id, keys: true });
-            let mut lease = root.leases().lease_time_to_live(ask).await?.into_inner();
+            let request = root.request(LeaseTimeToLiveRequest { id: lease.id, keys: true });
+            let mut lease = root.leases().lease_time_to_live(request).await?.into_inner();
             lease.keys.sort_unstable();
             leases.push((lease.id, lease.granted_ttl, lease.keys));
         }
@@ -80,24 +80,24 @@ impl MemberState {
         Ok(MemberState { revision, history, members, alarms, leases, users, roles })
     }
 
-    /// The same, with the members that another one names.
+    /// Replaces the member list with that of `other`.
     pub fn with_members_of(self, other: MemberState) -> MemberState {
         MemberState { members: other.members, ..self }
     }
 
-    /// Where another member differs.
+    /// Describes each field that differs from `other`.
     pub fn differences(&self, other: &MemberState) -> Vec<String> {
-        fn of<T: PartialEq + Debug>(what: &str, one: &T, other: &T) -> Option<String> {
+        fn difference<T: PartialEq + Debug>(what: &str, one: &T, other: &T) -> Option<String> {
             (one != other).then(|| format!("{what}: {one:?} and {other:?}"))
         }
         let fields = [
-            of("revision", &self.revision, &other.revision),
-            of("history", &self.history, &other.history),
-            of("members", &self.members, &other.members),
-            of("alarms", &self.alarms, &other.alarms),
-            of("leases", &self.leases, &other.leases),
-            of("users", &self.users, &other.users),
-            of("roles", &self.roles, &other.roles),
+            difference("revision", &self.revision, &other.revision),
+            difference("history", &self.history, &other.history),
+            difference("members", &self.members, &other.members),
+            difference("alarms", &self.alarms, &other.alarms),
+            difference("leases", &self.leases, &other.leases),
+            difference("users", &self.users, &other.users),
+            difference("roles", &self.roles, &other.roles),
         ];
         fields.into_iter().flatten().collect()
     }

@@ -1,12 +1,11 @@
-//! Clusters of our members and etcds of one release, under everything that a client may send, and whether all of them come
-//! to the same.
+//! Checks that the members stay consistent in a mixed cluster of Forebay and one etcd release.
 //!
-//! Requests are made from a seed and sent to any member. After each batch the members must hold the same keys and history,
-//! leases, alarms, users, roles, permissions and members. Where a release is known to come to something else when a request
-//! is sent to itself, that request goes to one of ours: [`faults`] has the list.
+//! Requests are generated from a seed and sent to random members. After each batch, all members must have the same
+//! keys, history, leases, alarms, users, roles, permissions and member list. A request that would trigger a known bug
+//! of the release is sent to a Forebay member. [`etcd_bugs`] lists these bugs.
 
 mod actions;
-mod faults;
+mod etcd_bugs;
 pub mod history;
 mod member_state;
 mod sender;
@@ -17,9 +16,9 @@ use anyhow::Context as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use self::{
-    actions::{Action, Actions},
+    actions::{Action, ActionGenerator},
     member_state::MemberState,
-    sender::Senders,
+    sender::ActionSender,
 };
 use crate::{
     cluster::{Cluster, LIMIT},
@@ -27,15 +26,15 @@ use crate::{
     target::TargetKind,
 };
 
-/// Actions between two comparisons.
+/// Number of actions between two comparisons.
 const BATCH: usize = 60;
-/// Batches between two members that are killed and come back.
+/// A member is killed and restarted after this many batches.
 const KILL_EVERY: usize = 6;
 
-/// Batches of the shortest run.
+/// Minimum number of batches in a run.
 const BATCHES_MIN: usize = 3;
 
-/// Has such a cluster work for so long, or for a few batches if that takes longer.
+/// Tests a mixed cluster until `length` has passed, and for at least [`BATCHES_MIN`] batches.
 pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
     let etcd = TargetKind::Etcd(release);
@@ -43,27 +42,27 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
     let third = if random.random_bool(0.5) { TargetKind::Server } else { etcd };
     let args = ["--strict-reconfig-check=false", "--bcrypt-cost=4"];
     let mut cluster = Cluster::start(&[TargetKind::Server, etcd, third], &args).await?;
-    let mut senders = Senders::new(release);
-    senders.follow(cluster.running()).await?;
-    senders.add_root().await?;
-    let mut actions = Actions::new(seed);
+    let mut sender = ActionSender::new(release);
+    sender.set_members(cluster.running()).await?;
+    sender.add_root().await?;
+    let mut actions = ActionGenerator::new(seed);
     let (began, mut batch) = (Instant::now(), 0);
     while began.elapsed() < length || batch < BATCHES_MIN {
-        let sent = send(&mut senders, &mut actions, &mut random, BATCH).await;
-        same(&mut senders).await.with_context(|| {
-            format!("batch {batch} of seed {seed} beside etcd {release} ({senders}), after\n  {}", sent.join("\n  "))
+        let sent = send_batch(&mut sender, &mut actions, &mut random, BATCH).await;
+        wait_for_equal_state(&mut sender).await.with_context(|| {
+            format!("batch {batch} of seed {seed} beside etcd {release} ({sender}), after\n  {}", sent.join("\n  "))
         })?;
         batch += 1;
         if batch % KILL_EVERY == 0 {
             let member = random.random_range(0..3);
             let kind = cluster.members[member].kind;
             if kind == etcd {
-                senders.prepare_restart().await?;
+                sender.prepare_restart().await?;
             }
-            end(&mut cluster, member).await?;
+            kill_or_stop(&mut cluster, member).await?;
             cluster.restart_as(member, kind).await?;
-            senders.follow(cluster.running()).await?;
-            same(&mut senders)
+            sender.set_members(cluster.running()).await?;
+            wait_for_equal_state(&mut sender)
                 .await
                 .with_context(|| format!("the restart of {kind} {member} before batch {batch} of seed {seed}"))?;
         }
@@ -71,8 +70,8 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
     Ok(())
 }
 
-/// Kills a member. An etcd before 3.5.3 may lose or repeat entries by that, so it is stopped.
-async fn end(cluster: &mut Cluster, member: usize) -> anyhow::Result<()> {
+/// Kills a member. etcd 3.5.1 is stopped instead, because before 3.5.3 a kill may make it lose or repeat entries.
+async fn kill_or_stop(cluster: &mut Cluster, member: usize) -> anyhow::Result<()> {
     if cluster.members[member].kind == TargetKind::Etcd(Release::V3_5) {
         return cluster.stop(member).await;
     }
@@ -80,45 +79,50 @@ async fn end(cluster: &mut Cluster, member: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends a batch; some of it together. Returns what was sent, and to whom.
-async fn send(senders: &mut Senders, actions: &mut Actions, random: &mut StdRng, length: usize) -> Vec<String> {
+/// Sends a batch of actions, some of them concurrently. Returns a description of each.
+async fn send_batch(
+    sender: &mut ActionSender,
+    actions: &mut ActionGenerator,
+    random: &mut StdRng,
+    length: usize,
+) -> Vec<String> {
     let (mut sent, mut made) = (Vec::new(), 0);
     while made < length {
         let count = if random.random_bool(0.3) { 4 } else { 1 };
         made += count;
         let next: Vec<Action> = (0..count).map(|_| actions.next()).collect();
         // Changes of users, alarms or members are sent alone, so that their order is known.
-        let (together, alone): (Vec<_>, Vec<_>) = next.into_iter().partition(Action::is_about_keys);
-        sent.extend(senders.send_together(together, random).await);
+        let (together, alone): (Vec<_>, Vec<_>) = next.into_iter().partition(Action::is_key_operation);
+        sent.extend(sender.send_concurrently(together, random).await);
         for action in alone {
-            if let Some(revoke) = faults::revoke_before(&action).filter(|_| !senders.has_ordered_permissions()) {
-                sent.extend(senders.send_together(vec![revoke], random).await);
+            if let Some(revoke) = etcd_bugs::revoke_before(&action).filter(|_| !sender.has_ordered_permissions()) {
+                sent.extend(sender.send_concurrently(vec![revoke], random).await);
             }
-            sent.extend(senders.send_together(vec![action], random).await);
+            sent.extend(sender.send_concurrently(vec![action], random).await);
         }
     }
     sent
 }
 
-/// Waits until all members hold the same, and returns it.
-async fn same(senders: &mut Senders) -> anyhow::Result<MemberState> {
+/// Waits until all members have the same state, and returns it.
+async fn wait_for_equal_state(sender: &mut ActionSender) -> anyhow::Result<MemberState> {
     let began = Instant::now();
     loop {
-        let mut held = Vec::new();
-        for member in 0..senders.kinds().len() {
-            let root = senders.root(member).await;
-            held.push(MemberState::by(root, senders.has_ordered_permissions()).await);
+        let mut states = Vec::new();
+        for member in 0..sender.kinds().len() {
+            let root = sender.root(member).await;
+            states.push(MemberState::read(root, sender.has_ordered_permissions()).await);
         }
-        let held = held.into_iter().collect::<anyhow::Result<Vec<_>>>();
-        match held {
-            Ok(mut held) if held.iter().all(|one| *one == held[0]) => return Ok(held.swap_remove(0)),
-            // One of them may be behind.
+        let states = states.into_iter().collect::<anyhow::Result<Vec<_>>>();
+        match states {
+            Ok(mut states) if states.iter().all(|one| *one == states[0]) => return Ok(states.swap_remove(0)),
+            // A member may still be catching up.
             _ if began.elapsed() < LIMIT / 3 => tokio::time::sleep(Duration::from_millis(50)).await,
-            held => {
-                let (held, kinds) = (held?, senders.kinds());
+            states => {
+                let (states, kinds) = (states?, sender.kinds());
                 let mut differences = String::new();
-                for (other, kind) in held.iter().zip(&kinds).skip(1) {
-                    for what in held[0].differences(other) {
+                for (other, kind) in states.iter().zip(&kinds).skip(1) {
+                    for what in states[0].differences(other) {
                         differences += &format!("\n{} and {kind}: {what}", kinds[0]);
                     }
                 }

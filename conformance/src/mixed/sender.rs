@@ -1,4 +1,4 @@
-//! Sends requests to members of a cluster, as users that log in there.
+//! Sends actions to the members of a cluster as different users.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -16,15 +16,15 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     actions::Action,
-    faults::{ClusterCondition, reason},
+    etcd_bugs::{ClusterCondition, triggered_bug},
 };
 use crate::{cluster::ClusterMember, peers::Release, programs::Op, target::TargetKind};
 
 const ROOT: &str = "root";
-/// How long an answer is waited for.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time limit for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A user at a member.
+/// A connection to one member, with a user's token if the user is logged in.
 #[derive(Clone, Debug)]
 pub struct Caller {
     channel: Channel,
@@ -34,7 +34,7 @@ pub struct Caller {
 impl Caller {
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(PATIENCE);
+        request.set_timeout(RESPONSE_TIMEOUT);
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.parse().expect("a token is a header value"));
         }
@@ -102,41 +102,50 @@ impl Caller {
                 let id = self.learner().await?;
                 self.cluster().member_remove(self.request(MemberRemoveRequest { id })).await.map(drop)
             }
-            Action::Lead(index) => {
-                let wish = MoveLeaderRequest { target_id: ids[index % ids.len()] };
-                self.maintenance().move_leader(self.request(wish)).await.map(drop)
+            Action::MoveLeader(index) => {
+                let transfer = MoveLeaderRequest { target_id: ids[index % ids.len()] };
+                self.maintenance().move_leader(self.request(transfer)).await.map(drop)
             }
         }
     }
 }
 
-/// The voters that run, and what is known of the cluster by what was answered.
+/// Sends actions to the running voters, and tracks the cluster's auth and alarm state from the responses.
 #[derive(Debug)]
-pub struct Senders {
+pub struct ActionSender {
     release: Release,
     members: Vec<(TargetKind, Channel)>,
     ids: Vec<u64>,
-    /// By member and user.
+    /// Auth tokens by member index and user name.
     tokens: HashMap<(usize, String), String>,
     is_auth_on: bool,
     alarms: BTreeSet<i32>,
-    /// Alarms of two types were raised at once, and since then there was always one.
+    /// Set when alarms of two types are active at once, and cleared when no alarm is left.
     has_hidden_alarm: bool,
-    /// Requests that were carried out, those that were refused, those that only ours may get, and those of them that were
-    /// left out because there is none of ours.
-    counts: [usize; 4],
+    /// Statistics for failure reports.
+    counts: RequestCounts,
 }
 
-impl fmt::Display for Senders {
+#[derive(Clone, Copy, Debug, Default)]
+struct RequestCounts {
+    done: usize,
+    refused: usize,
+    /// Requests that would trigger a bug of the etcd release.
+    forebay_only: usize,
+    /// Requests for Forebay only that were not sent, because no Forebay member was running.
+    left_out: usize,
+}
+
+impl fmt::Display for ActionSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [done, refused, ours, left_out] = self.counts;
-        write!(f, "{done} requests carried out, {refused} refused, {ours} for ours alone, {left_out} left out")
+        let RequestCounts { done, refused, forebay_only, left_out } = self.counts;
+        write!(f, "{done} requests carried out, {refused} refused, {forebay_only} for ours alone, {left_out} left out")
     }
 }
 
-impl Senders {
-    pub fn new(release: Release) -> Senders {
-        Senders {
+impl ActionSender {
+    pub fn new(release: Release) -> ActionSender {
+        ActionSender {
             release,
             members: Vec::new(),
             ids: Vec::new(),
@@ -144,12 +153,12 @@ impl Senders {
             is_auth_on: false,
             alarms: BTreeSet::new(),
             has_hidden_alarm: false,
-            counts: [0; 4],
+            counts: RequestCounts::default(),
         }
     }
 
     /// Sends to these members from now on.
-    pub async fn follow<'n>(&mut self, members: impl Iterator<Item = &'n ClusterMember>) -> anyhow::Result<()> {
+    pub async fn set_members<'n>(&mut self, members: impl Iterator<Item = &'n ClusterMember>) -> anyhow::Result<()> {
         self.members = members.map(|node| (node.kind, node.channel.clone())).collect();
         self.tokens.clear();
         self.ids.clear();
@@ -161,9 +170,9 @@ impl Senders {
         Ok(())
     }
 
-    /// Makes the user that may do everything. Auth can be enabled from then on.
+    /// Creates the user root, without which auth cannot be enabled.
     pub async fn add_root(&mut self) -> anyhow::Result<()> {
-        let caller = self.nobody(0);
+        let caller = self.anonymous(0);
         let root = AuthUserAddRequest { name: ROOT.into(), password: ROOT.into(), ..Default::default() };
         caller.auth().user_add(caller.request(root)).await?;
         let grant = AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
@@ -176,12 +185,12 @@ impl Senders {
         self.release > Release::V3_5
     }
 
-    /// How many members there are, and what they are.
+    /// Returns the kind of each member.
     pub fn kinds(&self) -> Vec<TargetKind> {
         self.members.iter().map(|(kind, _)| *kind).collect()
     }
 
-    /// Turns auth off, for what is done without a token.
+    /// Disables auth, so that requests without a token succeed.
     pub async fn disable_auth(&mut self) -> anyhow::Result<()> {
         if self.is_auth_on {
             let root = self.root(0).await;
@@ -202,7 +211,8 @@ impl Senders {
         }
     }
 
-    /// Does what the manual asks for before an etcd 3.4 restarts, which applies entries after its last write again.
+    /// Writes a key before etcd 3.4 restarts, as the manual advises. That release reapplies all entries after its last
+    /// write.
     pub async fn prepare_restart(&mut self) -> anyhow::Result<()> {
         if self.release == Release::V3_4 {
             self.disarm().await?;
@@ -230,11 +240,11 @@ impl Senders {
     }
 
     /// Returns true if an old etcd checks no permissions now, because an alarm is raised.
-    pub fn is_lawless(&self) -> bool {
+    pub fn skips_permission_checks(&self) -> bool {
         self.release <= Release::V3_5_33 && self.is_auth_on && !self.alarms.is_empty()
     }
 
-    /// Ends every alarm.
+    /// Disarms all alarms.
     pub async fn disarm(&mut self) -> anyhow::Result<()> {
         let root = self.root(0).await;
         let raised = root.maintenance().alarm(root.request(AlarmRequest::default())).await?.into_inner().alarms;
@@ -247,50 +257,50 @@ impl Senders {
         Ok(())
     }
 
-    fn nobody(&self, member: usize) -> Caller {
+    fn anonymous(&self, member: usize) -> Caller {
         Caller { channel: self.members[member].1.clone(), token: None }
     }
 
-    /// Somebody who may do everything at this member.
+    /// Returns a caller for root at this member.
     pub async fn root(&mut self, member: usize) -> Caller {
         self.caller(member, ROOT).await
     }
 
-    /// A user, logged in if auth is on and that is possible.
+    /// Returns a caller for a user. The caller has no token if auth is off or the login fails.
     async fn caller(&mut self, member: usize, user: &str) -> Caller {
-        let nobody = self.nobody(member);
+        let anonymous = self.anonymous(member);
         if !self.is_auth_on {
-            return nobody;
+            return anonymous;
         }
         let key = (member, user.to_owned());
         if !self.tokens.contains_key(&key) {
             let login = AuthenticateRequest { name: user.to_owned(), password: user.to_owned() };
-            if let Ok(answer) = nobody.auth().authenticate(nobody.request(login)).await {
+            if let Ok(answer) = anonymous.auth().authenticate(anonymous.request(login)).await {
                 self.tokens.insert(key.clone(), answer.into_inner().token);
             }
         }
-        Caller { token: self.tokens.get(&key).cloned(), ..nobody }
+        Caller { token: self.tokens.get(&key).cloned(), ..anonymous }
     }
 
-    /// Sends these at once, each to a member of its own choice. Returns what was sent, to whom, and what came of it.
-    pub async fn send_together(&mut self, actions: Vec<Action>, random: &mut StdRng) -> Vec<String> {
+    /// Sends the actions concurrently, each to a random member. Returns a line for each, with user, member and result.
+    pub async fn send_concurrently(&mut self, actions: Vec<Action>, random: &mut StdRng) -> Vec<String> {
         let mut sending = Vec::new();
         for action in actions {
-            let at = ClusterCondition {
+            let condition = ClusterCondition {
                 auth: self.is_auth_on,
                 alarm: !self.alarms.is_empty(),
                 hidden_alarm: self.has_hidden_alarm,
             };
-            let reason = reason(self.release, &action, at);
-            let may = |member: &usize| reason.is_none() || self.members[*member].0 == TargetKind::Server;
-            let members: Vec<usize> = (0..self.members.len()).filter(may).collect();
-            self.counts[2] += usize::from(reason.is_some());
+            let bug = triggered_bug(self.release, &action, condition);
+            let is_eligible = |member: &usize| bug.is_none() || self.members[*member].0 == TargetKind::Server;
+            let members: Vec<usize> = (0..self.members.len()).filter(is_eligible).collect();
+            self.counts.forebay_only += usize::from(bug.is_some());
             let Some(&member) = members.choose(random) else {
-                self.counts[3] += 1;
+                self.counts.left_out += 1;
                 continue;
             };
             // Most requests for keys come from users with limited permissions.
-            let user = if action.is_about_keys() && random.random_bool(0.8) {
+            let user = if action.is_key_operation() && random.random_bool(0.8) {
                 ["u1", "u2"][random.random_range(0..2)]
             } else {
                 ROOT
@@ -301,15 +311,18 @@ impl Senders {
         let answers = join_all(sending.iter().map(|(caller, _, _, action)| caller.send(action, &ids))).await;
         let mut sent = Vec::new();
         for ((_, member, user, action), answer) in sending.into_iter().zip(answers) {
-            self.learn(member, user, &action, &answer);
-            let came = answer.map_or_else(|status| status.message().to_owned(), |()| "done".to_owned());
-            sent.push(format!("{user} at {} {member}: {action} -> {came}", self.members[member].0));
+            self.track_result(member, user, &action, &answer);
+            let result = answer.map_or_else(|status| status.message().to_owned(), |()| "done".to_owned());
+            sent.push(format!("{user} at {} {member}: {action} -> {result}", self.members[member].0));
         }
         sent
     }
 
-    fn learn(&mut self, member: usize, user: &str, action: &Action, answer: &Result<(), Status>) {
-        self.counts[usize::from(answer.is_err())] += 1;
+    fn track_result(&mut self, member: usize, user: &str, action: &Action, answer: &Result<(), Status>) {
+        match answer {
+            Ok(()) => self.counts.done += 1,
+            Err(_) => self.counts.refused += 1,
+        }
         match (action, answer) {
             (Action::AuthEnable, Ok(())) => self.is_auth_on = true,
             (Action::AuthDisable, Ok(())) => self.is_auth_on = false,
@@ -321,7 +334,7 @@ impl Senders {
             _ => {}
         }
         self.has_hidden_alarm = self.alarms.len() > 1 || self.has_hidden_alarm && !self.alarms.is_empty();
-        // Logging in anew is what clients do once their user has changed.
+        // These actions invalidate tokens, so all users log in again.
         if matches!(action, Action::UserDelete(_) | Action::PasswordChange(_) | Action::AuthDisable) {
             self.tokens.clear();
         }

@@ -17,12 +17,12 @@ use tonic::{
 
 use super::{MIRRORS, StreamingClient, get, put, start_gateway};
 use crate::{
-    cluster::{Cluster, once_healthy},
+    cluster::{Cluster, retry_while_unhealthy},
     gateways::Gateway,
     target::TargetKind,
 };
 
-/// Flags with which a busy machine is no reason for an election.
+/// Long election timeouts, so that a busy machine does not cause elections.
 const SLOW_ELECTIONS: &[&str] = &["--heartbeat-interval=300", "--election-timeout=3000"];
 
 /// Adds a member and removes a running follower while clients write and read through a gateway. No call may fail. The
@@ -125,7 +125,7 @@ impl GatewayClient {
     async fn remove(&self, id: u64) -> anyhow::Result<()> {
         let mut members = ClusterClient::new(self.channel.clone());
         let remove = async || members.member_remove(self.request(MemberRemoveRequest { id })).await;
-        once_healthy(remove).await.map(drop).context("the removal failed")
+        retry_while_unhealthy(remove).await.map(drop).context("the removal failed")
     }
 
     /// Writes and reads four keys in a loop until `change` is done. Returns the first failure of either.

@@ -35,7 +35,7 @@ use crate::{
     target::TargetKind,
 };
 
-/// How a member fails.
+/// The way in which a member fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     /// Its process is killed.

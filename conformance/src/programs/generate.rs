@@ -126,13 +126,13 @@ impl Generator {
     fn txn_op(&mut self) -> Op {
         self.revision += 1;
         let mut txn = self.txn(2);
-        if deletes_from_a_key(&txn) {
-            refer_to_nothing(&mut txn);
+        if has_open_ended_delete(&txn) {
+            clear_ignore_flags(&mut txn);
         }
         Op::Txn(txn)
     }
 
-    /// Returns mostly 0, and sometimes a revision that may be a little after the current one.
+    /// Returns a random revision from -1 to a little after the current one.
     fn some_revision(&mut self) -> i64 {
         self.rng.random_range(-1..=self.revision + 2)
     }
@@ -239,10 +239,10 @@ impl Generator {
 }
 
 /// Returns true if the txn, or a nested one, deletes all keys from a key on.
-fn deletes_from_a_key(txn: &pb::TxnRequest) -> bool {
+fn has_open_ended_delete(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(request_op::Request::RequestDeleteRange(delete)) => delete.range_end == FROM,
-        Some(request_op::Request::RequestTxn(txn)) => deletes_from_a_key(txn),
+        Some(request_op::Request::RequestTxn(txn)) => has_open_ended_delete(txn),
         _ => false,
     })
 }
@@ -250,11 +250,11 @@ fn deletes_from_a_key(txn: &pb::TxnRequest) -> bool {
 /// Removes `ignore_value` and `ignore_lease` from the puts of a txn. If a delete of all keys from a key on comes before
 /// such a put, etcd 3.7 does not notice that the key is gone, and ends with "index out of range" while it applies the
 /// txn.
-fn refer_to_nothing(txn: &mut pb::TxnRequest) {
+fn clear_ignore_flags(txn: &mut pb::TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(request_op::Request::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
-            Some(request_op::Request::RequestTxn(txn)) => refer_to_nothing(txn),
+            Some(request_op::Request::RequestTxn(txn)) => clear_ignore_flags(txn),
             _ => {}
         }
     }
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_program() {
+    fn the_seed_determines_the_program() {
         assert_eq!(generate(7, 50), generate(7, 50));
         assert_ne!(generate(7, 50), generate(8, 50));
     }

@@ -24,7 +24,7 @@ mod generate;
 mod ties;
 
 pub use generate::{Generator, generate};
-pub(crate) use ties::settle;
+pub(crate) use ties::normalize_ties;
 
 /// One operation of a program.
 #[derive(Clone, Debug, PartialEq)]
@@ -61,8 +61,8 @@ impl Op {
         match self.clone() {
             Op::Range(request) => {
                 // The order of keys with equal sort values is not defined.
-                let answer = s.range_quietly(request.clone()).await;
-                let answer = answer.map(|response| ties::settle(&request, response));
+                let answer = s.range_unrecorded(request.clone()).await;
+                let answer = answer.map(|response| ties::normalize_ties(&request, response));
                 s.record("range", &request, &answer);
             }
             Op::RangeStream(request) => drop(s.range_stream(request).await),

@@ -9,7 +9,7 @@ use forebay_proto::{
 
 /// Orders keys with equal sort values by key. If a limit cut the response, any of the last equal keys may be missing.
 /// So only their number and their sort value are kept.
-pub(crate) fn settle(request: &RangeRequest, mut response: RangeResponse) -> RangeResponse {
+pub(crate) fn normalize_ties(request: &RangeRequest, mut response: RangeResponse) -> RangeResponse {
     let Ok(target) = SortTarget::try_from(request.sort_target) else { return response };
     if target == SortTarget::Key {
         return response;
@@ -20,7 +20,7 @@ pub(crate) fn settle(request: &RangeRequest, mut response: RangeResponse) -> Ran
     if response.more
         && let Some(last) = response.kvs.chunk_by_mut(|a, b| compare(target, a, b) == Ordering::Equal).last()
     {
-        last.iter_mut().for_each(|kv| *kv = only(target, kv));
+        last.iter_mut().for_each(|kv| *kv = sort_value_only(target, kv));
     }
     response
 }
@@ -35,7 +35,7 @@ fn compare(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
     }
 }
 
-fn only(target: SortTarget, kv: &KeyValue) -> KeyValue {
+fn sort_value_only(target: SortTarget, kv: &KeyValue) -> KeyValue {
     let none = KeyValue::default();
     match target {
         SortTarget::Key => KeyValue { key: kv.key.clone(), ..none },
@@ -55,11 +55,11 @@ mod tests {
     }
 
     #[test]
-    fn equal_keys_are_ordered_and_the_cut_ones_forgotten() {
+    fn ties_are_sorted_by_key_and_masked_at_the_limit() {
         let request = RangeRequest { sort_target: SortTarget::Version.into(), ..Default::default() };
         let answer = |kvs: [KeyValue; 4]| RangeResponse { kvs: kvs.into(), more: true, ..Default::default() };
-        let one = settle(&request, answer([kv("b", 1), kv("a", 1), kv("c", 2), kv("d", 2)]));
-        let other = settle(&request, answer([kv("a", 1), kv("b", 1), kv("e", 2), kv("c", 2)]));
+        let one = normalize_ties(&request, answer([kv("b", 1), kv("a", 1), kv("c", 2), kv("d", 2)]));
+        let other = normalize_ties(&request, answer([kv("a", 1), kv("b", 1), kv("e", 2), kv("c", 2)]));
         assert_eq!(one, other);
         assert_eq!(one.kvs[0], kv("a", 1));
     }

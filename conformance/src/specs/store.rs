@@ -112,7 +112,7 @@ impl Store {
     }
 
     /// Causes the fault, and waits until the gateway responds again. Its first response must be correct.
-    pub(super) async fn suffer(&mut self, fault: &Fault) -> anyhow::Result<()> {
+    pub(super) async fn inject(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match (fault, &mut self.members) {
             (Fault::Kill, Members::One(target)) => {
                 target.kill();
@@ -199,6 +199,6 @@ fn all() -> RangeRequest {
 /// Returns all keys at the current revision.
 async fn everything(channel: &Channel) -> Result<RangeResponse, Status> {
     let mut response = KvClient::new(channel.clone()).range(all()).await?.into_inner();
-    super::forget_who(&mut response);
+    super::clear_member_fields(&mut response);
     Ok(response)
 }

@@ -23,7 +23,7 @@ tests! {
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), hostile::successful_attacks);
     OwnCore nothing_works_through_the_gateway_over_the_server =
         finds_nothing(TargetKind::GatewayOverServer, hostile::successful_attacks);
-    Light the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4;
+    Light the_threat_model_lists_the_attacks_that_work_on_etcd_3_4;
     Heavy h1_streams_without_end_take_the_memory_of_etcd_3_4;
     Light h4_idle_sockets_under_tls_stay_at_etcd_3_4;
 }
@@ -38,8 +38,8 @@ async fn exactly_the_listed_attacks_work_on_etcd_3_4() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The rows of the threat model say where an attack works on etcd 3.4.23, and what shows it.
-async fn the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4() -> anyhow::Result<()> {
+/// Each row of the threat model says if its attack works on etcd 3.4.23, and names the test that proves this.
+async fn the_threat_model_lists_the_attacks_that_work_on_etcd_3_4() -> anyhow::Result<()> {
     let path = sources::root().join("THREAT_MODEL.md");
     let model = std::fs::read_to_string(path).expect("the threat model is there");
     let own = sources::test_names(&["conformance/tests/it/hostile.rs"])?;
@@ -48,9 +48,9 @@ async fn the_threat_model_says_of_each_row_whether_it_works_on_etcd_3_4() -> any
     for row in rows {
         let [id, _, control, _] = row[..] else { panic!("a row has four cells: {row:?}") };
         let tried: Vec<bool> =
-            ATTEMPTS.iter().filter(|attempt| attempt.row == id).map(|one| one.works_on_3_4).collect();
+            ATTEMPTS.iter().filter(|attempt| attempt.row == id).map(|attempt| attempt.works_on_3_4).collect();
         match control.split_once(": ") {
-            Some((says, "`hostile`")) => assert_eq!(says == "works", tried.contains(&true), "{id}"),
+            Some((claim, "`hostile`")) => assert_eq!(claim == "works", tried.contains(&true), "{id}"),
             Some(("works", test)) => assert!(own.contains(test.trim_matches('`')), "{id}: {test}"),
             _ => assert!(control == "there is no such page" && tried.is_empty(), "{id}: {control}"),
         }
