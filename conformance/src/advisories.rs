@@ -10,15 +10,16 @@ use forebay_proto::{
     authpb::Permission,
     etcdserverpb::{
         self as pb, alarm_request::AlarmAction, auth_client::AuthClient, cluster_client::ClusterClient,
-        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient, request_op,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+        watch_client::WatchClient,
     },
 };
 use futures::future::BoxFuture;
 use tonic::{Request, Status, transport::Channel};
 
 use crate::{
-    session,
+    cases::requests::{FROM, Operation as _, always, watch_range},
+    grpc, session,
     target::{ROOT_PASSWORD, Target, TargetKind},
 };
 
@@ -49,13 +50,13 @@ pub const EXPLOITS: &[Exploit] = &[
         id: "CVE-2026-33343",
         about: "a read in a nested txn",
         works_on_3_4: true,
-        run: |fixture| Box::pin(fixture.nested_txn(request_op::Request::RequestRange(range("b")))),
+        run: |fixture| Box::pin(fixture.nested_txn(range("b").op())),
     },
     Exploit {
         id: "CVE-2026-33343",
         about: "a write in a nested txn",
         works_on_3_4: true,
-        run: |fixture| Box::pin(fixture.nested_txn(request_op::Request::RequestPut(put("b")))),
+        run: |fixture| Box::pin(fixture.nested_txn(put("b").op())),
     },
     Exploit {
         id: "CVE-2026-44283",
@@ -151,34 +152,17 @@ pub struct Fixture {
     _target: Target,
 }
 
-fn key(name: &'static str) -> Bytes {
-    name.into()
-}
-
 fn range(name: &'static str) -> pb::RangeRequest {
-    pb::RangeRequest { key: key(name), serializable: true, ..Default::default() }
+    pb::RangeRequest { key: name.into(), serializable: true, ..Default::default() }
 }
 
 fn put(name: &'static str) -> pb::PutRequest {
-    pb::PutRequest { key: key(name), value: "taken over".into(), ..Default::default() }
-}
-
-fn op(request: request_op::Request) -> pb::RequestOp {
-    pb::RequestOp { request: Some(request) }
-}
-
-fn always(request: request_op::Request) -> pb::TxnRequest {
-    pb::TxnRequest { success: vec![op(request)], ..Default::default() }
+    pb::PutRequest { key: name.into(), value: "taken over".into(), ..Default::default() }
 }
 
 /// Makes a request with a user's token.
 fn with_token<M>(token: Option<&str>, message: M) -> Request<M> {
-    let mut request = Request::new(message);
-    request.set_timeout(LIMIT);
-    if let Some(token) = token {
-        request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
-    }
-    request
+    grpc::request(message, token, LIMIT)
 }
 
 /// Returns true if the call succeeded, and false if it was refused. Any other failure is an error, because it does not
@@ -214,13 +198,13 @@ impl Fixture {
             auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() }).await?;
         }
         for (perm_type, name) in [(2, "a"), (1, "w")] {
-            let perm = Some(Permission { perm_type, key: key(name), range_end: Bytes::new() });
+            let perm = Some(Permission { perm_type, key: name.into(), range_end: Bytes::new() });
             auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "some".to_owned(), perm }).await?;
         }
         LeaseClient::new(channel.clone()).lease_grant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }).await?;
         let mut kv = KvClient::new(channel.clone());
         for (name, lease) in [("a", 0), ("b", LEASE), ("w", 0)] {
-            kv.put(pb::PutRequest { key: key(name), value: "theirs".into(), lease, ..Default::default() }).await?;
+            kv.put(pb::PutRequest { key: name.into(), value: "theirs".into(), lease, ..Default::default() }).await?;
         }
         auth.auth_enable(pb::AuthEnableRequest {}).await?;
         let mut log_in = async |name: &str, password: &str| {
@@ -246,10 +230,7 @@ impl Fixture {
     }
 
     async fn open_ended_watch(&self) -> anyhow::Result<bool> {
-        let create = pb::WatchCreateRequest { key: key("a"), range_end: key("\0"), ..Default::default() };
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let requests = futures::StreamExt::chain(futures::stream::iter([create]), futures::stream::pending());
-        let mut watch = Request::new(requests);
+        let mut watch = Request::new(grpc::watch_requests(watch_range("a", FROM)));
         watch.metadata_mut().insert("token", self.alice.parse()?);
         let mut events = match WatchClient::new(self.channel.clone()).watch(watch).await {
             Ok(opened) => opened.into_inner(),
@@ -272,13 +253,13 @@ impl Fixture {
         }
     }
 
-    async fn nested_txn(&self, request: request_op::Request) -> anyhow::Result<bool> {
-        let inner = request_op::Request::RequestTxn(always(request));
-        is_allowed(self.kv().txn(with_token(Some(&self.alice), always(inner))).await)
+    async fn nested_txn(&self, op: pb::RequestOp) -> anyhow::Result<bool> {
+        let inner = always([op]).op();
+        is_allowed(self.kv().txn(with_token(Some(&self.alice), always([inner]))).await)
     }
 
     async fn txn_put(&self, put: pb::PutRequest) -> anyhow::Result<bool> {
-        is_allowed(self.kv().txn(with_token(Some(&self.alice), always(request_op::Request::RequestPut(put)))).await)
+        is_allowed(self.kv().txn(with_token(Some(&self.alice), always([put.op()]))).await)
     }
 
     async fn members_without_token(&self) -> anyhow::Result<bool> {
@@ -309,7 +290,7 @@ impl Fixture {
 
     async fn delete_without_space(&self) -> anyhow::Result<bool> {
         self.raise_no_space(Some(&self.root)).await?;
-        let delete = pb::DeleteRangeRequest { key: key("b"), ..Default::default() };
+        let delete = pb::DeleteRangeRequest { key: "b".into(), ..Default::default() };
         is_allowed(self.kv().delete_range(with_token(Some(&self.alice), delete)).await)
     }
 
@@ -332,7 +313,7 @@ impl Fixture {
     async fn read_after_revocation(&self) -> anyhow::Result<bool> {
         anyhow::ensure!(self.can_read(&self.alice, "a").await?, "alice may read it before");
         let revoke =
-            pb::AuthRoleRevokePermissionRequest { role: "some".to_owned(), key: key("a"), range_end: Bytes::new() };
+            pb::AuthRoleRevokePermissionRequest { role: "some".to_owned(), key: "a".into(), range_end: Bytes::new() };
         AuthClient::new(self.channel.clone()).role_revoke_permission(with_token(Some(&self.root), revoke)).await?;
         // The old token has the previous auth revision. A new login must not have more permissions.
         let log_in = pb::AuthenticateRequest { name: "alice".to_owned(), password: "secret".to_owned() };

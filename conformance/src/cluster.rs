@@ -456,6 +456,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the client URLs of all members.
+    pub fn urls(&self) -> Vec<String> {
+        self.members.iter().map(ClusterMember::url).collect()
+    }
+
     /// Returns the running members.
     pub fn running(&self) -> impl Iterator<Item = &ClusterMember> {
         self.members.iter().filter(|node| node.is_running())

@@ -3,17 +3,21 @@
 use forebay_proto::{
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, AuthRoleListRequest, AuthUserListRequest, CompactionRequest,
-        DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-        LeaseTimeToLiveRequest, Member, MemberListRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp,
-        StatusRequest, TxnRequest, alarm_request::AlarmAction, auth_client::AuthClient, cluster_client::ClusterClient,
-        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient, request_op,
+        HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, Member,
+        MemberListRequest, MemberUpdateRequest, PutRequest, StatusRequest, alarm_request::AlarmAction,
+        auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient,
     },
     mvccpb::KeyValue,
 };
 
 use tonic::transport::Channel;
 
-use crate::{session, target::Target};
+use crate::{
+    cases::requests::{Operation as _, all, always, del},
+    session,
+    target::Target,
+};
 
 /// All data of a member.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,8 +48,7 @@ pub struct Progress {
 /// Reads all data of a member.
 pub async fn content(target: &Target) -> anyhow::Result<Content> {
     let channel = session::connect(target).await?;
-    let everything = RangeRequest { key: b"\0"[..].into(), range_end: b"\0"[..].into(), ..Default::default() };
-    let answer = KvClient::new(channel.clone()).range(everything).await?.into_inner();
+    let answer = KvClient::new(channel.clone()).range(all()).await?.into_inner();
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let hash = maintenance.hash_kv(HashKvRequest::default()).await?.into_inner().hash;
     let alarms = maintenance.alarm(AlarmRequest::default()).await?.into_inner().alarms;
@@ -106,13 +109,8 @@ pub async fn write(target: &Target, round: &str) -> anyhow::Result<()> {
     for n in 0..20 {
         kv.put(put(format!("{round}/{:02}", n % 13), if n % 5 == 0 { granted.id } else { 0 })).await?;
     }
-    let ops = ["x", "y"]
-        .map(|key| RequestOp { request: Some(request_op::Request::RequestPut(put(format!("{round}/txn/{key}"), 0))) });
-    kv.txn(TxnRequest { success: ops.to_vec(), ..Default::default() }).await?;
-    let deleted = kv
-        .delete_range(DeleteRangeRequest { key: format!("{round}/03").into(), ..Default::default() })
-        .await?
-        .into_inner();
+    kv.txn(always(["x", "y"].map(|key| put(format!("{round}/txn/{key}"), 0).op()))).await?;
+    let deleted = kv.delete_range(del(format!("{round}/03"))).await?.into_inner();
     let revision = deleted.header.unwrap_or_default().revision - 10;
     kv.compact(CompactionRequest { revision, physical: true }).await?;
     kv.put(put(format!("{round}/last"), 0)).await?;

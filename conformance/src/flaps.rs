@@ -14,15 +14,13 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use forebay_proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
-};
-use futures::stream;
+use forebay_proto::etcdserverpb::{WatchCreateRequest, kv_client::KvClient, watch_client::WatchClient};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use crate::{
-    cases::requests::{get, put},
+    cases::requests::{get, put, watch_range},
+    grpc::watch_requests,
     session,
     target::{Target, TargetKind},
 };
@@ -152,15 +150,7 @@ async fn watch(channel: Channel, progress: Arc<SharedProgress>) -> anyhow::Resul
     let mut seen = BTreeMap::new();
     let mut next = 1;
     loop {
-        let create = WatchCreateRequest {
-            key: "flaps/".into(),
-            range_end: "flaps0".into(),
-            start_revision: next,
-            ..Default::default()
-        };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // Keep the stream of requests open.
-        let requests = stream::StreamExt::chain(stream::iter([request]), stream::pending());
+        let requests = watch_requests(WatchCreateRequest { start_revision: next, ..watch_range("flaps/", "flaps0") });
         let opened = timeout(Duration::from_secs(5), client.watch(requests)).await;
         let Ok(Ok(responses)) = opened else {
             sleep(Duration::from_millis(50)).await;

@@ -1,16 +1,12 @@
 //! Runs gateways in front of any endpoints.
 
-use std::{net::SocketAddr, process::Command, time::Instant};
+use std::{net::SocketAddr, process::Command};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-use crate::{
-    http, peers,
-    process::{Process, START_LIMIT},
-    target::free_addresses,
-};
+use crate::{http, peers, process::Process, target::free_addresses};
 
 /// A gateway. Its process ends when the value is dropped.
 #[derive(Debug)]
@@ -31,8 +27,7 @@ impl Gateway {
         let mut command = Command::new(peers::forebay()?);
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "warn"]);
         command.args(["--listen-client-urls", &format!("http://{client}")]).args(args);
-        let mut process = Process::spawn(command, client, dir.path().join("log"))?;
-        process.wait_until_serving().await?;
+        let process = Process::start(command, client, dir.path().join("log")).await?;
         let gateway = Gateway { client, process, _dir: dir };
         if !args.contains(&"--mirror=off") {
             gateway.wait_for_mirror().await?;
@@ -73,12 +68,7 @@ impl Gateway {
 
     /// Waits until the gateway answers from its mirror.
     pub async fn wait_for_mirror(&self) -> anyhow::Result<()> {
-        let started = Instant::now();
-        while self.metric("forebay_mirror_serving").await? != Some(1.0) {
-            ensure!(started.elapsed() < START_LIMIT, "no mirror after {START_LIMIT:?}:\n{}", self.process.log());
-            tokio::time::sleep(std::time::Duration::from_millis(15)).await;
-        }
-        Ok(())
+        self.process.wait_for_mirror().await
     }
 
     /// Returns the value of a metric without labels.

@@ -11,16 +11,16 @@ use forebay_loadtest::{
     client::{Connection, Target as Client},
     history::{Recording, RecordingConfig},
 };
-use forebay_proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient, watch_request::RequestUnion,
-};
-use futures::{StreamExt as _, stream};
+use forebay_proto::etcdserverpb::{WatchResponse, watch_client::WatchClient};
+use futures::StreamExt as _;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use crate::{
+    cases::requests::watch_range,
     cluster::Cluster,
     gateways::Gateway,
+    grpc::watch_requests,
     target::{Target, TargetKind},
 };
 
@@ -116,9 +116,7 @@ pub async fn with_a_restore(kind: TargetKind, cycles: usize, seed: u64) -> anyho
 /// Opens a watch of all recorded keys, and waits until it is created.
 async fn watch(gateway: &Gateway) -> anyhow::Result<Streaming<WatchResponse>> {
     let connection = connections(&urls(std::slice::from_ref(gateway))).await?.remove(0);
-    let create = WatchCreateRequest { key: "check/".into(), range_end: "check0".into(), ..Default::default() };
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = stream::iter([request]).chain(stream::pending());
+    let requests = watch_requests(watch_range("check/", "check0"));
     let mut messages = WatchClient::new(connection).watch(requests).await?.into_inner();
     ensure!(messages.message().await?.is_some_and(|message| message.created), "a watch is created");
     Ok(messages)
@@ -127,8 +125,7 @@ async fn watch(gateway: &Gateway) -> anyhow::Result<Streaming<WatchResponse>> {
 /// Kills the leader of three members or moves the leadership, in turn, this many times.
 pub async fn with_leaders_killed(kind: TargetKind, cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let mut cluster = Cluster::start(&[kind; 3], &[]).await?;
-    let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
-    let gateways = two_gateways(&upstream).await?;
+    let gateways = two_gateways(&cluster.urls()).await?;
     let recording = Recording::begin(recording_config(seed), &connections(&urls(&gateways)).await?).await?;
     for cycle in 0..cycles {
         sleep(FAULT_INTERVAL).await;

@@ -14,7 +14,7 @@ use forebay_loadtest::{
     client,
 };
 use forebay_proto::etcdserverpb::{
-    self as pb, auth_client::AuthClient, kv_client::KvClient, maintenance_client::MaintenanceClient, request_op,
+    self as pb, auth_client::AuthClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
 use futures::{
@@ -26,6 +26,8 @@ use tokio::{io::AsyncWriteExt as _, time};
 use tonic::{Request, Status, client::Grpc, transport::Channel};
 
 use crate::{
+    cases::requests::{Operation as _, always, get},
+    grpc,
     http::Call,
     peers::Release,
     session,
@@ -189,7 +191,7 @@ const ORIGIN: &str = "https://console.example:443";
 impl Fixture {
     /// Starts a target with all protections against web pages, and with debug logs.
     async fn start(kind: TargetKind) -> anyhow::Result<Fixture> {
-        let mut args = vec!["--cors", ORIGIN, "--host-whitelist", "127.0.0.1", "--bcrypt-cost", "4"];
+        let mut args = vec!["--cors", ORIGIN, "--host-whitelist", "127.0.0.1"];
         match kind.release() {
             // etcd 3.4 uses this logger by default.
             Some(Release::V3_4) => args.extend(["--logger", "capnslog", "--debug"]),
@@ -206,12 +208,7 @@ impl Fixture {
 
     /// Makes a request with root's token.
     fn request<M>(&self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
-        request.set_timeout(LIMIT);
-        if let Some(token) = &self.root {
-            request.metadata_mut().insert("token", token.parse().expect("a token is ASCII"));
-        }
-        request
+        grpc::request(message, self.root.as_deref(), LIMIT)
     }
 
     /// Sends a request as a normal client. Returns how long it took.
@@ -246,7 +243,7 @@ impl Fixture {
         while let Some(piece) = pieces.next() {
             call.extend(frames::frame(frames::CONTINUATION, end(pieces.peek().is_none()), 1, piece));
         }
-        let range = pb::RangeRequest { key: "normal".into(), ..Default::default() }.encode_to_vec();
+        let range = get("normal").encode_to_vec();
         let len = u32::try_from(range.len())?.to_be_bytes();
         call.extend(frames::frame(frames::DATA, frames::END_STREAM, 1, &[&[0], &len[..], &range].concat()));
         // The server may close the connection before it has read everything.
@@ -290,12 +287,8 @@ impl Fixture {
     }
 
     async fn accepts_oversized_nested_txn(&self) -> anyhow::Result<bool> {
-        let op = |request| pb::RequestOp { request: Some(request) };
-        let range =
-            || op(request_op::Request::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }));
-        let inner = || pb::TxnRequest { success: (0..128).map(|_| range()).collect(), ..Default::default() };
-        let inner = || op(request_op::Request::RequestTxn(inner()));
-        let outer = pb::TxnRequest { success: (0..128).map(|_| inner()).collect(), ..Default::default() };
+        let inner = always(vec![get("a").op(); 128]);
+        let outer = always(vec![inner.op(); 128]);
         is_accepted(self.kv().txn(self.request(outer)).await, "etcdserver: too many operations in txn request")
     }
 
@@ -374,7 +367,7 @@ impl Fixture {
         self.time_normal_put().await?;
         let before = lines().await?;
         for n in 0..VERSIONS {
-            let mut request = self.request(pb::RangeRequest { key: format!("said/{n}").into(), ..Default::default() });
+            let mut request = self.request(get(format!("said/{n}")));
             request.metadata_mut().insert("client-api-version", format!("3.9.{n}").parse()?);
             self.kv().range(request).await?;
         }

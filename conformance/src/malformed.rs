@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use bytes::{Buf as _, BufMut as _};
+use bytes::Bytes;
 use forebay_proto::{
     DESCRIPTORS,
     etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient},
@@ -21,14 +21,10 @@ use prost_types::{
     field_descriptor_proto::{Label, Type},
 };
 use tokio::time;
-use tonic::{
-    Status,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    transport::Channel,
-};
+use tonic::{client::Grpc, transport::Channel};
 
 use crate::{
+    grpc::RawCodec,
     http::Call,
     session,
     target::{Target, TargetKind},
@@ -54,7 +50,7 @@ struct MalformedRequest {
     path: String,
     /// The changed field and the change. For a nested field, the outer fields come first, separated by colons.
     about: String,
-    message: Vec<u8>,
+    message: Bytes,
 }
 
 impl MalformedRequest {
@@ -85,7 +81,7 @@ fn all() -> Vec<MalformedRequest> {
                     all.extend(variants.map(|(about, fields)| MalformedRequest {
                         path: path.clone(),
                         about,
-                        message: encoded(&fields),
+                        message: encoded(&fields).into(),
                     }));
                 }
             }
@@ -236,45 +232,6 @@ fn encoded(fields: &[Field]) -> Vec<u8> {
     out
 }
 
-/// A codec that sends encoded messages, and ignores the content of responses.
-#[derive(Clone, Copy, Default)]
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Vec<u8>;
-    type Decode = ();
-    type Encoder = Raw;
-    type Decoder = Raw;
-
-    fn encoder(&mut self) -> Raw {
-        Raw
-    }
-
-    fn decoder(&mut self) -> Raw {
-        Raw
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = ();
-    type Error = Status;
-
-    fn decode(&mut self, answer: &mut DecodeBuf<'_>) -> Result<Option<()>, Status> {
-        answer.advance(answer.remaining());
-        Ok(Some(()))
-    }
-}
-
 /// Sends all requests. Returns the faults that made the member end, without repetitions.
 pub async fn crash_causes(kind: TargetKind) -> anyhow::Result<BTreeSet<String>> {
     let mut requests = all();
@@ -354,7 +311,7 @@ impl Fixture {
             let path = request.path.parse().expect("a method is a path");
             // Client streams get one message. The call ends when it is dropped.
             let message = futures::stream::iter([request.message.clone()]);
-            let mut answer = grpc.streaming(tonic::Request::new(message), path, Raw).await.ok()?.into_inner();
+            let mut answer = grpc.streaming(tonic::Request::new(message), path, RawCodec).await.ok()?.into_inner();
             answer.message().await.ok()
         };
         let _ = time::timeout(RESPONSE_TIMEOUT, call).await;

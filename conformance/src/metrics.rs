@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 
-use crate::{http::Call, target::Target};
+use crate::{allowed::matches, http::Call, target::Target};
 
 /// The parts of a family that dashboards and alerts depend on. Values are not compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,7 +53,7 @@ fn split(labels: &str) -> impl Iterator<Item = (&str, &str)> {
     labels.split("\",").filter_map(|label| label.trim_end_matches('"').split_once("=\""))
 }
 
-/// A family that only one side has, with the reason. A `*` at the end matches any text.
+/// A family that only one side has, with the reason. A `*` matches any text.
 pub type Reason = (&'static str, &'static str);
 
 /// Families that an etcd member has and a Forebay member does not have.
@@ -81,15 +81,7 @@ pub const ABSENT: &[Reason] = &[
 
 /// Returns the reason why a family is in a list.
 pub fn reason(list: &[Reason], name: &str) -> Option<&'static str> {
-    let covers = |pattern: &str| match pattern.strip_suffix('*') {
-        Some(prefix) if prefix.contains('*') => {
-            let (start, middle) = prefix.split_once('*').expect("there is a star");
-            name.starts_with(start) && name.contains(middle)
-        }
-        Some(prefix) => name.starts_with(prefix),
-        None => name == pattern,
-    };
-    list.iter().find(|(pattern, _)| covers(pattern)).map(|(_, reason)| *reason)
+    list.iter().find(|(pattern, _)| matches(pattern, name)).map(|(_, reason)| *reason)
 }
 
 #[cfg(test)]

@@ -11,16 +11,17 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use forebay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
-    RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient,
-    lease_client::LeaseClient, request_op, watch_client::WatchClient, watch_request::RequestUnion,
+    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
 };
 use serde_json::Value;
 use tempfile::TempDir;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::{
+    cases::requests::{Operation as _, always, del, range, watch_range},
     cluster::Cluster,
+    grpc::watch_requests,
     http::Call,
     peers,
     process::Process,
@@ -87,7 +88,7 @@ impl MonitoringStack {
         let [gateway_at, prometheus_at] = free_addresses()?;
         let policy = dir.path().join("policy.yaml");
         fs::write(&policy, POLICY)?;
-        let endpoints: Vec<String> = cluster.members.iter().map(crate::cluster::ClusterMember::url).collect();
+        let endpoints = cluster.urls();
         let mut command = Command::new(peers::forebay()?);
         command.args(["gateway", "--endpoints", &endpoints.join(","), "--log-level", "error", "--policy"]).arg(&policy);
         command.args(["--listen-client-urls", &format!("http://{gateway_at}")]);
@@ -124,7 +125,10 @@ impl MonitoringStack {
         let channel = Endpoint::from_shared(format!("http://{}", self.gateway_at))?.connect().await?;
         let mut kv = KvClient::new(channel.clone());
         let put = |key: String| PutRequest { key: key.into(), value: b"v".repeat(200).into(), ..Default::default() };
-        let mut watch = watch(&channel, b"/work/").await?;
+        let requests = watch_requests(watch_range("/work/", "/work0"));
+        let mut watch = WatchClient::new(channel.clone()).watch(requests).await?.into_inner();
+        // Wait until the watcher is created.
+        watch.message().await?;
         for number in 0..10 {
             kv.put(put(format!("/work/{number}"))).await?;
             kv.put(put(format!("/counted/{number}"))).await?;
@@ -134,16 +138,10 @@ impl MonitoringStack {
             }
         }
         watch.message().await?;
-        let range = |key: &str| RangeRequest {
-            key: key.to_owned().into(),
-            range_end: b"/x".to_vec().into(),
-            ..Default::default()
-        };
-        kv.range(range("/a")).await?;
-        kv.range(RangeRequest { serializable: true, ..range("/a") }).await?;
-        let op = RequestOp { request: Some(request_op::Request::RequestPut(put("/work/txn".to_owned()))) };
-        let revision = kv.txn(TxnRequest { success: vec![op], ..Default::default() }).await?.into_inner();
-        kv.delete_range(DeleteRangeRequest { key: "/work/1".into(), ..Default::default() }).await?;
+        kv.range(range("/a", "/x")).await?;
+        kv.range(RangeRequest { serializable: true, ..range("/a", "/x") }).await?;
+        let revision = kv.txn(always([put("/work/txn".to_owned()).op()])).await?.into_inner();
+        kv.delete_range(del("/work/1")).await?;
         let revision = revision.header.unwrap_or_default().revision;
         let _ = kv.compact(CompactionRequest { revision: revision - 5, physical: false }).await;
         let mut leases = LeaseClient::new(channel.clone());
@@ -198,19 +196,6 @@ impl MonitoringStack {
         ensure!(answer["status"] == "success", "{path}: {}", answer["error"]);
         Ok(answer)
     }
-}
-
-async fn watch(
-    channel: &Channel,
-    prefix: &'static [u8],
-) -> anyhow::Result<tonic::Streaming<forebay_proto::etcdserverpb::WatchResponse>> {
-    let create = WatchCreateRequest { key: prefix.into(), range_end: b"/work0"[..].into(), ..Default::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    // Keep the stream of requests open, because otherwise the watch ends.
-    let requests = futures::StreamExt::chain(tokio_stream::iter([create]), futures::stream::pending());
-    let mut stream = WatchClient::new(channel.clone()).watch(requests).await?.into_inner();
-    stream.message().await?;
-    Ok(stream)
 }
 
 fn prometheus_config(rules: &[PathBuf], members: &[&str], gateway: SocketAddr) -> String {

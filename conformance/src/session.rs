@@ -37,8 +37,6 @@ pub struct Session {
     pub channel: Channel,
     /// Names for the IDs of this run.
     pub names: Names,
-    /// The target's client address, for requests that are not gRPC.
-    pub client: std::net::SocketAddr,
     /// Everything recorded so far.
     pub steps: Vec<Step>,
     metadata: Vec<(MetadataKey<Ascii>, MetadataValue<Ascii>)>,
@@ -54,8 +52,7 @@ macro_rules! unary {
                 $(#[$doc])*
                 pub async fn $method(&mut self, request: $request) -> Option<$response> {
                     let mut client = $client::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-                    let prepared = self.prepare(request.clone());
-                    let answer = with_timeout(async move { client.$call(prepared).await }).await;
+                    let answer = with_timeout(client.$call(self.prepare(request.clone()))).await;
                     self.record(stringify!($method), &request, &answer);
                     answer.ok()
                 }
@@ -169,7 +166,7 @@ impl Session {
             names.text(&address.to_string(), name);
         }
         let (steps, metadata) = Default::default();
-        Ok(Session { channel, names, client: target.client, steps, metadata, named_leases: 0 })
+        Ok(Session { channel, names, steps, metadata, named_leases: 0 })
     }
 
     /// Adds this metadata to every later request.
@@ -210,8 +207,7 @@ impl Session {
     /// Lease.LeaseGrant. IDs chosen by the server are recorded as `lease 1`, `lease 2` and so on.
     pub async fn grant(&mut self, request: pb::LeaseGrantRequest) -> Option<pb::LeaseGrantResponse> {
         let mut client = LeaseClient::new(self.channel.clone());
-        let prepared = self.prepare(request);
-        let answer = with_timeout(async move { client.lease_grant(prepared).await }).await;
+        let answer = with_timeout(client.lease_grant(self.prepare(request))).await;
         if let Ok(granted) = &answer
             && request.id == 0
         {
@@ -227,8 +223,7 @@ impl Session {
     /// the granted TTL, a little less, or neither.
     pub async fn time_to_live(&mut self, request: pb::LeaseTimeToLiveRequest) -> Option<pb::LeaseTimeToLiveResponse> {
         let mut client = LeaseClient::new(self.channel.clone());
-        let prepared = self.prepare(request);
-        let answer = with_timeout(async move { client.lease_time_to_live(prepared).await }).await;
+        let answer = with_timeout(client.lease_time_to_live(self.prepare(request))).await;
         let mut tree = outcome(&self.names, answer.as_ref());
         if let Ok(lease) = &answer
             && lease.granted_ttl > 0
@@ -279,8 +274,7 @@ impl Session {
     /// Maintenance.Hash. The hash depends on the IDs of this run, so only the other fields are compared.
     pub async fn hash(&mut self) -> Option<pb::HashResponse> {
         let mut client = MaintenanceClient::new(self.channel.clone());
-        let prepared = self.prepare(pb::HashRequest {});
-        let answer = with_timeout(async move { client.hash(prepared).await }).await;
+        let answer = with_timeout(client.hash(self.prepare(pb::HashRequest {}))).await;
         let mut tree = outcome(&self.names, answer.as_ref());
         if tree.get("hash").is_some() {
             tree["hash"] = json!("a hash");
@@ -292,8 +286,7 @@ impl Session {
     /// KV.RangeStream. Returns all messages.
     pub async fn range_stream(&mut self, request: pb::RangeRequest) -> Vec<pb::RangeStreamResponse> {
         let mut client = KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let prepared = self.prepare(request.clone());
-        let (messages, end) = read_stream(async move { client.range_stream(prepared).await }).await;
+        let (messages, end) = read_stream(client.range_stream(self.prepare(request.clone()))).await;
         let trees = messages.iter().map(|message| self.names.tree(message)).collect();
         let call = describe(&self.names, "range_stream", &request);
         self.note(call, object([("messages", Value::Array(trees)), ("end", self.stream_end(&end))]));
@@ -304,8 +297,7 @@ impl Session {
     /// run.
     pub async fn snapshot(&mut self) -> Vec<pb::SnapshotResponse> {
         let mut client = MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let prepared = self.prepare(pb::SnapshotRequest {});
-        let (messages, end) = read_stream(async move { client.snapshot(prepared).await }).await;
+        let (messages, end) = read_stream(client.snapshot(self.prepare(pb::SnapshotRequest {}))).await;
         let total: usize = messages.iter().map(|message| message.blob.len()).sum();
         let mut left = (total as u64).saturating_sub(messages.last().map_or(0, |last| last.blob.len() as u64));
         let counts_down = messages.iter().rev().skip(1).rev().all(|message| {
@@ -329,8 +321,7 @@ impl Session {
     pub async fn log_in(&mut self, name: &str, password: &str) -> Option<pb::AuthenticateResponse> {
         let request = pb::AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         let mut client = AuthClient::new(self.channel.clone());
-        let prepared = self.prepare(request.clone());
-        let answer = with_timeout(async move { client.authenticate(prepared).await }).await;
+        let answer = with_timeout(client.authenticate(self.prepare(request.clone()))).await;
         let mut tree = outcome(&self.names, answer.as_ref());
         if let Ok(login) = &answer {
             let (letters, index) = login.token.split_once('.').unwrap_or_default();
@@ -348,8 +339,7 @@ impl Session {
     /// Sends KV.Range without recording it.
     pub async fn range_unrecorded(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
         let mut client = KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let prepared = self.prepare(request);
-        with_timeout(async move { client.range(prepared).await }).await
+        with_timeout(client.range(self.prepare(request))).await
     }
 
     /// Calls a unary method by its path. The method does not have to exist.

@@ -12,7 +12,7 @@ use forebay_proto::etcdserverpb::{
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::Status;
+use tonic::{Response, Status, Streaming};
 
 use crate::{
     outcome::{Names, outcome},
@@ -54,18 +54,7 @@ impl WatchStream {
         let (incoming, responses) = mpsc::unbounded_channel();
         let request = session.prepare(UnboundedReceiverStream::new(outgoing));
         let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
-        tokio::spawn(async move {
-            let mut stream = match client.watch(request).await {
-                Ok(response) => response.into_inner(),
-                Err(status) => return drop(incoming.send(Err(status))),
-            };
-            while let Some(message) = stream.message().await.transpose() {
-                let failed = message.is_err();
-                if incoming.send(message).is_err() || failed {
-                    return;
-                }
-            }
-        });
+        tokio::spawn(async move { forward_responses(client.watch(request).await, incoming).await });
         WatchStream { requests: Some(requests), responses, seen: Vec::new(), end: None, missed: Vec::new() }
     }
 
@@ -186,11 +175,7 @@ impl WatchStream {
     }
 
     /// Converts the stream to a tree: the messages of each watcher, the end of the stream, and missing messages.
-    pub fn tree(&self, names: &Names, comparison: WatchComparison) -> Value {
-        self.tree_by(names, |_| comparison)
-    }
-
-    /// Like [`WatchStream::tree`], with a separate comparison for each watch ID.
+    /// `comparison` is called with each watch ID.
     pub fn tree_by(&self, names: &Names, comparison: impl Fn(i64) -> WatchComparison) -> Value {
         let mut watches: BTreeMap<String, Vec<Value>> = BTreeMap::new();
         for response in &self.seen {
@@ -231,17 +216,7 @@ impl KeepAliveStream {
         let (incoming, responses) = mpsc::unbounded_channel();
         let request = session.prepare(UnboundedReceiverStream::new(outgoing));
         let mut client = LeaseClient::new(session.channel.clone());
-        tokio::spawn(async move {
-            let mut stream = match client.lease_keep_alive(request).await {
-                Ok(response) => response.into_inner(),
-                Err(status) => return drop(incoming.send(Err(status))),
-            };
-            while let Some(message) = stream.message().await.transpose() {
-                if incoming.send(message).is_err() {
-                    return;
-                }
-            }
-        });
+        tokio::spawn(async move { forward_responses(client.lease_keep_alive(request).await, incoming).await });
         KeepAliveStream { requests, responses }
     }
 
@@ -263,7 +238,24 @@ impl KeepAliveStream {
 impl Session {
     /// Records all messages of a stream.
     pub fn record_watch(&mut self, what: &str, stream: &WatchStream, comparison: WatchComparison) {
-        let tree = stream.tree(&self.names, comparison);
+        let tree = stream.tree_by(&self.names, |_| comparison);
         self.note(format!("watch: {what}"), tree);
+    }
+}
+
+/// Sends the messages of a call to `incoming`, up to and including the first error.
+async fn forward_responses<M>(
+    call: Result<Response<Streaming<M>>, Status>,
+    incoming: mpsc::UnboundedSender<Result<M, Status>>,
+) {
+    let mut stream = match call {
+        Ok(response) => response.into_inner(),
+        Err(status) => return drop(incoming.send(Err(status))),
+    };
+    while let Some(message) = stream.message().await.transpose() {
+        let failed = message.is_err();
+        if incoming.send(message).is_err() || failed {
+            return;
+        }
     }
 }

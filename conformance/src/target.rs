@@ -16,7 +16,7 @@ use forebay_proto::etcdserverpb::{
 use tempfile::TempDir;
 
 use crate::{
-    http,
+    grpc,
     peers::{self, Missing, Release},
     power::Disk,
     process::{Process, START_LIMIT},
@@ -254,19 +254,9 @@ impl Target {
         }
         let process = Process::start(command, self.client, self.dir.path().join("gateway.log")).await?;
         if mirrors {
-            self.wait_for_mirror().await?;
+            process.wait_for_mirror().await?;
         }
         Ok(process)
-    }
-
-    /// Waits until the gateway answers from its mirror. Before that, a test would only compare forwarded calls.
-    async fn wait_for_mirror(&self) -> anyhow::Result<()> {
-        let started = Instant::now();
-        while !http::Call::get("/metrics").send(self.client).await?.body_text().contains("\nforebay_mirror_serving 1") {
-            ensure!(started.elapsed() < START_LIMIT, "the gateway has no mirror after {START_LIMIT:?}");
-            tokio::time::sleep(Duration::from_millis(15)).await;
-        }
-        Ok(())
     }
 
     /// The URL for a gRPC client.
@@ -356,18 +346,13 @@ impl Target {
     /// Saves a snapshot of the member's data to a file.
     pub async fn save(&self, snapshot: &Path) -> anyhow::Result<()> {
         let mut client = MaintenanceClient::new(session::connect(self).await?);
-        let mut parts = client.snapshot(SnapshotRequest {}).await?.into_inner();
-        let mut bytes = Vec::new();
-        while let Some(part) = parts.message().await? {
-            bytes.extend_from_slice(&part.blob);
-        }
-        Ok(std::fs::write(snapshot, bytes)?)
+        grpc::save_snapshot(client.snapshot(SnapshotRequest {}).await?.into_inner(), snapshot).await
     }
 
     /// Kills the member, restores its data from a snapshot with etcdutl, and waits until it serves again.
     pub async fn restore(&mut self, snapshot: &Path) -> anyhow::Result<()> {
         self.kill();
-        let data = self.dir.path().join("data");
+        let data = self.data_dir();
         std::fs::remove_dir_all(&data)?;
         let peer = format!("http://{}", self.peer);
         let mut command = Command::new(Release::REFERENCE.etcdutl().context(peers::INSTALL)?);

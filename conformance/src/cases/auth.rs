@@ -25,7 +25,7 @@ cases! { "auth":
 }
 
 /// A token that no server issued. Its number is an earlier raft index, because a member would wait for a later one.
-const UNKNOWN_TOKEN: &[u8] = b"AAAAAAAAAAAAAAAA.1";
+pub(super) const UNKNOWN_TOKEN: &[u8] = b"AAAAAAAAAAAAAAAA.1";
 
 fn user(name: &str, password: &str) -> pb::AuthUserAddRequest {
     pb::AuthUserAddRequest { name: name.to_owned(), password: password.to_owned(), ..Default::default() }

@@ -52,12 +52,15 @@ async fn lock_without_a_lease(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn campaign(lease: i64, value: &'static str) -> CampaignRequest {
+    CampaignRequest { name: "e".into(), lease, value: value.into() }
+}
+
 async fn election(s: &mut Session) -> anyhow::Result<()> {
     s.grant(lease(5, 1000)).await;
-    let campaign = |value: &'static str| CampaignRequest { name: "e".into(), lease: 5, value: value.into() };
-    let leader = s.campaign(campaign("first")).await.and_then(|campaign| campaign.leader);
+    let leader = s.campaign(campaign(5, "first")).await.and_then(|campaign| campaign.leader);
     s.election_leader(LeaderRequest { name: "e".into() }).await;
-    s.campaign(campaign("second")).await;
+    s.campaign(campaign(5, "second")).await;
     s.election_leader(LeaderRequest { name: "e".into() }).await;
     s.proclaim(ProclaimRequest { leader: leader.clone(), value: "third".into() }).await;
     s.range(all()).await;
@@ -116,7 +119,6 @@ async fn observe(s: &mut Session) -> anyhow::Result<()> {
     // The response headers arrive with the first leader.
     let opened = tokio::spawn(async move { client.observe(LeaderRequest { name: "e".into() }).await });
     // The observer may or may not be ready by now. It receives the first leader in both cases.
-    let campaign = |lease, value: &'static str| CampaignRequest { name: "e".into(), lease, value: value.into() };
     let first = s.campaign(campaign(5, "one")).await.and_then(|won| won.leader);
     let mut updates = opened.await??.into_inner();
     let mut record_next = async |s: &mut Session, what: &str| -> anyhow::Result<()> {
@@ -142,7 +144,6 @@ async fn resign_with_a_waiting_candidate(s: &mut Session) -> anyhow::Result<()> 
     for id in [5, 6] {
         s.grant(lease(id, 1000)).await;
     }
-    let campaign = |lease, value: &'static str| CampaignRequest { name: "e".into(), lease, value: value.into() };
     let first = s.campaign(campaign(5, "one")).await.and_then(|won| won.leader);
     let mut client = ElectionClient::new(s.channel.clone());
     let second = tokio::spawn(async move { client.campaign(campaign(6, "two")).await });
@@ -162,7 +163,7 @@ async fn election_errors(s: &mut Session) -> anyhow::Result<()> {
     let stranger = LeaderKey { name: "e".into(), key: "e/99".into(), rev: 9, lease: 153 };
     s.proclaim(ProclaimRequest { leader: Some(stranger.clone()), value: "v".into() }).await;
     s.resign(ResignRequest { leader: Some(stranger) }).await;
-    s.campaign(CampaignRequest { name: "e".into(), lease: 404, value: "v".into() }).await;
+    s.campaign(campaign(404, "v")).await;
     s.range(all()).await;
     Ok(())
 }

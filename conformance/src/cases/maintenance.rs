@@ -83,6 +83,14 @@ async fn alarms(s: &mut Session) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Creates the keys and the lease that [`send_all_requests`] uses.
+async fn create_keys_and_lease(s: &mut Session) {
+    s.grant(lease(5, 1000)).await;
+    for key in ["a", "b", "c", "d"] {
+        s.put(put(key, "1")).await;
+    }
+}
+
 /// Sends one request of every kind that an alarm may refuse.
 async fn send_all_requests(s: &mut Session) {
     s.range(all()).await;
@@ -111,10 +119,7 @@ async fn send_all_requests(s: &mut Session) {
 }
 
 async fn nospace_alarm(s: &mut Session) -> anyhow::Result<()> {
-    s.grant(lease(5, 1000)).await;
-    for key in ["a", "b", "c", "d"] {
-        s.put(put(key, "1")).await;
-    }
+    create_keys_and_lease(s).await;
     s.alarm(alarm(ACTIVATE, 17, NOSPACE)).await;
     send_all_requests(s).await;
     s.alarm(alarm(DEACTIVATE, 17, NOSPACE)).await;
@@ -123,10 +128,7 @@ async fn nospace_alarm(s: &mut Session) -> anyhow::Result<()> {
 }
 
 async fn corrupt_alarm(s: &mut Session) -> anyhow::Result<()> {
-    s.grant(lease(5, 1000)).await;
-    for key in ["a", "b", "c", "d"] {
-        s.put(put(key, "1")).await;
-    }
+    create_keys_and_lease(s).await;
     s.alarm(alarm(ACTIVATE, 17, CORRUPT)).await;
     send_all_requests(s).await;
     s.alarm(alarm(ACTIVATE, 17, NOSPACE)).await;

@@ -4,20 +4,23 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use forebay_proto::{DESCRIPTORS, etcdserverpb as pb, v3electionpb, v3lockpb};
 use futures::{StreamExt as _, stream};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
-use tonic::{
-    Code, Status,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    codegen::http::uri::PathAndQuery,
-};
+use tonic::{Code, Status, codegen::http::uri::PathAndQuery};
 
-use super::{auth::set_up_auth, cases, requests::*};
-use crate::session::{LIMIT, Session};
+use super::{
+    auth::{UNKNOWN_TOKEN, set_up_auth},
+    cases,
+    requests::*,
+};
+use crate::{
+    grpc::RawCodec,
+    session::{LIMIT, Session},
+};
 
 cases! { "rights":
     matrix: "every method without a token, with a bad token, with and without permission, and as root";
@@ -113,7 +116,7 @@ async fn matrix(s: &mut Session) -> anyhow::Result<()> {
         s.remove_metadata("token");
         match caller {
             "nobody" => {}
-            "a bad token" => s.metadata("token", b"AAAAAAAAAAAAAAAA.1"),
+            "a bad token" => s.metadata("token", UNKNOWN_TOKEN),
             name => drop(s.log_in(name, if name == "root" { "toor" } else { "secret" }).await),
         }
         for path in methods()? {
@@ -154,9 +157,9 @@ async fn first_response(s: &Session, path: &str, request: Bytes) -> Result<Bytes
         let mut answers = if is_duplex {
             // The stream of requests stays open. Otherwise, its end would cause the response.
             let messages = stream::once(async { request }).chain(stream::pending());
-            client.streaming(s.prepare(messages), path, Raw).await?.into_inner()
+            client.streaming(s.prepare(messages), path, RawCodec).await?.into_inner()
         } else {
-            client.server_streaming(s.prepare(request), path, Raw).await?.into_inner()
+            client.server_streaming(s.prepare(request), path, RawCodec).await?.into_inner()
         };
         answers.message().await?.ok_or_else(|| Status::unknown("conformance: an answer without a message"))
     });
@@ -174,42 +177,4 @@ fn methods() -> anyhow::Result<Vec<String>> {
         }
     }
     Ok(paths)
-}
-
-/// A codec that passes encoded messages through.
-#[derive(Clone, Copy)]
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
-
-    fn encoder(&mut self) -> Raw {
-        Raw
-    }
-
-    fn decoder(&mut self) -> Raw {
-        Raw
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
 }

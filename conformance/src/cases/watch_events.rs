@@ -147,25 +147,27 @@ async fn prev_kv_compacted(s: &mut Session) -> anyhow::Result<()> {
 
 const FILTERS: [&[i32]; 7] = [&[], &[0], &[1], &[0, 1], &[7], &[7, 0], &[1, 1, -3]];
 
+/// Writes revisions 2 to 5: a put, a delete, two puts, and a put with a delete.
+async fn write_puts_and_deletes(s: &mut Session) {
+    s.put(put("a", "1")).await;
+    s.delete(del("a")).await;
+    s.txn(always([put("b", "1").op(), put("c", "1").op()])).await;
+    s.txn(always([put("d", "1").op(), del("b").op()])).await;
+}
+
 async fn filters(s: &mut Session) -> anyhow::Result<()> {
     let mut stream = s.watch();
     for filters in FILTERS {
         stream.create(pb::WatchCreateRequest { filters: filters.to_vec(), ..watch_range("a", "z") }).await;
     }
-    s.put(put("a", "1")).await;
-    s.delete(del("a")).await;
-    s.txn(always([put("b", "1").op(), put("c", "1").op()])).await;
-    s.txn(always([put("d", "1").op(), del("b").op()])).await;
+    write_puts_and_deletes(s).await;
     stream.barrier(5).await;
     s.record_watch("filters", &stream, WatchComparison::Messages);
     Ok(())
 }
 
 async fn filters_on_catch_up(s: &mut Session) -> anyhow::Result<()> {
-    s.put(put("a", "1")).await;
-    s.delete(del("a")).await;
-    s.txn(always([put("b", "1").op(), put("c", "1").op()])).await;
-    s.txn(always([put("d", "1").op(), del("b").op()])).await;
+    write_puts_and_deletes(s).await;
     let mut stream = s.watch_history().await?;
     for filters in FILTERS {
         let request = watch_range("a", "z");

@@ -19,7 +19,7 @@ use super::{
     sender::ActionSender,
     wait_for_equal_state,
 };
-use crate::{cluster::Cluster, peers::Release, target::TargetKind, tools::Tool};
+use crate::{cluster::Cluster, grpc, peers::Release, target::TargetKind, tools::Tool};
 
 /// Number of requests between two steps.
 const BATCH: usize = 30;
@@ -68,7 +68,7 @@ impl History {
         let kind = TargetKind::Etcd(release);
         let snapshot_count =
             format!("--snapshot-count={}", [5, 50, 10_000].choose(&mut random).expect("there are some"));
-        let mut args = vec!["--strict-reconfig-check=false", "--bcrypt-cost=4", &snapshot_count];
+        let mut args = vec!["--strict-reconfig-check=false", &snapshot_count];
         // Delay backend commits, so that all changes since a member's start are only in its WAL.
         if random.random_bool(0.5) {
             args.extend(["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]);
@@ -257,13 +257,9 @@ impl History {
         let tool = tools.choose(&mut self.random).context("a tool is installed")?;
         self.events.push(format!("all members are restored from a snapshot by {tool:?}"));
         let root = self.sender.root(0).await;
-        let mut pieces = root.maintenance().snapshot(root.request(SnapshotRequest {})).await?.into_inner();
-        let mut snapshot = Vec::new();
-        while let Some(piece) = pieces.message().await? {
-            snapshot.extend_from_slice(&piece.blob);
-        }
+        let chunks = root.maintenance().snapshot(root.request(SnapshotRequest {})).await?.into_inner();
         let path = self.cluster.scratch().join("snapshot");
-        std::fs::write(&path, snapshot)?;
+        grpc::save_snapshot(chunks, &path).await?;
         self.cluster.restore(&path, tool)?;
         self.cluster.start_all_as(self.kind).await?;
         self.sender.set_members(self.cluster.running()).await?;

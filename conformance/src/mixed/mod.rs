@@ -40,7 +40,7 @@ pub async fn check(release: Release, seed: u64, length: Duration) -> anyhow::Res
     let etcd = TargetKind::Etcd(release);
     // Either side may have the majority.
     let third = if random.random_bool(0.5) { TargetKind::Server } else { etcd };
-    let args = ["--strict-reconfig-check=false", "--bcrypt-cost=4"];
+    let args = ["--strict-reconfig-check=false"];
     let mut cluster = Cluster::start(&[TargetKind::Server, etcd, third], &args).await?;
     let mut sender = ActionSender::new(release);
     sender.set_members(cluster.running()).await?;

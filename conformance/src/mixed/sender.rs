@@ -18,7 +18,7 @@ use super::{
     actions::Action,
     etcd_bugs::{ClusterCondition, triggered_bug},
 };
-use crate::{cluster::ClusterMember, peers::Release, programs::Op, target::TargetKind};
+use crate::{cluster::ClusterMember, grpc, peers::Release, programs::Op, target::TargetKind};
 
 const ROOT: &str = "root";
 /// Time limit for a response.
@@ -33,12 +33,7 @@ pub struct Caller {
 
 impl Caller {
     pub fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        request.set_timeout(RESPONSE_TIMEOUT);
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.parse().expect("a token is a header value"));
-        }
-        request
+        grpc::request(message, self.token.as_deref(), RESPONSE_TIMEOUT)
     }
 
     pub fn auth(&self) -> AuthClient<Channel> {

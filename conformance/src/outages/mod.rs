@@ -91,8 +91,7 @@ async fn start_cluster(kind: TargetKind, outage: Outage) -> anyhow::Result<Clust
 }
 
 async fn start_gateway(cluster: &Cluster, args: &[&str]) -> anyhow::Result<Gateway> {
-    let urls: Vec<_> = cluster.members.iter().map(|node| node.url()).collect();
-    Gateway::start(&urls, args).await
+    Gateway::start(&cluster.urls(), args).await
 }
 
 fn fail(cluster: &mut Cluster, members: &[usize], outage: Outage) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ use tonic::{
 };
 
 use crate::{
+    cases::requests::all,
     cluster::Cluster,
     gateways::Gateway,
     process::START_LIMIT,
@@ -56,8 +57,7 @@ impl Store {
     /// Starts a store of three members.
     pub async fn of_three(kind: TargetKind) -> anyhow::Result<Store> {
         let cluster = Cluster::start(&[kind; 3], &[]).await?;
-        let upstream: Vec<String> = cluster.members.iter().map(|node| node.url()).collect();
-        let gateway = Gateway::start(&upstream, &[]).await?;
+        let gateway = Gateway::start(&cluster.urls(), &[]).await?;
         Ok(Store { members: Members::Three(cluster), gateway })
     }
 
@@ -67,8 +67,7 @@ impl Store {
             Members::One(target) => target.url(),
             Members::Three(cluster) => cluster.members[0].url(),
         };
-        let to = |url| anyhow::Ok(Endpoint::from_shared(url)?.connect_lazy());
-        Ok((to(member)?, to(format!("http://{}", self.gateway.client))?))
+        Ok((Endpoint::from_shared(member)?.connect_lazy(), self.gateway.channel()))
     }
 
     /// Returns the last lines of the members' logs.
@@ -190,10 +189,6 @@ impl Store {
 
 fn revision(answer: &RangeResponse) -> i64 {
     answer.header.as_ref().map_or(0, |header| header.revision)
-}
-
-fn all() -> RangeRequest {
-    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
 /// Returns all keys at the current revision.
