@@ -42,7 +42,7 @@ async fn exactly_the_listed_attacks_work_on_etcd_3_4() -> anyhow::Result<()> {
 async fn the_threat_model_lists_the_attacks_that_work_on_etcd_3_4() -> anyhow::Result<()> {
     let path = sources::root().join("THREAT_MODEL.md");
     let model = std::fs::read_to_string(path).expect("the threat model is there");
-    let own = sources::test_names(&["conformance/tests/it/hostile.rs"])?;
+    let registered: Vec<&str> = TESTS.iter().filter_map(|test| test.path.rsplit("::").next()).collect();
     let rows: Vec<Vec<&str>> = model.lines().filter(|line| line.starts_with("| H")).map(cells).collect();
     assert_eq!(rows.len(), 15, "the table is not where it was");
     for row in rows {
@@ -51,7 +51,7 @@ async fn the_threat_model_lists_the_attacks_that_work_on_etcd_3_4() -> anyhow::R
             ATTEMPTS.iter().filter(|attempt| attempt.row == id).map(|attempt| attempt.works_on_3_4).collect();
         match control.split_once(": ") {
             Some((claim, "`hostile`")) => assert_eq!(claim == "works", tried.contains(&true), "{id}"),
-            Some(("works", test)) => assert!(own.contains(test.trim_matches('`')), "{id}: {test}"),
+            Some(("works", test)) => assert!(registered.contains(&test.trim_matches('`')), "{id}: {test}"),
             _ => assert!(control == "there is no such page" && tried.is_empty(), "{id}: {control}"),
         }
     }
