@@ -19,7 +19,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::{limits::ListenerLimits, memory::MemoryBudget};
+use super::{limits::ListenerLimits, memory::budget::MemoryBudget};
 
 /// The connections of a listener and their limits.
 pub(super) struct ConnectionLimiter {

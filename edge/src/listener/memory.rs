@@ -7,167 +7,33 @@
 //! changed data, or because it belongs to a stream. While any request needs memory, connections that move no data, or
 //! too little for the memory that they hold, are closed.
 //!
-//! Large reservations can use only half of the budget. So even if one fills that half and others wait for it, smaller
-//! requests have the other half.
-//!
 //! Data that was given to a connection still uses memory. If the client's window is too small for its last byte, all of
 //! it stays in the buffers. So the permit is [attached to the bytes](MemoryPermit::with) until they are freed.
+//!
+//! This file has the handles that requests use. [`budget`] does the accounting, and [`progress`] finds slow clients.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-    },
-    time::Duration,
+pub(super) mod budget;
+mod progress;
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
 };
 
 use bytes::Bytes;
 use http::Extensions;
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::Instant};
 
-use super::{connection_limiter::ConnectionPermit, limits::ListenerLimits};
-use crate::process_memory::{ResidentGate, resident};
+use self::budget::{ExchangeMemory, MemoryShare, ReservedUnits};
+use super::connection_limiter::ConnectionPermit;
 
 /// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With
 /// a small value, more responses have the cost of being counted.
 pub const SHORT: usize = 16 << 10;
 /// A request that is being received is counted in steps of this size. The first step is free.
 const STEP: usize = 64 << 10;
-/// The size of the units in which the budget is counted.
-const UNIT: usize = 1 << 10;
-/// A reservation is large if it needs more than this fraction of the budget: an eighth.
-const LARGE_PART: usize = 8;
-/// A client must be fast enough to finish within this many times the stall timeout: five minutes for a timeout of
-/// ten seconds. A client that reads 128 MiB needs 450 KB/s.
-const TRANSFER_TIMEOUT_FACTOR: u64 = 30;
-
-/// The memory for all long messages of a listener.
-pub(super) struct MemoryBudget {
-    /// Free memory units: the half reserved for requests below [`LARGE_PART`], then the shared half.
-    free: [Semaphore; 2],
-    /// The number of units in each half.
-    units: [usize; 2],
-    /// How long a connection may move no data while other requests need its memory.
-    stall_timeout: Duration,
-    start: Instant,
-    /// The number of requests that wait for memory.
-    waiting: AtomicUsize,
-    /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
-    refused: AtomicBool,
-    open: Mutex<OpenExchanges>,
-    gate: Option<ResidentGate>,
-}
-
-#[derive(Default)]
-struct OpenExchanges {
-    next: u64,
-    exchanges: HashMap<u64, Arc<ExchangeMemory>>,
-}
-
-/// The memory of one request and its response.
-struct ExchangeMemory {
-    connection: ConnectionPermit,
-    /// Bytes that the client has read or sent.
-    transferred_bytes: AtomicU64,
-    /// The units that are reserved.
-    reserved_units: AtomicUsize,
-    /// Two earlier samples of the progress, the older one first. They are at least the stall timeout apart.
-    samples: Mutex<Option<[ProgressSample; 2]>>,
-    /// The number of responses that are being made. While there is one, the client is not responsible for the delay.
-    making: AtomicUsize,
-}
-
-/// The progress at one time.
-#[derive(Clone, Copy)]
-struct ProgressSample {
-    at_ms: u64,
-    transferred_bytes: u64,
-    reserved_units: usize,
-}
-
-impl ExchangeMemory {
-    fn budget(&self) -> &MemoryBudget {
-        self.connection.budget()
-    }
-
-    /// Returns true if the client is too slow for the memory that it holds. Call this often, because it also takes the
-    /// samples.
-    fn is_slow(&self) -> bool {
-        let reserved_units = self.reserved_units.load(Ordering::Relaxed);
-        let now = ProgressSample {
-            at_ms: self.budget().now_ms(),
-            transferred_bytes: self.transferred_bytes.load(Ordering::Relaxed),
-            reserved_units,
-        };
-        let mut samples = self.samples.lock();
-        if self.making.load(Ordering::Relaxed) > 0 {
-            *samples = None;
-            return false;
-        }
-        let stall_timeout_ms = u64::try_from(self.budget().stall_timeout.as_millis()).unwrap_or(u64::MAX);
-        let [older, newer] = samples.get_or_insert([now; 2]);
-        if now.at_ms - newer.at_ms >= stall_timeout_ms {
-            (*older, *newer) = (*newer, now);
-        }
-        let took_ms = now.at_ms - older.at_ms;
-        // Only memory that was held during the whole time counts.
-        let bytes = (now.reserved_units.min(older.reserved_units) * UNIT) as u64;
-        let due = bytes.saturating_mul(took_ms) / stall_timeout_ms.saturating_mul(TRANSFER_TIMEOUT_FACTOR).max(1);
-        took_ms >= stall_timeout_ms && now.transferred_bytes - older.transferred_bytes < due.max(1)
-    }
-}
-
-impl MemoryBudget {
-    pub(super) fn new(limits: &ListenerLimits) -> MemoryBudget {
-        let half = (limits.max_answer_bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
-        let units = [half; 2];
-        MemoryBudget {
-            free: units.map(Semaphore::new),
-            units,
-            stall_timeout: limits.answer_timeout,
-            start: Instant::now(),
-            waiting: AtomicUsize::new(0),
-            refused: AtomicBool::new(false),
-            open: Mutex::default(),
-            gate: limits.max_resident_bytes.map(|limit| ResidentGate::new(limit, resident)),
-        }
-    }
-
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    /// The units to reserve for this many bytes, and the half that they may come from. A reservation that exceeds a
-    /// half gets all of it.
-    fn share_of(&self, bytes: usize) -> MemoryShare {
-        let units = bytes.div_ceil(UNIT);
-        let is_large = units > 2 * self.units[LARGE] / LARGE_PART;
-        MemoryShare { units: u32::try_from(units.min(self.units[LARGE])).unwrap_or(u32::MAX), is_large }
-    }
-
-    /// Closes connections that are too slow for the memory that they hold, if other requests need memory. Call this
-    /// often.
-    pub(super) fn close_slow_connections(&self) {
-        let refused = self.refused.swap(false, Ordering::Relaxed);
-        let is_wanted = refused || self.waiting.load(Ordering::Relaxed) > 0;
-        let open = self.open.lock();
-        let slow = open.exchanges.values().filter(|exchange| exchange.is_slow() && is_wanted);
-        slow.for_each(|exchange| exchange.connection.abort());
-    }
-}
-
-/// The indexes of the two halves.
-const SMALL: usize = 0;
-const LARGE: usize = 1;
-
-/// The size of a reservation.
-#[derive(Clone, Copy)]
-struct MemoryShare {
-    units: u32,
-    is_large: bool,
-}
+/// The memory for a message and its JSON, in relation to the size of the message.
+const JSON_FACTOR: usize = 3;
 
 /// The memory of one request and its response, from the budget of the listener. It is an extension of the request.
 /// Requests that were made in this process have no limit.
@@ -186,9 +52,6 @@ impl Default for RequestMemory {
     }
 }
 
-/// The memory for a message and its JSON, in relation to the size of the message.
-const JSON_FACTOR: usize = 3;
-
 /// There is no memory left in the budget.
 #[derive(Debug)]
 pub struct MemoryExhausted;
@@ -201,14 +64,7 @@ impl From<MemoryExhausted> for tonic::Status {
 
 impl RequestMemory {
     pub(super) fn new(connection: ConnectionPermit) -> RequestMemory {
-        let exchange = ExchangeMemory {
-            connection,
-            transferred_bytes: AtomicU64::new(0),
-            reserved_units: AtomicUsize::new(0),
-            samples: Mutex::new(None),
-            making: AtomicUsize::new(0),
-        };
-        RequestMemory { exchange: Some(Arc::new(exchange)), ..RequestMemory::default() }
+        RequestMemory { exchange: Some(Arc::new(ExchangeMemory::new(connection))), ..RequestMemory::default() }
     }
 
     /// The memory of the request with these extensions.
@@ -250,7 +106,7 @@ impl RequestMemory {
     /// Records that the client has read or sent this many bytes.
     pub(crate) fn record_transfer(&self, bytes: usize) {
         if let Some(exchange) = &self.exchange {
-            exchange.transferred_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+            exchange.progress.transferred_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
@@ -258,7 +114,7 @@ impl RequestMemory {
     /// slow.
     pub fn making(&self) -> ResponseInProgress {
         if let Some(exchange) = &self.exchange {
-            exchange.making.fetch_add(1, Ordering::Relaxed);
+            exchange.progress.making.fetch_add(1, Ordering::Relaxed);
         }
         ResponseInProgress(self.clone())
     }
@@ -274,16 +130,8 @@ impl RequestMemory {
     /// Reserves memory until the permit is dropped. Returns an error if there is not enough.
     pub fn try_hold(&self, bytes: usize) -> Result<MemoryPermit, MemoryExhausted> {
         let Some((exchange, share)) = self.counted(bytes) else { return Ok(MemoryPermit::default()) };
-        // A small reservation may use either half.
-        let halves: &[usize] = if share.is_large { &[LARGE] } else { &[SMALL, LARGE] };
-        for half in halves.iter().copied() {
-            if let Ok(permit) = exchange.budget().free[half].try_acquire_many(share.units) {
-                permit.forget();
-                return Ok(self.keep(MemoryPermit::of(exchange, share.units, half)));
-            }
-        }
-        exchange.budget().refused.store(true, Ordering::Relaxed);
-        Err(MemoryExhausted)
+        let reserved = exchange.try_reserve(share).ok_or(MemoryExhausted)?;
+        Ok(self.keep(MemoryPermit::of(reserved)))
     }
 
     /// Reserves memory as soon as there is enough, in the order of the calls.
@@ -291,16 +139,7 @@ impl RequestMemory {
         let Some((exchange, share)) = self.counted(bytes) else { return MemoryPermit::default() };
         let budget = exchange.budget();
         let _waiting = WaiterCount::of(&budget.waiting);
-        let take = async |half: usize| {
-            budget.free[half].acquire_many(share.units).await.expect("the semaphore is never closed").forget();
-            half
-        };
-        let half = tokio::select! {
-            biased;
-            half = take(SMALL), if !share.is_large => half,
-            half = take(LARGE) => half,
-        };
-        let permit = MemoryPermit::of(exchange, share.units, half);
+        let permit = MemoryPermit::of(exchange.reserve(share).await);
         if let Some(gate) = &budget.gate {
             let _making = self.making();
             gate.pass(self.needed_for(bytes) as u64).await;
@@ -331,7 +170,7 @@ pub struct ResponseInProgress(RequestMemory);
 impl Drop for ResponseInProgress {
     fn drop(&mut self) {
         if let Some(exchange) = &self.0.exchange {
-            exchange.making.fetch_sub(1, Ordering::Relaxed);
+            exchange.progress.making.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -357,23 +196,9 @@ impl Drop for WaiterCount<'_> {
 #[derive(Clone, Default)]
 pub struct MemoryPermit(Vec<Arc<ReservedUnits>>);
 
-struct ReservedUnits {
-    exchange: Arc<ExchangeMemory>,
-    id: u64,
-    units: u32,
-    half: usize,
-}
-
 impl MemoryPermit {
-    fn of(exchange: &Arc<ExchangeMemory>, units: u32, half: usize) -> MemoryPermit {
-        let mut open = exchange.budget().open.lock();
-        if exchange.reserved_units.fetch_add(units as usize, Ordering::Relaxed) == 0 {
-            *exchange.samples.lock() = None;
-        }
-        let id = open.next;
-        open.next += 1;
-        open.exchanges.insert(id, Arc::clone(exchange));
-        MemoryPermit(vec![Arc::new(ReservedUnits { exchange: Arc::clone(exchange), id, units, half })])
+    fn of(reserved: ReservedUnits) -> MemoryPermit {
+        MemoryPermit(vec![Arc::new(reserved)])
     }
 
     /// Adds the memory of another permit.
@@ -409,15 +234,6 @@ pub(crate) fn with_guard(bytes: impl AsRef<[u8]> + Send + 'static, kept: impl Se
     Bytes::from_owner(GuardedBytes(bytes, kept))
 }
 
-impl Drop for ReservedUnits {
-    fn drop(&mut self) {
-        let budget = self.exchange.budget();
-        budget.open.lock().exchanges.remove(&self.id);
-        self.exchange.reserved_units.fetch_sub(self.units as usize, Ordering::Relaxed);
-        budget.free[self.half].add_permits(self.units as usize);
-    }
-}
-
 /// The memory of a request that is being received. Dropping it frees the memory.
 #[derive(Default)]
 pub(crate) struct RequestBuffer {
@@ -451,26 +267,26 @@ impl RequestBuffer {
 impl RequestMemory {
     /// Memory from a listener with this budget.
     pub fn with_budget(bytes: usize) -> RequestMemory {
-        let limits = ListenerLimits { max_answer_bytes: bytes, ..ListenerLimits::default() };
+        let limits = super::limits::ListenerLimits { max_answer_bytes: bytes, ..Default::default() };
         let connection =
             super::connection_limiter::ConnectionLimiter::new(limits).take(std::net::Ipv4Addr::LOCALHOST.into());
         RequestMemory::new(connection.expect("the first connection gets a permit"))
     }
 
-    fn budget(&self) -> &MemoryBudget {
+    fn budget(&self) -> &budget::MemoryBudget {
         self.exchange.as_ref().expect("the request came from a listener").budget()
     }
 
     /// The reserved bytes of the whole budget.
     pub fn taken(&self) -> usize {
-        let budget = self.budget();
-        let free: usize = budget.free.iter().map(Semaphore::available_permits).sum();
-        (budget.units.iter().sum::<usize>() - free) * UNIT
+        self.budget().reserved_bytes()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures::{FutureExt as _, poll};
 
     use super::*;

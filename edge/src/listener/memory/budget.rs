@@ -1,0 +1,188 @@
+//! The memory budget of a listener: how much is free, and which requests hold the rest.
+//!
+//! Large reservations can use only half of the budget. So even if one fills that half and others wait for it, smaller
+//! requests have the other half.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::progress::TransferProgress;
+use crate::{
+    listener::{connection_limiter::ConnectionPermit, limits::ListenerLimits},
+    process_memory::{ResidentGate, resident},
+};
+
+/// The size of the units in which the budget is counted.
+const UNIT: usize = 1 << 10;
+/// A reservation is large if it needs more than this fraction of the budget: an eighth.
+const LARGE_PART: usize = 8;
+/// The indexes of the two halves.
+const SMALL: usize = 0;
+const LARGE: usize = 1;
+
+/// The memory for all long messages of a listener.
+pub(crate) struct MemoryBudget {
+    /// Free memory units: the half reserved for requests below [`LARGE_PART`], then the shared half.
+    free: [Semaphore; 2],
+    /// The number of units in each half.
+    units: [usize; 2],
+    /// How long a connection may move no data while other requests need its memory.
+    stall_timeout: Duration,
+    start: Instant,
+    /// The number of requests that wait for memory.
+    pub(super) waiting: AtomicUsize,
+    /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
+    refused: AtomicBool,
+    open: Mutex<OpenExchanges>,
+    pub(super) gate: Option<ResidentGate>,
+}
+
+#[derive(Default)]
+struct OpenExchanges {
+    next: u64,
+    exchanges: HashMap<u64, Arc<ExchangeMemory>>,
+}
+
+/// The size of a reservation.
+#[derive(Clone, Copy)]
+pub(super) struct MemoryShare {
+    units: u32,
+    is_large: bool,
+}
+
+impl MemoryBudget {
+    pub(crate) fn new(limits: &ListenerLimits) -> MemoryBudget {
+        let half = (limits.max_answer_bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
+        let units = [half; 2];
+        MemoryBudget {
+            free: units.map(Semaphore::new),
+            units,
+            stall_timeout: limits.answer_timeout,
+            start: Instant::now(),
+            waiting: AtomicUsize::new(0),
+            refused: AtomicBool::new(false),
+            open: Mutex::default(),
+            gate: limits.max_resident_bytes.map(|limit| ResidentGate::new(limit, resident)),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// The units to reserve for this many bytes, and the half that they may come from. A reservation that exceeds a
+    /// half gets all of it.
+    pub(super) fn share_of(&self, bytes: usize) -> MemoryShare {
+        let units = bytes.div_ceil(UNIT);
+        let is_large = units > 2 * self.units[LARGE] / LARGE_PART;
+        MemoryShare { units: u32::try_from(units.min(self.units[LARGE])).unwrap_or(u32::MAX), is_large }
+    }
+
+    /// Closes connections that are too slow for the memory that they hold, if other requests need memory. Call this
+    /// often.
+    pub(crate) fn close_slow_connections(&self) {
+        let refused = self.refused.swap(false, Ordering::Relaxed);
+        let is_wanted = refused || self.waiting.load(Ordering::Relaxed) > 0;
+        let open = self.open.lock();
+        let slow = open.exchanges.values().filter(|exchange| exchange.is_slow() && is_wanted);
+        slow.for_each(|exchange| exchange.connection.abort());
+    }
+
+    /// The bytes that all requests together have reserved.
+    #[cfg(any(test, feature = "test-util"))]
+    pub(super) fn reserved_bytes(&self) -> usize {
+        let free: usize = self.free.iter().map(Semaphore::available_permits).sum();
+        (self.units.iter().sum::<usize>() - free) * UNIT
+    }
+}
+
+/// The memory of one request and its response.
+pub(super) struct ExchangeMemory {
+    pub(super) connection: ConnectionPermit,
+    pub(super) progress: TransferProgress,
+    reserved_units: AtomicUsize,
+}
+
+impl ExchangeMemory {
+    pub(super) fn new(connection: ConnectionPermit) -> ExchangeMemory {
+        ExchangeMemory { connection, progress: TransferProgress::default(), reserved_units: AtomicUsize::new(0) }
+    }
+
+    pub(super) fn budget(&self) -> &MemoryBudget {
+        self.connection.budget()
+    }
+
+    /// Reserves memory if there is enough now.
+    pub(super) fn try_reserve(self: &Arc<Self>, share: MemoryShare) -> Option<ReservedUnits> {
+        // A small reservation may use either half.
+        let halves: &[usize] = if share.is_large { &[LARGE] } else { &[SMALL, LARGE] };
+        for half in halves.iter().copied() {
+            if let Ok(permit) = self.budget().free[half].try_acquire_many(share.units) {
+                permit.forget();
+                return Some(ReservedUnits::new(self, share.units, half));
+            }
+        }
+        self.budget().refused.store(true, Ordering::Relaxed);
+        None
+    }
+
+    /// Reserves memory as soon as there is enough, in the order of the calls.
+    pub(super) async fn reserve(self: &Arc<Self>, share: MemoryShare) -> ReservedUnits {
+        let budget = self.budget();
+        let take = async |half: usize| {
+            budget.free[half].acquire_many(share.units).await.expect("the semaphore is never closed").forget();
+            half
+        };
+        let half = tokio::select! {
+            biased;
+            half = take(SMALL), if !share.is_large => half,
+            half = take(LARGE) => half,
+        };
+        ReservedUnits::new(self, share.units, half)
+    }
+
+    fn is_slow(&self) -> bool {
+        let budget = self.budget();
+        let reserved_bytes = self.reserved_units.load(Ordering::Relaxed) * UNIT;
+        self.progress.is_slow(budget.now_ms(), reserved_bytes, budget.stall_timeout)
+    }
+}
+
+/// One reservation. Dropping it returns its units to the budget.
+pub(super) struct ReservedUnits {
+    pub(super) exchange: Arc<ExchangeMemory>,
+    id: u64,
+    units: u32,
+    half: usize,
+}
+
+impl ReservedUnits {
+    fn new(exchange: &Arc<ExchangeMemory>, units: u32, half: usize) -> ReservedUnits {
+        let mut open = exchange.budget().open.lock();
+        if exchange.reserved_units.fetch_add(units as usize, Ordering::Relaxed) == 0 {
+            exchange.progress.restart();
+        }
+        let id = open.next;
+        open.next += 1;
+        open.exchanges.insert(id, Arc::clone(exchange));
+        ReservedUnits { exchange: Arc::clone(exchange), id, units, half }
+    }
+}
+
+impl Drop for ReservedUnits {
+    fn drop(&mut self) {
+        let budget = self.exchange.budget();
+        budget.open.lock().exchanges.remove(&self.id);
+        self.exchange.reserved_units.fetch_sub(self.units as usize, Ordering::Relaxed);
+        budget.free[self.half].add_permits(self.units as usize);
+    }
+}
