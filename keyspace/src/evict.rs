@@ -138,7 +138,9 @@ impl Evictor {
             let prev = change.prev.clone().filter(|_| change.version.mod_revision() > revision);
             Change { version: change.version.clone(), prev }
         };
-        self.reader.replace_history(&batch, Arc::new(Batch::new(batch.since(revision).iter().map(kept).collect())));
+        self.reader
+            .shared
+            .replace_history(&batch, Arc::new(Batch::new(batch.since(revision).iter().map(kept).collect())));
     }
 
     /// Copies versions to new allocations. After a compaction, each page of memory may hold only a few versions that
@@ -227,7 +229,9 @@ impl Evictor {
             |change: &Change| change.version.is_evicted() || change.prev.as_ref().is_some_and(Version::is_evicted);
         let batches = self.reader.history(from, revisions);
         for batch in batches.iter().filter(|batch| batch.changes.iter().any(has_evicted)) {
-            self.reader.replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(renewed).collect())));
+            self.reader
+                .shared
+                .replace_history(batch, Arc::new(Batch::new(batch.changes.iter().map(renewed).collect())));
         }
         batches.last().map(|batch| batch.last())
     }

@@ -18,8 +18,9 @@ use forebay_proto::Error;
 
 use crate::{
     cold::{ReadError, ValueError},
-    reader::{PublishedState, Reader, SharedKeyspace},
+    reader::Reader,
     record::{REVISION_LEN, Revision, Version},
+    shared::{PublishedState, RevisionHash, SharedKeyspace},
     tree::Chain,
 };
 
@@ -35,17 +36,6 @@ const SORTED_MIN: usize = 64;
 
 /// Longer values are read from the db file for a hash, if some values are cold.
 const HELD_LEN_MAX: usize = 1 << 10;
-
-/// A hash of the keyspace up to a revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RevisionHash {
-    /// The CRC-32C checksum.
-    pub hash: u32,
-    /// The last compaction before the hash; -1 if there was none.
-    pub compact_revision: i64,
-    /// The last revision that the hash covers.
-    pub revision: i64,
-}
 
 /// Selects if a tombstone exactly at the hashed revision counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

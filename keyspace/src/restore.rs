@@ -7,8 +7,8 @@ use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
     evict::KeptValues,
-    reader::{PublishedState, SharedKeyspace},
     record::{Batch, Change, RecordError, Revision, Version},
+    shared::{PublishedState, SharedKeyspace},
     store::Keyspace,
     tree::{Chain, Tree},
 };

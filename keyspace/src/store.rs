@@ -11,9 +11,11 @@ use forebay_proto::KeyRange;
 use crate::{
     cold::ValueStore,
     compact::Compaction,
-    reader::{PublishedState, Reader, SharedKeyspace, Snapshot, SnapshotKind},
+    reader::Reader,
     record::{Batch, Change, Put, Revision, Version},
     restore::Restore,
+    shared::{PublishedState, SharedKeyspace},
+    snapshot::{Snapshot, SnapshotKind},
     tree::{Direction, Tree},
 };
 

@@ -10,7 +10,7 @@ use forebay_proto::{
     },
 };
 
-use crate::{reader::Snapshot, record::Version};
+use crate::{record::Version, snapshot::Snapshot};
 
 /// Returns true if every compare holds.
 pub(super) fn all_hold(snapshot: &Snapshot<'_>, compares: &[Compare]) -> Result<bool, Error> {

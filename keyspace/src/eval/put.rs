@@ -4,8 +4,8 @@ use forebay_proto::{Error, etcdserverpb::PutRequest};
 
 use crate::{
     cold::ColdValues,
-    reader::Snapshot,
     record::{RecordForm, Version},
+    snapshot::Snapshot,
     store::WriteTxn,
 };
 

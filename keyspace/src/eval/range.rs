@@ -13,8 +13,8 @@ use forebay_proto::{
 use crate::{
     check,
     cold::{ColdValues, ValueError},
-    reader::Snapshot,
     record::{RecordForm, Version},
+    snapshot::Snapshot,
 };
 
 /// The result of a Range.

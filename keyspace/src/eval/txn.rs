@@ -14,7 +14,7 @@ use super::{
     put::{self, Leases, PutResult},
     range::{RangeResult, range},
 };
-use crate::{reader::Snapshot, record::Version, store::WriteTxn};
+use crate::{record::Version, snapshot::Snapshot, store::WriteTxn};
 
 /// The result of a Txn.
 #[derive(Clone, Debug)]

@@ -14,8 +14,9 @@ use super::Ranges;
 use crate::{
     cold::ColdValues,
     eval::{self, RangeResult, ResultChunks},
-    reader::{Reader, Snapshot, View},
+    reader::{Reader, View},
     record::{Batch, Change, Version},
+    snapshot::Snapshot,
     watch::History,
 };
 

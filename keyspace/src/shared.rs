@@ -1,0 +1,130 @@
+//! The state that the writer shares with its readers: the published tree, the history, and the results of compactions.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+
+use crate::{
+    cold::ColdTier,
+    record::{Batch, Revision},
+    tree::Tree,
+};
+
+/// A published state.
+#[derive(Clone, Debug)]
+pub(crate) struct PublishedState {
+    pub(crate) tree: Tree,
+    pub(crate) revision: i64,
+    pub(crate) placeholders: Arc<[Revision]>,
+}
+
+/// A hash of the keyspace up to a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RevisionHash {
+    /// The CRC-32C checksum.
+    pub hash: u32,
+    /// The last compaction before the hash; -1 if there was none.
+    pub compact_revision: i64,
+    /// The last revision that the hash covers.
+    pub revision: i64,
+}
+
+/// The state that the writer shares with its readers.
+#[derive(Debug)]
+pub(crate) struct SharedKeyspace {
+    pub(crate) published: ArcSwap<PublishedState>,
+    compacted: AtomicI64,
+    /// All changes above the last compaction and some at or below it, in ascending order.
+    history: Mutex<VecDeque<Arc<Batch>>>,
+    /// Hashes computed by compactions, ascending by revision. There are at most [`crate::hash::KEPT_MAX`].
+    pub(crate) hashes: Mutex<Vec<RevisionHash>>,
+    pub(crate) cold: ColdTier,
+}
+
+impl SharedKeyspace {
+    pub(crate) fn new(published: PublishedState, compacted: i64, history: VecDeque<Arc<Batch>>) -> SharedKeyspace {
+        SharedKeyspace {
+            published: ArcSwap::from_pointee(published),
+            compacted: AtomicI64::new(compacted),
+            history: Mutex::new(history),
+            hashes: Mutex::new(Vec::new()),
+            cold: ColdTier::default(),
+        }
+    }
+
+    pub(crate) fn published(&self) -> Arc<PublishedState> {
+        self.published.load_full()
+    }
+
+    pub(crate) fn revision(&self) -> i64 {
+        self.published.load().revision
+    }
+
+    pub(crate) fn compacted(&self) -> i64 {
+        self.compacted.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_compacted(&self, compacted: i64) {
+        self.compacted.store(compacted, Ordering::SeqCst);
+    }
+
+    pub(crate) fn publish(&self, batch: Arc<Batch>, published: PublishedState) {
+        // Both are changed under the lock. So the history always has all changes of a view, and none of the next view.
+        let mut history = self.history.lock();
+        history.push_back(batch);
+        self.published.store(Arc::new(published));
+    }
+
+    /// Publishes a state that differs from the previous one only by its revision.
+    pub(crate) fn advance(&self, published: PublishedState) {
+        self.published.store(Arc::new(published));
+    }
+
+    /// Replaces the content with that of `other`.
+    pub(crate) fn take_over(&self, other: &SharedKeyspace) {
+        self.cold.take_over(&other.cold);
+        let restored = std::mem::take(&mut *other.history.lock());
+        let mut history = self.history.lock();
+        *history = restored;
+        self.published.store(other.published.load_full());
+        self.cold.release();
+        self.hashes.lock().clear();
+        self.set_compacted(other.compacted());
+    }
+
+    /// Removes the batches that are completely below a revision.
+    pub(crate) fn forget_below(&self, revision: i64) {
+        let mut history = self.history.lock();
+        let keep = history.partition_point(|batch| batch.last() < revision);
+        let forgotten: Vec<_> = history.drain(..keep).collect();
+        if history.len() < history.capacity() / 8 {
+            history.shrink_to_fit();
+        }
+        // Free the versions after unlocking, because it takes time and readers would have to wait.
+        drop(history);
+        drop(forgotten);
+    }
+
+    /// Replaces a batch of the history by one with the same changes.
+    pub(crate) fn replace_history(&self, old: &Arc<Batch>, new: Arc<Batch>) {
+        let mut history = self.history.lock();
+        let index = history.partition_point(|batch| batch.last() < old.last());
+        if history.get(index).is_some_and(|batch| Arc::ptr_eq(batch, old)) {
+            history[index] = new;
+        }
+    }
+
+    /// The batches starting with the one that contains `from`, while `take` returns true.
+    pub(crate) fn batches(&self, from: i64, take: impl FnMut(&&Arc<Batch>) -> bool) -> Vec<Arc<Batch>> {
+        let history = self.history.lock();
+        let first = history.partition_point(|batch| batch.last() < from);
+        history.range(first..).take_while(take).cloned().collect()
+    }
+}

@@ -1,0 +1,179 @@
+//! Gets, scans and counts the keys of one state, at any revision that is not compacted.
+//!
+//! A snapshot records the lowest revision that it has read at, for the check that [`crate::reader`] describes.
+
+use std::{
+    cell::{Cell, OnceCell},
+    ops::ControlFlow,
+    sync::Arc,
+};
+
+use forebay_proto::{Error, KeyRange};
+
+use crate::{
+    cold::{ColdValues, ReadError, ValueError},
+    record::{Batch, RecordForm, Version},
+    shared::SharedKeyspace,
+    tree::{Direction, Tree},
+};
+
+/// Maximum number of changes that a count at a past revision undoes. The history is locked while they are collected.
+const COUNT_BACK_MAX: usize = 1 << 16;
+
+/// The use of a [`Snapshot`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SnapshotKind {
+    /// Reads a published state.
+    PublishedState,
+    /// Reads the writer's state, whose last changes are not in the history yet.
+    Writing,
+}
+
+/// A state for evaluations: a published one, or the current state of a write txn.
+#[derive(Debug)]
+pub struct Snapshot<'s> {
+    tree: &'s Tree,
+    revision: i64,
+    compacted: i64,
+    shared: &'s SharedKeyspace,
+    kind: SnapshotKind,
+    /// The lowest revision that was read at, for the check after the read.
+    lowest: Cell<i64>,
+    /// The reason why [`Snapshot::load`] has failed. The wire errors of an evaluation have no room for it.
+    load_error: OnceCell<ValueError>,
+}
+
+impl<'s> Snapshot<'s> {
+    pub(crate) fn new(
+        tree: &'s Tree,
+        revision: i64,
+        compacted: i64,
+        shared: &'s SharedKeyspace,
+        kind: SnapshotKind,
+    ) -> Snapshot<'s> {
+        Snapshot { tree, revision, compacted, shared, kind, lowest: Cell::new(i64::MAX), load_error: OnceCell::new() }
+    }
+
+    /// Access to the values of these versions, if some are cold and the response contains values.
+    pub(crate) fn cold_values<'v>(
+        &self,
+        versions: impl IntoIterator<Item = &'v Version>,
+        form: RecordForm,
+    ) -> Option<ColdValues> {
+        let may_be_cold = form == RecordForm::Full && self.shared.cold.is_used();
+        (may_be_cold && versions.into_iter().any(Version::is_cold)).then(|| self.shared.cold.values()).flatten()
+    }
+
+    /// Loads the values of cold versions, for the few requests whose result depends on values. Waits for the disk.
+    ///
+    /// # Panics
+    /// In a write txn, if a value cannot be read. The member must stop then, because other members have applied the txn.
+    pub fn load(&self, versions: &mut [Version]) -> Result<(), Error> {
+        let Some(values) = self.cold_values(&*versions, RecordForm::Full) else { return Ok(()) };
+        match (values.load(versions), self.kind) {
+            (Ok(()), _) => Ok(()),
+            (Err(error), SnapshotKind::Writing) => panic!("a txn needs a value that cannot be read: {error}"),
+            (Err(ValueError::Compacted(_)), SnapshotKind::PublishedState) => Err(Error::Compacted),
+            (Err(error), SnapshotKind::PublishedState) => {
+                self.load_error.get_or_init(|| error);
+                Err(Error::Corrupt)
+            }
+        }
+    }
+
+    /// Replaces the error of an evaluation by its reason, if [`Snapshot::load`] has failed.
+    pub(crate) fn explain<T>(&self, result: Result<T, Error>) -> Result<T, ReadError> {
+        result.map_err(|error| self.load_error.get().cloned().map_or(error.into(), ReadError::Value))
+    }
+
+    /// The current revision of the snapshot.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The revision of the last compaction; -1 before the first one.
+    pub fn compacted_revision(&self) -> i64 {
+        self.compacted
+    }
+
+    /// The revision to read at for the `revision` of a request. Zero and negative values mean the current revision.
+    pub fn at(&self, requested: i64) -> Result<i64, Error> {
+        match requested {
+            // A compaction may have passed this revision already. The reader notices this after the read.
+            ..=0 => Ok(self.revision),
+            _ if requested > self.revision => Err(Error::FutureRev),
+            _ if requested < self.compacted => Err(Error::Compacted),
+            _ => Ok(requested),
+        }
+    }
+
+    /// The version of a key that was live at revision `at`.
+    pub fn get(&self, key: &[u8], at: i64) -> Option<Version> {
+        self.record_read_at(at);
+        self.tree.get(key, at)
+    }
+
+    /// Calls `visit` for each key that was live at revision `at`, ascending, until `visit` breaks. A lock is held
+    /// during the calls, so `visit` should only clone the version and return.
+    pub fn scan(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
+        self.record_read_at(at);
+        self.tree.scan(range, at, Direction::Ascending, visit);
+    }
+
+    /// Does the same as [`Snapshot::scan`] in descending order.
+    pub fn scan_back(&self, range: &KeyRange, at: i64, visit: &mut dyn FnMut(&Version) -> ControlFlow<()>) {
+        self.record_read_at(at);
+        self.tree.scan(range, at, Direction::Descending, visit);
+    }
+
+    /// The number of keys in a range at revision `at`. This takes O(log n) at the current revision.
+    ///
+    /// At a past revision, it either undoes the later changes in the current count, or scans the range. It chooses the
+    /// way that touches less.
+    pub fn count(&self, range: &KeyRange, at: i64) -> usize {
+        self.record_read_at(at);
+        let now = self.tree.count(range, self.revision);
+        if at == self.revision {
+            return now;
+        }
+        if self.kind == SnapshotKind::PublishedState {
+            let (mut changes, limit) = (0, now.min(COUNT_BACK_MAX));
+            let since = self.shared.batches(at + 1, |batch| {
+                changes += batch.changes.len();
+                changes <= limit && batch.first() <= self.revision
+            });
+            if changes <= limit {
+                return self.count_back(now, range, at, &since);
+            }
+        }
+        let mut count = 0;
+        self.tree.scan(range, at, Direction::Ascending, &mut |_| {
+            count += 1;
+            ControlFlow::Continue(())
+        });
+        count
+    }
+
+    /// The count at revision `at`: the current count without the creations and deletions after `at`.
+    fn count_back(&self, now: usize, range: &KeyRange, at: i64, since: &[Arc<Batch>]) -> usize {
+        let changes = since.iter().flat_map(|batch| batch.since(at + 1));
+        let visible = changes.take_while(|change| change.version.mod_revision() <= self.revision);
+        visible.filter(|change| range.contains(change.version.key())).fold(now, |count, change| {
+            match change.version.version() {
+                // A tombstone. Only live keys are deleted, so one key more existed before.
+                0 => count + 1,
+                // The creation of a key.
+                1 => count - 1,
+                _ => count,
+            }
+        })
+    }
+
+    fn record_read_at(&self, at: i64) {
+        self.lowest.set(self.lowest.get().min(at));
+    }
+
+    pub(crate) fn has_read_below(&self, compacted: i64) -> bool {
+        self.lowest.get() < compacted
+    }
+}
