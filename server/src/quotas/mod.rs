@@ -18,7 +18,8 @@
 //! The quotas are stored in keys, one for each policy that defines any. So they are replicated, compacted, backed up
 //! and restored like any other key. etcd ignores them.
 
-mod requests;
+mod admin;
+mod propose;
 
 use std::{
     ops::ControlFlow,
@@ -28,7 +29,8 @@ use std::{
     },
 };
 
-pub(crate) use requests::{ForwardedProposal, HOLDS, PROPOSE, peer_status};
+pub(crate) use admin::HOLDS;
+pub(crate) use propose::{ForwardedProposal, PROPOSE, peer_status};
 
 use forebay_keyspace::{Change, Keyspace, Snapshot, Version};
 use forebay_policies::{
