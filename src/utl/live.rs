@@ -162,3 +162,20 @@ impl ConnectionSettings {
         Ok(Arc::new(TlsConnector(connector)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::utl::arguments;
+
+    #[test]
+    fn a_certificate_without_a_key_is_refused_and_so_is_a_key_alone() {
+        let endpoints = Address::list("https://127.0.0.1:2379").expect("the address is valid");
+        for flag in ["--cert=client.crt", "--key=client.key"] {
+            let mut settings = ConnectionSettings::default();
+            arguments::read(&flags(), &mut settings, &[flag.to_owned()]).expect("the flag is known");
+            let Err(error) = settings.connector(&endpoints[0]) else { panic!("{flag} alone was accepted") };
+            assert_eq!(error.to_string(), "--cert and --key must be given together", "{flag}");
+        }
+    }
+}
