@@ -1,8 +1,8 @@
-//! The output of a command, and the function that prints it.
+//! The output of a command, and the functions that print it.
 
 use std::{io, io::Write as _, process::ExitCode};
 
-use crate::flags::Problem;
+use crate::flags::{Problem, syntax};
 
 /// The output of a command.
 #[derive(Debug, Default)]
@@ -30,5 +30,46 @@ pub(crate) fn print(text: &str) -> ExitCode {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => ExitCode::FAILURE,
         _ => ExitCode::SUCCESS,
+    }
+}
+
+/// Prints the report of a command and returns its exit status.
+pub(crate) fn print_report(name: &str, report: &Report) -> ExitCode {
+    let printed = print(&report.page);
+    print_problems(name, &report.problems);
+    if report.status == 0 { printed } else { ExitCode::from(report.status) }
+}
+
+/// Prints one line for each problem, and its hint in the next line.
+pub(crate) fn print_problems(who: &str, problems: &[Problem]) {
+    print_error(&format_problems(who, problems));
+}
+
+/// Control characters in arguments and variables are escaped, so that they cannot begin a line or move the cursor.
+fn format_problems(who: &str, problems: &[Problem]) -> String {
+    let prefix = if who.is_empty() { String::new() } else { format!("{who}: ") };
+    let mut sentences = String::new();
+    for Problem { text, hint } in problems {
+        sentences += &format!("{prefix}{}\n", syntax::one_line(text));
+        if let Some(hint) = hint {
+            sentences += &format!("  {}\n", syntax::one_line(hint));
+        }
+    }
+    sentences
+}
+
+/// Writes to stderr. Errors are ignored, because there is no other place to report them.
+pub(crate) fn print_error(text: &str) {
+    let _ = io::stderr().lock().write_all(text.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_one_line_and_its_hint_another() {
+        let problem = Problem::new("no \u{1b}[31msuch\nflag: é").hint("try\r\nthis");
+        assert_eq!(format_problems("up", &[problem]), "up: no \\u{1b}[31msuch\\nflag: é\n  try\\r\\nthis\n");
     }
 }
