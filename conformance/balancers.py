@@ -3,10 +3,10 @@
 
     forebay bench k8s --check  ->  balancer  ->  forebay gateway  ->  balancer  ->  members of etcd
 
-Each of the three parts in the middle is restarted once in every cycle, one after the other. In turns they are killed
-and ended in order. `forebay bench` checks the history of each cycle. A watcher with etcd's own client lives through all
-cycles, and has to see every change once and in order. Errors are allowed only from the restart of a part until a few
-seconds after it serves again.
+Each of the three parts in the middle is restarted once in every cycle, one after the other. Restarts alternate between
+a kill and a graceful stop. `forebay bench` checks the history of each cycle. A watcher with etcd's own client runs
+through all cycles, and must see every change once and in order. Errors are allowed only from the restart of a part
+until a few seconds after it serves again.
 
 The peers come from install-peers.sh. Standard library only.
 """
@@ -130,18 +130,18 @@ def balancer(kind: str, name: str, port: int, servers: Sequence[int], directory:
 
 @dataclass
 class Chain:
-    """Everything between the load and the store, and the store."""
+    """The balancers, the gateway and the members."""
 
     members: list[Part]
     parts: list[Part]
 
     @property
     def port(self) -> int:
-        """Where clients connect."""
+        """The address to which clients connect."""
         return self.parts[-1].port
 
     def start(self) -> None:
-        """Starts what does not run, the members together."""
+        """Starts all parts that are not running. The members start together."""
         for member in self.members:
             member.start()
         for part in [*self.members, *self.parts]:
@@ -162,7 +162,7 @@ def build(options: argparse.Namespace, directory: Path) -> Chain:
         port = next(ports)
         command = member_command([ETCD], name, directory, port, peers)
         command += [f"--listen-client-urls=http://127.0.0.1:{port}"]
-        # A busy machine is no reason for an election.
+        # A busy machine must not cause an election.
         command += ["--heartbeat-interval=500", "--election-timeout=5000", "--quota-backend-bytes=8000000000"]
         members.append(Part(name, command, port, directory / f"{name}.log"))
     servers, parts = [member.port for member in members], []
@@ -182,7 +182,7 @@ def build(options: argparse.Namespace, directory: Path) -> Chain:
 
 @dataclass
 class Result:
-    """What the cycles found."""
+    """The results of all cycles."""
 
     answered: int = 0
     checked: int = 0
@@ -233,7 +233,7 @@ def cycle(number: int, seconds: int, chain: Chain, options: argparse.Namespace, 
     result.restarts += restarts
     unexplained = []
     for point in next(iter(series))["timeline"]:
-        # The report has seconds, and the first of them begins when this script is told.
+        # The report has one point for each second, counted from `measured_from`.
         ended = measured_from + point["at"] + 1
         if point["failed"] and not any(r.began < ended and ended - 2 < r.ended + RECOVERY for r in restarts):
             unexplained.append(f"{point['failed']} in second {point['at']:.0f}")
@@ -244,7 +244,7 @@ def cycle(number: int, seconds: int, chain: Chain, options: argparse.Namespace, 
 
 
 class Observer:
-    """Two watchers with etcd's own client that live through everything: one behind the chain, and one at a member."""
+    """Two watchers with etcd's own client that run through all cycles: one through the chain, one at a member."""
 
     def __init__(self, chain: Chain, directory: Path) -> None:
         self.seen, self.expected = directory / "seen", directory / "expected"
@@ -309,7 +309,7 @@ def main() -> None:
             try:
                 cycle(number, max(CYCLE_MIN, min(left, options.cycle)), chain, options, result)
             except (OSError, subprocess.SubprocessError) as error:
-                # The rest of a long run is still worth having.
+                # Continue, because the remaining cycles of a long run are still useful.
                 result.problems.append(f"cycle {number}: {error}")
                 chain.start()
             if options.duration > options.cycle:

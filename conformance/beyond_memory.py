@@ -43,7 +43,7 @@ class Cluster:
         for name, port in zip(peers, ports, strict=False):
             command = member_command([self.forebay, "server"], name, directory, port, peers)
             command += [f"--listen-client-urls=http://127.0.0.1:{port}", f"--memory-limit={options.limit_mib}MiB"]
-            # A busy machine is no reason for an election.
+            # A busy machine must not cause an election.
             command += ["--heartbeat-interval=500", "--election-timeout=5000", f"--quota-backend-bytes={1 << 40}"]
             self.members.append(Part(name, command, port, directory / f"{name}.log"))
 

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Everything about files, against real peers: directories that move between etcd 3.4, 3.5, 3.7 and ours, what each other's
-# offline tools and auger make of them, snapshots restored both ways, and damage. Installs the peers if they are not there;
-# nothing is skipped.
-# Names of tests as arguments run only these: conformance/files.sh swap:: tools::space
+# Runs all tests of file compatibility: data directories that move between etcd 3.4, 3.5, 3.7 and Forebay, the output of
+# both sides' offline tools and of auger, snapshots restored in both directions, and damaged files. Installs missing
+# programs first, so that no test is skipped.
+# To run only some tests, name them: conformance/files.sh swap:: tools::space
 set -euo pipefail
 cd "$(dirname "$0")/.."
 conformance/install-peers.sh all >/dev/null
-# From GitHub, or what AUGER_REPOSITORY names.
+# auger comes from GitHub, or from AUGER_REPOSITORY if that is set.
 conformance/install-peers.sh auger >/dev/null
 cargo build --bin forebay
 export CONFORMANCE_REQUIRE=1

@@ -21,8 +21,8 @@ from processes import PEERS, Command, Part, free_ports, member_command
 
 H2SPEC = PEERS / "tools/h2spec"
 CASES = 145
-# h2spec expects that a connection with another preface is closed without a word. Ours is answered as HTTP/1.1, because
-# the port speaks that too.
+# h2spec expects that a connection with an invalid preface is closed without a response. Forebay responds in HTTP/1.1,
+# because the port serves that too.
 IMPOSSIBLE = "Sends invalid connection preface"
 # One case opens more streams than a port allows. With the default of 100,000 that takes long.
 STREAMS = "--max-concurrent-streams=100"

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds packaging/Dockerfile with podman and does with the image what its users do: run it as it is, talk to it, stop it,
-# run it again on its volume, run it as etcd, and as a gateway on a read-only root.
+# Builds packaging/Dockerfile with podman, and tests the image as a user would: runs it with its defaults, sends requests,
+# stops it, and starts it again on its volume. Then runs it as etcd, and as a gateway on a read-only root file system.
 # Usage: conformance/image.sh               (the build takes minutes)
-#        IMAGE=forebay:0.1.0 conformance/image.sh      an image that is there already
-# STAND_INS=1 makes both base images here, under their names, for where no registry can be reached: of Debian's packages, as
-# they are made, and of this machine's Rust. It needs root, debootstrap and Rust 1.95.
-# PODMAN and PODMAN_RUN are podman's command and what `podman run` needs besides, where the defaults do not work:
+#        IMAGE=forebay:0.1.0 conformance/image.sh      tests an existing image
+# If no registry can be reached, set STAND_INS=1. The script then builds both base images under their usual names, from
+# Debian's packages (like the originals) and this machine's Rust. This needs root, debootstrap and Rust 1.95.
+# If podman's defaults do not work, set its command in PODMAN, and more flags for `podman run` in PODMAN_RUN:
 #   PODMAN="podman --runtime runc --cgroup-manager cgroupfs" PODMAN_RUN="--ulimit nofile=4096:4096 --ulimit nproc=4096:4096"
 set -euo pipefail
 
@@ -37,7 +37,7 @@ stand_ins() {
     || { tail "$work/log" >&2; exit 1; }
   local rust; rust=$(rustc --print sysroot)
   cp -r "$rust/bin" "$rust/lib" "$work/build/usr/local/"
-  # Whom this machine trusts, for fetching crates.
+  # This machine's CA certificates, for fetching crates.
   cp -L /etc/ssl/certs/ca-certificates.crt "$work/build/etc/ssl/certs/"
   tar -C "$work/build" -c . | "${podman[@]}" import -q -c 'ENV CARGO_HOME=/usr/local/cargo' \
     -c 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - docker.io/library/rust:1.95-bookworm
@@ -59,7 +59,7 @@ if [ -z "${IMAGE:-}" ]; then
   flags=()
   if [ -n "${STAND_INS:-}" ]; then
     stand_ins
-    # The crates that are here already, and no rights that a build would not need.
+    # Reuse the downloaded crates, and require no more privileges than the build needs.
     flags=(--pull=never --isolation chroot --network host -v "${CARGO_HOME:-$HOME/.cargo}/registry:/usr/local/cargo/registry")
   fi
   "${podman[@]}" build "${flags[@]}" -q -f "$here/../packaging/Dockerfile" -t "$image" "$here/.."
@@ -85,12 +85,12 @@ up() {
     -v "$name:/data" "$image" >/dev/null
   ready "$metrics" "$name"
 }
-ended() { # container: how it ended after it was asked to
+ended() { # container: stops it, and checks its exit status
   local began=$SECONDS
   "${podman[@]}" stop -t 20 "$1" >/dev/null
   local status; status=$("${podman[@]}" inspect -f '{{.State.ExitCode}}' "$1")
   [ $((SECONDS - began)) -lt 10 ] || fail "$1 took $((SECONDS - began)) s to stop"
-  # etcd's status for having been stopped, or that of who ends in order; 137 would be a SIGKILL.
+  # 143 is etcd's status after SIGTERM, and 0 is a clean exit. 137 would mean SIGKILL.
   [ "$status" = 0 ] || [ "$status" = 143 ] || fail "$1 ended with $status"
   echo "status $status after $((SECONDS - began)) s"
 }
@@ -104,7 +104,7 @@ curl -sf "http://127.0.0.1:$metrics/metrics" >"$work/metrics"
 grep -q '^etcd_server_has_leader 1' "$work/metrics" || fail "no metrics"
 ok "user 65532 writes to /data, serves clients, /readyz and /metrics"
 
-# Writers until nobody answers: what was acknowledged is there afterwards.
+# Write until the server stops responding. Every acknowledged write must exist afterwards.
 (for n in $(seq 100000); do ctl --command-timeout=2s put "k$n" "$n" >/dev/null 2>&1 || break; echo "$n" >"$work/last"; done) &
 writer=$!
 sleep 1

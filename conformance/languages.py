@@ -3,9 +3,9 @@
 
 Each program writes, reads in pages, renews a lease, watches and locks. It leaves a connection idle that is only pinged.
 It must print the same lines for etcd, for `forebay server`, and for `forebay gateway` in front of etcd, over TCP, TLS
-and sockets on disk.
+and Unix sockets.
 
-install-peers.sh installs the clients. `cargo test --no-run` builds the one of tonic. Standard library only.
+install-peers.sh installs the clients. `cargo test --no-run` builds the tonic client. Standard library only.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PROGRAMS = Path(__file__).parent / "clients"
 INSTALLED = PEERS / "clients"
 # Clients are pinged at least every 10 seconds: twice in this time.
 IDLE = 21
-# So many programs work at the same time. Those whose connection is idle do not count.
+# The number of programs that work at the same time. Programs with an idle connection do not count.
 WORKING = 16
 EXPECTED = """\
 get: 2 in version 2
@@ -46,7 +46,7 @@ class Client:
     name: str
     command: Command
     environment: Mapping[str, str] = field(default_factory=dict)
-    # jetcd refuses addresses of sockets.
+    # jetcd does not support Unix sockets.
     has_sockets: bool = True
 
 
@@ -55,7 +55,7 @@ def clients(tonic: Path) -> list[Client]:
     found.append(Client("Python grpcio", [INSTALLED / "python/bin/python", PROGRAMS / "grpcio.py"]))
     modules = {"NODE_PATH": str(INSTALLED / "node_modules")}
     found.append(Client("Node grpc-js", ["node", PROGRAMS / "grpcjs.js"], modules))
-    # A small heap and one compiler save a second of start.
+    # With a small heap and one JIT compiler, the JVM starts a second faster.
     java: Command = [
         "java",
         "-XX:TieredStopAtLevel=1",
@@ -66,7 +66,7 @@ def clients(tonic: Path) -> list[Client]:
     ]
     found.append(Client("Java jetcd", java, has_sockets=False))
     found.append(Client("Rust tonic", [tonic]))
-    # etcd-client connects to addresses of machines only.
+    # etcd-client connects only to network addresses.
     found.append(Client("etcd-client", [INSTALLED / "etcd-client"], has_sockets=False))
     found.append(Client("curl", [PROGRAMS / "json.sh"]))
     return found
@@ -119,7 +119,7 @@ def targets(forebay: Path, directory: Path) -> list[Target]:
 
 
 def run(client: Client, endpoint: str, certificate: Path, turns: threading.Semaphore) -> str:
-    """What a program prints. Other programs may work as soon as this one is idle."""
+    """Runs a program and returns its output. Other programs may work as soon as this one is idle."""
     arguments: list[str | Path] = [endpoint, str(IDLE), *([certificate] if endpoint.startswith("https") else [])]
     with turns:
         process = subprocess.Popen(

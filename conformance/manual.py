@@ -27,7 +27,7 @@ PATIENCE = 120
 
 
 def code(page: str, part: str) -> str:
-    """The first block of code on a page that contains `part`; or else the first such code within a line."""
+    """Returns the page's first code block that contains `part`, or else the first inline code that does."""
     text = (ROOT / page).read_text()
     found: list[str] = re.findall(r"^```\w*\n(.*?)^```", text, re.M | re.S) + re.findall(r"`([^`\n]+)`", text)
     return next(block for block in found if part in block)

@@ -2,7 +2,7 @@
 # A member comes back at another address under the same name, as pods do, and the gateway has to follow it. First the
 # old address refuses connections. Then it is gone, and packets to it get no answer. At last the name has two addresses,
 # like that of a headless service, and only one of them changes.
-# Needs root, because it has a network and a hosts file of its own, and the peers of install-peers.sh.
+# Needs the programs of install-peers.sh, and root for its own network namespace and hosts file.
 # Usage: new-address.sh [FOREBAY]
 set -euo pipefail
 

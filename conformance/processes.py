@@ -22,7 +22,7 @@ Command = Sequence[str | Path]
 
 
 def free_ports() -> Iterator[int]:
-    """Ports that nothing listens on. They are below those of outgoing connections, which could take one meanwhile."""
+    """Returns free ports below the ephemeral range, so that no outgoing connection can take one meanwhile."""
     first = int(os.environ.get("FIRST_PORT", 10_000 + os.getpid() * 7919 % 20_000))
     for port in range(first, first + 2000):
         with socket.socket() as probe:
@@ -67,12 +67,12 @@ class Part:
     command: Command
     port: int
     log: Path
-    # The signal that ends it in order.
+    # The signal for a graceful stop.
     drain: signal.Signals = signal.SIGTERM
     process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Starts it if it does not run."""
+        """Starts the process if it is not running."""
         if self.process is not None and self.process.poll() is None:
             return
         with self.log.open("ab") as log:
@@ -81,7 +81,7 @@ class Part:
             )
 
     def serves(self) -> bool:
-        """Whether a linearizable read gets through this part and everything behind it."""
+        """Returns true if a linearizable read gets through this part and everything behind it."""
         assert self.process is not None
         if self.process.poll() is not None:
             log = self.log.read_text(errors="replace")[-2000:]

@@ -2,9 +2,9 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-# What names functions stays, for backtraces; line tables would be four fifths of the image.
+# Keep the symbols, for backtraces. Remove the line tables, which would be four fifths of the image.
 ENV CARGO_PROFILE_DIST_STRIP=debuginfo
-# Scripts and manifests that call etcd's programs by their names find them.
+# Links for scripts and manifests that call etcd's programs by name.
 RUN cargo build --profile dist --locked --bin forebay && \
     install -D -t /image/bin target/dist/forebay && mkdir /image/data && \
     for name in etcd etcdctl etcdutl; do ln -s forebay "/image/bin/$name"; done
@@ -12,7 +12,7 @@ RUN cargo build --profile dist --locked --bin forebay && \
 FROM gcr.io/distroless/cc-debian12:nonroot AS programs
 COPY --from=build /image/bin /usr/local/bin
 
-# `--target etcd` makes an image in the place of etcd's own. Manifests run that as root, to whom its keys and data belong.
+# `--target etcd` builds a replacement for etcd's image. Manifests run it as root, which owns the keys and the data.
 FROM programs AS etcd
 USER 0:0
 WORKDIR /
@@ -21,9 +21,9 @@ CMD ["etcd"]
 
 FROM programs
 COPY --from=build --chown=65532:65532 /image/data /data
-# By its number, as Kubernetes must know it for runAsNonRoot.
+# A numeric ID, because Kubernetes needs one to check runAsNonRoot.
 USER 65532:65532
-# Data goes into ./default.etcd, which the member makes for itself alone, whatever a volume's own rights are.
+# Data goes into ./default.etcd. The member creates it as a private directory, whatever the volume's permissions are.
 WORKDIR /data
 VOLUME /data
 EXPOSE 2379 2380 2381

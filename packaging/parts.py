@@ -55,7 +55,7 @@ def main() -> None:
             "version": package["version"],
         }
         if package["license"]:
-            # Old packages separate two licences by a slash, which is no expression.
+            # Old packages separate two licences by a slash, which is not a valid SPDX expression.
             described["licenses"] = [{"expression": package["license"].replace("/", " OR ").replace("  ", " ")}]
         if checksum := checksums[package["name"], package["version"]]:
             described["hashes"] = [{"alg": "SHA-256", "content": checksum}]

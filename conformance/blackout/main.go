@@ -1,9 +1,9 @@
-// Many of etcd's own Go clients, and an upstream that is away for half a minute.
+// Runs many of etcd's Go clients, stops their upstream for half a minute, and measures how they recover.
 //
 // Each client has a connection of its own, writes keys that it never writes again, reads them, and keeps a watch open.
-// It tries again when it is refused, a second later. The program stops and starts etcd by itself, and prints a line for
-// each target: attempts that left a client (the retries inside clientv3 too), keys that were written more than once, and
-// how long after etcd was back everybody was served.
+// After an error, it tries again a second later. The program stops and starts etcd itself. For each target it prints
+// the attempts that clients sent (including retries inside clientv3), the keys that were written more than once, and
+// the time from etcd's return until all clients were served.
 //
 //	blackout --etcd PATH --forebay PATH --clients 1000 --away 30s
 package main
@@ -60,7 +60,7 @@ func main() {
 	}
 }
 
-// attempts counts the calls that leave a client, each retry for itself.
+// attempts counts the calls that a client sends, including each retry.
 type attempts struct{ unary, streams atomic.Int64 }
 
 func (a *attempts) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
@@ -78,16 +78,16 @@ func (a *attempts) HandleRPC(_ context.Context, s stats.RPCStats) {
 func (a *attempts) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
 func (a *attempts) HandleConn(context.Context, stats.ConnStats)                       {}
 
-// client is one of many.
+// client is one etcd client and its counters.
 type client struct {
 	number   int
 	etcd     *clientv3.Client
 	attempts attempts
-	// Keys of which a write was attempted, and how many were acknowledged.
+	// The number of attempted writes, and of acknowledged ones.
 	written, acknowledged int
-	// When its last request was answered, and the first after the upstream was back; in nanoseconds since 1970.
+	// Nanoseconds from the upstream's return to this client's first successful request; 0 until then.
 	back atomic.Int64
-	// Events that its watch told of.
+	// The number of events that its watch received.
 	events atomic.Int64
 }
 
@@ -103,7 +103,7 @@ func (c *client) run(ctx context.Context, backAt *atomic.Int64) {
 		}
 	}()
 	for ctx.Err() == nil {
-		// Not until a request is over does the next begin.
+		// A client sends one request at a time.
 		within, cancel := context.WithTimeout(ctx, patience)
 		c.written++
 		_, err := c.etcd.Put(within, c.key(c.written), "v")
@@ -169,7 +169,7 @@ func run(through bool) error {
 		defer c.etcd.Close()
 		all[n] = c
 		running.Add(1)
-		// Not all in the same moment of each second.
+		// Spread the clients' requests over each second.
 		go func() {
 			defer running.Done()
 			time.Sleep(time.Duration(n) * pause / time.Duration(len(all)))
@@ -239,7 +239,7 @@ func count(all []*client) counted {
 	return sum
 }
 
-// look reads what became of all keys: how many were written twice, and how many acknowledged ones are not there.
+// look reads all keys. It counts those that were written twice, and the acknowledged ones that are missing.
 func look(store *server, all []*client) (twice, written, acknowledged, lost int, err error) {
 	direct, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{"http://" + store.client}, DialTimeout: patience, Logger: zap.NewNop(),
@@ -265,7 +265,7 @@ func look(store *server, all []*client) (twice, written, acknowledged, lost int,
 	written = len(found.Kvs)
 	for _, c := range all {
 		acknowledged += c.acknowledged
-		// What was not acknowledged may be there or not.
+		// A write that was not acknowledged may or may not exist.
 		lost += max(0, c.acknowledged-there[fmt.Sprintf("%04d", c.number)])
 	}
 	return
@@ -310,7 +310,7 @@ func (s *server) stop() {
 	}
 }
 
-// free is an address of this machine that nothing listens at.
+// free returns a local address that nothing listens on.
 func free() string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -1,6 +1,6 @@
-// What etcd's Go client makes of a server, one line a fact, without anything that depends on the run.
+// Calls a server with etcd's Go client. Prints one result per line, without values that differ between runs.
 //
-// Usage: client ENDPOINT SECONDS [CERTIFICATE]. It keeps a connection idle for so many seconds.
+// Usage: client ENDPOINT SECONDS [CERTIFICATE]. It keeps a connection idle for SECONDS.
 // install-peers.sh builds it with the client of each release. For 3.4 it exchanges the import paths.
 package main
 
@@ -35,7 +35,7 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// connections counts how many were opened.
+// connections counts the opened connections.
 type connections struct{ opened atomic.Int32 }
 
 func (c *connections) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context   { return ctx }

@@ -1,6 +1,6 @@
-"""What Python's gRPC makes of a server, one line a fact, without anything that depends on the run.
+"""Calls a server with Python's gRPC. Prints one result per line, without values that differ between runs.
 
-Usage: grpcio.py ENDPOINT SECONDS [CERTIFICATE]. It keeps a connection idle for so many seconds.
+Usage: grpcio.py ENDPOINT SECONDS [CERTIFICATE]. It keeps a connection idle for SECONDS.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ locks: Any
 lock_api: Any
 locks, lock_api = grpc.protos_and_services("lock.proto")
 
-# Keys of the list, and of each of its pages.
+# The number of keys in the list, and in each of its pages.
 KEYS, PAGE = 120, 50
 LIMIT = 30.0
-# etcd takes pings every 5 seconds while a stream is open.
+# etcd allows a ping every 5 seconds while a stream is open.
 OPTIONS = [
     ("grpc.keepalive_time_ms", 6000),
     ("grpc.keepalive_timeout_ms", 5000),
@@ -35,7 +35,7 @@ OPTIONS = [
 
 
 def connect(endpoint: str, certificate: str | None) -> grpc.Channel:
-    # Each has a connection of its own.
+    # Give each channel its own connection.
     options = [*OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
     target = endpoint.removeprefix("http://").removeprefix("https://")
     if certificate is None:
@@ -127,7 +127,7 @@ def main(endpoint: str, seconds: str, certificate: str | None = None) -> None:
 
     time.sleep(max(0.0, float(seconds) - (time.monotonic() - began)))
     put(b"quiet", b"1")
-    # A stream does not live longer than its connection.
+    # A stream ends with its connection, so this event shows that the connection stayed open.
     print(f"idle: {next(quiet.events()).removeprefix('PUT ')}")
 
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What curl makes of a server's JSON API, one line a fact, without anything that depends on the run.
-# Usage: json.sh ENDPOINT SECONDS [CERTIFICATE]. It keeps a watch idle for so many seconds.
+# Calls a server's JSON API with curl. Prints one result per line, without values that differ between runs.
+# Usage: json.sh ENDPOINT SECONDS [CERTIFICATE]. It keeps a watch idle for SECONDS.
 set -euo pipefail
 
 server=$1 seconds=$2 options=(--silent --show-error --fail --max-time 60)
@@ -27,7 +27,7 @@ watch() {
     sleep 0.05
   done
 }
-# events NAME COUNT: waits for so many events, and prints them.
+# events NAME COUNT: waits for COUNT events, and prints them.
 events() {
   until [ "$(grep --only-matching '"kv":' "$work/$1" | wc -l)" -ge "$2" ]; do sleep 0.05; done
   grep --only-matching '"\(type":"DELETE\|value":"[^"]*\)"' "$work/$1" | sed 's/"//g; s/^type://; s/^value:/PUT /' |
@@ -42,7 +42,7 @@ put a 2
 found=$(get a)
 echo "get: $(field value <<<"$found" | base64 --decode) in version $(field version <<<"$found")"
 
-# Keys are written in transactions, because each request is a process.
+# Keys are written in transactions, because each request starts a curl process.
 value=$(encode "$(printf 'x%.0s' {1..1000})")
 for first in 0 60; do
   puts=

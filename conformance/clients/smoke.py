@@ -1,4 +1,4 @@
-"""What the etcd3 client of PyPI makes of a server, one line a fact, without anything that depends on the run.
+"""Calls a server with PyPI's etcd3 client. Prints one result per line, without values that differ between runs.
 
 Usage: smoke.py HOST PORT
 """

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# What curl makes of a server, one line a fact, without anything that depends on the run.
+# Calls a server with curl. Prints one result per line, without values that differ between runs.
 # Usage: smoke.sh HOST:PORT
 set -uo pipefail
 
 server=http://$1
 
-# Ids, terms and the spaces after commas are the run's own.
+# IDs, terms and the spaces after commas differ between runs.
 clean() { sed -E 's/"(cluster_id|member_id|raft_term)": ?"[0-9]+"/"\1":"…"/g; s/([,:]) /\1/g'; }
 fact() { printf '%s: ' "$1"; shift; curl --silent --max-time 10 "$@" | clean; echo; }
 post() { fact "$1 $2" --request POST "$server/v3/$1" --data "$2"; }
@@ -15,14 +15,14 @@ fact 'status and type' --output /dev/null --write-out '%{http_code} %{content_ty
 fact 'http2' --http2-prior-knowledge --output /dev/null --write-out '%{http_version}' \
   --header 'content-type: application/grpc' --header 'te: trailers' --data-binary @<(head -c 5 /dev/zero) \
   "$server/etcdserverpb.KV/Range"
-# A message with its prefix, which begins with a flag: whether it is compressed.
+# A gRPC message with its prefix. The first byte of the prefix says if the message is compressed.
 framed() {
   local size=${#2}
   printf "$(printf '\\x%02x' "$1" 0 0 $((size / 2 >> 8)) $((size / 2 & 255)))"
   printf "$(sed 's/../\\x&/g' <<<"$2")"
 }
 hex() { od -An -v -tx1 | tr -d ' \n'; }
-# grpc NAME FLAG HEX ENCODING: a put, and how it ended.
+# grpc NAME FLAG HEX ENCODING: sends a put, and prints its status.
 grpc() {
   printf 'grpc %s: ' "$1"
   framed "$2" "$3" | curl --silent --max-time 10 --http2-prior-knowledge --dump-header - --output /dev/null \

@@ -1,8 +1,8 @@
-"""What clients of Kubernetes do, against an API server: drive.py KIND PORT CREDENTIALS ETCD.
+"""Sends the typical requests of Kubernetes clients to an API server: drive.py KIND PORT CREDENTIALS ETCD.
 
 KIND is `sample`, with an API of its own, or `kube`, the API server of a cluster.
 
-Each step says what it found; the first that is not as it must be ends the run with its name. Standard library only.
+Each step prints its result. The first step that fails ends the run, and is named. Standard library only.
 """
 
 import base64
@@ -15,7 +15,7 @@ import time
 import urllib.request
 
 KIND, PORT, CREDENTIALS, ETCD = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]
-# Where the objects are, what they are, which field is changed, and where they are kept.
+# The objects' API path, resource, version and kind, the field that the test changes, and their prefix in etcd.
 GROUP, RESOURCE, VERSION, NAME, FIELD, KEPT = {
     "sample": (
         "/apis/wardle.example.com/v1alpha1",
@@ -49,7 +49,7 @@ def ask(method, path, body=None):
 
 
 def etcd(path, body):
-    """A call of etcd's JSON API, below the API server."""
+    """Calls etcd's JSON API directly, bypassing the API server."""
     request = urllib.request.Request(ETCD + path, json.dumps(body).encode())
     with urllib.request.urlopen(request, timeout=LIMIT) as answer:
         return json.loads(answer.read())
@@ -161,7 +161,7 @@ def pages():
 
 
 def consistent_reads():
-    """Lists that must be current are answered from the API server's cache, once it asked etcd how far that is."""
+    """The API server answers consistent lists from its cache, after it has asked etcd for its progress."""
     before = consistent("true")
     for number in range(10):
         name = f"now{number}"
@@ -201,7 +201,7 @@ def watches(since):
 
 
 def compaction(follows):
-    """The API server compacts what is older than two of its intervals, and says so to those who ask for it."""
+    """The API server compacts revisions older than two of its intervals, and refuses requests for them."""
     status, page = ask("GET", f"{OBJECTS}?limit=7")
     token, since = page["metadata"]["continue"], page["metadata"]["resourceVersion"]
     must(ask("POST", OBJECTS, thing("newer"))[0] == 201, "create")
@@ -221,7 +221,7 @@ def compaction(follows):
 
 
 def leases():
-    """The API server makes none for these objects; what it would do is done below it, and seen above it."""
+    """These objects have no leases, so attach one directly in etcd, and check the expiry at the API server."""
     lease = etcd("/v3/lease/grant", {"TTL": "2"})["ID"]
     key = KEPT + "newer"
     stored = etcd("/v3/kv/range", {"key": base64.b64encode(key.encode()).decode()})
@@ -232,7 +232,7 @@ def leases():
 
 
 def events():
-    """Events go with leases that the API server makes and shares between them."""
+    """Events expire with leases, which the API server creates and shares between them."""
     event = {
         "apiVersion": "v1",
         "kind": "Event",
@@ -252,10 +252,10 @@ def events():
 def main():
     eventually("the API server answers", lambda: ask("GET", GROUP)[0] == 200)
     if KIND == "kube":
-        # It makes the namespaces itself, a while after it answers.
+        # The API server creates the namespaces itself, some time after it starts to respond.
         eventually("the API server is ready", lambda: ask("GET", "/readyz")[0] == 200)
         eventually("its namespaces", lambda: ask("GET", "/api/v1/namespaces/default")[0] == 200)
-    # Its caches are filled at the first list.
+    # The first list fills the API server's caches.
     eventually("a first list", lambda: ask("GET", OBJECTS)[0] == 200)
     since = create_and_update()
     pages()

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A control plane's etcd as kubeadm sets it up (certificates, manifests, command lines; written here by hand), and in front
-# of it `forebay gateway --from-kubeadm`: with real etcd, and with our server run by etcd's very command line.
-# In a network of its own, because kubeadm's ports are what they are. Takes seconds.
+# Tests `forebay gateway --from-kubeadm` in front of an etcd that is set up as by kubeadm. The script writes the
+# certificates, manifests and command lines itself. It runs real etcd, and then our server with the same command line.
+# It uses its own network namespace, because kubeadm's ports are fixed. Takes seconds.
 # Usage: conformance/kubernetes/kubeadm.sh
 set -euo pipefail
 
@@ -90,7 +90,7 @@ spec:
     image: registry.k8s.io/etcd:3.7.1-0
     name: etcd
 YAML
-apiserver() { # where it finds etcd
+apiserver() { # url-of-etcd
   cat >"$kube/manifests/kube-apiserver.yaml" <<YAML
 apiVersion: v1
 kind: Pod
@@ -111,7 +111,7 @@ spec:
     name: kube-apiserver
 YAML
 }
-# As the API server asks.
+# Connects as the API server does.
 ctl() {
   "$etcdctl" --endpoints "$1" --cacert "$pki/etcd/ca.crt" --cert "$pki/apiserver-etcd-client.crt" \
     --key "$pki/apiserver-etcd-client.key" "${@:2}"
@@ -134,7 +134,7 @@ for member in "$peers/3.7/etcd" "$work/bin/etcd"; do
   if curl -s --max-time 2 --cacert "$pki/etcd/ca.crt" https://127.0.0.1:23790/version >/dev/null 2>&1; then
     fail "$what: the gateway lets in who shows no certificate"
   fi
-  # The one line that the operator changes; a gateway that starts again after it still finds etcd.
+  # The operator changes only this line. A gateway that restarts afterwards must still find etcd.
   apiserver https://127.0.0.1:23790
   kill "${started[-1]}"; wait "${started[-1]}" 2>/dev/null || true
   start gateway "$forebay" gateway "--from-kubeadm=$kube"

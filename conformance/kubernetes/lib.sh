@@ -15,7 +15,7 @@ skip() { echo "skipped: $1" >&2; exit 0; }
 
 work=$(mktemp -d)
 started=()
-# At once: nothing is kept, and a kube-apiserver that is asked to end waits for its etcd without end.
+# Uses SIGKILL: no data is kept, and after SIGTERM a kube-apiserver waits forever for its etcd.
 stop() {
   for pid in "${started[@]}"; do kill -KILL "$pid" 2>/dev/null || true; done
   for pid in "${started[@]}"; do wait "$pid" 2>/dev/null || true; done
@@ -23,7 +23,7 @@ stop() {
 }
 trap 'stop; rm -rf "$work"' EXIT
 
-ports() { # so many ports that nothing listens at
+ports() { # count: prints that many free ports
   python3 - "$1" <<'PY'
 import socket, sys
 held = [socket.create_server(("127.0.0.1", 0)) for _ in range(int(sys.argv[1]))]
@@ -46,13 +46,13 @@ serves() { # url name
   echo "$2 does not serve:" >&2; tail -n 30 "$work/$2.log" >&2; exit 1
 }
 
-# Who is of the group system:masters may everything, and nobody has to be asked.
+# Users in the group system:masters may do everything, so no authorization service is needed.
 credentials() {
   cd "$work"
   openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=test-ca -keyout ca.key -out ca.pem 2>/dev/null
   openssl req -newkey rsa:2048 -nodes -subj /O=system:masters/CN=admin -keyout admin.key -out admin.csr 2>/dev/null
   openssl x509 -req -in admin.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out admin.pem 2>/dev/null
-  # The API server wants to know where other API servers are; nobody is there, and nothing here asks.
+  # The API server requires the address of another API server. Nothing listens there, and the tests never need it.
   cat >nobody.yaml <<'YAML'
 apiVersion: v1
 kind: Config
@@ -86,7 +86,7 @@ apiserver() { # kind url-of-etcd port flags...
         --disable-admission-plugins=NamespaceLifecycle,MutatingAdmissionWebhook,ValidatingAdmissionWebhook,ValidatingAdmissionPolicy,MutatingAdmissionPolicy
       ;;
     kube)
-      # It tells others where it is, and none of them is there.
+      # The API server needs an address to advertise. Nothing connects to it.
       start apiserver "$peers/kubernetes/kube-apiserver" "${common[@]}" --advertise-address 192.0.2.1 \
         --endpoint-reconciler-type=none --service-cluster-ip-range 198.51.100.0/24 --authorization-mode RBAC \
         --service-account-issuer https://issuer.invalid --service-account-key-file "$work/ca.pem" \

@@ -1,7 +1,7 @@
 """Load on a control plane whose etcd is behind a policy: load.py API-SERVER-PORT GATEWAY-URL CREDENTIALS.
 
 Clients of the API server write all kinds of objects, while a backup job lists everything directly from etcd again and
-again. Says what was refused to whom. Standard library only.
+again. Prints which requests of which clients were refused. Standard library only.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Client:
         self.tls = ssl.create_default_context(cafile=f"{CREDENTIALS}/ca.pem")
         self.tls.check_hostname = False
         if port == API:
-            # The API server made its certificate itself.
+            # The API server's certificate is self-signed.
             self.tls.verify_mode = ssl.CERT_NONE
         self.tls.load_cert_chain(f"{CREDENTIALS}/{certificate}.pem", f"{CREDENTIALS}/{certificate}.key")
         self.connection = self.connect()
@@ -164,7 +164,7 @@ class Writer(threading.Thread):
 
 
 class Backup(threading.Thread):
-    """Lists everything directly from etcd, again as soon as it has its answer."""
+    """Lists everything directly from etcd, in a loop without pauses."""
 
     def __init__(self, until: float) -> None:
         super().__init__(daemon=True)

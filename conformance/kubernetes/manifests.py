@@ -1,7 +1,7 @@
 """Posts every object of packaging/kubernetes to an API server: manifests.py PORT CREDENTIALS.
 
-Each must be taken with no unknown and no repeated field, and without a warning; a pod of each Deployment must be let into
-its namespace. Standard library only: the API server reads YAML itself.
+Each object must be accepted without unknown fields, repeated fields or warnings. A pod of each Deployment must be
+admitted to its namespace. Standard library only: the API server parses the YAML itself.
 """
 
 import http.client
@@ -29,7 +29,7 @@ def ask(method, path, body=None, form="application/json"):
 
 
 def plurals(group):
-    """Where the kinds of a group are, by their names."""
+    """Maps each kind of an API group to its base path, its plural name, and whether it is namespaced."""
     at = f"/api/{group}" if "/" not in group else f"/apis/{group}"
     _, found, _ = ask("GET", at)
     return {part["kind"]: (at, part["name"], part["namespaced"]) for part in found["resources"] if "/" not in part["name"]}
@@ -41,7 +41,7 @@ def path(version, kind, namespace):
 
 
 def take(document, file):
-    # What an object is stands in lines of their own at its left margin.
+    # `apiVersion` and `kind` are on lines without indentation, so no YAML parser is needed.
     said = dict(line.split(": ", 1) for line in document.splitlines() if line.startswith(("apiVersion: ", "kind: ")))
     namespaces = [line.split(": ")[1] for line in document.splitlines() if line.startswith("  namespace: ")]
     where = path(said["apiVersion"], said["kind"], namespaces[0] if namespaces else None)

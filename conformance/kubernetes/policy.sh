@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # A control plane of Kubernetes under load, on etcd behind a gateway that enforces `forebay policy default --for kubernetes`.
-# What keeps the cluster alive must never be refused; a client that lists everything again and again must be held back.
+# Requests that keep the cluster alive must never be refused. A client that lists everything in a loop must be limited.
 # Install the parts first: conformance/install-peers.sh control-plane
-# The binary of Forebay is $FOREBAY_BIN, or what cargo built last. Takes about a minute.
+# Tests $FOREBAY_BIN, or else the binary that cargo built last. Takes about a minute.
 . "$(dirname "$0")/lib.sh"
 
 [ -x "$peers/kubernetes/kube-controller-manager" ] || skip "no control plane; conformance/install-peers.sh control-plane"
 
-# A certificate of our authority, in the name that a policy knows its client by.
+# Issues a certificate from the test CA. The policy identifies the client by its common name.
 certificate() { # file common-name
   openssl req -newkey rsa:2048 -nodes -subj "/O=system:masters/CN=$2" -keyout "$work/$1.key" -out "$work/$1.csr" 2>/dev/null
   openssl x509 -req -in "$work/$1.csr" -CA "$work/ca.pem" -CAkey "$work/ca.key" -CAcreateserial -days 2 \

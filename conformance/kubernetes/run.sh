@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# API servers of Kubernetes, built from their Go modules, on real etcd, on our server, and on our gateway in front of
-# each: sample-apiserver, and kube-apiserver if it is there.
+# Runs Kubernetes API servers on real etcd, on our server, and on our gateway in front of each. It uses sample-apiserver,
+# and kube-apiserver if that is installed. Both are built from their Go modules.
 # Install them first: conformance/install-peers.sh kubernetes; conformance/install-peers.sh kube-apiserver
 # Usage: conformance/kubernetes/run.sh [etcd|server|gateway|gateway-etcd]...    (default: all)
 # KINDS=kube or KINDS=sample runs one of the two.
-# The binary of Forebay is $FOREBAY_BIN, or what cargo built last. Ends by itself within a few minutes.
+# Tests $FOREBAY_BIN, or else the binary that cargo built last. Takes a few minutes at most.
 . "$(dirname "$0")/lib.sh"
 
 kinds=${KINDS:-sample kube}
