@@ -119,6 +119,7 @@ impl<S: Handler> SkippableLayer for PagedListLayer<S> {
 }
 
 impl<S: Handler> Handler for PagedListLayer<S> {
+    /// Must get only Range calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let admitted = call.admitted.as_ref();
         match admitted.and_then(|admitted| Self::first_page(admitted).map(|page| (Arc::clone(admitted), page))) {

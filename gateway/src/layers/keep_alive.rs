@@ -77,6 +77,7 @@ impl<S: Handler> SkippableLayer for KeepAliveLayer<S> {
 }
 
 impl<S: Handler> Handler for KeepAliveLayer<S> {
+    /// Must get only LeaseKeepAlive calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let session = KeepAliveSession::new(Arc::clone(&self.inner), self.mirror.clone(), call);
         let frames = stream::try_unfold(session, |mut session| async move {

@@ -48,6 +48,7 @@ impl<S: Handler> SkippableLayer for MemberListLayer<S> {
 }
 
 impl<S: Handler> Handler for MemberListLayer<S> {
+    /// Must get only MemberList calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let client_urls = self.client_urls.load_full();
         let response = self.inner.handle(call).await?;

@@ -41,6 +41,7 @@ impl<S: Handler> SkippableLayer for MirrorLayer<S> {
 }
 
 impl<S: Handler> Handler for MirrorLayer<S> {
+    /// Must get only ranges, watches and keep-alives. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let Some(active) = &self.active else { return self.inner.handle(call).await };
         if grpc::requires_leader(call.request.headers()) {
