@@ -22,6 +22,7 @@ mod config;
 mod feed;
 mod feed_error;
 mod file;
+mod key_ranges;
 mod layer;
 mod leader_watch;
 mod lease_renewals;

@@ -19,7 +19,7 @@ use forebay_proto::{
 };
 use tonic::Status;
 
-use super::config::key_and_range_end;
+use super::key_ranges::key_and_range_end;
 use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// How often a page is compared.

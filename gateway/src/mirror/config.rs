@@ -4,7 +4,6 @@ use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::WindowLimits;
-use forebay_proto::{KeyRange, prefix_end};
 
 pub use crate::own_calls::credentials::Credentials;
 
@@ -66,33 +65,5 @@ impl MirrorConfig {
     /// Returns the limits of the history.
     pub(super) fn window(&self) -> WindowLimits {
         WindowLimits { bytes: self.window_bytes(), revisions: self.window_revisions }
-    }
-}
-
-/// Returns the range of all keys with a prefix.
-pub(super) fn with_prefix(prefix: &Bytes) -> KeyRange {
-    KeyRange::new(prefix.clone(), prefix_end(prefix))
-}
-
-/// Returns `key` and `range_end` of a request for this range.
-pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
-    match range.clone() {
-        KeyRange::Key(key) => (key, Bytes::new()),
-        KeyRange::Range(key, end) => (key, end),
-        KeyRange::From(key) => (key, Bytes::from_static(b"\0")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prefix_is_a_range() {
-        let range = |prefix: &'static [u8]| with_prefix(&Bytes::from_static(prefix));
-        assert_eq!(range(b"a/"), KeyRange::Range(Bytes::from_static(b"a/"), Bytes::from_static(b"a0")));
-        assert_eq!(range(b"a\xff"), KeyRange::Range(Bytes::from_static(b"a\xff"), Bytes::from_static(b"b")));
-        assert_eq!(range(b"\xff\xff"), KeyRange::From(Bytes::from_static(b"\xff\xff")));
-        assert_eq!(range(b""), KeyRange::all());
     }
 }

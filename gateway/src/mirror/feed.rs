@@ -25,9 +25,10 @@ use forebay_keyspace::mirror::{Mirror, MirrorLoader, Ranges};
 use tokio::time::{self, Instant};
 
 use super::{
-    config::{MirrorConfig, key_and_range_end, with_prefix},
+    config::MirrorConfig,
     feed_error::FeedError,
     file::{FileError, MirrorDir, MirrorFile, SavedMirror},
+    key_ranges::{key_and_range_end, with_prefix},
     list,
     quorum_read_request::ReadCheck,
     resume,

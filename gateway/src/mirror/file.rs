@@ -28,7 +28,7 @@ use forebay_storage::{
 use serde::{Deserialize, Serialize};
 
 use self::writer::{FileWriter, WriterState};
-use super::{config::key_and_range_end, metrics::MirrorMetrics, rollback_detector::UpstreamPosition};
+use super::{key_ranges::key_and_range_end, metrics::MirrorMetrics, rollback_detector::UpstreamPosition};
 
 const CHECKPOINT_BUCKET: &[u8] = b"mirror";
 const CHECKPOINT_KEY: &[u8] = b"checkpoint";

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{config::key_and_range_end, feed_error::FeedError, file::MirrorFile};
+use super::{feed_error::FeedError, file::MirrorFile, key_ranges::key_and_range_end};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     request::response_reader::{self, ResponsePart},

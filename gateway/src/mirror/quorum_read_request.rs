@@ -21,7 +21,7 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op},
 };
 
-use super::config::key_and_range_end;
+use super::key_ranges::key_and_range_end;
 
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
 const RANGES_MAX: usize = 128;

@@ -15,7 +15,7 @@ use forebay_keyspace::mirror::MirrorReader;
 use forebay_proto::{KeyRange, etcdserverpb::RangeRequest};
 use tonic::Status;
 
-use super::{audit, config::key_and_range_end};
+use super::{audit, key_ranges::key_and_range_end};
 use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.

@@ -24,9 +24,10 @@ use tonic::Status;
 
 use super::{
     audit::{self, AuditCursor, AuditResult, audit},
-    config::{MirrorConfig, key_and_range_end},
+    config::MirrorConfig,
     feed_error::{FeedError, denial},
     file::MirrorFile,
+    key_ranges::key_and_range_end,
     quorum_read_request::ReadCheck,
     rollback_detector::Rollback,
     state::{MirrorState, ServingMirror},
