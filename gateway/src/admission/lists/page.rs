@@ -18,7 +18,7 @@ use crate::{
     },
     request::{
         call::CallFailure,
-        summary::{FieldValue, fields, next_field},
+        protobuf::{FieldValue, fields, next_field},
     },
 };
 

@@ -19,7 +19,7 @@ use forebay_proto::{
 use prost::{Message as _, encoding};
 
 use super::budget::{CountedBudget, GuardedCount, ObjectBudget};
-use crate::request::summary::{FieldValue, next_field};
+use crate::request::protobuf::{FieldValue, fields, next_field};
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 
@@ -180,7 +180,7 @@ pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option
 }
 
 fn each<'a>(message: &'a [u8], mut visit: impl FnMut(u32, FieldValue<'a>)) -> Option<()> {
-    crate::request::summary::fields(message, |tag, value| {
+    fields(message, |tag, value| {
         visit(tag, value);
         Some(())
     })
