@@ -1,4 +1,4 @@
-//! The identity of clients, and the patterns by which a policy names them.
+//! The identity of clients: their attributes, and the one that names them.
 //!
 //! The gateway fills a [`Client`] with verified attributes only. It removes identity headers of peers that the policy
 //! does not trust. It takes a user name only from a token that the upstream has accepted. This module verifies nothing
@@ -64,20 +64,6 @@ impl Client {
             .chain(&[IdentitySource::Listener])
             .find_map(|source| self.name_from(source))
             .unwrap_or(ClientName::Unknown)
-    }
-
-    /// Adds an attribute, written as in a [`Subject`]: `CN=kube-apiserver` or `ip=10.0.0.1`.
-    pub fn with(mut self, attribute: &str) -> Result<Client, String> {
-        match attribute.parse()? {
-            Subject::CommonName(TextPattern::Exactly(text)) => self.common_name = Some(text.into()),
-            Subject::User(TextPattern::Exactly(text)) => self.user = Some(text.into()),
-            Subject::Metadata(TextPattern::Exactly(text)) => self.metadata = Some(text.into()),
-            Subject::Agent(TextPattern::Exactly(text)) => self.agent = Some(text.into()),
-            Subject::Listener(TextPattern::Exactly(text)) => self.listener = Some(text.into()),
-            Subject::Ip(network) if network.is_single_address() => self.peer = Some(network.address),
-            _ => return Err(format!("{attribute:?} matches more than one client; use an exact name or address")),
-        }
-        Ok(self)
     }
 
     /// All attributes, in the form that [`Client::with`] reads.
@@ -187,175 +173,7 @@ impl fmt::Display for IdentitySource {
     }
 }
 
-/// A pattern for clients: an attribute and its value, or `*` for all clients.
-///
-/// ```
-/// use forebay_policies::{Client, Subject};
-/// let subject: Subject = "CN=kube-*".parse().unwrap();
-/// let client = Client { common_name: Some("kube-apiserver".into()), ..Client::default() };
-/// assert!(subject.matches(&client) && !subject.matches(&Client::default()));
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
-    Everybody,
-    CommonName(TextPattern),
-    User(TextPattern),
-    Metadata(TextPattern),
-    Agent(TextPattern),
-    Listener(TextPattern),
-    Ip(Network),
-}
-
-/// A text that must match completely, or by its beginning.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TextPattern {
-    Exactly(String),
-    StartsWith(String),
-}
-
-impl TextPattern {
-    fn matches(&self, text: Option<&Arc<str>>) -> bool {
-        text.is_some_and(|text| match self {
-            TextPattern::Exactly(own) => **own == **text,
-            TextPattern::StartsWith(own) => text.starts_with(own.as_str()),
-        })
-    }
-}
-
-impl Subject {
-    /// Returns true if the pattern matches the client.
-    pub fn matches(&self, client: &Client) -> bool {
-        match self {
-            Subject::Everybody => true,
-            Subject::CommonName(text) => text.matches(client.common_name.as_ref()),
-            Subject::User(text) => text.matches(client.user.as_ref()),
-            Subject::Metadata(text) => text.matches(client.metadata.as_ref()),
-            Subject::Agent(text) => text.matches(client.agent.as_ref()),
-            Subject::Listener(text) => text.matches(client.listener.as_ref()),
-            Subject::Ip(network) => client.peer.is_some_and(|peer| network.contains(peer)),
-        }
-    }
-
-    /// Returns true if the pattern uses the user agent, which clients can set freely.
-    pub fn is_agent(&self) -> bool {
-        matches!(self, Subject::Agent(_))
-    }
-
-    /// Returns true if any client can make itself match.
-    pub fn can_be_forged(&self) -> bool {
-        matches!(self, Subject::Everybody | Subject::Agent(_))
-    }
-}
-
-const ATTRIBUTES: [&str; 6] = ["CN", "user", "metadata", "agent", "listener", "ip"];
-
-impl FromStr for Subject {
-    type Err = String;
-
-    fn from_str(subject: &str) -> Result<Subject, String> {
-        if subject == "*" {
-            return Ok(Subject::Everybody);
-        }
-        let Some((attribute, value)) = subject.split_once('=') else {
-            return Err(format!(
-                "invalid subject {subject:?}: expected *, or one of {}= followed by a value",
-                ATTRIBUTES.join("=, ")
-            ));
-        };
-        if value.is_empty() {
-            return Err(format!("subject {subject:?} has no value"));
-        }
-        let text = match value.strip_suffix('*') {
-            Some(start) => TextPattern::StartsWith(start.to_owned()),
-            None => TextPattern::Exactly(value.to_owned()),
-        };
-        Ok(match attribute {
-            "CN" => Subject::CommonName(text),
-            "user" => Subject::User(text),
-            "metadata" => Subject::Metadata(text),
-            "agent" => Subject::Agent(text),
-            "listener" => Subject::Listener(text),
-            "ip" => Subject::Ip(value.parse()?),
-            other => {
-                let near = suggest::nearest(other, ATTRIBUTES);
-                let near = near.map(|near| format!("; did you mean {near}=?")).unwrap_or_default();
-                return Err(format!("unknown client attribute {other:?}{near}"));
-            }
-        })
-    }
-}
-
-impl fmt::Display for Subject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (attribute, text) = match self {
-            Subject::Everybody => return f.write_str("*"),
-            Subject::Ip(network) => return write!(f, "ip={network}"),
-            Subject::CommonName(text) => ("CN", text),
-            Subject::User(text) => ("user", text),
-            Subject::Metadata(text) => ("metadata", text),
-            Subject::Agent(text) => ("agent", text),
-            Subject::Listener(text) => ("listener", text),
-        };
-        match text {
-            TextPattern::Exactly(text) => write!(f, "{attribute}={text}"),
-            TextPattern::StartsWith(text) => write!(f, "{attribute}={text}*"),
-        }
-    }
-}
-
-/// An IP network, such as `10.0.0.0/8`, or a single address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
-    address: IpAddr,
-    /// The length of the network prefix. Invariant: not longer than the address.
-    bits: u8,
-}
-
-impl Network {
-    /// Returns true if the network is a single address.
-    pub fn is_single_address(&self) -> bool {
-        self.bits == if self.address.is_ipv4() { 32 } else { 128 }
-    }
-
-    /// Returns true if the network contains every address of its family.
-    pub fn is_everything(&self) -> bool {
-        self.bits == 0
-    }
-
-    /// Returns true if the network contains the address. An IPv4 address mapped to IPv6 counts as IPv4.
-    pub fn contains(&self, address: IpAddr) -> bool {
-        match (self.address, address.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => {
-                (own.to_bits() ^ other.to_bits()).checked_shr(32 - u32::from(self.bits)).unwrap_or(0) == 0
-            }
-            (IpAddr::V6(own), IpAddr::V6(other)) => {
-                (own.to_bits() ^ other.to_bits()).checked_shr(128 - u32::from(self.bits)).unwrap_or(0) == 0
-            }
-            _ => false,
-        }
-    }
-}
-
-impl FromStr for Network {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Network, String> {
-        let malformed = || format!("{text:?} is neither an IP address nor a network like 10.0.0.0/8");
-        let (address, bits) = text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
-        let address: IpAddr = address.parse().map_err(|_| malformed())?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Ok(most), |bits| bits.parse::<u8>().map_err(|_| malformed()))?;
-        if bits > most { Err(malformed()) } else { Ok(Network { address, bits }) }
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_single_address() { self.address.fmt(f) } else { write!(f, "{}/{}", self.address, self.bits) }
-    }
-}
-
-crate::serde_text::as_text!(IdentitySource, Subject, Network);
+crate::serde_text::as_text!(IdentitySource);
 
 #[cfg(test)]
 mod tests {
@@ -384,54 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_match_their_attribute_alone() {
-        let client = Client {
-            common_name: Some("kube-apiserver".into()),
-            agent: Some("etcdctl/3.5".into()),
-            peer: Some(ip("10.1.2.3")),
-            ..Client::default()
-        };
-        for (subject, matches) in [
-            ("*", true),
-            ("CN=kube-apiserver", true),
-            ("CN=kube-*", true),
-            ("CN=kube", false),
-            ("user=kube-apiserver", false),
-            ("agent=etcdctl*", true),
-            ("ip=10.0.0.0/8", true),
-            ("ip=10.1.2.3", true),
-            ("ip=10.1.2.2/31", true),
-            ("ip=10.1.2.4/31", false),
-            ("ip=0.0.0.0/0", true),
-            ("ip=::/0", false),
-        ] {
-            let parsed: Subject = subject.parse().unwrap_or_else(|error| panic!("{subject}: {error}"));
-            assert_eq!(parsed.matches(&client), matches, "{subject}");
-            assert_eq!(parsed.to_string(), subject);
-        }
-    }
-
-    #[test]
-    fn a_client_is_put_together_from_attributes() {
-        let client = Client::default().with("CN=a").and_then(|client| client.with("ip=10.0.0.1")).expect("attributes");
-        assert_eq!((client.common_name.as_deref(), client.peer), (Some("a"), Some(ip("10.0.0.1"))));
-        for several in ["*", "CN=a*", "ip=10.0.0.0/8"] {
-            assert!(Client::default().with(several).is_err(), "{several}");
-        }
-    }
-
-    #[test]
-    fn an_invalid_subject_is_refused_with_a_suggestion() {
-        for (text, part) in [
-            ("kube-apiserver", "expected *, or one of"),
-            ("CN=", "has no value"),
-            ("usr=a", "did you mean user=?"),
-            ("ip=10.0.0.0/33", "neither an IP address"),
-            ("ip=10.0.0", "neither an IP address"),
-        ] {
-            let error = text.parse::<Subject>().expect_err(text);
-            assert!(error.contains(part), "{text}: {error}");
-        }
+    fn an_invalid_identity_source_is_refused() {
         assert!("tlsCommonname".parse::<IdentitySource>().expect_err("case").contains("did you mean tlsCommonName?"));
         assert!("metadata:X-A".parse::<IdentitySource>().is_err());
     }

@@ -14,6 +14,7 @@ mod client;
 pub mod prefix;
 mod request;
 mod serde_text;
+mod subject;
 
 pub mod builtin;
 pub mod file;
@@ -47,7 +48,7 @@ pub use forebay_proto::methods::{Rpc, Work};
 
 pub use crate::{
     classify::RequestClass,
-    client::{Client, ClientName, IdentitySource, Network, Subject},
+    client::{Client, ClientName, IdentitySource},
     cost::{ActualCost, Cost, ExpectedObjects, SEATS_MAX},
     fair::{EnqueueOutcome, Occupancy, RejectReason, Scheduler, SeatRequest, Ticket, WakeOutcome},
     file::{Distinguisher, Mode, OnLimit, Scope},
@@ -56,5 +57,6 @@ pub use crate::{
     recording::Recording,
     request::{RangeContent, Request},
     sizes::SizeEstimates,
+    subject::{Network, Subject},
     watch_counts::WatchCounts,
 };
