@@ -1,13 +1,9 @@
 //! Runs a cluster and a gateway under load, and a real Prometheus that scrapes them. Tests use it to check dashboards
 //! and alerts.
 
-use std::{
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+pub mod dashboards;
+
+use std::{fs, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use forebay_proto::etcdserverpb::{
@@ -27,6 +23,9 @@ use crate::{
     process::Process,
     target::{TargetKind, free_addresses},
 };
+
+/// Time limit until all queries have data.
+pub const LIMIT: Duration = Duration::from_secs(90);
 
 /// A policy with one rule of each kind, so that every metric gets a value.
 const POLICY: &str = "apiVersion: forebay.dev/v1alpha1
@@ -212,79 +211,4 @@ fn percent_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") })
         .collect()
-}
-
-/// Time limit until all queries have data.
-pub const LIMIT: Duration = Duration::from_secs(90);
-
-/// Returns the queries of these dashboards, each with its panel. Grafana's variables are replaced.
-pub fn queries(boards: &[PathBuf]) -> anyhow::Result<Vec<(String, String)>> {
-    let mut queries = Vec::new();
-    for board in boards {
-        let json: Value = serde_json::from_slice(&fs::read(board)?)?;
-        let title = json["title"].as_str().unwrap_or_default();
-        let rows = json["rows"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .flat_map(|row| row["panels"].as_array().into_iter().flatten());
-        for panel in json["panels"].as_array().into_iter().flatten().chain(rows) {
-            for target in panel["targets"].as_array().into_iter().flatten() {
-                let expr = target["expr"].as_str().context("a target has a query")?;
-                let name = format!("{title}: {}", panel["title"].as_str().unwrap_or_default());
-                let filled = [("$job", ".+"), ("$instance", ".+"), ("$cluster", "etcd"), ("$__rate_interval", "20s")]
-                    .iter()
-                    .fold(expr.to_owned(), |expr, (variable, value)| expr.replace(variable, value));
-                queries.push((name, filled));
-            }
-        }
-    }
-    Ok(queries)
-}
-
-/// Returns the parts of an alert's query that must have data: the operands, without the comparison that raises the
-/// alert.
-pub fn compared(query: &str) -> Vec<&str> {
-    let mut parts = Vec::new();
-    let (mut depth, mut start, mut quoted) = (0, 0, false);
-    for (at, character) in query.char_indices() {
-        match character {
-            '"' => quoted = !quoted,
-            _ if quoted => {}
-            '(' | '{' | '[' => depth += 1,
-            ')' | '}' | ']' => depth -= 1,
-            ' ' if depth == 0 => {
-                let operators = [" > ", " < ", " == ", " >= ", " <= ", " and "];
-                if let Some(operator) = operators.iter().find(|operator| query[at..].starts_with(*operator)) {
-                    parts.push(&query[start..at]);
-                    start = at + operator.len();
-                }
-            }
-            _ => {}
-        }
-    }
-    parts.push(&query[start.min(query.len())..]);
-    parts.retain(|part| part.trim().parse::<f64>().is_err() && !part.trim().is_empty());
-    parts
-}
-
-/// Returns the folder with the dashboards and rules.
-pub fn folder() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../dashboards"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_the_operands_of_an_alert_query() {
-        assert_eq!(compared("a{b=\" > \"} > 3"), ["a{b=\" > \"}"]);
-        assert_eq!(compared("(a / b) < 0.5 and c > 100"), ["(a / b)", "c"]);
-        assert_eq!(
-            compared("sum(up == bool 1) < ((count(up) + 1) / 2)"),
-            ["sum(up == bool 1)", "((count(up) + 1) / 2)"]
-        );
-        assert_eq!(compared("rate(x[5m])"), ["rate(x[5m])"]);
-    }
 }

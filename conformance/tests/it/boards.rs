@@ -9,7 +9,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
-    monitoring::{LIMIT, MonitoringStack, compared, folder, queries},
+    monitoring::{
+        LIMIT, MonitoringStack,
+        dashboards::{compared, folder, queries},
+    },
     peers,
     target::{TargetKind, require},
 };
