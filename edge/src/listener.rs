@@ -72,6 +72,20 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
+    /// Closes every connection at once, until the future is dropped. A bound socket that is not served yet would make
+    /// its clients wait for their timeouts.
+    pub async fn close_connections(&self) {
+        loop {
+            let closed = match self {
+                Listener::Tcp(listener) => listener.accept().await.map(drop),
+                Listener::Unix(listener) => listener.accept().await.map(drop),
+            };
+            if closed.is_err() {
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+
     async fn accept(&self, ping_batcher: &Arc<PingBatcher>) -> io::Result<(Stream, SocketAddr)> {
         match self {
             Listener::Tcp(listener) => {

@@ -97,7 +97,7 @@ pub async fn start_on(
     let client = PeerClient::new(peer_ports.connector, timeouts, config.local_address());
     let plan = match log {
         Some(_) => bootstrap::replan(&config),
-        None => Some(bootstrap::plan(&config, &client).await?),
+        None => Some(bootstrap::plan(&config, &client, &peer_ports.ports).await?),
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
     let (task_config, task_memory) = (config.clone(), memory.clone());
@@ -252,20 +252,20 @@ pub async fn start_on(
         raft_ended,
         compactor_thread: Mutex::new(Some(compactor_thread)),
     }));
-    tokio::spawn(upkeep::expire_waiters(member.clone()));
-    tokio::spawn(upkeep::watch_leader(member.clone()));
+    spawn(upkeep::expire_waiters(member.clone()));
+    spawn(upkeep::watch_leader(member.clone()));
     if member.config().advance_first_election {
-        tokio::spawn(upkeep::advance_first_election(member.clone()));
+        spawn(upkeep::advance_first_election(member.clone()));
     }
     serve_peers(peer_ports.ports, &PeerService::new(peers, receiver, member.clone()), timeouts, &member);
     if let Err(error) = announce_after_replay(&member, registry).await {
         member.stop().await;
         return Err(error);
     }
-    tokio::spawn(upkeep::expire_leases(member.clone()));
-    tokio::spawn(disk_space::watch(member.clone()));
+    spawn(upkeep::expire_leases(member.clone()));
+    spawn(disk_space::watch(member.clone()));
     if let Some(wanted) = member.config().auto_compaction {
-        tokio::spawn(auto_compaction::run(member.clone(), wanted));
+        spawn(auto_compaction::run(member.clone(), wanted));
     }
     Ok(member)
 }
@@ -316,7 +316,7 @@ async fn announce_after_replay(member: &Member, registry: &Registry) -> Result<(
         ended = member.ended() => return Err(StartError::Failed(ended.to_string())),
     }
     // Start this after the first cluster version was proposed, or the version would be proposed twice.
-    tokio::spawn(cluster_version::watch(member.clone()));
+    spawn(cluster_version::watch(member.clone()));
     watch_cluster(member);
     Ok(metrics::collector::register(registry, member)?)
 }
@@ -325,13 +325,13 @@ async fn announce_after_replay(member: &Member, registry: &Registry) -> Result<(
 fn watch_cluster(member: &Member) {
     let config = member.config();
     if !config.downgrade_check_time.is_zero() {
-        tokio::spawn(downgrade::watch(member.clone(), config.downgrade_check_time));
+        spawn(downgrade::watch(member.clone(), config.downgrade_check_time));
     }
     if !config.corrupt_check_time.is_zero() {
-        tokio::spawn(corruption::watch_periodically(member.clone(), config.corrupt_check_time));
+        spawn(corruption::watch_periodically(member.clone(), config.corrupt_check_time));
     }
     if !config.compact_hash_check_time.is_zero() {
-        tokio::spawn(corruption::watch_compactions(member.clone(), config.compact_hash_check_time));
+        spawn(corruption::watch_compactions(member.clone(), config.compact_hash_check_time));
     }
 }
 
@@ -340,6 +340,11 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+}
+
+/// Starts a background task. It is boxed, so that tokio's code for tasks is compiled once for all of them.
+fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(futures::FutureExt::boxed(task));
 }
 
 /// Serves requests of other members until this member stops.
@@ -351,7 +356,7 @@ fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, memb
             tracing::warn!(%error, "cannot set timeouts on the peer port; unresponsive members will be detected late");
         }
         let closing = member.0.peers_closing.clone();
-        tokio::spawn(listener::serve(port, service.clone(), ListenerLimits::default(), closing, PEER_GRACE));
+        spawn(listener::serve(port, service.clone(), ListenerLimits::default(), closing, PEER_GRACE));
     }
 }
 

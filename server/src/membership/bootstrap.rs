@@ -1,9 +1,11 @@
 //! Finds the cluster of a member without a log: either a new cluster that the operator lists, or a running one whose
 //! members are asked.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, convert::Infallible, time::Duration};
 
+use forebay_edge::listener::Port;
 use forebay_storage::{identity, snap::MemberRecord};
+use futures::future;
 
 use crate::{
     config::{Config, InitialState},
@@ -75,13 +77,27 @@ pub(crate) struct BootstrapPlan {
 }
 
 /// Decides how a member without a log starts. Asks other members if necessary.
-pub(crate) async fn plan(config: &Config, client: &PeerClient) -> Result<BootstrapPlan, BootstrapError> {
+pub(crate) async fn plan(
+    config: &Config,
+    client: &PeerClient,
+    ports: &[Port],
+) -> Result<BootstrapPlan, BootstrapError> {
     let listed = listed(config)?;
     let own = own(config, &listed)?.clone();
     match config.initial_state {
-        InitialState::New => found(config, client, listed, own).await,
+        // Members that start together ask each other, and none can answer yet. Each closes such connections, so that the
+        // others need not wait for a timeout.
+        InitialState::New => tokio::select! {
+            plan = found(config, client, listed, own) => plan,
+            never = close_connections(ports) => match never {},
+        },
         InitialState::Existing => join(config, client, listed, own).await,
     }
+}
+
+async fn close_connections(ports: &[Port]) -> Infallible {
+    future::join_all(ports.iter().map(|port| port.listener.close_connections())).await;
+    future::pending().await
 }
 
 /// Returns the plan of a member of a new cluster that ended before its log had any entries. Other members are not asked

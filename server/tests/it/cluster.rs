@@ -144,6 +144,26 @@ async fn every_member_writes_and_reads_what_the_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_does_not_keep_others_waiting_while_it_looks_for_its_cluster() {
+    let (own, silent) = (port(), port());
+    let address = own.listener.local_addr().unwrap();
+    let list = [("own".to_owned(), vec![own.url.clone()]), ("silent".to_owned(), vec![silent.url.clone()])];
+    let starting = Node::in_cluster(own.listener, |config| {
+        configure(config, "own", &own.url, &list);
+        // The member waits at least this long for the silent one.
+        config.election_timeout = Duration::from_secs(50);
+    });
+    let other = tokio::net::TcpStream::connect(address).await.unwrap();
+    let mut byte = [0];
+    tokio::select! {
+        _ = starting => panic!("the member serves without a quorum"),
+        read = tokio::time::timeout(Duration::from_secs(20), other.peek(&mut byte)) => {
+            assert_eq!(read.expect("the connection is closed").unwrap(), 0);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_survives_the_loss_of_its_leader_and_lets_it_rejoin() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
