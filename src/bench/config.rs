@@ -85,12 +85,20 @@ impl BenchSettings {
         if self.key.is_empty() { &self.cert } else { &self.key }
     }
 
-    /// Returns the endpoints of each target.
+    /// Returns the endpoints of each target. TLS flags are meant for the https endpoints. If there is none, they apply
+    /// to the endpoints without a scheme, as in etcd's benchmark tool.
     pub(super) fn targets(&self) -> Vec<Vec<String>> {
-        if self.compare.is_empty() {
-            return vec![self.endpoints.clone()];
+        let mut targets = match self.compare.is_empty() {
+            true => vec![self.endpoints.clone()],
+            false => self.compare.iter().map(|target| vec![split_label(target).1.to_owned()]).collect(),
+        };
+        let uses_tls = !self.cacert.is_empty() || !self.cert.is_empty() || self.insecure_skip_tls_verify;
+        if uses_tls && !targets.iter().flatten().any(|endpoint| endpoint.starts_with("https://")) {
+            for endpoint in targets.iter_mut().flatten().filter(|endpoint| !endpoint.contains("://")) {
+                endpoint.insert_str(0, "https://");
+            }
         }
-        self.compare.iter().map(|target| vec![split_label(target).1.to_owned()]).collect()
+        targets
     }
 
     /// Returns the names that `--compare` gives to targets. A target without a name has an empty one.
@@ -292,6 +300,13 @@ mod tests {
             Invocation::Run(bench) => Ok(*bench),
             Invocation::Help => panic!("{line} asks for no help"),
         }
+    }
+
+    #[test]
+    fn tls_flags_apply_to_endpoints_without_a_scheme_unless_another_one_is_https() {
+        let targets = |line: &str| bench(line).unwrap_or_else(|problems| panic!("{problems:?}")).targets;
+        assert_eq!(targets("put --cacert=ca.crt --endpoints=a:1,http://b:1"), [["https://a:1", "http://b:1"]]);
+        assert_eq!(targets("put --cacert=ca.crt --compare=a:1,https://b:1"), [["a:1"], ["https://b:1"]]);
     }
 
     #[test]

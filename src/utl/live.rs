@@ -51,7 +51,7 @@ pub fn flags<S: HasConnection>() -> Vec<Flag<S>> {
     const GROUP: &str = "A running member, for snapshot save, space and heal";
     let flag = Flag::new;
     vec![
-        flag(GROUP, "endpoints", List(|s| &mut s.live().endpoints), "The member, as HOST:PORT or https://HOST:PORT."),
+        flag(GROUP, "endpoints", List(|s| &mut s.live().endpoints), "The member, as a URL or HOST:PORT. The latter uses TLS if a TLS flag is given."),
         flag(GROUP, "user", Text(|s| &mut s.live().user), "NAME:PASSWORD of a user with the role root, if auth is enabled."),
         flag(GROUP, "cacert", Text(|s| &mut s.live().cacert), "File with the CAs that sign the member's certificate."),
         flag(GROUP, "cert", Text(|s| &mut s.live().cert), "File with the client certificate."),
@@ -87,7 +87,7 @@ impl ConnectionSettings {
         forebay_utl::files::must_not_be_a_members(path)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let [endpoint] = &Address::list(&self.endpoints.join(","))?[..] else {
+            let [endpoint] = &self.addresses()?[..] else {
                 anyhow::bail!("snapshot must be requested to one selected node, not {}", self.endpoints.join(","))
             };
             let session = self.open(endpoint).await?;
@@ -108,7 +108,7 @@ impl ConnectionSettings {
     /// Connects to the first endpoint that responds, and logs in.
     pub async fn any(&self) -> anyhow::Result<Session> {
         let mut failed = anyhow::anyhow!("--endpoints names no member");
-        for endpoint in Address::list(&self.endpoints.join(","))? {
+        for endpoint in self.addresses()? {
             match self.open(&endpoint).await {
                 Ok(session) => return Ok(session),
                 Err(error) => failed = error,
@@ -121,6 +121,16 @@ impl ConnectionSettings {
     pub async fn at(&self, url: &str) -> anyhow::Result<Session> {
         let [endpoint] = &Address::list(url)?[..] else { anyhow::bail!("{url} is not a single address") };
         self.open(endpoint).await
+    }
+
+    /// Parses the endpoints. As in etcdctl, one without a scheme uses TLS if a TLS flag is given.
+    fn addresses(&self) -> anyhow::Result<Vec<Address>> {
+        let has_files = [&self.cacert, &self.cert, &self.key].iter().any(|file| !file.is_empty());
+        let uses_tls = has_files || self.insecure_skip_tls_verify;
+        let url = |text: &str| if uses_tls && !text.contains("://") { format!("https://{text}") } else { text.into() };
+        let given = self.endpoints.iter().flat_map(|list| list.split(',')).map(str::trim);
+        let urls: Vec<String> = given.filter(|text| !text.is_empty()).map(url).collect();
+        Ok(Address::list(&urls.join(","))?)
     }
 
     async fn open(&self, endpoint: &Address) -> anyhow::Result<Session> {
@@ -167,6 +177,21 @@ impl ConnectionSettings {
 mod tests {
     use super::*;
     use crate::utl::arguments;
+
+    #[test]
+    fn a_tls_flag_selects_tls_for_endpoints_without_a_scheme() {
+        let schemes = |flag: &str| {
+            let mut settings = ConnectionSettings::default();
+            let words = ["--endpoints=a:1,http://b:1,https://c:1".to_owned(), flag.to_owned()];
+            arguments::read(&flags(), &mut settings, &words).expect("the flags are known");
+            let addresses = settings.addresses().expect("the addresses are valid");
+            addresses.iter().map(|address| address.scheme.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(schemes("--user=root:secret"), ["http", "http", "https"]);
+        for flag in ["--cacert=ca.crt", "--cert=client.crt", "--key=client.key", "--insecure-skip-tls-verify"] {
+            assert_eq!(schemes(flag), ["https", "http", "https"], "{flag}");
+        }
+    }
 
     #[test]
     fn a_certificate_without_a_key_is_refused_and_so_is_a_key_alone() {
