@@ -177,34 +177,32 @@ impl PeerClient {
                 let stream = stream.map_err(failed)?;
                 stream.set_nodelay(true).map_err(failed)?;
                 self.timeouts.bound(&stream).map_err(failed)?;
-                shake_hands(stream, tls, host).await
+                handshake(Box::new(stream), tls, host).await
             }
             PeerAddress::Socket(path) => {
                 let stream = UnixStream::connect(path).await.map_err(failed)?;
-                shake_hands(stream, tls, "localhost").await
+                handshake(Box::new(stream), tls, "localhost").await
             }
         }
     }
 }
 
-async fn shake_hands(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+/// A connection of any kind. With one type, hyper's client is compiled only once.
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+async fn handshake(
+    mut socket: Box<dyn Socket>,
     tls: Option<&Connector>,
     host: &str,
 ) -> Result<SendRequest<Body>, ClientError> {
-    match tls {
-        None => {
-            let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-            tokio::spawn(connection);
-            Ok(sender)
-        }
-        Some(tls) => {
-            let stream = tls.connect(stream, host).await.map_err(failed)?;
-            let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-            tokio::spawn(connection);
-            Ok(sender)
-        }
+    if let Some(tls) = tls {
+        socket = Box::new(tls.connect(socket, host).await.map_err(failed)?);
     }
+    let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(failed)?;
+    tokio::spawn(connection);
+    Ok(sender)
 }
 
 /// Connects from the local address `from` to an address of `host` of the same IP version.

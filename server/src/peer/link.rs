@@ -93,7 +93,7 @@ impl Link {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().push(self.network.runtime.spawn(task).abort_handle());
+        self.tasks.lock().push(self.network.runtime.spawn(futures::FutureExt::boxed(task)).abort_handle());
     }
 
     /// Returns true if the member may open streams.
