@@ -278,7 +278,7 @@ impl Content {
             match pending {
                 UnsyncedChange::Len(len) => {
                     if survives() {
-                        durable.resize(*len, 0);
+                        resize(&mut durable, *len);
                     }
                 }
                 UnsyncedChange::Write { offset, data } => {
@@ -297,9 +297,15 @@ impl Content {
     }
 }
 
+/// Like `Vec::resize` with zeros, which takes a debug build most of a second for one WAL segment.
+fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.extend_from_slice(&vec![0; len - bytes.len()]);
+}
+
 fn put_at(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
     if bytes.len() < offset + data.len() {
-        bytes.resize(offset + data.len(), 0);
+        resize(bytes, offset + data.len());
     }
     bytes[offset..offset + data.len()].copy_from_slice(data);
 }
@@ -469,7 +475,7 @@ impl DiskFile for SimFile {
         for op in pending {
             match op {
                 UnsyncedChange::Write { offset, data } => put_at(&mut content.durable, offset, &data),
-                UnsyncedChange::Len(len) => content.durable.resize(len, 0),
+                UnsyncedChange::Len(len) => resize(&mut content.durable, len),
             }
         }
         Ok(())
@@ -492,7 +498,7 @@ impl DiskFile for SimFile {
         drop(self.disk.mutate(&self.path)?);
         let mut content = self.inode.lock();
         let len = usize::try_from(len).expect("simulated files are small");
-        content.live.resize(len, 0);
+        resize(&mut content.live, len);
         content.pending.push(UnsyncedChange::Len(len));
         Ok(())
     }
