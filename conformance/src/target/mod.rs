@@ -109,7 +109,7 @@ impl Target {
         // Return the upstream's member list unchanged, so that it can be compared with the reference's.
         command.arg("--member-list=members");
         command.args(["--listen-client-urls", &format!("http://{}", self.client)]);
-        command.args(args.chunks(2).filter(|pair| SHARED_FLAGS.contains(&pair[0])).flatten());
+        command.args(args.windows(2).filter(|pair| SHARED_FLAGS.contains(&pair[0])).flatten());
         let mirrors = !matches!(self.kind, TargetKind::PassThroughOverEtcd(_));
         if mirrors {
             // The mirror logs in as root after a test has enabled auth.
