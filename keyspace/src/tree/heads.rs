@@ -86,7 +86,11 @@ fn head(tail: &[u8]) -> u64 {
 
 /// The length of the common prefix.
 fn shared_len(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+    // Whole blocks first, because long keys may share kilobytes.
+    const BLOCK: usize = 64;
+    let blocks = a.chunks_exact(BLOCK).zip(b.chunks_exact(BLOCK)).take_while(|(a, b)| a == b).count();
+    let at = blocks * BLOCK;
+    at + a[at..].iter().zip(&b[at..]).take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]
@@ -94,6 +98,17 @@ mod tests {
     use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
+
+    #[test]
+    fn a_shared_prefix_ends_at_the_first_difference_or_with_the_shorter_key() {
+        let key = [7; 200];
+        for at in 0..key.len() {
+            let mut other = key;
+            other[at] = 8;
+            assert_eq!(shared_len(&key, &other), at);
+            assert_eq!((shared_len(&key, &key[..at]), shared_len(&key[..at], &key)), (at, at));
+        }
+    }
 
     #[test]
     fn a_search_answers_as_a_plain_one_does() {
