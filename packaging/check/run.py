@@ -280,7 +280,8 @@ def main() -> None:
             # With Debian's etcd, whose place our package takes.
             packages = ["--variant=essential", "--include=passwd,etcd-server,etcd-client"]
             arch = next(pathlib.Path(sys.argv[1]).glob("forebay_*.deb")).stem.rpartition("_")[2]
-            subprocess.run(["mmdebstrap", "--quiet", f"--architectures={arch}", *packages, "bookworm", root], check=True)
+            options = ["--quiet", f"--architectures={arch}", *packages]
+            subprocess.run(["mmdebstrap", *options, "bookworm", root], check=True)
         # Whatever is started or mounted here ends with the first process.
         own = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"]
         sys.exit(subprocess.run([*own, sys.executable, __file__, sys.argv[1], root]).returncode)
