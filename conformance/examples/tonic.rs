@@ -36,12 +36,12 @@ use tonic::{
     transport::{Channel, Endpoint, Uri},
 };
 
-/// Keys of the list, and of each of its pages.
+/// The number of keys in the list. `PAGE` is the number of keys in each page.
 const KEYS: usize = 120;
 const PAGE: i64 = 50;
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Opens a connection that is pinged every 6 seconds. etcd takes a ping every 5 seconds while a stream is open.
+/// Opens a connection that is pinged every 6 seconds. etcd allows one ping every 5 seconds while a stream is open.
 async fn connect(endpoint: &str, certificate: Option<&str>) -> anyhow::Result<Channel> {
     let address = endpoint.split("://").last().unwrap_or_default().to_owned();
     let tls = match certificate {
@@ -68,7 +68,7 @@ async fn connect(endpoint: &str, certificate: Option<&str>) -> anyhow::Result<Ch
 
 /// The watch of one key.
 struct Watch {
-    /// The server ends the stream when this one is dropped.
+    /// Kept open, because the server ends the stream when this sender is dropped.
     _requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
     pending: Vec<String>,
@@ -79,7 +79,7 @@ impl Watch {
         let (requests, receiver) = mpsc::channel(1);
         let create = WatchCreateRequest { key: key.into(), ..Default::default() };
         requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
-        // The limit of the channel is for the head of the response, not for the stream.
+        // The channel's timeout applies only to the response headers, not to the rest of the stream.
         let mut responses = WatchClient::new(channel.clone()).watch(ReceiverStream::new(receiver)).await?.into_inner();
         let first = responses.message().await?.context("the watch ended")?;
         ensure!(first.created, "the first response creates no watch");
@@ -138,7 +138,7 @@ impl Keys {
         }
     }
 
-    /// Creates a key if it is not there. Says whether it did.
+    /// Creates a key unless it exists. Returns true if the key was created.
     async fn create(&mut self, name: &str) -> anyhow::Result<bool> {
         let key = self.key(name);
         let is_new = Compare {
@@ -223,7 +223,7 @@ async fn main() -> anyhow::Result<()> {
 
     sleep(Duration::from_secs(seconds.parse()?).saturating_sub(began.elapsed())).await;
     keys.put("quiet", "1", 0).await?;
-    // A stream does not live longer than its connection.
+    // A stream ends with its connection. So this event proves that the idle connection stayed open.
     println!("idle: {}", quiet.next().await?.trim_start_matches("PUT "));
     Ok(())
 }

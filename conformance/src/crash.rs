@@ -45,7 +45,7 @@ const WRITERS: usize = 8;
 /// Number of kills after which all keys are deleted and compacted.
 const CLEARED_EVERY: usize = 10;
 
-/// In this many cycles, one has compactions in progress, and one defragmentations.
+/// Of this many consecutive cycles, one also runs compactions, and another one runs defragmentations.
 const MAINTAINED_EVERY: usize = 4;
 
 /// How a target ends.

@@ -21,13 +21,13 @@ use crate::{
     target::TargetKind,
 };
 
-/// How long a cluster is left alone after a fault: an election and a few operations.
+/// The pause after a fault. It is long enough for an election and a few operations.
 pub(crate) const RECOVERY_TIME: Duration = Duration::from_millis(1500);
 
-/// Snapshots and compactions of the log all the time.
+/// Flags that make members take snapshots and compact their raft log very often.
 const FREQUENT_SNAPSHOTS: [&str; 2] = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
 
-/// Connections to each of the members.
+/// Opens one connection to each running member.
 pub async fn connections(cluster: &Cluster) -> anyhow::Result<Vec<Connection>> {
     let mut all = Vec::new();
     for node in cluster.running() {
@@ -38,7 +38,7 @@ pub async fn connections(cluster: &Cluster) -> anyhow::Result<Vec<Connection>> {
     Ok(all)
 }
 
-/// Begins to record what clients of all members see; nobody else writes.
+/// Starts to record the requests and responses of clients of all members. No other client may write meanwhile.
 pub async fn record(cluster: &Cluster, seed: u64) -> anyhow::Result<Recording> {
     let setup = RecordingConfig {
         seed,
@@ -81,7 +81,7 @@ pub async fn kills(cycles: usize, seed: u64) -> anyhow::Result<Report> {
         sleep(Duration::from_millis(rng.random_range(50..400))).await;
         let member = rng.random_range(0..3);
         cluster.kill(member);
-        // Sometimes at once, sometimes so late that the others are far ahead.
+        // The member sometimes restarts at once, and sometimes only after the other members are far ahead.
         sleep(Duration::from_millis(rng.random_range(0..200))).await;
         cluster
             .restart_as(member, TargetKind::Server)
@@ -107,7 +107,8 @@ pub async fn kills_of_all(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     check_history(&cluster, recording).await
 }
 
-/// K8: members are defragmented while others write and compact; every other one ends in the middle of it.
+/// K8: members are defragmented while clients write and compact. In every second cycle, the member is killed during its
+/// defragmentation.
 pub async fn defragmentations(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let mut cluster = start_cluster().await?;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -147,7 +148,7 @@ pub async fn pauses(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     check_history(&cluster, recording).await
 }
 
-/// N5: the leader is moved all the time, and members are killed meanwhile.
+/// N5: leadership is transferred again and again, and members are killed in between.
 pub async fn moves(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let mut cluster = start_cluster().await?;
     let mut rng = StdRng::seed_from_u64(seed);
@@ -156,7 +157,7 @@ pub async fn moves(cycles: usize, seed: u64) -> anyhow::Result<Report> {
         for _ in 0..5 {
             let leader = cluster.leader().await?;
             let target_id = cluster.members[(leader + 1 + rng.random_range(0..2)) % 3].id().await?;
-            // It may have lost the lead since.
+            // This fails if the member is no longer the leader.
             let _ = cluster.members[leader].hand_over(target_id).await;
             sleep(Duration::from_millis(300)).await;
         }
@@ -170,11 +171,11 @@ pub async fn moves(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     check_history(&cluster, recording).await
 }
 
-/// A cluster of etcds moves to Forebay and back, one member after the other, while clients go on.
+/// An etcd cluster moves to Forebay and back, one member at a time, while clients keep sending requests.
 pub async fn swaps(release: Release, seed: u64) -> anyhow::Result<Report> {
     let etcd = TargetKind::Etcd(release);
     let mut cluster = Cluster::start(&[etcd; 3], &[]).await?;
-    // An older etcd refuses the files of a cluster that went up to a newer version.
+    // Keep the cluster version. If it were raised, an older etcd would refuse the files afterwards.
     cluster.set_server_args(&["--hold-cluster-version"]);
     let recording = record(&cluster, seed).await?;
     for kind in [TargetKind::Server, etcd] {
@@ -185,7 +186,7 @@ pub async fn swaps(release: Release, seed: u64) -> anyhow::Result<Report> {
             cluster.leader().await?;
         }
     }
-    // Before 3.5.8, an etcd tells of progress before it has sent the events.
+    // Before 3.5.8, etcd may send a progress notification before the events that it covers.
     let allowed = [check::ViolationKind::Disordered, check::ViolationKind::FalseProgress];
     check_history_except(if release <= Release::V3_5 { &allowed } else { &[] }, &cluster, recording).await
 }
@@ -207,7 +208,7 @@ pub async fn lagging_followers(cycles: usize, seed: u64) -> anyhow::Result<Repor
     check_history(&cluster, recording).await
 }
 
-/// N9: members are added as learners, promoted and removed, the leader too, while clients go on.
+/// N9: while clients keep sending requests, a learner is added, promoted, made leader, and removed again.
 pub async fn replacements(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let mut cluster = start_cluster().await?;
     // The history is recorded from three members that stay. The fourth one is replaced.
@@ -218,7 +219,7 @@ pub async fn replacements(cycles: usize, seed: u64) -> anyhow::Result<Report> {
         cluster.promote(0, id).await?;
         cluster.wait_until_serving().await?;
         cluster.move_leader(added).await?;
-        // A cluster refuses while it is not sure that all members have been well for five seconds.
+        // Retry, because the cluster refuses the removal until all members have been healthy for five seconds.
         cluster.wait("the leader to be removed", async |cluster| Ok(cluster.remove(0, id).await.is_ok())).await?;
         ensure!(cluster.wait_for_exit(added).await?, "a removed member ends well");
         cluster.mark_removed(added);
@@ -235,7 +236,7 @@ pub enum Partition {
     Leader,
     /// A follower is isolated.
     Follower,
-    /// Two that do not reach each other, and one that reaches both.
+    /// The leader and one follower cannot reach each other. The other follower reaches both.
     Bridge,
     /// The leader can send, but not receive.
     LeaderInbound,
@@ -244,7 +245,7 @@ pub enum Partition {
 }
 
 impl Partition {
-    /// All of them.
+    /// All kinds of partition.
     pub const ALL: [Partition; 5] = [
         Partition::Leader,
         Partition::Follower,
@@ -253,7 +254,7 @@ impl Partition {
         Partition::LeaderOutbound,
     ];
 
-    /// The senders and receivers between which messages are lost.
+    /// Returns the links that lose their messages, as pairs of sender and receiver.
     fn links(self, leader: usize) -> Vec<(usize, usize)> {
         let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
         match self {
@@ -306,7 +307,7 @@ pub async fn bad_networks(cycles: usize, seed: u64) -> anyhow::Result<Report> {
     let bad = [
         NetworkFaults { delay: ms(25), jitter: ms(100), ..NetworkFaults::default() },
         NetworkFaults { loss: 0.5, ..NetworkFaults::default() },
-        // A megabit.
+        // One megabit per second.
         NetworkFaults { bytes_per_second: Some(125_000), ..NetworkFaults::default() },
         NetworkFaults { delay: ms(25), jitter: ms(50), loss: 0.2, bytes_per_second: Some(125_000) },
     ];

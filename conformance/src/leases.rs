@@ -26,7 +26,8 @@ use crate::{
     target::TargetKind,
 };
 
-/// L4: the leader of a cluster with `count` leases is killed. The next one knows all of them, and expires none early.
+/// L4: the leader of a cluster with `count` leases is killed. The new leader must know all leases, and must not expire
+/// any of them early.
 pub async fn take_over(count: i64) -> anyhow::Result<()> {
     const GRANTERS: i64 = 64;
     let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await?;

@@ -18,12 +18,12 @@ use etcd_client::{
 };
 use tokio::time::{sleep, timeout};
 
-/// Keys of the list, and of each of its pages.
+/// The number of keys in the list. `PAGE` is the number of keys in each page.
 const KEYS: usize = 120;
 const PAGE: i64 = 50;
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Opens a connection that is pinged every 6 seconds. etcd takes a ping every 5 seconds while a stream is open.
+/// Opens a connection that is pinged every 6 seconds. etcd allows one ping every 5 seconds while a stream is open.
 async fn connect(endpoint: &str, certificate: Option<&str>) -> anyhow::Result<Client> {
     let mut options = ConnectOptions::new().with_keep_alive(Duration::from_secs(6), Duration::from_secs(5));
     if let Some(path) = certificate {
@@ -39,7 +39,7 @@ async fn watch(client: &mut Client, key: String) -> anyhow::Result<WatchStream> 
     Ok(stream)
 }
 
-/// Waits for so many events.
+/// Waits for `count` events.
 async fn events(stream: &mut WatchStream, count: usize) -> anyhow::Result<Vec<String>> {
     let mut events = Vec::new();
     while events.len() < count {

@@ -38,7 +38,8 @@ pub async fn fail_one_member(kind: TargetKind, outage: Outage, is_leader: bool) 
     let (victim, other) = if is_leader { (leader, (leader + 1) % 3) } else { ((leader + 1) % 3, leader) };
     let early = StreamingClient::open(&mirrored, 1).await?;
     sleep(Duration::from_secs(2)).await;
-    // The members take turns, so each gets some of these streams. They need no leader, so only the gateway ends them.
+    // The gateway uses the members in turn, so each member gets some of these streams. The streams do not require a
+    // leader, so only the gateway ends them.
     let channel = forwarding.channel();
     let forwarded = try_join_all((0..6).map(|_| begin_watch(&channel, "2", false))).await?;
 
@@ -46,7 +47,7 @@ pub async fn fail_one_member(kind: TargetKind, outage: Outage, is_leader: bool) 
     fail(&mut cluster, &[victim], outage)?;
     if is_leader {
         let began = Instant::now();
-        // A leader that stops accepts writes until it hands over.
+        // A leader that is shutting down still accepts writes until it has transferred its leadership.
         while outage == Outage::Stopping && cluster.members[other].status().await?.leader == victim_id {
             ensure!(began.elapsed() < ELECTION_MAX, "the leader does not hand over");
             sleep(Duration::from_millis(20)).await;

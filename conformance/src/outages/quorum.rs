@@ -69,7 +69,8 @@ impl fmt::Debug for CallOutcome {
 #[derive(Clone)]
 struct QuorumLossClient {
     channel: Channel,
-    /// Leads to the remaining member only. A waiting lock ends if its own member fails.
+    /// The channel for lock calls. It reaches only the remaining member, because a waiting lock call would end if the
+    /// member that serves it failed.
     lock_channel: Channel,
     /// The time when the quorum was lost.
     lost: watch::Receiver<Option<Instant>>,

@@ -159,7 +159,7 @@ async fn mixed(kinds: &[TargetKind]) -> anyhow::Result<()> {
     }
     let mut description = Vec::new();
     for at in &channels {
-        // It is ordered like a write, so nobody lags.
+        // These calls go through the raft log like writes, so no member responds with stale data.
         description.push(root.via(at).describe_auth().await?);
     }
     ensure!(description.iter().all(|one| *one == description[0]), "{description:#?}");
@@ -227,7 +227,7 @@ async fn a_new_token_is_valid_at_every_member_at_once() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a member knows of users and keys.
+/// Returns a member's auth status, users and roles as text, and the hash of its keys.
 async fn content(root: &UserSession) -> anyhow::Result<(String, u32)> {
     let hash = MaintenanceClient::new(root.channel.clone()).hash_kv(root.sign(HashKvRequest::default())).await?;
     Ok((root.describe_auth().await?, hash.into_inner().hash))
@@ -245,7 +245,8 @@ async fn move_directory(args: &[&str]) -> anyhow::Result<()> {
         let root = UserSession::log_in(&channel, "root", "toor").await?;
         if let Some((before, description)) = &last {
             ensure!(content(&root).await? == *description, "{kind} knows what the one before knew");
-            // Signed tokens are good wherever the key is. The others may be known, if their entries were applied again.
+            // A JWT is valid at every member that has the signing key. Simple tokens are not checked: they survive a
+            // restart only if their log entries are applied again.
             if before.token.split('.').count() == 3 {
                 let read = before.via(&channel).get("a").await;
                 ensure!(read.is_ok(), "{kind} takes the token of the other kind: {read:?}");

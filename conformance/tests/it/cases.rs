@@ -32,7 +32,7 @@ async fn like_the_reference(kind: TargetKind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The errors that no single client of a single healthy member can be given.
+/// The errors that a single client cannot get from a single healthy member, each with the reason.
 const UNREACHABLE: &[(Error, &str)] = &[
     (Error::WatchCanceled, "the end of a stream whose client has gone"),
     (Error::MemberExist, "needs the same member to be added twice within a second"),

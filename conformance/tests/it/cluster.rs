@@ -144,7 +144,7 @@ async fn a_gateway_follows_while_all_members_are_replaced_and_no_call_fails() ->
     let log = cluster.scratch().join("gateway.log");
     let _gateway = Process::start(&peers::forebay()?, &args, at, log.clone())?;
     let mut kv = KvClient::new(Target::at(at).connect(1).await?.remove(0));
-    // A change of the leader may lose a write at any etcd, so the load pauses for it.
+    // Even with etcd, a write may fail during a leader change. So the load pauses while the leader changes.
     let pause = tokio::sync::Mutex::new(());
     let mut call = async || {
         let _running = pause.lock().await;

@@ -34,7 +34,7 @@ fn file(data_dir: &Path, is_log: bool) -> std::path::PathBuf {
     segments.filter(|path| path.extension().is_some_and(|kind| kind == "wal")).max().expect("a segment")
 }
 
-/// Flips a bit where something was written.
+/// Flips one bit in a part of the file that is in use.
 fn flip(path: &Path, is_log: bool) {
     let mut bytes = fs::read(path).expect("the file is read");
     let at = match is_log {
@@ -51,7 +51,8 @@ fn flip(path: &Path, is_log: bool) {
     fs::write(path, bytes).expect("the file is written");
 }
 
-/// A member is damaged, refused, healed by one command, and started as before; the others may be etcd's.
+/// Damages a member's file. The member must refuse to start, and must start with its old flags after one `utl heal`.
+/// The other members are of the kind `others`, which may be etcd.
 async fn heals(others: TargetKind, is_log: bool) -> anyhow::Result<()> {
     require(&[others])?;
     let heal = Tool::ours(&["heal"])?;
@@ -70,7 +71,7 @@ async fn heals(others: TargetKind, is_log: bool) -> anyhow::Result<()> {
     assert!(whole.contains("nothing is wrong with"), "{whole}");
     flip(&path, is_log);
     cluster.spawn(2)?;
-    // It says what is wrong, where, and what to do; and changes nothing.
+    // The error must say what is wrong, where, and what to do. The failed start must not change the file.
     let damaged = fs::read(&path)?;
     let log = cluster.wait_for_refusal(2).await?;
     for part in [path.to_str().expect("UTF-8"), "expected", "found", "forebay utl check", "forebay utl heal"] {
@@ -138,7 +139,8 @@ async fn k14_a_member_on_a_disk_that_fills_raises_the_alarm_and_goes_on_once_the
         assert!(kv.put(put(0)).await.is_err(), "the alarm holds until it is turned off");
 
         target.enlarge_disk().await?;
-        // The member looks at its disk four times a second; an alarm that is turned off before that is raised again.
+        // Retry, because the member checks its free space only four times a second. If the alarm is cleared before the
+        // next check, it is raised again.
         for attempt in 0.. {
             let (action, alarm) = (AlarmAction::Deactivate as i32, AlarmType::Nospace as i32);
             maintenance.alarm(AlarmRequest { action, member_id, alarm }).await?;

@@ -168,7 +168,7 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow
     Ok(())
 }
 
-/// Three members that change their leader again and again, get one more that never starts, and lose two.
+/// A cluster of three changes its leader repeatedly, adds a member that never starts, and then loses two members.
 async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await.unwrap();
@@ -259,7 +259,7 @@ async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long a gateway may take until it knows what has changed.
+/// Time limit for a gateway to notice a change.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLICY: &str = "

@@ -265,7 +265,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
 
             proxy.held.send_replace(true);
             put_key(&direct, "k", format!("cut {round}")).await?;
-            // Longer than a serializable read may be behind.
+            // Wait longer than the maximum time by which a serializable read may be stale.
             sleep(Duration::from_millis(1200)).await;
             for serializable in [false, true] {
                 if let Ok(Ok(read)) = ask(serializable).await {
@@ -292,7 +292,8 @@ struct Users {
 }
 
 impl Users {
-    /// `alice` may read `a`, `bob` may read `b`, `root` everything; passwords are names.
+    /// Enables auth. `alice` may read `a`, `bob` may read `b`, and `root` may read everything. Each user's password is
+    /// the user's name.
     async fn enable(direct: &Channel) -> anyhow::Result<Users> {
         let mut auth = AuthClient::new(direct.clone());
         for (user, role, key) in [("root", "root", ""), ("alice", "reads-a", "a"), ("bob", "reads-b", "b")] {
@@ -364,7 +365,7 @@ async fn revoke_rights(kind: TargetKind) -> anyhow::Result<()> {
 
     users.auth.user_delete(with_token(&users.root, pb::AuthUserDeleteRequest { name: "alice".into() })).await?;
     ensure!(read(&alice, "a").await.is_err(), "nor for who is not there any more");
-    // Auth changed, and with it the revision that tokens are checked against.
+    // Deleting alice raised the auth revision, against which tokens are checked. Bob's watch must still work.
     KvClient::new(direct.clone()).put(with_token(&users.root, put("b", "more"))).await?;
     let event = timeout(LIMIT, bobs.message()).await.context("his watch is silent")?;
     ensure!(event?.is_some_and(|message| message.events.len() == 1), "on the stream that he had");

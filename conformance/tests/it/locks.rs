@@ -57,7 +57,7 @@ fn member_flags(target: &Target, dir: &str) -> anyhow::Result<Vec<String>> {
     Ok(flags.iter().map(|(name, value)| format!("--{name}={value}")).collect())
 }
 
-/// Every command of ours that takes a data directory, and whether it changes one.
+/// Returns every Forebay command that takes a data directory, each with true if it changes the directory.
 fn commands(target: &Target) -> anyhow::Result<Vec<(Vec<String>, bool)>> {
     let dir = target.data_dir().to_str().context("UTF-8")?.to_owned();
     let (db, log) = (format!("{dir}/member/snap/db"), format!("{dir}/member/wal"));
@@ -121,13 +121,13 @@ impl TimeLimitedChild {
 
 impl Drop for TimeLimitedChild {
     fn drop(&mut self) {
-        // Either fails only for a process that has ended.
+        // These calls fail only if the process has already ended.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Starts a member and then every command of ours on its directory.
+/// Starts a member, and then runs every Forebay command on the member's data directory.
 async fn is_left_alone(kind: TargetKind) -> anyhow::Result<()> {
     require(&[kind, TargetKind::Server])?;
     let forebay = peers::forebay()?;
@@ -189,7 +189,7 @@ async fn keeps_etcd_out() -> anyhow::Result<()> {
         Ok(())
     })
     .await;
-    // If a program is only missing, the member is still checked.
+    // If the only error is a program that is not installed, still check the member's data.
     if attempts.as_ref().is_err_and(|error| !error.is::<Missing>()) {
         return attempts;
     }

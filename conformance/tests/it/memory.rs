@@ -24,7 +24,8 @@ use crate::{doctor::examine, harness::tests, within};
 tests! {
     OwnCore a_member_serves_more_data_than_it_may_keep_in_memory;
     OwnCore a_compaction_returns_memory_within_ten_seconds = within(check_compaction(12_000, 10_000, 4));
-    // The allocator would round these values up by a fifth, and the buffers of all threads weigh much beside 40 MB.
+    // A hard case: the allocator would round these values up by a fifth, and the buffers of all threads are large
+    // compared with only 40 MB of live data.
     OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
     OwnCore keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them;
 }
@@ -116,7 +117,7 @@ async fn a_member_serves_more_data_than_it_may_keep_in_memory() -> anyhow::Resul
         let mut target = Target::start(TargetKind::Server, &[LIMIT]).await?;
         let channel = session::connect(&target).await?;
         for version in 0..VERSIONS {
-            // In order, because the revision of each put is known.
+            // Put one key at a time, because the test computes the revision of each put from its position.
             let mut kv = KvClient::new(channel.clone());
             for at in 0..KEYS {
                 let put = PutRequest { key: key(at).into(), value: value(at, version).into(), ..Default::default() };
@@ -172,7 +173,8 @@ async fn put_all(kv: &KvClient<Channel>, keys: impl Iterator<Item = String>, byt
     stream::iter(keys).map(put).buffer_unordered(16).try_fold(0, async |last, revision| Ok(revision.max(last))).await
 }
 
-/// Writes `versions` times the live data and compacts. The member must then come down to 1.3 times the live data.
+/// Writes `versions` times as much as the live data, and compacts. The member's memory must then fall to 1.3 times the
+/// live data.
 async fn check_compaction(live_keys: usize, bytes: usize, versions: usize) -> anyhow::Result<()> {
     let (target, mut kv) = member(&[]).await?;
     let idle = target.anonymous_memory()?;

@@ -46,7 +46,7 @@ struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // Either fails only for a child that is gone already.
+        // These calls fail only if the process has already ended.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

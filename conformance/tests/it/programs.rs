@@ -47,7 +47,8 @@ async fn most_of_a_program_is_accepted() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// etcd 3.5 has no `hash_revision`, which shows in the first hash asked for, and without any operation at the end.
+/// etcd 3.5 does not return `hash_revision`, so the first HashKV response differs. Every run ends with HashKV requests,
+/// so the program shrinks to no operations at all.
 async fn a_difference_is_found_and_its_program_shrunk() -> anyhow::Result<()> {
     let kind = TargetKind::Etcd(Release::V3_5);
     require(&[TargetKind::REFERENCE, kind])?;

@@ -132,7 +132,7 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
         let etcds = [Release::V3_4, Release::V3_5_33, Release::V3_6_14, Release::V3_7].map(TargetKind::Etcd);
         require(&etcds)?;
         require(&[TargetKind::Server])?;
-        // Without a snapshot after them, etcd 3.6 and 3.7 stop at the v2 requests in the logs of older releases.
+        // etcd 3.6 and 3.7 stop at v2 requests in the logs of older releases, unless a later snapshot covers them.
         let mut target = Target::start(etcds[0], &["--snapshot-count=20"]).await?;
         for (etcd, storage) in etcds[1..].iter().zip(["", "3.6.0", "3.7.0"]) {
             write(&target, &format!("before {etcd}")).await?;

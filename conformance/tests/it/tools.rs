@@ -1,4 +1,5 @@
-//! etcd's offline tools on our files, and ours on etcd's: they print the same, and what one restores the other serves.
+//! Runs etcd's offline tools on our files, and our tools on etcd's files. Both must print the same output. A snapshot
+//! that one side restores must work with the other side's server.
 
 use std::{
     path::Path,
@@ -39,7 +40,7 @@ tests! {
 /// In each pair, etcd's tool comes first and ours second.
 struct Tools {
     etcdutl: [Tool; 2],
-    /// Prints fewer facts of a file, and counts its keys otherwise.
+    /// Prints fewer fields about a file than later releases, and counts the keys differently.
     etcdutl_3_5: Tool,
     dump_db: [Tool; 2],
     dump_logs: [Tool; 2],
@@ -91,7 +92,7 @@ fn without_text(text: &str) -> String {
     text.lines().map(|line| cut(line) + "\n").collect()
 }
 
-/// The lines of a dump that tell how many entries of a type there are.
+/// Keeps only the lines with the number of entries of each type.
 fn count(text: &str) -> String {
     text.lines().filter(|line| line.starts_with("Entry types")).collect()
 }
@@ -120,7 +121,7 @@ fn compare_readers(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Res
     for types in ENTRY_TYPES {
         let flag = format!("-entry-type={types}");
         compare_output(&tools.dump_logs, &[&flag, dir], without_text)?;
-        // On logs of etcd 3.7 this one crashes.
+        // The etcd-dump-logs of 3.7 crashes on logs that etcd 3.7 wrote, so it is run only on ours.
         if is_ours {
             let of_3_7 = [tools.dump_logs_3_7.clone(), tools.dump_logs[1].clone()];
             compare_output(&of_3_7, &[&flag, "-start-index=7", "-end-index=21", dir], count)?;
@@ -130,7 +131,7 @@ fn compare_readers(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Res
     anyhow::ensure!(raw.ends_with("EOF: All entries were processed.\n"), "{raw}");
     anyhow::ensure!(tools.bbolt.run(&["check", &db])?.trim() == "OK");
     tools.etcdutl[1].run(&["check", dir])?;
-    // Last, since etcdutl finishes a compaction that it finds begun.
+    // This comes last, because `etcdutl hashkv` changes the file: it finishes an interrupted compaction.
     compare_output(&tools.etcdutl, &["hashkv", &db, "-w", "json"], as_it_is)?;
     Ok(())
 }
@@ -145,7 +146,7 @@ async fn compare_tools(kind: TargetKind) -> anyhow::Result<()> {
     let before = content::content(&target).await?;
     target.stop().await?;
     compare_readers(&tools, &target.data_dir(), is_ours)?;
-    // etcd's defragmentation of our file, and ours of etcd's: the member goes on with it.
+    // etcdutl defragments our file, and our tool defragments etcd's file. The member must then start with the result.
     let data_dir = target.data_dir();
     let dir = data_dir.to_str().expect("a temporary directory is UTF-8");
     let defragment = |tool: &Tool| {
@@ -187,10 +188,11 @@ fn kept(content: Content) -> Content {
     Content { members: Vec::new(), alarms: Vec::new(), ..content }
 }
 
-/// Who restores a snapshot (0 for etcdutl, 1 for ours), who serves it then, and with which flag.
+/// The tool that restores a snapshot (0 for etcdutl, 1 for ours), the server that starts on the result, and the
+/// `--bump-revision` flag (empty for none).
 type RestoreCase = (usize, TargetKind, &'static str);
 
-/// A snapshot of `from`, restored by either side's tool, and served by either side.
+/// Saves a snapshot of `from`. For each case, restores the snapshot and checks the content that the server returns.
 async fn restore_snapshots(from: TargetKind, cases: &[RestoreCase]) -> anyhow::Result<()> {
     let tools = tools()?;
     require(&[from, TargetKind::Server])?;
@@ -228,7 +230,7 @@ async fn restore_snapshots(from: TargetKind, cases: &[RestoreCase]) -> anyhow::R
         } else {
             assert_eq!((&after.keys, &after.leases), (&before.keys, &before.leases), "{case}");
             assert_eq!(after.revision, before.revision + 1000, "{case}");
-            // Whoever watched or read the past learns that it is gone.
+            // A client that reads or watches a revision from before the restore must get the compaction error.
             let past = RangeRequest { key: "k".into(), revision: before.revision, ..Default::default() };
             let gone =
                 KvClient::new(session::connect(&restored).await?).range(past).await.expect_err("it is compacted");
@@ -239,7 +241,7 @@ async fn restore_snapshots(from: TargetKind, cases: &[RestoreCase]) -> anyhow::R
     Ok(())
 }
 
-/// etcd 3.5 does not start on what 3.7 has written; ours writes as 3.7.
+/// etcd 3.5 is not among the servers: it does not start on files of etcd 3.7, and Forebay writes the same format.
 const RESTORE_CASES: [RestoreCase; 5] = [
     (0, TargetKind::Server, ""),
     (1, TargetKind::Etcd(Release::V3_7), ""),
@@ -249,7 +251,7 @@ const RESTORE_CASES: [RestoreCase; 5] = [
 ];
 
 async fn snapshots_of_etcd_3_5_are_restored_by_either_side() -> anyhow::Result<()> {
-    // Its tool cannot bump a revision yet.
+    // etcdutl 3.5 cannot bump a revision, so only our tool gets that flag.
     let cases = [
         (0, TargetKind::Server, ""),
         (1, TargetKind::Etcd(Release::V3_5), ""),

@@ -51,7 +51,7 @@ async fn a_disk_that_is_slow_to_sync_is_found() -> anyhow::Result<()> {
             kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
         }
         let ill = examine(&[&format!("--endpoints={client}")]).unwrap();
-        // A machine that is busy besides may make it worse.
+        // On a busy machine, fsync may be even slower, which turns the warning into a failure.
         let found = ill.expect("disk", "WARN", "WAL fsync up to").or_else(|_| ill.expect("disk", "FAIL", "WAL fsync"));
         found.with_context(|| kind.to_string()).unwrap();
     }

@@ -19,9 +19,10 @@ tests! {
 
 /// The page size of a db file.
 const PAGE: usize = 4096;
-/// So many values do not fit into a third of the limit, so a member that starts leaves them in the file.
+/// The number of values. They exceed a third of the memory limit, so a starting member leaves them in the file.
 const COUNT: usize = 1000;
-/// The keys that are damaged: in their revision, in their record, and in the header of their page.
+/// The damaged keys. The damage is in the revision of the first, the record of the second, and the page header of the
+/// third.
 const DAMAGED: [usize; 3] = [300, 500, 700];
 
 /// Damages the db file. The member must be paused, because it could reuse a free page before that is damaged.

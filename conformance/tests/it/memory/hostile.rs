@@ -20,9 +20,9 @@ tests! {
 const LIMIT_MIB: u64 = 256;
 /// The keys that [`Abuse`] lists and watches.
 const JOBS: (&str, &str) = ("/registry/jobs/", "/registry/jobs0");
-/// With [`VALUE_BYTES`], one and a half times the limit.
+/// The number of keys. With [`VALUE_BYTES`] each, their values take one and a half times the memory limit.
 const JOB_COUNT: usize = 6000;
-/// How long each client goes on.
+/// How long each hostile client runs.
 const DURATION: Duration = Duration::from_secs(2);
 
 fn job(number: usize) -> String {
@@ -83,7 +83,7 @@ async fn responses_that_do_not_fit_into_memory_are_refused() -> anyhow::Result<(
         assert_eq!(kv.txn(txn(some, 2)).await?.into_inner().responses.len(), 2);
 
         let connection = client::Target::at(target.client).connect(1).await?.remove(0);
-        // A plain list is sent in pieces, unless it becomes JSON.
+        // A plain list succeeds, because it is sent in pieces. As JSON, the same list is refused.
         raw::call(&connection, raw::RANGE, &all_jobs()).await?;
         let one_chunk = RangeRequest { limit: -1, ..all_jobs() };
         raw::call(&connection, raw::RANGE_STREAM, &one_chunk).await?;
@@ -91,7 +91,7 @@ async fn responses_that_do_not_fit_into_memory_are_refused() -> anyhow::Result<(
         assert!(as_json.status == 429 && as_json.body_text().contains("ask for fewer keys"), "{}", as_json.status);
         check_survived(&target, &kv, "reads").await?;
 
-        // The values of many revisions are loaded in parts, and those of one revision at once.
+        // A watch loads the values of many revisions in parts, but must load all values of one revision at once.
         let revision = put_all(&kv, ["probe".to_owned()].into_iter(), 1).await?;
         let singly = JOB_COUNT / 6;
         let delete = |number| DeleteRangeRequest { key: job(number).into(), ..Default::default() };
@@ -154,7 +154,7 @@ async fn values_in_memory_are_not_copied_beyond_the_limit() -> anyhow::Result<()
     within(async {
         let limit = format!("--memory-limit={LIMIT_MIB}MiB");
         let (target, mut kv) = member(&[&limit]).await?;
-        // So much that nothing is evicted, and a second copy does not fit.
+        // This data fits into memory without eviction, but a second copy of it does not.
         let revision = put_all(&kv, (0..1750).map(job), VALUE_BYTES).await?;
         let one_chunk = RangeRequest { limit: -1, ..all_jobs() };
         let connection = client::Target::at(target.client).connect(1).await?.remove(0);
