@@ -186,7 +186,7 @@ fn every_command_refuses_an_unknown_flag_with_the_same_status() {
         }
         let args = [&line[..], &["--no-such-flag"]].concat();
         let ran = run(&args);
-        // etcdctl ends with 1, and scripts may depend on that.
+        // `ctl` exits with status 1 like etcdctl, because scripts may depend on that.
         let status = if line[0] == "ctl" { 1 } else { 2 };
         assert_eq!((ran.status, ran.stdout.as_str()), (Some(status), ""), "{args:?}: {}", ran.stderr);
         assert!(!ran.stderr.is_empty(), "{args:?}");

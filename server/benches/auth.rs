@@ -1,6 +1,6 @@
-//! What auth costs a request: the CPU time of gets on two members in this process, one without auth and one with it, in
-//! turns. The user of the second has ten thousand permissions; what it takes longer is finding out who asks, judging the
-//! key, and confirming that nothing changed meanwhile.
+//! Measures the CPU time that auth adds to a request. Two members run in this process, one without auth and one with
+//! it, and serve gets in turns. The user of the second member has ten thousand permissions. The added time is spent to
+//! identify the user, to check the permission for the key, and to confirm that auth has not changed meanwhile.
 //!
 //! `cargo bench -p forebay-server`
 
@@ -27,11 +27,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const GETS: u32 = 50_000;
 const ROUNDS: usize = 21;
-/// Together ten thousand permissions.
+/// `ROLES` roles with `PERMISSIONS` permissions each give ten thousand permissions.
 const ROLES: usize = 100;
 const PERMISSIONS: usize = 100;
 
-/// A member and what its caller shows.
+/// A member, and the metadata (the auth token) that is sent with each call to it.
 struct Target {
     api: Api,
     metadata: HeaderMap,
@@ -86,7 +86,7 @@ impl Target {
         replies.next().await.unwrap_or_else(|status| panic!("{method}: {status}"))
     }
 
-    /// Nanoseconds of this thread for a get.
+    /// Returns this thread's CPU time for one get, in nanoseconds.
     async fn measure(&self) -> f64 {
         let get = RangeRequest { key: key(ROLES / 2, 7).into(), ..Default::default() };
         let begin = cpu();
@@ -111,7 +111,7 @@ fn cpu() -> f64 {
 async fn main() {
     let mut open = Target::start().await;
     let guarded = Target::start().await.with_auth().await;
-    // Both are sent the same; without auth nobody looks at it.
+    // Send the same token to both members, so that the requests are equal. The member without auth ignores it.
     open.metadata.clone_from(&guarded.metadata);
     let mut added = Vec::new();
     for _ in 0..ROUNDS {

@@ -216,7 +216,7 @@ async fn h10_password_guessing_is_limited_while_another_client_is_served() {
         let [alone, beside] = [alone, beside].map(|p99| p99.as_secs_f64() * 1e3);
         println!("{kind}: p99 of a put {alone:.1} ms alone, {beside:.1} ms beside {guesses:?}");
         // A member allows 50 attempts for a user from one address, and five more each second; a gateway allows fewer.
-        // Attempts in progress come on top.
+        // Each caller may also have one attempt in progress.
         let most = 50 + 5 * (began.elapsed().as_secs() + 1) + CALLERS as u64;
         assert!(guesses.tried.load(Ordering::Relaxed) <= most, "{kind}: {guesses:?}, and {most} are borne");
         assert_eq!(guesses.let_in.load(Ordering::Relaxed), 0, "{kind}: {guesses:?}");

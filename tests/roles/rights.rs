@@ -176,7 +176,7 @@ async fn each_method_checks_permissions_on_every_access_path() {
     let root = tokens.last().cloned().flatten().expect("root is the last");
     let delete = server.ask_with("/v3/auth/user/delete", &[("Authorization", &root)], r#"{"name":"dora"}"#).await;
     assert!(delete.starts_with("HTTP/1.1 200 "), "{delete}");
-    // The log has only a few lines per second for refused calls. This one comes before all others.
+    // The log has only a few lines per second for refused calls. So send this call before any other is refused.
     let eve = CALLERS.iter().position(|name| name.starts_with("eve")).and_then(|place| tokens[place].clone());
     let eve = eve.expect("eve has logged in");
     let refused = server.ask_with("/v3/maintenance/snapshot", &[("Authorization", &eve)], "{}").await;

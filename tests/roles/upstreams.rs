@@ -85,7 +85,8 @@ async fn mistakes_with_tls_to_an_endpoint_are_named_with_their_fix() {
     let plain = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     let (sender, _received) = mpsc::unbounded_channel();
     let foreign = endpoint(theirs.sign("other", &CertificateSpec::good("")), "foreign", sender).await;
-    // etcd's port without TLS closes the connection after a handshake, and answers HTTP.
+    // This listener acts like etcd's port without TLS: it closes the connection when it gets a TLS handshake, and
+    // responds to plain HTTP.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let closing = listener.local_addr().unwrap().port();
     tokio::spawn(async move {

@@ -35,7 +35,7 @@ use crate::json::HealthyProbes;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
-/// The length of the answer to a range.
+/// The length of the response to a range, in bytes.
 const LONG: usize = 4 << 20;
 /// The longest time that a normal client may wait. A response takes a millisecond; the rest is for a machine that has
 /// other tests to run.
@@ -107,8 +107,8 @@ fn head(path: &str) -> Vec<u8> {
         field.extend(value.as_bytes());
         field
     };
-    // POST and http from the static table, then path, authority and content type with their names from it. None is
-    // put into the dynamic table.
+    // The method POST and the scheme http come from HPACK's static table. For path, authority and content type, only
+    // the names come from that table. No field is added to the dynamic table.
     let mut block = vec![0x83, 0x86];
     block.extend(literal(0x04, path));
     block.extend(literal(0x01, "edge"));
@@ -124,7 +124,7 @@ fn call(stream: u32, path: &str) -> Vec<u8> {
     frame(1, END_STREAM | END_HEADERS, stream, &head(path))
 }
 
-/// An HTTP/2 connection by hand, with these settings.
+/// Opens a raw HTTP/2 connection, and sends the preface with these settings.
 async fn by_hand(address: SocketAddr, settings: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
@@ -132,10 +132,10 @@ async fn by_hand(address: SocketAddr, settings: &[u8]) -> TcpStream {
     stream
 }
 
-/// Settings that close every stream's window.
+/// Settings with an initial stream window of zero.
 const NO_WINDOW: [u8; 6] = [0, 4, 0, 0, 0, 0];
 
-/// Reads on until an answer begins.
+/// Reads until a response begins.
 async fn answer_begins(stream: &mut TcpStream) {
     try_answer_begins(stream).await.unwrap();
 }
@@ -158,7 +158,7 @@ async fn try_answer_begins(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
 async fn ends_within(time: Duration, stream: &mut TcpStream) -> bool {
     let mut buffer = vec![0; 64 << 10];
     let end = async {
-        // An end and a reset are the same here.
+        // A clean end and a reset both count as closed.
         while stream.read(&mut buffer).await.is_ok_and(|len| len > 0) {}
     };
     tokio::time::timeout(time, end).await.is_ok()
@@ -299,7 +299,7 @@ async fn too_many_pings_get_the_goaway_of_grpc_go() {
         eager.write_all(&frame(6, 0, 0, &[7; 8])).await.unwrap();
     }
     tokio::time::timeout(LATENCY_MAX, eager.read_to_end(&mut said)).await.expect("it is ended").unwrap();
-    // GOAWAY, whose code is 11; clients of grpc-go look for the text.
+    // Expect a GOAWAY with code 11 (`ENHANCE_YOUR_CALM`). grpc-go clients look for this text.
     assert!(said.ends_with(b"\0\0\0\x0btoo_many_pings"), "{}", said.escape_ascii());
     NormalClient::connect(address).await.is_served().await;
 }
@@ -333,7 +333,7 @@ async fn answer_within(time: Duration, stream: &mut TcpStream) -> Option<String>
 async fn a_full_listener_makes_room_without_ending_a_call() {
     let limits = ListenerLimits { max_connections: 20, ..ListenerLimits::default() };
     let address = listen(limits, None).await;
-    // A call that is under way: its answer waits for a window.
+    // This call stays open, because its response waits for a window.
     let mut busy = by_hand(address, &NO_WINDOW).await;
     busy.write_all(&call(1, RANGE)).await.unwrap();
     answer_begins(&mut busy).await;
@@ -389,7 +389,7 @@ async fn open_streams_are_limited_and_other_clients_are_served() {
     const BOUND: usize = 50;
     static OPEN: AtomicUsize = AtomicUsize::new(0);
     static MOST: AtomicUsize = AtomicUsize::new(0);
-    /// A call that is under way.
+    /// Counts a call as open until the guard is dropped.
     struct OpenCallGuard;
     impl Drop for OpenCallGuard {
         fn drop(&mut self) {
@@ -468,7 +468,7 @@ async fn a_request_must_name_one_unambiguous_host() {
         async move { front.client(request).await }
     };
     tokio::spawn(serve(listener, serving, ListenerLimits::default(), Drain::default(), Duration::from_secs(1)));
-    // As a real etcd 3.7 answers them.
+    // The expected statuses are those of a real etcd 3.7.
     for (target, fields, status) in [
         ("/version", "Host: good\r\n", 200),
         ("/version", "Host: bad\r\n", 421),
@@ -500,7 +500,8 @@ async fn a_request_must_name_one_unambiguous_host() {
 #[tokio::test]
 async fn a_call_is_served_whatever_host_it_names() {
     let address = listen(ListenerLimits::default(), None).await;
-    // Go's etcd client 3.5.0 names all endpoints, gRPC's C library and etcdctl 3.5 the path of a unix socket.
+    // Real clients send unusual authorities. etcd's Go client 3.5.0 sends the list of all endpoints. gRPC's C library
+    // and etcdctl 3.5 send the path of a Unix socket.
     for (authority, host) in [("#initially=[127.0.0.1:2379]", ""), ("%2Frun%2Fetcd.sock", "here"), ("here", "there")] {
         let mut stream = by_hand(address, &[]).await;
         let mut block = vec![0x83, 0x86];
@@ -513,7 +514,7 @@ async fn a_call_is_served_whatever_host_it_names() {
         }
         stream.write_all(&frame(1, END_STREAM | END_HEADERS, 1, &block)).await.unwrap();
         let answer = tokio::time::timeout(LATENCY_MAX, try_answer_begins(&mut stream)).await;
-        // The status 200 is one byte.
+        // HPACK encodes the status 200 as this one byte.
         assert_eq!(answer.expect("an answer begins").unwrap()[0], 0x88, "{authority}, {host}");
     }
 }

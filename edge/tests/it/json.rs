@@ -1,7 +1,7 @@
 //! Compares the JSON API of a real etcd with our transcoder in front of a second etcd.
 //!
-//! Both etcds see the same requests in the same order and so have the same revisions. What differs
-//! is the transcoder's doing.
+//! Both etcds get the same requests in the same order, so they have the same revisions. Any difference therefore comes
+//! from the transcoder.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -103,7 +103,7 @@ impl Case {
 struct ComparableResponse {
     status: u16,
     fields: BTreeMap<String, String>,
-    /// Line by line, parsed if it is JSON.
+    /// The lines of the body. Each line is parsed if it is JSON.
     body: Vec<Value>,
 }
 
@@ -155,8 +155,8 @@ fn blot_out(value: &mut Value) {
                 blot_out(member);
             }
         }
-        // protojson writes some of its spaces as no-break spaces, by the build; and who notices a
-        // deadline first, etcd's client or its server, is a race.
+        // Two texts vary. Depending on the build, protojson writes some spaces as no-break spaces. The error for a
+        // deadline depends on whether etcd's client or its server notices the deadline first.
         Value::String(text) => {
             // Our error has the position first, then etcd's text.
             if let Some((_, rest)) = text.strip_prefix("invalid JSON at line ").and_then(|rest| rest.split_once(": ")) {
@@ -171,7 +171,7 @@ fn blot_out(value: &mut Value) {
     }
 }
 
-/// etcd directly, and our front with its own etcd behind it.
+/// The two compared servers: an etcd, and our transcoder with a second etcd behind it.
 struct ServerPair {
     theirs: Etcd,
     client: Client<HttpConnector, Body>,
@@ -219,7 +219,7 @@ impl ServerPair {
             return None;
         }
         if theirs != ours && of_ours.is_stream_without_end() {
-            // On a busy machine a moment may be too short for an answer.
+            // On a busy machine, the short deadline may pass before the response arrives. Retry with a longer one.
             let patient = |case: &Case| case.clone().with("grpc-timeout", "5S");
             (theirs, ours) = self.ask(&patient(&of_theirs), &patient(&of_ours)).await;
         }
@@ -256,12 +256,12 @@ async fn token(response: Response) -> String {
     body["token"].as_str().expect("a token").to_owned()
 }
 
-/// Gives a stream that does not end by itself a deadline.
+/// Adds a short deadline if the request opens a stream that does not end by itself.
 fn for_a_moment(case: Case) -> Case {
     if case.is_stream_without_end() { case.with("grpc-timeout", "250m") } else { case }
 }
 
-/// The requests that `proto` tests itself with, but for those whose answers differ by nature.
+/// Returns the requests from the test data of `proto`, except those whose responses differ between any two etcds.
 fn recorded_cases() -> Vec<Case> {
     let mut lines = include_str!("../../../proto/testdata/json/requests.txt").lines();
     let mut cases = Vec::new();
@@ -503,7 +503,7 @@ async fn authenticated_and_anonymous_requests_are_answered_alike() {
     }
 }
 
-/// The first lines that a websocket answers to some messages.
+/// Sends messages over a websocket, and returns the first `lines` lines of the response.
 async fn websocket_lines<S>(stream: S, path: &str, messages: &[&str], lines: usize) -> Vec<Value>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,

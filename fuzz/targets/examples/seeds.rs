@@ -365,8 +365,8 @@ fn programs() {
     let create = WatchCreateRequest { key: "a".into(), range_end: "c".into(), start_revision: 2, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let asked = [&[12][..], &chunk(&request.encode_to_vec())].concat();
-    // Puts and a publish; two watchers, one of them in the past; changes and a deletion; progress; polls in small
-    // pieces.
+    // The steps: put keys and publish them, create two watchers (one of them in the past), change and delete keys,
+    // request progress, and poll in small pieces.
     let steps: Vec<&[u8]> = vec![
         &[0, 1, 0, 3, 1, 2],
         &[5],

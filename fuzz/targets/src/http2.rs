@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::input::Input;
 
-/// Longer than any input takes.
+/// The keepalive interval and timeout. No input runs this long, so keepalive never affects a result.
 const LONG: Duration = Duration::from_secs(1000);
 
 /// A connection has the same requests however it is split into pieces.

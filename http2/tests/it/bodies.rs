@@ -45,7 +45,7 @@ async fn a_long_response_does_not_starve_other_streams_of_the_connection_window(
             pieces.put(Bytes::from(vec![7; 60_000]), false);
         }
     });
-    // Read as fast as it comes, and there is always more of it.
+    // The client keeps reading this endless response, so its stream always competes for the connection window.
     let reading = tokio::spawn(async move {
         let mut body = long.await.unwrap().into_body();
         while let Some(Ok(_)) = body.frame().await {
@@ -87,7 +87,8 @@ async fn long_answers_share_a_connection_evenly() {
         let request = request("/").body(Upload::whole(Bytes::new())).unwrap();
         answers.push((sender.send(request).unwrap().await.unwrap().into_body(), 0));
     }
-    // The stream that was opened first has had more. From then on, all get the same.
+    // The first pass is not counted, because the stream that was opened first has a head start. In the second pass, all
+    // streams must get the same share.
     for is_counted in [false, true] {
         answers.iter_mut().for_each(|(_, len)| *len = 0);
         while answers.iter().map(|(_, len)| *len).sum::<usize>() < 64 * MIB {
@@ -104,7 +105,7 @@ async fn long_answers_share_a_connection_evenly() {
     }
 }
 
-/// Settings that open a MiB for each stream, and as much for the connection.
+/// Frames that open a window of one MiB for each stream, and add one MiB to the connection's window.
 const LARGE_WINDOWS: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x04\0\x10\0\0\0\0\x04\x08\0\0\0\0\0\0\x10\0\0";
 
 /// A request without a body.
@@ -228,7 +229,7 @@ async fn bodies_round_trip_between_another_client_and_our_server() {
     calls.join_all().await;
 }
 
-/// A server of the library that echoes.
+/// Starts an echo server that uses the h2 library. Returns the client's end of the connection.
 fn serve_by_h2() -> DuplexStream {
     let (client, stream) = duplex(1 << 16);
     tokio::spawn(async move {

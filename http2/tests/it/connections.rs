@@ -64,7 +64,7 @@ async fn a_silent_peer_is_pinged_and_then_disconnected() {
     let error = answer.await.unwrap_err();
     assert_eq!(error, Error::Broken("the peer does not answer keepalive pings".into()));
     assert!(ended.await.unwrap().is_err());
-    // The settings, the request, and a ping.
+    // The client has sent its settings, the request, and finally a ping.
     let mut said = Vec::new();
     silent.read_to_end(&mut said).await.unwrap();
     assert!(said.ends_with(b"\0\0\x08\x06\0\0\0\0\0forebay?"));
@@ -72,7 +72,7 @@ async fn a_silent_peer_is_pinged_and_then_disconnected() {
 
 #[tokio::test(start_paused = true)]
 async fn pings_that_are_answered_at_once_keep_a_connection_open() {
-    // Both sides ping, and with this clock no answer takes any time.
+    // Both sides send pings. The clock is paused, so each reply arrives without delay.
     let (keepalive_interval, keepalive_timeout) = (Duration::from_secs(5), Duration::from_secs(3));
     let server = server::ServerSettings { keepalive_interval, keepalive_timeout, ..server_settings() };
     let client = client::ClientSettings { keepalive_interval, keepalive_timeout, ..client_settings() };

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The bytes that a server sends in response to these, until it ends the connection.
+/// Sends the preface and `bytes` to a server. Returns everything that the server sends until it ends the connection.
 async fn answer_to(bytes: &[u8]) -> Vec<u8> {
     let mut stream = serve(server_settings());
     let mut said = Vec::new();
@@ -12,13 +12,13 @@ async fn answer_to(bytes: &[u8]) -> Vec<u8> {
     said
 }
 
-/// A frame of a stream.
+/// Encodes a frame.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&[a, b, c, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
-/// The kind, the flags, the stream and the payload of each frame.
+/// Splits bytes into frames. Returns the type, flags, stream ID and payload of each.
 fn frames(mut said: &[u8]) -> Vec<(u8, u8, u32, &[u8])> {
     let mut frames = Vec::new();
     while let [a, b, c, kind, flags, d, e, f, g, rest @ ..] = said {
@@ -29,13 +29,13 @@ fn frames(mut said: &[u8]) -> Vec<(u8, u8, u32, &[u8])> {
     frames
 }
 
-/// A `POST` to `/`, and to `/later`.
+/// The header blocks of a `POST` to `/` and of a `POST` to `/later`.
 const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
 const POST_LATER: &[u8] = b"\x83\x86\x04\x06/later\x01\x01a";
 
 #[tokio::test(start_paused = true)]
 async fn the_end_of_an_answer_needs_no_window() {
-    // The window of each stream is as long as the answer.
+    // The stream window is exactly as large as the response body.
     let window = frame(4, 0, 0, b"\0\x04\0\0\0\x03");
     let said = answer_to(&[window, frame(1, 4, 1, POST), frame(0, 1, 1, b"abc")].concat()).await;
     let of_stream: Vec<_> = frames(&said).into_iter().filter(|(_, _, stream, _)| *stream == 1).collect();
@@ -119,7 +119,7 @@ async fn data_of_a_request_that_is_reset_before_its_handler_starts_reopens_the_w
 
 #[tokio::test(start_paused = true)]
 async fn no_bytes_make_a_server_panic_or_hang() {
-    // A request, a piece of its body, and everything else that there is.
+    // The headers of a request, pieces of its body, and one frame each of six other types.
     let frames: [&[u8]; 9] = [
         b"\0\0\x06\x01\x04\0\0\0\x01\x83\x86\x84\x01\x01a",
         b"\0\0\x03\0\0\0\0\0\x01abc",

@@ -184,7 +184,7 @@ impl PinnedRecords for PinnedFile {
     }
 }
 
-/// Every value may leave memory.
+/// Allows every value to be evicted from memory.
 const NONE_KEPT: KeptValues = KeptValues { shorter_than: 0, of_keys: |_| false };
 
 /// A keyspace and its reference.
@@ -267,7 +267,7 @@ impl KeyspaceAndModel {
         loaded
     }
 
-    /// Takes some values out of memory. Now and then, others come back.
+    /// Evicts some values from memory. Sometimes also loads other values back.
     fn evict(&mut self, random: &mut StdRng) {
         self.publish();
         let bytes = if random.random_range(0..3) == 0 { u64::MAX } else { random.random_range(0..2000) };

@@ -326,7 +326,7 @@ impl World {
                 }
                 let (lease, term) = (*lease, *term);
                 let Some(term) = term else {
-                    // This member has now applied all earlier entries, so the lease either exists or not.
+                    // This member has now applied all earlier entries, so it knows for certain if the lease exists.
                     pending.call = match self.renew(client, lease, true) {
                         Some(call) => call,
                         None => return Some(CallOutcome::Unknown),

@@ -150,7 +150,7 @@ async fn a_new_member_does_not_keep_others_waiting_while_it_looks_for_its_cluste
     let list = [("own".to_owned(), vec![own.url.clone()]), ("silent".to_owned(), vec![silent.url.clone()])];
     let starting = Node::in_cluster(own.listener, |config| {
         configure(config, "own", &own.url, &list);
-        // The member waits at least this long for the silent one.
+        // The starting member waits at least this long for the member that never responds.
         config.election_timeout = Duration::from_secs(50);
     });
     let other = tokio::net::TcpStream::connect(address).await.unwrap();

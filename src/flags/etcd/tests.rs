@@ -134,7 +134,7 @@ fn giving_the_default_of_the_help_changes_nothing() {
     let help = crate::help::server();
     let defaults = help.lines().filter_map(|line| line.strip_prefix("  --")?.strip_suffix('\'')?.split_once(" '"));
     let mut compared = 0;
-    // A member that is told where to listen must also be told what to advertise.
+    // Skip `listen-client-urls`, because that flag also requires `advertise-client-urls`.
     for (name, default) in defaults.filter(|(name, default)| !default.is_empty() && *name != "listen-client-urls") {
         assert_eq!(shown(&[&format!("--{name}={default}")]), usual, "--{name}");
         compared += 1;

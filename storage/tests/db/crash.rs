@@ -166,8 +166,8 @@ fn k16_a_restart_after_a_failure_syncs_the_recovered_state() {
         let disk = disk();
         disk.fail_after(rng.random_range(4..40), ErrorKind::Other);
         run(&mut rng, &disk, 8);
-        // The process was killed, so all its writes are visible, synced or not. The power cut comes only after the next
-        // process.
+        // The process was killed, so all its writes are visible, synced or not. The power is cut only after the next
+        // process has run.
         let disk = disk.killed();
         let db = open(&disk).unwrap();
         let before = content(&db.begin_read());

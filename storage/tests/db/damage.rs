@@ -125,7 +125,7 @@ fn k12_one_lost_meta_page_is_survived_and_two_are_refused() {
     for lost in [0, 1] {
         let mut bytes = sample.clone();
         bytes[lost * PAGE + 20..][..40].fill(0xEE);
-        // Page 1 of the copy has the same state with the transaction id before.
+        // In a copy, meta page 1 has the same state as meta page 0, but the previous transaction id.
         assert_eq!(open(bytes.clone()).unwrap().txid(), if lost == 0 { txid - 1 } else { txid });
         bytes[(1 - lost) * PAGE + 70] ^= 1;
         let error = open(bytes).unwrap_err();

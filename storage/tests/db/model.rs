@@ -412,7 +412,7 @@ fn a_replaced_file_keeps_its_content_for_readers_and_under_other_names() {
     db.defragment().unwrap();
     std::fs::hard_link(&path, &backup).unwrap();
     db.defragment().unwrap();
-    // A file that is freed by mistake is empty after this time.
+    // Files are freed in the background. Wait long enough that a file that was freed by mistake would be empty.
     std::thread::sleep(std::time::Duration::from_millis(300));
     for txn in [reader, Db::open(&backup, Options::default()).unwrap().begin_read()] {
         assert!(txn.bucket(b"key").unwrap().unwrap().get(b"long").unwrap().unwrap() == value);

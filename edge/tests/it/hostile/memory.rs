@@ -180,7 +180,8 @@ async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
     assert!(ends_within(Duration::from_secs(5), &mut slow).await, "it is cut when others want its memory");
 }
 
-/// A call over gRPC that announces a long message and sends a part of it: its status, or none if the connection ends.
+/// Starts a gRPC call that announces a long message and sends only a part of it. The task returns the call's status
+/// code, or `None` if the connection ends.
 async fn call_a_part(address: SocketAddr, part: usize) -> tokio::task::JoinHandle<Option<Code>> {
     let stream = TcpStream::connect(address).await.unwrap();
     let (mut sender, connection) =

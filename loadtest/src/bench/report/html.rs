@@ -201,7 +201,7 @@ fn plot(page: &mut String, title: &str, lines: &[Line], marks: &[(f64, &str)]) {
     *page += "</svg></div>";
 }
 
-/// Returns a round step size, of which four reach the highest value.
+/// Returns a round step size for an axis, so that four steps reach `highest`.
 fn step(highest: f64) -> f64 {
     let power = 10_f64.powf((highest / 4.0).log10().floor());
     let rounds = [1.0, 2.0, 2.5, 5.0].into_iter().map(|round| round * power);

@@ -1,4 +1,4 @@
-//! The beginning of a report: one sentence for everybody, and the facts that a reader needs to trust it.
+//! The beginning of a report: the result in one sentence, and the facts that a reader needs to trust it.
 
 use super::{Report, TargetReport};
 use crate::bench::run::milliseconds;
@@ -12,7 +12,7 @@ pub struct Fact {
     pub values: Vec<String>,
 }
 
-/// Returns what the requests of a series are called.
+/// Returns the plural noun for the requests of a series, such as "writes".
 fn noun(series: &str) -> String {
     match series {
         "put" | "txn-put" | "write" => "writes".to_owned(),
@@ -22,7 +22,7 @@ fn noun(series: &str) -> String {
     }
 }
 
-/// Formats a duration for people: never more than two digits that matter.
+/// Formats a duration for people, without insignificant digits.
 fn time(ms: f64) -> String {
     match ms {
         ms if ms >= 1_000.0 => format!("{:.1} s", ms / 1_000.0),
@@ -101,7 +101,7 @@ pub fn facts(report: &Report) -> Vec<Fact> {
     facts
 }
 
-/// Returns what a reader must know before believing the figures.
+/// Returns warnings about conditions that make the figures less reliable.
 fn caveats(report: &Report) -> Vec<String> {
     let mut caveats = Vec::new();
     let busiest = report.targets.iter().map(late_share).fold(0.0, f64::max);

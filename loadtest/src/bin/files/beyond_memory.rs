@@ -67,7 +67,7 @@ impl Server<'_> {
         let mut arguments = cgroup.map(|cgroup| cgroup.shell_arguments(self.program)).unwrap_or_default();
         if self.name == "forebay" {
             arguments.push("server".into());
-            // In a cgroup, the default limit applies.
+            // In a cgroup, no flag is needed, because Forebay derives its default memory limit from the cgroup.
             arguments.extend(cgroup.is_none().then(|| format!("--memory-limit={}", self.memory)));
         }
         arguments.extend(etcd_flags(&self.scratch.join("data"), "http", client, peer));
@@ -112,7 +112,8 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
         |random: &mut StdRng| PutRequest { key: get(any(random)).key, value: value.clone(), ..Default::default() };
     note("puts/s to the full store", rate(&channel, raw::PUT, IN_FLIGHT, 5, PUTS_MEASURED, put).await?);
 
-    // Snapshot and compaction are here for our peak of memory. They would take etcd many minutes.
+    // Snapshot and compaction run only on Forebay, to include them in its peak memory. etcd would need many minutes for
+    // them.
     let revision = revision(&channel).await?;
     let is_ours = server.name == "forebay";
     if is_ours {
@@ -140,7 +141,7 @@ async fn large_values(server: &Server<'_>, options: &Options) -> anyhow::Result<
     Ok(figures)
 }
 
-/// Runs without a cgroup, in which etcd would be killed.
+/// Measures the memory for many small keys. The server runs without a cgroup, because etcd would be killed in it.
 async fn small_keys(server: &Server<'_>, keys: u64) -> anyhow::Result<Figures> {
     let (process, channel) = server.start(None).await?;
     let put = |n: u64| {

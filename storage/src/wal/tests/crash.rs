@@ -121,8 +121,8 @@ fn k16_a_restart_after_a_failure_syncs_the_recovered_state() {
         disk.fail_after(after, std::io::ErrorKind::Other);
         append_until_stopped(&mut wal, 1, 200, &mut rng);
         drop(wal);
-        // The process was killed, so all its writes are visible, synced or not. The power cut comes only after the next
-        // process.
+        // The process was killed, so all its writes are visible, synced or not. The power is cut only after the next
+        // process has run.
         let disk = disk.killed();
         let (mut wal, recovered) = open(&disk, dir, SMALL).unwrap();
         let next = recovered.entries.len() as u64 + 1;
