@@ -276,7 +276,8 @@ struct Services {
     upstream_tls: Option<ClientOptions>,
 }
 
-/// Returns the URL that suggested commands use. A listen address such as 0.0.0.0 is none for clients.
+/// Returns the URL that suggested commands use. Clients cannot connect to a listen address such as 0.0.0.0, so it is
+/// replaced by 127.0.0.1.
 fn own_url(advertised: &[Url], listening: &[Url]) -> String {
     let url = advertised.first().or(listening.first()).map_or("http://127.0.0.1:2379", Url::as_str);
     url.replace("://0.0.0.0:", "://127.0.0.1:").replace("://[::]:", "://127.0.0.1:")

@@ -24,7 +24,7 @@ static ALLOCATOR: Allocator = Allocator;
 static RELEASES: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// The last of the [`RELEASES`] that this thread has followed.
+    /// The value of [`RELEASES`] when this thread last called [`follow_release`].
     static FOLLOWED: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -32,7 +32,7 @@ thread_local! {
 pub fn release() {
     // SAFETY: `mi_collect` takes no pointer, touches only free memory, and may be called from any thread at any time.
     unsafe { libmimalloc_sys::mi_collect(true) }
-    // The other threads follow afterwards, because mimalloc skips the work above while one of them is collecting.
+    // Signal the other threads only now, because mimalloc skips the work above while another thread is collecting.
     RELEASES.fetch_add(1, Ordering::Relaxed);
 }
 

@@ -8,14 +8,15 @@ use std::{fs, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// One measurement lets messages for this part of the limit pass: a hundredth.
+/// After one measurement, messages of up to a hundredth of the memory limit may pass without another one.
 const CREDIT_PART: u64 = 100;
 /// The pause between two measurements while there is no room.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After this time, messages pass although there is no room. So streams go on slowly if memory never becomes free.
+/// After this time, messages pass although there is no room. So streams continue slowly if memory never becomes free.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The most that the program's code counts. A debug build has more, but the system can take such pages back.
+/// The most bytes of program code that count as used memory. A debug build has more code, but the system can reclaim
+/// those pages.
 const CODE_BYTES_MAX: u64 = 24 << 20;
 
 /// The resident memory of this process, in bytes.

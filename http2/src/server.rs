@@ -443,7 +443,7 @@ where
             _ => self.inbox(slot).put_data(data, is_last),
         }
         if is_last {
-            // The handler may have waited only for this.
+            // The request is complete now. Call the handler if its call was deferred until then.
             self.call_handler(slot);
             self.poll_or_wake(slot);
         }

@@ -144,15 +144,16 @@ impl Evictor {
     }
 
     /// Copies versions to new allocations. After a compaction, each page of memory may hold only a few versions that
-    /// remain. The copies lie close together, so those pages become free. `has_room` is asked before each
-    /// megabyte, which stays where it is if the answer is no.
+    /// remain. The copies lie close together, so those pages become free. `has_room` is called before each megabyte of
+    /// versions. If it returns false, that megabyte is not copied.
     pub fn repack(&self, has_room: &dyn Fn() -> bool) {
         self.copy_all(has_room, &Version::relocated);
     }
 
-    /// Does the same as [`Evictor::repack`], and copies values that may be evicted inside `packed`, which can choose
-    /// their allocation. They are also moved if the history holds them, so that none of an earlier call stays behind.
-    /// This needs their memory twice until the end. `upto` is the last revision that the store has on disk.
+    /// Does the same as [`Evictor::repack`], but evictable values are copied inside the function `packed`, which can
+    /// choose how they are allocated. These values are moved even if the history holds them, so that no copy from an
+    /// earlier call stays behind. Until the call ends, they need their memory twice. `upto` is the last revision that
+    /// the store has on disk.
     pub fn pack(&self, has_room: &dyn Fn() -> bool, upto: i64, packed: fn(&mut dyn FnMut())) {
         self.copy_all(has_room, &|version| {
             // A change that is not published yet keeps the original. The next eviction makes that one cold.

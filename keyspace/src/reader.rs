@@ -102,7 +102,7 @@ impl Reader {
         }
         let mut changes = published.tree.changes(range, from, published.revision, NARROW_MAX)?;
         if from <= self.shared.compacted() {
-            // Versions may be missing here that the history still has.
+            // A compaction may have removed versions from the tree that the history still has.
             return None;
         }
         changes.sort_unstable_by_key(|change| change.version.revision());

@@ -80,8 +80,8 @@ pub trait WatchSource: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Waits until the hub's history shows everything that was committed before this call. The result tells if it does;
-    /// `None` means that it already does.
+    /// Returns a future that waits until the hub's history shows everything that was committed before this call. The
+    /// future resolves to true if the history has caught up. `None` means that no wait is needed.
     ///
     /// A progress request waits for this. If the result is `false`, the request gets no response, as from an etcd whose
     /// watchers are behind.

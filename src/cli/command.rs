@@ -79,7 +79,8 @@ impl Command<'_> {
                 _ => Ok(Command::Server(rest)),
             };
         }
-        // A renamed binary has all commands, but without one it would start a server for a tool that it is not.
+        // Under an unknown name, the binary requires a command. Otherwise it would start a server when the user expects
+        // some other tool.
         let is_command = |word| COMMANDS.contains(&word) || ["--version", "--help", "-h"].contains(&word);
         if !name.starts_with("forebay") && !first.is_some_and(is_command) {
             let tools = TOOLS.map(|(tool, _)| tool).join(", ");

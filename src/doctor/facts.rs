@@ -201,7 +201,7 @@ async fn ask_member(target: Target) -> Option<Endpoint> {
     Some(ask_briefly(&target, health).await).filter(|member| member.status.is_some())
 }
 
-/// Queries an endpoint without timed reads. What the cluster tells only to users is left out.
+/// Queries an endpoint without timed reads, and without a token. Facts that require authentication are left out.
 async fn ask_briefly(target: &Target, health: (u16, String)) -> Endpoint {
     let mut endpoint = Endpoint { url: target.url.clone(), health, ..Endpoint::default() };
     if let Err(error) = api(target, "", &mut endpoint, 0).await {

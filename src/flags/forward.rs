@@ -108,7 +108,7 @@ pub fn as_proxy(args: &[String]) -> Option<Vec<String>> {
         ("member-list", settings.member_list),
     ];
     let given = passed.iter().filter(|(_, value)| !value.is_empty());
-    // The proxy warns about the words.
+    // Pass on the arguments that are not flags, so that the proxy warns about them.
     let words = (!words.is_empty()).then(|| "--".to_owned()).into_iter().chain(words);
     is_proxy.then(|| given.map(|(flag, value)| format!("--{flag}={value}")).chain(words).collect())
 }

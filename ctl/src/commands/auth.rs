@@ -27,12 +27,12 @@ use crate::{
     screen,
 };
 
-/// The words of a command, which must be so many.
+/// Returns the command's arguments. Fails with the text `otherwise` unless there are exactly `N`.
 fn words<const N: usize>(call: &Call, otherwise: &str) -> Result<[String; N], Failure> {
     call.given.texts().try_into().map_err(|_| Failure::arguments(otherwise))
 }
 
-/// Asks for something that changes nothing, and waits as long as it takes.
+/// Sends a read-only auth request, and waits for the response without a time limit.
 async fn read<Q, A, S>(client: &Client, ask: Q, send: S) -> Result<A, Failure>
 where
     Q: Message + Clone,
@@ -42,7 +42,8 @@ where
     without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await
 }
 
-/// Changes users or roles, which is sent once, waits as long as it takes, and prints the sentence with the answer.
+/// Sends a change of users or roles, and prints the response with `sentence` as its message. The request is never
+/// retried, and has no time limit.
 async fn change<Q, A, S>(call: &Call, sentence: String, ask: Q, send: S) -> CommandResult
 where
     Q: Message + Clone,
@@ -248,7 +249,7 @@ pub async fn revoke(call: Rc<Call>) -> CommandResult {
     change(&call, sentence, ask, async |mut auth, ask| auth.role_revoke_permission(ask).await).await
 }
 
-/// The keys of a permission.
+/// Returns the key and range end of a permission, from the arguments and flags.
 fn range(call: &Call, words: &[Bytes]) -> Result<(Bytes, Bytes), Failure> {
     let zero = Bytes::from_static(b"\0");
     let (is_prefix, is_from) = (call.given.is("prefix"), call.given.is("from-key"));
@@ -257,7 +258,7 @@ fn range(call: &Call, words: &[Bytes]) -> Result<(Bytes, Bytes), Failure> {
         [key, ..] if is_prefix && is_from && (key.is_empty() || words.len() == 1) => {
             wrong("--from-key and --prefix flags are mutually exclusive")
         }
-        // All keys, which is what an empty prefix means.
+        // With `--prefix` or `--from-key`, an empty key means all keys.
         [key, ..] if key.is_empty() => Ok((zero.clone(), if is_prefix || is_from { zero } else { Bytes::new() })),
         [key] if is_prefix => Ok((key.clone(), prefix_end(key))),
         [key] if is_from => Ok((key.clone(), zero)),

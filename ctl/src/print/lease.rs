@@ -11,14 +11,15 @@ use super::{
 };
 use crate::screen::Page;
 
-/// The lines that all answers about one lease begin with.
+/// Writes the fields with which every response about one lease begins.
 fn lease_fields(page: &mut Page, printer: &Printer, header: Option<&ResponseHeader>, id: i64, ttl: i64) {
     page.header(header, printer.is_hex);
     page.lease("ID", id, printer.is_hex);
     page.field("TTL", ttl);
 }
 
-/// A lease that was granted and one that was renewed differ in their sentence, and in the `Error` that only the first has.
+/// Implements `Printable` for the responses to a grant and to a renewal. They differ only in their message, and in the
+/// JSON field `Error`, which only the grant has.
 macro_rules! living {
     ($($message:ident: $sentence:literal $(, $error:ident)?;)*) => { $(
         impl Printable for $message {

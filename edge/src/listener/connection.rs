@@ -215,7 +215,7 @@ pub(super) fn http2_settings(limits: &ListenerLimits) -> ServerSettings {
         connection_window: CONNECTION_WINDOW,
         keepalive_interval: limits.keepalive_interval,
         keepalive_timeout: limits.keepalive_timeout,
-        // A ping that has waited for its batch seems that much closer to the next one.
+        // A ping may wait up to one slot for its batch, so the next ping seems to come that much earlier.
         ping_interval_min: limits.keepalive_min_time.saturating_sub(SLOT),
         // gRPC requests may break rules of RFC 9113 that no call depends on. etcd accepts them too, because its gRPC
         // library reads only what a call needs.

@@ -186,7 +186,7 @@ impl MemoryLimit {
             used = resident().unwrap_or(used);
             let room = self.part(THROTTLE_PERCENT).saturating_sub(used);
             reader.allow_keeping(room / 4);
-            // Loaded values are in memory beside their message.
+            // Allow only half, because loaded values are in memory twice: as values, and in their message.
             reader.limit_loads(self.response_max(used) / 2);
             backend.throttle(room == 0);
             drop(backend);

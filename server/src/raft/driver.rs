@@ -213,7 +213,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
 
     fn step_message(&mut self, message: Message) {
         match self.node.step(message) {
-            // The member of the proposer handles this: the proposal times out there.
+            // A dropped proposal needs no action here. It times out on the member that forwarded it.
             Ok(()) | Err(StepError::ProposalDropped) => {}
             Err(rejected) => {
                 self.metrics.messages_rejected.inc();

@@ -128,7 +128,7 @@ where
 {
     let header = member.header_at(result.revision());
     if result.is_unsorted() {
-        // All values of its ranges count, because it is not known yet which of them stay.
+        // The size includes all values of the ranges. Which values remain is known only after sorting.
         member.memory().check_response(result.encoded_len(&header)).map_err(|error| effect.status(error))?;
         let load = move || result.load().map(|()| result);
         result = range::evaluate_blocking(load).await.map_err(task_failed)?.map_err(|error| effect.status(error))?;
@@ -169,7 +169,7 @@ enum Effect {
 }
 
 impl Effect {
-    /// The status for a response that cannot be created. The client must learn if its write counts nevertheless.
+    /// The status for a response that cannot be created. If the write was applied nevertheless, the message says so.
     fn status(self, error: ValueError) -> Status {
         let status = range::value_error_status(error);
         match self {

@@ -40,7 +40,7 @@ pub(super) fn watch(member: &Member, request: Request) -> Response {
     member.watches().serve(request, Arc::new(MemberWatches { member: member.clone(), owner }), ended.boxed())
 }
 
-/// How often a watcher that waits for memory looks again.
+/// The interval at which a watcher that waits for memory checks again.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The memory limit for the list of keys that a stream's watchers read.
 const LISTED_BYTES_MAX: usize = 1 << 20;
@@ -142,7 +142,7 @@ impl WatchSource for MemberWatches {
         if !self.member.memory().is_exhausted() {
             return self.authorize(request);
         }
-        // The watcher waits, because clients do not create a refused one again.
+        // Delay the watcher instead of refusing it, because clients do not create a refused watcher again.
         let (source, request) = (self.clone(), request.clone());
         let admitted = async move {
             while source.member.memory().is_exhausted() {

@@ -28,7 +28,7 @@ pub(super) fn running(facts: &Facts) -> Finding {
     }
 }
 
-/// Shows the services that a member may run as. Exit status 137 is the kernel's memory killer.
+/// A command that shows the systemd services of members. Exit status 137 there points to the kernel's OOM killer.
 const SERVICES: &str = "systemctl status --no-pager 'etcd*' 'forebay*'";
 
 /// A voter that does not run, or is cut off.
@@ -97,7 +97,8 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
 fn quorum(facts: &Facts) -> Option<Finding> {
     let lists: Vec<_> = facts.endpoints.iter().filter(|endpoint| !endpoint.members.is_empty()).collect();
     let listed = lists.first().map(|list| list.members.iter().filter(|member| !member.is_learner).count());
-    // With auth enabled, only users get the list. Without it, the members that a gateway knows are counted.
+    // With auth enabled, only authenticated users get the member list. If there is no list, count the members that a
+    // gateway knows.
     let behind = facts.endpoints.iter().map(|endpoint| endpoint.upstream().len()).max().filter(|known| *known > 0);
     let voters = listed.or(behind)?;
     let tolerated = voters.saturating_sub(1) / 2;

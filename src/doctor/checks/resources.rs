@@ -33,7 +33,7 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
         ));
     }
     if let Some(error) = &found.db_error {
-        // It names what repairs the directory.
+        // The output of `utl check` names the command that repairs the directory.
         let next = format!("forebay utl check {path}");
         findings.push(fail("data-dir", format!("the db file is damaged: {error}"), next));
     }

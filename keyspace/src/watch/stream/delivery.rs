@@ -28,7 +28,7 @@ impl WatchStream {
             let watcher = &mut self.watchers[handle];
             let entry = match watcher.sync {
                 SyncState::Synced(entry) => entry,
-                // It has ended while the entry was in the mailbox, because a value could not be read.
+                // The watcher has ended while its entry was in the mailbox, because a value could not be read.
                 SyncState::Ended => continue,
                 SyncState::Unsynced { .. } | SyncState::Fed { .. } => {
                     unreachable!("only a synced watcher starts to lag")

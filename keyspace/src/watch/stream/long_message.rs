@@ -57,7 +57,7 @@ impl WatchStream {
         if let SyncState::Unsynced { next, .. } = &mut self.watchers[handle].sync
             && let Some(from) = from.filter(|from| *from < self.shared.history.retained())
         {
-            // The window has moved on. The next read finds that out, and starts a feed.
+            // The window no longer contains `from`. The next read of the history notices this, and starts a feed.
             *next = from;
             return self.reading.push_back(handle);
         }
@@ -70,7 +70,8 @@ impl WatchStream {
     /// Ends a watcher because the value of an event cannot be read.
     fn fail(&mut self, handle: u32, error: &ValueError) {
         if matches!(error, ValueError::Compacted(_) | ValueError::Unavailable(_)) {
-            // The value may exist elsewhere. Clients resume a stream that ends, but not a watcher that is cancelled.
+            // The value may exist elsewhere, so end the whole stream. Clients resume a stream that ends, but not a
+            // watcher that is cancelled.
             self.is_over = true;
             return;
         }
