@@ -6,60 +6,23 @@
 //! Polling a response also drives the upload of its call. So no task is spawned per call, and dropping a response
 //! resets the upstream's stream at once.
 //!
-//! The path of a call:
+//! A `pool` has an `endpoint_list`, and each `endpoint` has an [`Address`]. The work is done in three folders:
 //!
-//! - `forward` takes the call through the next steps, and repeats them if that is safe and `retry_budget` allows it.
-//! - `balancer` chooses an `endpoint`, which selects one HTTP/2 `connection`.
-//! - `exchange` sends the call on it: its `request_head`, and its body as an `upload`.
+//! - `forward` is the path of a call. Start there.
+//! - `connections` keeps the connections to an endpoint open.
+//! - `health` finds out which endpoints are usable.
 //!
-//! For some calls only:
-//!
-//! - `crash_guard` refuses requests that would crash an etcd member.
-//! - `hedging` sends a slow read to a second member.
-//! - `removal` moves calls and the leadership away from a member before it is removed.
-//! - `member` is one particular member, which gets its calls by `direct_call`.
-//!
-//! In the background:
-//!
-//! - `pool` starts the `endpoints`. [`Address`] names one, and `connector` opens a socket to it.
-//! - `lifecycle` decides when connections are opened and closed, and `keeper` does that. `connect_error` explains why
-//!   an endpoint cannot be used.
-//! - `probe` checks an endpoint's `health`. `cluster` detects endpoints of another cluster.
-//! - `leader_check` detects unusable members between probes, and `liveness` records them. `watchdog` ends the streams
-//!   at them.
-//! - `host` is one IP address of an endpoint. `address_change` leaves it when the member has moved.
-//! - `unread_responses` gives up responses that no client reads.
+//! A `member` is one particular endpoint, for calls that each member has to get.
 
 mod address;
-mod address_change;
-mod balancer;
-mod cluster;
 mod config;
-mod connect_error;
-mod connection;
-mod connector;
-mod crash_guard;
-mod direct_call;
+mod connections;
 mod endpoint;
-mod endpoints;
-mod exchange;
+mod endpoint_list;
 mod forward;
 mod health;
-mod hedging;
-mod host;
-mod keeper;
-mod leader_check;
-mod lifecycle;
-mod liveness;
 mod member;
 mod pool;
-mod probe;
-mod removal;
-mod request_head;
-mod retry_budget;
-mod unread_responses;
-mod upload;
-mod watchdog;
 
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;
@@ -67,11 +30,13 @@ use futures::FutureExt as _;
 pub use self::{
     address::{Address, AddressError},
     config::{KEEPALIVE_MIN, PoolConfig},
-    connector::{Connector, Io, OpenedStream, TcpConnector, TlsConnector, connect},
+    connections::connector::{Connector, Io, OpenedStream, TcpConnector, TlsConnector, connect},
     health::{EndpointHealth, EndpointRank},
     pool::Pool,
 };
-pub(crate) use self::{direct_call::call_requiring_a_leader, liveness::LeaderReport, member::UpstreamMember};
+pub(crate) use self::{
+    forward::direct_call::call_requiring_a_leader, health::liveness::LeaderReport, member::UpstreamMember,
+};
 use crate::request::call::{Call, CallFailure, Handler};
 
 /// The upstream to which calls are forwarded.

@@ -1,4 +1,28 @@
 //! Forwards one call: selects the endpoint, sends the call again if that is safe, and limits how long it waits.
+//!
+//! Every call takes these steps, and repeats them if that is safe and `retry_budget` allows it:
+//!
+//! 1. `balancer` chooses an endpoint and one of its connections.
+//! 2. `exchange` sends the call on it: its `request_head`, and its body as an `upload`.
+//!
+//! For some calls only:
+//!
+//! - `crash_guard` refuses requests that would crash an etcd member.
+//! - `hedging` sends a slow read to a second member.
+//! - `removal` moves calls and the leadership away from a member before it is removed.
+//! - `direct_call` sends a call to one particular member.
+//! - `unread_responses` gives up responses that no client reads.
+
+mod balancer;
+mod crash_guard;
+pub(super) mod direct_call;
+pub(super) mod exchange;
+mod hedging;
+pub(super) mod removal;
+mod request_head;
+pub(super) mod retry_budget;
+pub(super) mod unread_responses;
+pub(super) mod upload;
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,16 +32,16 @@ use futures::FutureExt as _;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{
-    EndpointRank, Pool,
+use self::{
     balancer::{NoConnection, TriedEndpoints},
-    connection::ConnectionSlot,
-    crash_guard,
-    endpoint::{Endpoint, StreamUnavailable},
     exchange::{ExchangeError, exchange},
     hedging::HedgedRead,
-    request_head::outbound,
     upload::Upload,
+};
+use super::{
+    EndpointRank, Pool,
+    connections::{StreamUnavailable, connection::ConnectionSlot},
+    endpoint::Endpoint,
 };
 use crate::{
     own_calls::identity::CallerIdentity,
@@ -99,8 +123,7 @@ impl Pool {
                 }
             } else {
                 let ConnectionSlot { connection, permit } = slot;
-                let outbound = outbound(&head, &connection.endpoint.address, call.deadline);
-                match exchange(&connection, permit, method, outbound, upload).await {
+                match exchange(&connection, permit, method, &head, call.deadline, upload).await {
                     Ok(response) => {
                         connection.served();
                         return Ok(response);

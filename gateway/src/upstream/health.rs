@@ -1,4 +1,16 @@
-//! The health of an endpoint, according to its last probe.
+//! The health of an endpoint: how usable it is, and how the gateway finds that out.
+//!
+//! - `probe` asks the endpoint every few seconds. `cluster_check` detects endpoints of another cluster.
+//! - `leader_check` detects unusable members between probes, and `liveness` records them. `stream_watchdog` ends the
+//!   streams at those members.
+//! - `state_log` limits the log lines about all this.
+
+pub(super) mod cluster_check;
+pub(super) mod leader_check;
+pub(super) mod liveness;
+pub(super) mod probe;
+pub(super) mod state_log;
+pub(super) mod stream_watchdog;
 
 use std::sync::Arc;
 

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use forebay_edge::{Api, Response};
 
 use super::{
-    direct_call::send_to,
     endpoint::Endpoint,
-    leader_check::{leader_check, leader_report, read_report},
-    liveness::LeaderReport,
+    forward::direct_call::send_to,
+    health::{
+        leader_check::{leader_check, leader_report, read_report},
+        liveness::LeaderReport,
+    },
 };
 use crate::request::call::{Call, CallFailure, Handler};
 

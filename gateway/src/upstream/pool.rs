@@ -12,13 +12,12 @@ use tokio::{sync::watch, task::JoinSet};
 
 use super::{
     Address, Connector, EndpointHealth,
+    config::PoolConfig,
     endpoint::Endpoint,
-    endpoints::{EndpointContext, Endpoints},
-    removal::LeaderTransfer,
-    retry_budget::RetryBudget,
-    unread_responses::UnreadResponses,
+    endpoint_list::{EndpointContext, EndpointList},
+    forward::{removal::LeaderTransfer, retry_budget::RetryBudget, unread_responses::UnreadResponses},
 };
-use crate::{gateway_id::GatewayId, metrics::Metrics, upstream::config::PoolConfig};
+use crate::{gateway_id::GatewayId, metrics::Metrics};
 
 /// Connections to all endpoints of a cluster. Clones share them, and dropping the last clone closes them.
 #[derive(Clone, Debug)]
@@ -26,7 +25,7 @@ pub struct Pool(pub(super) Arc<PoolState>);
 
 #[derive(Debug)]
 pub(super) struct PoolState {
-    pub(super) endpoints: Endpoints,
+    pub(super) endpoints: EndpointList,
     /// Status that a member returned to the gateway's own user. See [`Pool::set_fallback_status`].
     fallback_status: ArcSwapOption<StatusResponse>,
     /// Position at which the next call begins its search for an endpoint.
@@ -70,7 +69,7 @@ impl Pool {
         let context =
             EndpointContext { config: pool, connector, via, metrics: metrics_of, unread, changed: changed_of };
         Pool(Arc::new(PoolState {
-            endpoints: Endpoints::new(context, addresses),
+            endpoints: EndpointList::new(context, addresses),
             fallback_status: ArcSwapOption::empty(),
             next: AtomicUsize::new(0),
             chosen: AtomicUsize::new(0),

@@ -23,10 +23,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{UpstreamMember, call_requiring_a_leader, endpoint::Endpoint, pool::PoolState};
 use crate::{
     own_calls::identity::CallerIdentity,
     request::{call::Handler as _, response_reader},
+    upstream::{UpstreamMember, call_requiring_a_leader, endpoint::Endpoint, pool::PoolState},
 };
 
 const MOVE_LEADER: &str = "/etcdserverpb.Maintenance/MoveLeader";
@@ -42,18 +42,18 @@ const CALL_MAX: Duration = Duration::from_secs(1);
 
 /// Holds calls back while the leadership moves, because raft drops the writes of that moment.
 #[derive(Debug, Default)]
-pub(super) struct LeaderTransfer {
+pub(crate) struct LeaderTransfer {
     /// Spares all other calls the lock.
     may_be_running: AtomicBool,
     running: RwLock<()>,
 }
 
 impl LeaderTransfer {
-    pub(super) fn may_be_running(&self) -> bool {
+    pub(crate) fn may_be_running(&self) -> bool {
         self.may_be_running.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn finished(&self) {
+    pub(crate) async fn finished(&self) {
         drop(self.running.read().await);
     }
 
@@ -71,7 +71,7 @@ impl LeaderTransfer {
 
 impl PoolState {
     /// Prepares a `MemberRemove`. Members are asked in the caller's name, so this works with auth enabled.
-    pub(super) async fn prepare_removal(&self, message: &[u8], caller: &CallerIdentity) {
+    pub(crate) async fn prepare_removal(&self, message: &[u8], caller: &CallerIdentity) {
         let Ok(MemberRemoveRequest { id }) = MemberRemoveRequest::decode(message) else { return };
         let endpoints = self.endpoints.load().to_vec();
         let statuses = endpoints.iter().map(|endpoint| async move {

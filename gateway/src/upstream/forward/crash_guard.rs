@@ -19,11 +19,13 @@ use http::Uri;
 use prost::{Message as _, encoding::decode_varint};
 use tonic::Status;
 
-use super::Pool;
-use crate::request::{
-    buffered_request::{self, BufferedRequest},
-    call::{Call, CallFailure},
-    response_reader,
+use crate::{
+    request::{
+        buffered_request::{self, BufferedRequest},
+        call::{Call, CallFailure},
+        response_reader,
+    },
+    upstream::Pool,
 };
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";

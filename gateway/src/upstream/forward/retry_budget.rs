@@ -12,7 +12,7 @@ const INITIAL: u32 = 10 * COST;
 
 /// The retries that may still be made.
 #[derive(Debug)]
-pub(super) struct RetryBudget {
+pub(crate) struct RetryBudget {
     saved: AtomicU32,
 }
 
@@ -24,7 +24,7 @@ impl Default for RetryBudget {
 
 impl RetryBudget {
     /// Records a call that may be retried.
-    pub(super) fn earn(&self) {
+    pub(crate) fn earn(&self) {
         // Concurrent calls may exceed the maximum a little, which does no harm.
         if self.saved.load(Ordering::Relaxed) < SAVED_MAX {
             self.saved.fetch_add(EARNED, Ordering::Relaxed);
@@ -32,7 +32,7 @@ impl RetryBudget {
     }
 
     /// Pays for one retry. Returns false if the savings do not suffice.
-    pub(super) fn spend(&self) -> bool {
+    pub(crate) fn spend(&self) -> bool {
         let pay = |saved: u32| saved.checked_sub(COST);
         self.saved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }

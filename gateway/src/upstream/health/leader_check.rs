@@ -7,15 +7,17 @@ use forebay_proto::{Error, methods::HEALTH_CHECK};
 use tokio::time;
 use tonic::Code;
 
-use super::{
-    connection::{Connection, ConnectionSlot},
-    direct_call::{call_requiring_a_leader, send, send_to},
-    endpoint::Endpoint,
-    liveness::{LeaderReport, SILENCE_MAX},
-};
-use crate::request::{
-    call::{Call, CallFailure},
-    response_reader,
+use super::liveness::{LeaderReport, SILENCE_MAX};
+use crate::{
+    request::{
+        call::{Call, CallFailure},
+        response_reader,
+    },
+    upstream::{
+        connections::connection::{Connection, ConnectionSlot},
+        endpoint::Endpoint,
+        forward::direct_call::{call_requiring_a_leader, send, send_to},
+    },
 };
 
 /// How long a leader check stays open. A late response still shows that the member was only busy. Without it, the
@@ -23,7 +25,7 @@ use crate::request::{
 const LEADER_CHECK_MAX: Duration = Duration::from_secs(5);
 
 /// Returns a member's report about its leader. The member is not asked again if it has just confirmed its leader.
-pub(super) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
+pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
     let liveness = &endpoint.liveness;
     if !endpoint.is_connected() {
         return LeaderReport::Unknown;
@@ -55,7 +57,7 @@ async fn check_leader(endpoint: Arc<Endpoint>) {
 }
 
 /// Returns what the result of a leader check says about the member's leader.
-pub(super) async fn read_report(result: Result<Box<Response>, CallFailure>) -> LeaderReport {
+pub(crate) async fn read_report(result: Result<Box<Response>, CallFailure>) -> LeaderReport {
     let Ok(response) = result else { return LeaderReport::Unknown };
     let Ok(Err(trailers)) = response_reader::unary(response).await else { return LeaderReport::HasLeader };
     let status = response_reader::status(&trailers);
@@ -69,11 +71,11 @@ pub(super) async fn read_report(result: Result<Box<Response>, CallFailure>) -> L
 }
 
 /// Sends a leader check on this connection, and returns when it has a response or has failed.
-pub(super) async fn wait_for_any_response(connection: &Arc<Connection>) {
+pub(crate) async fn wait_for_any_response(connection: &Arc<Connection>) {
     let _ = send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *leader_check()).await;
 }
 
 /// Creates the smallest call there is.
-pub(super) fn leader_check() -> Box<Call> {
+pub(crate) fn leader_check() -> Box<Call> {
     call_requiring_a_leader(HEALTH_CHECK, Body::full(grpc::encode(&())))
 }

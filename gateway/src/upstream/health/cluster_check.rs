@@ -29,7 +29,7 @@ const START_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The cluster IDs that the endpoints have reported.
 #[derive(Debug)]
-pub(super) struct ClusterCheck {
+pub(crate) struct ClusterCheck {
     /// The ID of each endpoint, by index; 0 if it has not reported any.
     reported: Box<[AtomicU64]>,
     /// ID of the cluster that is used; 0 until an endpoint has reported an ID.
@@ -46,7 +46,7 @@ pub(super) struct ClusterCheck {
 
 impl ClusterCheck {
     /// Creates the check for a pool that starts with `configured` endpoints and may grow to `capacity`.
-    pub(super) fn new(configured: usize, capacity: usize) -> ClusterCheck {
+    pub(crate) fn new(configured: usize, capacity: usize) -> ClusterCheck {
         ClusterCheck {
             reported: (0..capacity).map(|_| AtomicU64::new(0)).collect(),
             ours: AtomicU64::new(0),
@@ -58,25 +58,25 @@ impl ClusterCheck {
     }
 
     /// Waits for the first decision between clusters. Returns at once if no endpoint has reported an ID.
-    pub(super) async fn first_decision(&self) {
+    pub(crate) async fn first_decision(&self) {
         if let Some(&deadline) = self.start_deadline.get() {
             let _ = time::timeout_at(deadline, self.has_enough_reports.subscribe().wait_for(|enough| *enough)).await;
         }
     }
 
     /// Returns whether an endpoint is known to belong to another cluster.
-    pub(super) fn is_foreign(&self, endpoint: usize) -> bool {
+    pub(crate) fn is_foreign(&self, endpoint: usize) -> bool {
         let reported = self.reported[endpoint].load(Ordering::Relaxed);
         reported != 0 && reported != self.ours.load(Ordering::Relaxed)
     }
 
     /// Forgets the ID of a former endpoint when a new endpoint gets its index.
-    pub(super) fn forget(&self, endpoint: usize) {
+    pub(crate) fn forget(&self, endpoint: usize) {
         self.reported[endpoint].store(0, Ordering::Relaxed);
     }
 
     /// Records the cluster ID that an endpoint has reported, and decides again which cluster is used.
-    pub(super) fn record(&self, endpoint: usize, id: u64) {
+    pub(crate) fn record(&self, endpoint: usize, id: u64) {
         if id == 0 || self.reported[endpoint].load(Ordering::Relaxed) == id {
             return;
         }

@@ -32,11 +32,11 @@ const PARALLEL_ATTEMPTS_MAX: usize = 4;
 const ATTEMPTS_MAX: usize = 12;
 
 /// Number of a connection. An endpoint never uses a number twice.
-pub(super) type ConnectionId = u64;
+pub(crate) type ConnectionId = u64;
 
 /// The kind of calls that a connection serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionPurpose {
+pub(crate) enum ConnectionPurpose {
     /// Short calls.
     Regular,
     /// Calls that may last. Each reserves a stream.
@@ -45,7 +45,7 @@ pub(super) enum ConnectionPurpose {
 
 /// Phase in the life of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionPhase {
+pub(crate) enum ConnectionPhase {
     /// The host name is being resolved. This phase has no deadline, because a lookup cannot be cancelled.
     Resolving,
     /// The TCP connection is being opened, with TLS if the endpoint uses it.
@@ -60,7 +60,7 @@ pub(super) enum ConnectionPhase {
 
 /// The next step for the owner of the connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LifecycleAction {
+pub(crate) enum LifecycleAction {
     /// Begin an attempt to connect.
     Open(ConnectionId),
     /// Close a connection and all its calls. The state machine has already removed it. The phase is its last one.
@@ -73,12 +73,12 @@ pub(super) enum LifecycleAction {
 
 /// Limits for the connections of one endpoint.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectionLimits {
-    pub(super) regular: usize,
+pub(crate) struct ConnectionLimits {
+    pub(crate) regular: usize,
     /// Maximum number of additional connections, draining ones included.
-    pub(super) additional_max: usize,
-    pub(super) connect_timeout: Duration,
-    pub(super) handshake_timeout: Duration,
+    pub(crate) additional_max: usize,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) handshake_timeout: Duration,
 }
 
 #[derive(Debug)]
@@ -104,7 +104,7 @@ impl TrackedConnection {
 
 /// The connections of one endpoint.
 #[derive(Debug)]
-pub(super) struct ConnectionLifecycle {
+pub(crate) struct ConnectionLifecycle {
     bounds: ConnectionLimits,
     connections: Vec<TrackedConnection>,
     next_id: ConnectionId,
@@ -119,7 +119,7 @@ pub(super) struct ConnectionLifecycle {
 }
 
 impl ConnectionLifecycle {
-    pub(super) fn new(bounds: ConnectionLimits, now: Instant) -> ConnectionLifecycle {
+    pub(crate) fn new(bounds: ConnectionLimits, now: Instant) -> ConnectionLifecycle {
         ConnectionLifecycle {
             bounds,
             connections: Vec::new(),
@@ -132,12 +132,12 @@ impl ConnectionLifecycle {
     }
 
     /// Requests additional connections for calls that wait for a stream.
-    pub(super) fn want(&mut self, connections: usize) {
+    pub(crate) fn want(&mut self, connections: usize) {
         self.wanted = self.wanted.max(connections);
     }
 
     /// Records that an attempt has reached another phase.
-    pub(super) fn reached(&mut self, id: ConnectionId, phase: ConnectionPhase, now: Instant) {
+    pub(crate) fn reached(&mut self, id: ConnectionId, phase: ConnectionPhase, now: Instant) {
         if let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) {
             (connection.phase, connection.since) = (phase, now);
         }
@@ -145,7 +145,7 @@ impl ConnectionLifecycle {
 
     /// Records that the endpoint has answered a first call on a connection. Returns the connection's purpose, or `None`
     /// if the connection is no longer needed.
-    pub(super) fn ready(&mut self, id: ConnectionId, now: Instant) -> Option<ConnectionPurpose> {
+    pub(crate) fn ready(&mut self, id: ConnectionId, now: Instant) -> Option<ConnectionPurpose> {
         self.last_attempt_failed = false;
         let purpose = if self.lacks_regular() > 0 {
             Some(ConnectionPurpose::Regular)
@@ -164,14 +164,14 @@ impl ConnectionLifecycle {
     }
 
     /// Records whether the last probe on a regular connection was answered.
-    pub(super) fn answers(&mut self, id: ConnectionId, is_responsive: bool) {
+    pub(crate) fn answers(&mut self, id: ConnectionId, is_responsive: bool) {
         if let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) {
             connection.is_silent = !is_responsive;
         }
     }
 
     /// Records that a connection takes no new calls. `has_served` tells whether any call was answered on it.
-    pub(super) fn draining(&mut self, id: ConnectionId, has_served: bool, now: Instant, rng: &mut impl Rng) {
+    pub(crate) fn draining(&mut self, id: ConnectionId, has_served: bool, now: Instant, rng: &mut impl Rng) {
         let Some(connection) = self.connections.iter_mut().find(|connection| connection.id == id) else { return };
         if let ConnectionPhase::Ready(purpose) = connection.phase {
             let lasted = now - connection.since;
@@ -181,7 +181,7 @@ impl ConnectionLifecycle {
     }
 
     /// Records that a connection has ended or an attempt has failed.
-    pub(super) fn ended(&mut self, id: ConnectionId, has_served: bool, now: Instant, rng: &mut impl Rng) {
+    pub(crate) fn ended(&mut self, id: ConnectionId, has_served: bool, now: Instant, rng: &mut impl Rng) {
         let Some(index) = self.connections.iter().position(|connection| connection.id == id) else { return };
         let ended = self.connections.remove(index);
         match ended.phase {
@@ -197,7 +197,7 @@ impl ConnectionLifecycle {
     }
 
     /// Returns what to do now. Call this again after doing it, and after each report.
-    pub(super) fn next(&mut self, now: Instant, rng: &mut impl Rng) -> LifecycleAction {
+    pub(crate) fn next(&mut self, now: Instant, rng: &mut impl Rng) -> LifecycleAction {
         let late = |connection: &&TrackedConnection| self.deadline(connection).is_some_and(|deadline| deadline <= now);
         if let Some(&TrackedConnection { id, phase, .. }) =
             self.connections.iter().find(late).or_else(|| self.draining_at_stopping_endpoint())

@@ -10,16 +10,18 @@ use tokio::{
 };
 
 use super::{
-    Connector,
-    config::PoolConfig,
+    ConnectionSet,
     connect_error::ConnectError,
     connection::{Connection, ConnectionDriver},
-    endpoint::Endpoint,
-    health::{EndpointHealth, EndpointRank},
     lifecycle::{
         ConnectionId, ConnectionLifecycle, ConnectionLimits, ConnectionPhase, ConnectionPurpose, LifecycleAction,
     },
-    probe::probe,
+};
+use crate::upstream::{
+    Connector,
+    config::PoolConfig,
+    endpoint::Endpoint,
+    health::{EndpointHealth, EndpointRank, probe::probe},
 };
 
 /// An additional connection is closed after this many probe intervals without calls.
@@ -58,12 +60,12 @@ struct EndpointCleanup(Arc<Endpoint>);
 
 impl Drop for EndpointCleanup {
     fn drop(&mut self) {
-        self.0.clear();
+        self.0.connections.clear();
     }
 }
 
 /// Keeps an endpoint connected and never returns. Dropping the future closes all connections.
-pub(super) async fn keep_connected(
+pub(crate) async fn keep_connected(
     endpoint: Arc<Endpoint>,
     connector: Arc<dyn Connector>,
     config: Arc<PoolConfig>,
@@ -71,7 +73,7 @@ pub(super) async fn keep_connected(
 ) {
     let bounds = ConnectionLimits {
         regular: config.connections.max(1),
-        additional_max: Endpoint::ADDITIONAL_MAX,
+        additional_max: ConnectionSet::ADDITIONAL_MAX,
         connect_timeout: config.connect_timeout,
         handshake_timeout: config.probe_timeout,
     };
@@ -153,7 +155,7 @@ pub(super) async fn keep_connected(
                 }
                 lifecycle.ended(id, has_served, now(), &mut rand::rng());
             }
-            () = endpoint.streams_wanted.notified() => lifecycle.want(endpoint.connections_wanted()),
+            () = endpoint.connections.streams_wanted.notified() => lifecycle.want(endpoint.connections.wanted()),
             () = time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
         }
     }
@@ -250,7 +252,7 @@ impl ConnectionTask {
                 () = connection.sender.closed() => break,
                 _ = probing.tick() => {}
             }
-            if self.endpoint.is_regular(connection) {
+            if self.endpoint.connections.is_regular(connection) {
                 let health = time::timeout(probe_timeout, probe(connection, &self.via)).await.ok();
                 if !connection.sender.is_closed() {
                     self.report(ConnectionReport::Answers(health.is_some()));

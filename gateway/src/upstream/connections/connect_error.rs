@@ -6,10 +6,11 @@ use forebay_edge::tls::HandshakeFailure;
 use http::uri::Scheme;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    time::{self, Instant},
+    time,
 };
 
-use super::{Address, Connector, lifecycle::ConnectionPhase};
+use super::lifecycle::ConnectionPhase;
+use crate::upstream::{Address, Connector};
 
 /// Time limit for finding out which protocol an endpoint speaks.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -17,8 +18,6 @@ const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const EMPTY_HANDSHAKE: [u8; 9] = [22, 3, 1, 0, 4, 1, 0, 0, 0];
 /// A request that etcd answers on a port without TLS. It closes the connection after a TLS handshake there.
 const HTTP_REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-/// A state that returns within this time is not logged again.
-const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reason why the gateway cannot connect to an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +65,7 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// Returns whether the error lasts until the operator changes the configuration.
-    pub(super) fn is_permanent(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         matches!(
             self,
             ConnectError::SpeaksTls
@@ -79,7 +78,7 @@ impl ConnectError {
     }
 
     /// Returns the error for an attempt that took too long.
-    pub(super) fn timed_out(phase: ConnectionPhase, streams_max: Option<usize>) -> ConnectError {
+    pub(crate) fn timed_out(phase: ConnectionPhase, streams_max: Option<usize>) -> ConnectError {
         match (phase, streams_max) {
             (ConnectionPhase::Handshaking, Some(0)) => ConnectError::NoStreams,
             (ConnectionPhase::Handshaking, _) => ConnectError::Silent,
@@ -88,7 +87,7 @@ impl ConnectError {
     }
 
     /// Returns the error for an attempt that failed in a phase.
-    pub(super) fn of(phase: ConnectionPhase, error: &io::Error) -> ConnectError {
+    pub(crate) fn of(phase: ConnectionPhase, error: &io::Error) -> ConnectError {
         match HandshakeFailure::of(error) {
             Some(HandshakeFailure::NoTls) => return ConnectError::SpeaksPlaintext,
             Some(HandshakeFailure::WantsCertificate) => return ConnectError::WantsCertificate,
@@ -108,7 +107,7 @@ impl ConnectError {
     }
 
     /// Examines an endpoint that closes connections, because it may speak another protocol.
-    pub(super) async fn diagnose(self, connector: &dyn Connector, address: &Address) -> ConnectError {
+    pub(crate) async fn diagnose(self, connector: &dyn Connector, address: &Address) -> ConnectError {
         if self != ConnectError::Closes {
             return self;
         }
@@ -128,42 +127,5 @@ impl ConnectError {
             (false, Ok(Ok(answer))) if answer.starts_with(b"HTTP/") => ConnectError::SpeaksHttp1,
             _ => self,
         }
-    }
-}
-
-/// The states of an endpoint that were logged. Only changes are logged, and not every change if the state changes
-/// often.
-#[derive(Debug, Default)]
-pub(super) struct LoggedStates {
-    last: String,
-    recent: Vec<(String, Instant)>,
-}
-
-impl LoggedStates {
-    /// Returns whether to log the present state.
-    pub(super) fn should_log(&mut self, state: &str, now: Instant) -> bool {
-        self.recent.retain(|(_, logged_at)| now - *logged_at < LOG_REPEAT_INTERVAL);
-        if self.last == state || self.recent.iter().any(|(recent, _)| recent == state) {
-            return false;
-        }
-        state.clone_into(&mut self.last);
-        self.recent.push((state.to_owned(), now));
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_state_is_logged_when_it_changes_and_at_most_once_a_minute() {
-        let mut logged = LoggedStates::default();
-        let mut should_log = |state| logged.should_log(state, Instant::now());
-        assert!(should_log("refused") && !should_log("refused"));
-        assert!(should_log("connected") && !should_log("refused"), "it flaps");
-        time::advance(LOG_REPEAT_INTERVAL).await;
-        assert!(!should_log("connected"), "that is what was told last");
-        assert!(should_log("refused") && !should_log("refused"));
     }
 }

@@ -10,8 +10,7 @@ use http::{
 };
 use tokio::time::Instant;
 
-use super::Address;
-use crate::request::call::OwnStream;
+use crate::{request::call::OwnStream, upstream::Address};
 
 /// Builds the request head for the upstream, with the client's metadata, the endpoint's address and the remaining time.
 pub(super) fn outbound(head: &request::Parts, address: &Address, deadline: Option<Instant>) -> http::Request<()> {

@@ -12,8 +12,12 @@ use tokio::{
 };
 
 use super::{
-    Address, Connector, EndpointRank, address_change::follow_addresses, cluster::ClusterCheck, config::PoolConfig,
-    endpoint::Endpoint, keeper::keep_connected, unread_responses::UnreadResponses, watchdog,
+    Address, Connector, EndpointRank,
+    config::PoolConfig,
+    connections::{address_change::follow_addresses, keeper::keep_connected},
+    endpoint::Endpoint,
+    forward::unread_responses::UnreadResponses,
+    health::{cluster_check::ClusterCheck, stream_watchdog},
 };
 use crate::metrics::Metrics;
 
@@ -31,7 +35,7 @@ pub(super) struct EndpointContext {
 }
 
 /// The endpoints, and the tasks that keep them connected.
-pub(super) struct Endpoints {
+pub(super) struct EndpointList {
     list: Arc<ArcSwap<Vec<Arc<Endpoint>>>>,
     context: EndpointContext,
     cluster: Arc<ClusterCheck>,
@@ -52,15 +56,15 @@ struct KeeperTask {
     removed_at: Option<Instant>,
 }
 
-impl fmt::Debug for Endpoints {
+impl fmt::Debug for EndpointList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.list.load().iter()).finish()
     }
 }
 
-impl Endpoints {
-    pub(super) fn new(context: EndpointContext, addresses: Vec<Address>) -> Endpoints {
-        let endpoints = Endpoints {
+impl EndpointList {
+    pub(super) fn new(context: EndpointContext, addresses: Vec<Address>) -> EndpointList {
+        let endpoints = EndpointList {
             list: Arc::default(),
             context,
             cluster: Arc::new(ClusterCheck::new(addresses.len(), Address::MAX)),
@@ -127,7 +131,7 @@ impl Endpoints {
         let task = keepers.tasks.spawn(async move {
             tokio::join!(
                 keeping,
-                watchdog::move_client_streams(&guarded, &all),
+                stream_watchdog::move_client_streams(&guarded, &all),
                 follow_addresses(&guarded, &*connector)
             );
         });

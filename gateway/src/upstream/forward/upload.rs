@@ -22,7 +22,7 @@ use forebay_proto::methods::{Method, Shape};
 const STREAM_KEPT_MAX: usize = 64 << 10;
 
 /// A request body that can be read again from its start, until it exceeds a limit.
-pub(super) struct Upload {
+pub(crate) struct Upload {
     body: Body,
     /// All pieces read so far; `None` once they exceed the limit or are not needed any more.
     kept: Option<Vec<Bytes>>,
@@ -37,7 +37,7 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    pub(super) fn new(method: &Method, body: Body, message_bytes_max: usize) -> Upload {
+    pub(crate) fn new(method: &Method, body: Body, message_bytes_max: usize) -> Upload {
         let kept_max = if method.shape == Shape::Duplex { STREAM_KEPT_MAX } else { message_bytes_max + PREFIX };
         let ended = http_body::Body::is_end_stream(&body);
         Upload {
@@ -54,7 +54,7 @@ impl Upload {
 
     /// Reads the first piece before the call is sent. So a refused message is never forwarded, and a client that stalls
     /// before its first message holds no upstream stream.
-    pub(super) async fn prime(&mut self) -> Result<(), CallFailure> {
+    pub(crate) async fn prime(&mut self) -> Result<(), CallFailure> {
         if let Some(Err(failure)) = std::future::poll_fn(|cx| self.poll_piece(cx)).await {
             return Err(failure);
         }
@@ -63,7 +63,7 @@ impl Upload {
     }
 
     /// Returns the next piece; `None` when the body has ended.
-    pub(super) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, CallFailure>>> {
+    pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, CallFailure>>> {
         if let Some(piece) = self.kept.as_ref().and_then(|kept| kept.get(self.replayed)) {
             self.replayed += 1;
             return Poll::Ready(Some(Ok(piece.clone())));
@@ -93,26 +93,26 @@ impl Upload {
     }
 
     /// Returns the whole body, if it was read completely and is a single piece.
-    pub(super) fn take_whole(&mut self) -> Option<Bytes> {
+    pub(crate) fn take_whole(&mut self) -> Option<Bytes> {
         let kept = self.kept.as_ref().filter(|kept| self.ended && self.replayed == 0 && kept.len() <= 1)?;
         self.replayed = kept.len();
         Some(kept.first().cloned().unwrap_or_default())
     }
 
     /// Returns whether everything was handed out.
-    pub(super) fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.ended && self.kept.as_ref().is_none_or(|kept| kept.len() == self.replayed)
     }
 
     /// Starts again from the first piece. Returns false if the pieces were not kept.
-    pub(super) fn rewind(&mut self) -> bool {
+    pub(crate) fn rewind(&mut self) -> bool {
         self.replayed = 0;
         self.kept.is_some()
     }
 
     /// Stops keeping pieces. Called when the upstream has begun to respond, because the call is not sent again after
     /// that.
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         let all_handed_out = self.kept.as_ref().is_some_and(|kept| kept.len() == self.replayed);
         if all_handed_out {
             self.kept = None;

@@ -20,18 +20,18 @@ const ANSWERED: u64 = 0;
 const AWAITED: u64 = 1;
 
 /// The state that all connections of an endpoint to one IP address share.
-pub(super) struct UpstreamHost {
+pub(crate) struct UpstreamHost {
     /// `None` for a byte stream that is not TCP.
-    pub(super) address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
     state: AtomicU64,
     next_silence: AtomicU64,
     /// Closes all connections to the host, with their calls.
-    pub(super) gone: Notify,
+    pub(crate) gone: Notify,
 }
 
 impl UpstreamHost {
     /// Records that a call was sent.
-    pub(super) fn record_request(&self) {
+    pub(crate) fn record_request(&self) {
         // The state is written only when it changes, because all calls share it.
         if self.state.load(Ordering::Relaxed) == ANSWERED {
             self.state.store(AWAITED, Ordering::Relaxed);
@@ -39,14 +39,14 @@ impl UpstreamHost {
     }
 
     /// Records a response to any call.
-    pub(super) fn record_response(&self) {
+    pub(crate) fn record_response(&self) {
         if self.state.load(Ordering::Relaxed) != ANSWERED {
             self.state.store(ANSWERED, Ordering::Relaxed);
         }
     }
 
     /// Starts to observe the host if a response is awaited, unless it is observed already.
-    pub(super) fn observe_silence(self: Arc<Self>) -> Option<HostSilence> {
+    pub(crate) fn observe_silence(self: Arc<Self>) -> Option<HostSilence> {
         let id = self.next_silence.fetch_add(1, Ordering::Relaxed);
         self.state.compare_exchange(AWAITED, id, Ordering::Relaxed, Ordering::Relaxed).ok()?;
         Some(HostSilence { host: self, id })
@@ -54,13 +54,13 @@ impl UpstreamHost {
 }
 
 /// A time without any response from a host. Once this is dropped, only another call starts a new one.
-pub(super) struct HostSilence {
-    pub(super) host: Arc<UpstreamHost>,
+pub(crate) struct HostSilence {
+    pub(crate) host: Arc<UpstreamHost>,
     id: u64,
 }
 
 impl HostSilence {
-    pub(super) fn continues(&self) -> bool {
+    pub(crate) fn continues(&self) -> bool {
         self.host.state.load(Ordering::Relaxed) == self.id
     }
 }
@@ -73,11 +73,11 @@ impl Drop for HostSilence {
 
 /// The hosts to which an endpoint has connections.
 #[derive(Default)]
-pub(super) struct UpstreamHosts(Mutex<Vec<Weak<UpstreamHost>>>);
+pub(crate) struct UpstreamHosts(Mutex<Vec<Weak<UpstreamHost>>>);
 
 impl UpstreamHosts {
     /// Returns the host for a new connection to this address.
-    pub(super) fn at(&self, address: Option<SocketAddr>) -> Arc<UpstreamHost> {
+    pub(crate) fn at(&self, address: Option<SocketAddr>) -> Arc<UpstreamHost> {
         let mut hosts = self.0.lock();
         hosts.retain(|host| host.strong_count() > 0);
         hosts.iter().filter_map(Weak::upgrade).find(|host| host.address == address).unwrap_or_else(|| {
@@ -88,7 +88,7 @@ impl UpstreamHosts {
         })
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<UpstreamHost>> {
+    pub(crate) fn all(&self) -> Vec<Arc<UpstreamHost>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }

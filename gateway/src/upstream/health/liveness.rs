@@ -12,12 +12,12 @@ use std::{
 
 use tokio::{sync::watch, time::Instant};
 
-use super::health::{EndpointHealth, EndpointRank};
+use super::{EndpointHealth, EndpointRank};
 
 /// How long a member's confirmation that it has a leader stays valid.
 const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
 /// How long a member may take to answer a leader check, the smallest call there is.
-pub(super) const SILENCE_MAX: Duration = Duration::from_millis(200);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 /// A member's report about its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ pub(crate) enum LeaderReport {
 
 /// State of a member, kept up to date between its probes.
 #[derive(Debug)]
-pub(super) struct MemberLiveness {
+pub(crate) struct MemberLiveness {
     began: Instant,
     /// Time of the last response to any call, in milliseconds since `began`; 0 if there was none.
     last_response_ms: AtomicU64,
@@ -73,7 +73,7 @@ impl Default for MemberLiveness {
 
 impl MemberLiveness {
     /// Records that the member has answered any call.
-    pub(super) fn record_response(&self) {
+    pub(crate) fn record_response(&self) {
         self.note(&self.last_response_ms);
         if self.is_silent() {
             self.silent_since_ms.store(0, Ordering::Relaxed);
@@ -81,17 +81,17 @@ impl MemberLiveness {
     }
 
     /// Records the result of a probe.
-    pub(super) fn probed(&self, health: &EndpointHealth) {
+    pub(crate) fn probed(&self, health: &EndpointHealth) {
         self.is_leaderless.store(health.rank == EndpointRank::Leaderless, Ordering::Relaxed);
     }
 
     /// Returns whether the member leaves a leader check unanswered that a working member would have answered.
-    pub(super) fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         self.silent_since_ms.load(Ordering::Relaxed) > 0
     }
 
     /// Returns how long the member has been silent; zero if it is not.
-    pub(super) fn silent_for(&self) -> Duration {
+    pub(crate) fn silent_for(&self) -> Duration {
         match self.silent_since_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             since => SILENCE_MAX + Duration::from_millis(self.now_ms().saturating_sub(since)),
@@ -99,17 +99,17 @@ impl MemberLiveness {
     }
 
     /// Returns whether the member last reported that it has no leader.
-    pub(super) fn is_leaderless(&self) -> bool {
+    pub(crate) fn is_leaderless(&self) -> bool {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
     /// Makes calls prefer other members for this time.
-    pub(super) fn avoid(&self, duration: Duration) {
+    pub(crate) fn avoid(&self, duration: Duration) {
         self.avoided_until_ms.fetch_max(self.now_ms() + duration.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// Returns the rank from the last probe, or a worse one if the member is silent, avoided or has no leader now.
-    pub(super) fn rank(&self, probed: EndpointRank) -> EndpointRank {
+    pub(crate) fn rank(&self, probed: EndpointRank) -> EndpointRank {
         let avoided_until_ms = self.avoided_until_ms.load(Ordering::Relaxed);
         if self.is_silent() || (avoided_until_ms > 0 && self.now_ms() < avoided_until_ms) {
             probed.max(EndpointRank::Doubtful)
@@ -121,27 +121,27 @@ impl MemberLiveness {
     }
 
     /// Waits until another member is more useful. Streams that any member can serve should then move there.
-    pub(super) async fn left(&self) {
+    pub(crate) async fn left(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self.left.subscribe().changed().await;
     }
 
     /// Registers the stream of a client. The future resolves when the stream must move to another member.
-    pub(super) fn add_client_stream(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn add_client_stream(&self) -> impl Future<Output = ()> + use<> {
         let mut moved = self.client_streams.subscribe();
         async move { _ = moved.changed().await }
     }
 
-    pub(super) fn has_client_streams(&self) -> bool {
+    pub(crate) fn has_client_streams(&self) -> bool {
         self.client_streams.receiver_count() > 0
     }
 
-    pub(super) fn move_client_streams(&self) {
+    pub(crate) fn move_client_streams(&self) {
         self.client_streams.send_replace(());
     }
 
     /// Notifies `left` if another member, which gave the report `other`, is more useful than this one.
-    pub(super) fn leave_for(&self, other: LeaderReport) {
+    pub(crate) fn leave_for(&self, other: LeaderReport) {
         if self.is_silent() || (other == LeaderReport::HasLeader && self.is_leaderless()) {
             self.left.send_replace(());
         }
@@ -162,22 +162,22 @@ impl MemberLiveness {
     }
 
     /// Returns whether the member has confirmed its leader within `LEADER_VALID_FOR`.
-    pub(super) fn has_recent_leader(&self) -> bool {
+    pub(crate) fn has_recent_leader(&self) -> bool {
         !self.is_silent() && self.is_recent(&self.leader_confirmed_ms)
     }
 
     /// Returns a receiver for the reports of leader checks that end from now on.
-    pub(super) fn reports(&self) -> watch::Receiver<LeaderReport> {
+    pub(crate) fn reports(&self) -> watch::Receiver<LeaderReport> {
         self.answered.subscribe()
     }
 
     /// Records the start of a leader check. Returns false if one is already under way.
-    pub(super) fn begin_check(&self) -> bool {
+    pub(crate) fn begin_check(&self) -> bool {
         !self.is_checking.swap(true, Ordering::Relaxed)
     }
 
     /// Records the end of a leader check, and sends its report to those who wait for it.
-    pub(super) fn end_check(&self, report: LeaderReport) {
+    pub(crate) fn end_check(&self, report: LeaderReport) {
         if report == LeaderReport::HasLeader {
             self.note(&self.leader_confirmed_ms);
         }
@@ -189,7 +189,7 @@ impl MemberLiveness {
     }
 
     /// Records that a leader check has had no response for `SILENCE_MAX`. Returns the report that stands in for it.
-    pub(super) fn record_late_check(&self) -> LeaderReport {
+    pub(crate) fn record_late_check(&self) -> LeaderReport {
         if self.is_recent(&self.last_response_ms) {
             // The member has just answered another call, so it is only busy, and its last report holds.
             return if self.is_leaderless() { LeaderReport::Leaderless } else { LeaderReport::HasLeader };

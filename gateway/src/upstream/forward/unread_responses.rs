@@ -15,7 +15,7 @@ use forebay_http2::IncomingBody;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::config::STREAM_WINDOW;
+use crate::upstream::config::STREAM_WINDOW;
 
 /// How often the gateway looks for unread responses.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,13 +32,13 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The responses of a pool that are still being read.
 #[derive(Debug, Default)]
-pub(super) struct UnreadResponses {
+pub(crate) struct UnreadResponses {
     responses: Mutex<Vec<Weak<UnreadResponse>>>,
 }
 
 /// One response that is still being read; `None` once it was given up.
 #[derive(Debug)]
-pub(super) struct UnreadResponse(Mutex<Option<UnreadStream>>);
+pub(crate) struct UnreadResponse(Mutex<Option<UnreadStream>>);
 
 #[derive(Debug)]
 struct UnreadStream {
@@ -49,14 +49,14 @@ struct UnreadStream {
 
 impl UnreadResponses {
     /// Checks the responses regularly and never returns.
-    pub(super) async fn run(self: Arc<UnreadResponses>) {
+    pub(crate) async fn run(self: Arc<UnreadResponses>) {
         loop {
             tokio::time::sleep(SCAN_INTERVAL).await;
             self.give_up(UNREAD_MAX);
         }
     }
 
-    pub(super) fn add(&self, receiving: IncomingBody) -> Arc<UnreadResponse> {
+    pub(crate) fn add(&self, receiving: IncomingBody) -> Arc<UnreadResponse> {
         let response = Arc::new(UnreadResponse(Mutex::new(Some(UnreadStream { receiving, unread_since: None }))));
         self.responses.lock().push(Arc::downgrade(&response));
         response
@@ -109,12 +109,12 @@ impl UnreadResponse {
     }
 
     /// Returns whether the response has ended and was read completely.
-    pub(super) fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.0.lock().as_ref().is_some_and(|stream| http_body::Body::is_end_stream(&stream.receiving))
     }
 
     /// Reads from the response with `more`; `None` if the response was given up.
-    pub(super) fn read_with<T>(&self, more: impl FnOnce(&mut IncomingBody) -> T) -> Option<T> {
+    pub(crate) fn read_with<T>(&self, more: impl FnOnce(&mut IncomingBody) -> T) -> Option<T> {
         let mut stream = self.0.lock();
         let stream = stream.as_mut()?;
         stream.unread_since = None;

@@ -19,14 +19,14 @@ use tokio::{time, time::Instant};
 
 use super::{
     balancer::TriedEndpoints,
-    connection::ConnectionSlot,
-    endpoint::Endpoint,
     exchange::{ExchangeError, exchange},
-    leader_check::leader_report,
-    liveness::LeaderReport,
-    pool::PoolState,
-    request_head::outbound,
     upload::Upload,
+};
+use crate::upstream::{
+    connections::connection::ConnectionSlot,
+    endpoint::Endpoint,
+    health::{leader_check::leader_report, liveness::LeaderReport},
+    pool::PoolState,
 };
 
 /// How often the gateway checks the member to which a read was sent. Once the read is late, the interval doubles each
@@ -101,8 +101,7 @@ impl PoolState {
         let broken = |end| (end, Arc::clone(endpoint));
         let mut upload = Upload::new(read.method, Body::full(read.message.clone()), self.message_bytes_max);
         upload.prime().await.map_err(|failure| broken(ExchangeError::Ended(failure)))?;
-        let head = outbound(read.head, &endpoint.address, read.deadline);
-        let answered = exchange(&connection, permit, read.method, head, upload).await;
+        let answered = exchange(&connection, permit, read.method, read.head, read.deadline, upload).await;
         answered.map_err(|(end, _)| broken(end)).inspect(|_| connection.served())
     }
 
@@ -128,7 +127,7 @@ impl PoolState {
                         && other_report == LeaderReport::HasLeader
                         && read.is_small()
                         && self.retry_budget.spend()))
-                && let Some(slot) = other.pick_connection()
+                && let Some(slot) = other.connections.pick()
             {
                 return slot;
             }

@@ -9,16 +9,15 @@ use arc_swap::ArcSwap;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 
-use super::{
-    config::UNUSABLE_MAX, endpoint::Endpoint, health::EndpointRank, leader_check::leader_report, liveness::LeaderReport,
-};
+use super::{EndpointRank, leader_check::leader_report, liveness::LeaderReport};
+use crate::upstream::{config::UNUSABLE_MAX, endpoint::Endpoint};
 
 /// How often a member is checked while it has streams of clients.
-pub(super) const STREAM_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const STREAM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ends the clients' watch and keep-alive streams at an unusable member, if another member can serve them. The clients
 /// open them again. This never returns.
-pub(super) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>) {
+pub(crate) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<Vec<Arc<Endpoint>>>) {
     let mut leaderless_since = None;
     loop {
         sleep(STREAM_INTERVAL).await;

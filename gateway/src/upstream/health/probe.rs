@@ -19,16 +19,14 @@ use prost::Message;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{
-    connection::Connection,
-    exchange::exchange,
-    health::{EndpointHealth, EndpointRank},
-    request_head::outbound,
-    upload::Upload,
-};
+use super::{EndpointHealth, EndpointRank};
 use crate::{
     gateway_id::{LOOP, VIA},
     request::response_reader::{self, ResponsePart, ResponseReader},
+    upstream::{
+        connections::connection::Connection,
+        forward::{exchange::exchange, upload::Upload},
+    },
 };
 
 /// The part of `grpc.health.v1` that a probe needs.
@@ -48,7 +46,7 @@ const READ_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the health that the endpoint reports, or [`EndpointRank::Doubtful`] if it reports none. The caller limits
 /// the time.
-pub(super) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointHealth {
+pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointHealth {
     let serving = match call_unary::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest {}, via).await {
         Ok(response) => response.status == SERVING,
         Err(status) if is_loop(&status) => return EndpointHealth::of(EndpointRank::Ourselves),
@@ -125,9 +123,8 @@ async fn call(
         headers.insert(grpc::HAS_LEADER, http::HeaderValue::from_static("true"));
     }
     headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/grpc"));
-    let head = outbound(&request.into_parts().0, &connection.endpoint.address, None);
     let upload = Upload::new(method, Body::full(grpc::encode(message)), usize::MAX >> 1);
-    let response = exchange(connection, None, method, head, upload).await;
+    let response = exchange(connection, None, method, &request.into_parts().0, None, upload).await;
     response.or_else(|(end, _)| end.without_retry()).map_err(|failure| Status::unavailable(failure.to_string()))
 }
 

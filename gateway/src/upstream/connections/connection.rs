@@ -8,11 +8,11 @@ use std::sync::{
 use forebay_http2::client::{self, ClientSettings, Sender};
 use tokio::sync::watch;
 
-use super::{
+use super::host::UpstreamHost;
+use crate::upstream::{
     Io, OpenedStream,
     config::{KEEPALIVE_MIN, PoolConfig, STREAM_WINDOW},
     endpoint::Endpoint,
-    host::UpstreamHost,
 };
 
 /// Receive window of the connection. It is as large as possible, so that streams of slow clients cannot use it up and
@@ -25,13 +25,13 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// more connections use more cores.
 const RESERVED_MAX: usize = 1000;
 /// The future that drives the connection's socket.
-pub(super) type ConnectionDriver = client::Connection<Box<dyn Io>>;
+pub(crate) type ConnectionDriver = client::Connection<Box<dyn Io>>;
 
 /// A connection that calls can be sent on.
-pub(super) struct Connection {
-    pub(super) endpoint: Arc<Endpoint>,
-    pub(super) host: Arc<UpstreamHost>,
-    pub(super) sender: Sender,
+pub(crate) struct Connection {
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) host: Arc<UpstreamHost>,
+    pub(crate) sender: Sender,
     /// Number of calls that hold a [`StreamPermit`].
     reserved: AtomicUsize,
     has_served: AtomicBool,
@@ -40,7 +40,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Starts HTTP/2 on an open byte stream.
-    pub(super) fn open(
+    pub(crate) fn open(
         endpoint: Arc<Endpoint>,
         OpenedStream { io, peer }: OpenedStream,
         config: &PoolConfig,
@@ -67,44 +67,44 @@ impl Connection {
     }
 
     /// Stops new calls on the connection. The endpoint replaces it, and its open streams continue.
-    pub(super) fn retire(&self) {
+    pub(crate) fn retire(&self) {
         // Close first. Otherwise the endpoint could publish the connection again after it was withdrawn.
         self.sender.close();
-        self.endpoint.withdraw(self);
+        self.endpoint.connections.remove(self);
         self.retired.send_replace(true);
     }
 
     /// Waits until the connection is retired.
-    pub(super) async fn retired(&self) {
+    pub(crate) async fn retired(&self) {
         // Waiting cannot fail, because the sender lives in `self`.
         let _ = self.retired.subscribe().wait_for(|retired| *retired).await;
     }
 
     /// Records any response, also to a probe or a leader check.
-    pub(super) fn record_response(&self) {
+    pub(crate) fn record_response(&self) {
         self.endpoint.liveness.record_response();
         self.host.record_response();
     }
 
     /// Records that a call was answered on the connection.
-    pub(super) fn served(&self) {
+    pub(crate) fn served(&self) {
         // Written only once, because all calls share the flag.
         if !self.has_served.load(Ordering::Relaxed) {
             self.has_served.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn has_served(&self) -> bool {
+    pub(crate) fn has_served(&self) -> bool {
         self.has_served.load(Ordering::Relaxed)
     }
 
     /// Returns whether no call has a stream reserved.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.reserved.load(Ordering::Relaxed) == 0
     }
 
     /// Returns how many streams can be reserved.
-    pub(super) fn reserved_max(&self) -> usize {
+    pub(crate) fn reserved_max(&self) -> usize {
         self.sender.streams_max().min(RESERVED_MAX)
     }
 }
@@ -113,11 +113,11 @@ impl Connection {
 ///
 /// Some calls last for as long as their clients like. Without reserved streams, they would take every stream that the
 /// endpoint allows, and short calls would wait behind them.
-pub(super) struct StreamPermit(Arc<Connection>);
+pub(crate) struct StreamPermit(Arc<Connection>);
 
 impl StreamPermit {
     /// Reserves a stream, if one is free.
-    pub(super) fn take(connection: &Arc<Connection>) -> Option<StreamPermit> {
+    pub(crate) fn take(connection: &Arc<Connection>) -> Option<StreamPermit> {
         let max = connection.reserved_max();
         let one_more = |reserved: usize| (reserved < max).then_some(reserved + 1);
         connection.reserved.fetch_update(Ordering::AcqRel, Ordering::Relaxed, one_more).ok()?;
@@ -135,8 +135,8 @@ impl Drop for StreamPermit {
 }
 
 /// The connection on which a call is sent.
-pub(super) struct ConnectionSlot {
-    pub(super) connection: Arc<Connection>,
+pub(crate) struct ConnectionSlot {
+    pub(crate) connection: Arc<Connection>,
     /// The call's reserved stream, if it has one. Hold this until the call has ended.
-    pub(super) permit: Option<StreamPermit>,
+    pub(crate) permit: Option<StreamPermit>,
 }

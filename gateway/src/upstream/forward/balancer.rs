@@ -12,12 +12,11 @@ use forebay_proto::methods::{Method, Priority, Scope};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 use tokio::time::{self, Instant};
 
-use super::{
+use crate::upstream::{
     EndpointRank,
-    connection::ConnectionSlot,
-    endpoint::{Endpoint, StreamUnavailable},
-    leader_check::leader_report,
-    liveness::LeaderReport,
+    connections::{StreamUnavailable, connection::ConnectionSlot},
+    endpoint::Endpoint,
+    health::{leader_check::leader_report, liveness::LeaderReport},
     pool::{Pool, PoolState},
 };
 
@@ -91,12 +90,12 @@ impl PoolState {
         let endpoints = self.endpoints.load();
         let endpoint = self.choose(&endpoints, method.scope, start_index, tried).ok_or(NoConnection::Endpoint)?;
         if !method.may_last() {
-            return endpoint.pick_connection().ok_or(NoConnection::Endpoint);
+            return endpoint.connections.pick().ok_or(NoConnection::Endpoint);
         }
         let (keeps_alive, rank) = (is_own || method.priority == Priority::Reserved, endpoint.present_rank());
         let mut next = Some(endpoint);
         while let Some(endpoint) = next.filter(|endpoint| endpoint.present_rank() == rank) {
-            match endpoint.reserve_stream(keeps_alive) {
+            match endpoint.connections.reserve_stream(keeps_alive) {
                 Ok(slot) => return Ok(slot),
                 Err(StreamUnavailable::Exhausted) if method.scope == Scope::Cluster => tried.add(endpoint),
                 Err(reason) => return Err(NoConnection::Stream(reason)),

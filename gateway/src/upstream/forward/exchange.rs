@@ -15,22 +15,22 @@ use forebay_http2::{
 };
 use forebay_proto::methods::{Effect, Method, Scope};
 use futures::{FutureExt as _, future::BoxFuture};
+use http::request;
 use http_body::Frame;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{
-    connection::{Connection, StreamPermit},
-    unread_responses::UnreadResponse,
-    upload::Upload,
-};
-use crate::request::{
-    call::{CallFailure, OwnStream},
-    response_reader,
+use super::{request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
+use crate::{
+    request::{
+        call::{CallFailure, OwnStream},
+        response_reader,
+    },
+    upstream::connections::connection::{Connection, StreamPermit},
 };
 
 /// Reason why a call got no response, or one that another member may improve on.
-pub(super) enum ExchangeError {
+pub(crate) enum ExchangeError {
     /// The connection takes no new streams. The call was certainly not sent.
     Unsent,
     /// The upstream reported that it did not begin with the call.
@@ -45,7 +45,7 @@ pub(super) enum ExchangeError {
 
 impl ExchangeError {
     /// Returns the result of a call that is not sent again.
-    pub(super) fn without_retry(self) -> Result<Box<Response>, CallFailure> {
+    pub(crate) fn without_retry(self) -> Result<Box<Response>, CallFailure> {
         match self {
             ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
             ExchangeError::Overloaded(refusal) => Ok(refusal),
@@ -57,14 +57,16 @@ impl ExchangeError {
 
 /// Sends the request head, and as much of the upload as the upstream takes before its response begins. The response's
 /// body sends the rest. A reserved stream is held until both are complete.
-pub(super) async fn exchange(
+pub(crate) async fn exchange(
     connection: &Arc<Connection>,
     permit: Option<StreamPermit>,
     method: &Method,
-    head: http::Request<()>,
+    head: &request::Parts,
+    deadline: Option<Instant>,
     mut upload: Upload,
 ) -> Result<Box<Response>, (ExchangeError, Upload)> {
     let began = Instant::now();
+    let head = outbound(head, &connection.endpoint.address, deadline);
     let metrics = &connection.endpoint.metrics;
     let (pieces, body) = match upload.take_whole() {
         Some(data) => (None, client::Upload::whole(data)),

@@ -10,7 +10,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::Address;
+use crate::upstream::Address;
 
 /// A byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

@@ -13,14 +13,14 @@ use tokio::{
 };
 
 use super::{
+    connection::Connection,
+    host::{HostSilence, UpstreamHost},
+};
+use crate::upstream::{
     Connector,
     config::UNUSABLE_MAX,
-    connection::Connection,
     endpoint::Endpoint,
-    host::{HostSilence, UpstreamHost},
-    leader_check::wait_for_any_response,
-    liveness::SILENCE_MAX,
-    watchdog::STREAM_INTERVAL,
+    health::{leader_check::wait_for_any_response, liveness::SILENCE_MAX, stream_watchdog::STREAM_INTERVAL},
 };
 
 /// How often the gateway looks for calls that wait for their responses.
@@ -29,7 +29,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(200);
 const USUAL_LATENCY_MAX: Duration = Duration::from_millis(50);
 
 /// Observes the hosts of an endpoint, and never returns.
-pub(super) async fn follow_addresses(endpoint: &Endpoint, connector: &dyn Connector) {
+pub(crate) async fn follow_addresses(endpoint: &Endpoint, connector: &dyn Connector) {
     let follower = AddressFollower { endpoint, connector, lookups: Arc::new(Semaphore::new(1)) };
     let mut silences = FuturesUnordered::new();
     let (mut next_look, mut next_stream_check) = (Instant::now(), Instant::now());
@@ -42,7 +42,7 @@ pub(super) async fn follow_addresses(endpoint: &Endpoint, connector: &dyn Connec
         // One of several hosts may have nothing but open streams. Neither calls nor probes would show that it is gone.
         if hosts.len() > 1 && Instant::now() >= next_stream_check {
             next_stream_check = Instant::now() + STREAM_INTERVAL;
-            for connection in endpoint.connections().iter().filter(|any| !any.is_idle() && !any.sender.is_full()) {
+            for connection in endpoint.connections.all().iter().filter(|any| !any.is_idle() && !any.sender.is_full()) {
                 connection.host.record_request();
             }
         }
@@ -85,7 +85,7 @@ impl AddressFollower<'_> {
     }
 
     fn connections_to(&self, host: &Arc<UpstreamHost>) -> Vec<Arc<Connection>> {
-        self.endpoint.connections().into_iter().filter(|connection| Arc::ptr_eq(&connection.host, host)).collect()
+        self.endpoint.connections.all().into_iter().filter(|connection| Arc::ptr_eq(&connection.host, host)).collect()
     }
 
     /// Gives the host time to respond. If it does not, and the name has lost its address, sends it no new calls and

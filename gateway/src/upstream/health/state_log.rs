@@ -1,0 +1,44 @@
+//! Limits the log lines about an endpoint whose state changes often.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A state that returns within this time is not logged again.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The states of an endpoint that were logged. Only changes are logged.
+#[derive(Debug, Default)]
+pub(crate) struct LoggedStates {
+    last: String,
+    recent: Vec<(String, Instant)>,
+}
+
+impl LoggedStates {
+    /// Returns whether to log the present state.
+    pub(crate) fn should_log(&mut self, state: &str, now: Instant) -> bool {
+        self.recent.retain(|(_, logged_at)| now - *logged_at < LOG_REPEAT_INTERVAL);
+        if self.last == state || self.recent.iter().any(|(recent, _)| recent == state) {
+            return false;
+        }
+        state.clone_into(&mut self.last);
+        self.recent.push((state.to_owned(), now));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_state_is_logged_when_it_changes_and_at_most_once_a_minute() {
+        let mut logged = LoggedStates::default();
+        let mut should_log = |state| logged.should_log(state, Instant::now());
+        assert!(should_log("refused") && !should_log("refused"));
+        assert!(should_log("connected") && !should_log("refused"), "it flaps");
+        tokio::time::advance(LOG_REPEAT_INTERVAL).await;
+        assert!(!should_log("connected"), "that was logged last");
+        assert!(should_log("refused") && !should_log("refused"));
+    }
+}
