@@ -27,7 +27,6 @@ pub(crate) mod quotas;
 pub(crate) mod refusal;
 mod refusal_log;
 mod reporting;
-mod response_counter;
 mod settle;
 mod shares;
 mod upstream_quotas;

@@ -11,11 +11,14 @@ mod gateway_id;
 mod layers;
 mod metrics;
 pub mod mirror;
+mod monotonic_reads;
 mod operator;
 mod own_calls;
 mod probes;
+mod protobuf;
 mod registration;
 mod request;
+mod response;
 mod stack;
 pub mod upstream;
 

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use crate::{
     Gateway, Upstream,
     admission::OwnCall,
-    request::response_reader,
+    response,
     upstream::{EndpointRank, Pool},
 };
 
@@ -75,10 +75,10 @@ impl Probes for GatewayProbes {
             let content_type = http::HeaderValue::from_static("application/grpc");
             request.headers_mut().insert(http::header::CONTENT_TYPE, content_type);
             request.headers_mut().insert("grpc-timeout", http::HeaderValue::from_static("5S"));
-            let answered = response_reader::unary(self.api.call(request).await.into()).await;
+            let answered = response::unary(self.api.call(request).await.into()).await;
             let status = match answered.map_err(|failure| Status::unavailable(failure.to_string()))? {
                 Ok(_) => return Ok(()),
-                Err(trailers) => response_reader::status(&trailers),
+                Err(trailers) => response::status(&trailers),
             };
             match status.code() {
                 // The gateway calls without a user here. A cluster that refuses for this reason works.

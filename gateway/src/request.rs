@@ -3,7 +3,4 @@
 pub(crate) mod admitted;
 pub(crate) mod buffered_request;
 pub(crate) mod call;
-pub(crate) mod protobuf;
-pub(crate) mod response_reader;
 pub(crate) mod summary;
-pub(crate) mod watch_responses;

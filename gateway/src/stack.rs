@@ -15,7 +15,8 @@ use crate::{
         MetricsLayer,
     },
     metrics::Metrics,
-    mirror::{ActiveMirror, BypassLayer, MirrorLayer},
+    mirror::{ActiveMirror, MirrorLayer},
+    monotonic_reads::{MonotonicReadLayer, RevisionTracker},
     registration::ClientUrls,
     request::call::{Call, CallFailure, Handler, SkippableLayer, route},
     upstream::Upstream,
@@ -35,6 +36,7 @@ pub(crate) fn build(
         .as_ref()
         .map(|mirror| ActiveMirror::start(mirror, &upstream, config.max_message_bytes, &metrics.mirror));
     let mirror_view = mirror.as_ref().map(|mirror| mirror.mirror_view());
+    let tracker = mirror.as_ref().map_or_else(RevisionTracker::without_mirror, |mirror| mirror.tracker.clone());
     let is_remote_upstream = matches!(upstream, Upstream::Remote(_));
     let (has_mirror, lists_in_pages) = (mirror.is_some(), config.admission.lists_in_pages);
 
@@ -70,7 +72,7 @@ pub(crate) fn build(
         // Answers ranges and watches from the mirror, if the upstream allows them to the caller. Shares lease renewals.
         .layer(layer_fn(|inner| only_if(may_be_mirrored, MirrorLayer::new(inner, mirror.clone()))))
         // Notes the revision of each forwarded response, so that no client sees an older state than before.
-        .layer(layer_fn(|inner| only_if(may_be_stale, BypassLayer::new(inner, mirror_view.as_ref()))))
+        .layer(layer_fn(|inner| only_if(may_be_stale, MonotonicReadLayer::new(inner, tracker.clone()))))
         // Reads large lists in pages, and shares one response between equal lists.
         .layer(layer_fn(|inner| only_if(may_be_paged, PagedListLayer::new(inner, admission))))
         // Gives requests that keep the upstream busy a seat, in fair order.

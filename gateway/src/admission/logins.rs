@@ -8,7 +8,10 @@ use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{AdmissionState, flowcontrol::seats::now, refusal::Refusal};
-use crate::request::{admitted::AdmittedRequest, call::CallFailure, response_reader};
+use crate::{
+    request::{admitted::AdmittedRequest, call::CallFailure},
+    response,
+};
 
 impl AdmissionState {
     /// Waits until a login may start. The error tells the client how long it must wait because of earlier wrong
@@ -33,7 +36,7 @@ impl AdmissionState {
         response: Box<Response>,
     ) -> Result<Box<Response>, CallFailure> {
         let (mut head, body) = response.into_parts();
-        match response_reader::unary(Response::from_parts(head.clone(), body).into()).await? {
+        match response::unary(Response::from_parts(head.clone(), body).into()).await? {
             Ok((message, trailers)) => {
                 let user = admitted.summary.as_ref().and_then(|summary| summary.user.as_deref());
                 let user = user.and_then(|user| std::str::from_utf8(user).ok());
@@ -43,7 +46,7 @@ impl AdmissionState {
                 Ok(Response::from_parts(head, Body::with_trailers(grpc::framed(&message), trailers)).into())
             }
             Err(trailers) => {
-                if response_reader::status_text(&trailers) == Error::AuthFailed.message()
+                if response::status_text(&trailers) == Error::AuthFailed.message()
                     && let Some((address, user)) = admitted.login()
                 {
                     self.failed_logins.lock().failed(now(), address, user);

@@ -13,7 +13,7 @@ use prost::Message as _;
 use rand::Rng as _;
 use tonic::{Code, Status};
 
-use crate::request::response_reader;
+use crate::response;
 
 /// The trailer with the name of the rule or quota that refused the request.
 pub(crate) const RULE: HeaderName = HeaderName::from_static("forebay-rule");
@@ -131,7 +131,7 @@ impl RefusalReport {
             rule: text(&RULE)?,
             reason: text(&REASON)?,
             retry_after: pushback.map(Duration::from_millis),
-            text: response_reader::status_text(headers).into(),
+            text: response::status_text(headers).into(),
         })
     }
 }

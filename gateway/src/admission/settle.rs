@@ -24,11 +24,11 @@ use super::{
     namespace::{ClientNamespace, rewrite_response_body},
     refusal::RefusalReport,
     reporting::CallEnd,
-    response_counter::{self, ResponseCounter},
 };
 use crate::{
     operator::traffic_recorder::StreamId,
     request::{admitted::AdmittedRequest, call::CallFailure},
+    response::counter::{self, ResponseCounter},
 };
 
 /// An admitted call and the permits that it holds. Dropping it settles the call, whatever its outcome.
@@ -65,10 +65,10 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         namespace: Option<ClientNamespace>,
     ) -> AdmittedCall<&'s AdmissionState> {
         let fields = match admitted.rpc {
-            Rpc::Range => response_counter::RANGE,
-            Rpc::RangeStream => response_counter::RANGE_STREAM,
-            Rpc::Watch => response_counter::WATCH,
-            _ => response_counter::NOTHING,
+            Rpc::Range => counter::RANGE,
+            Rpc::RangeStream => counter::RANGE_STREAM,
+            Rpc::Watch => counter::WATCH,
+            _ => counter::NOTHING,
         };
         let counter = ResponseCounter::new(fields);
         let receipt = Some(receipt);
@@ -99,7 +99,7 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
             namespace: self.namespace.take(),
             began: self.began,
             stream: self.stream.take(),
-            counter: mem::replace(&mut self.counter, ResponseCounter::new(response_counter::NOTHING)),
+            counter: mem::replace(&mut self.counter, ResponseCounter::new(counter::NOTHING)),
             forwarded: self.forwarded,
             report: self.report.take(),
             code: self.code,

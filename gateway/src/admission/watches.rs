@@ -49,8 +49,8 @@ use crate::{
     request::{
         call::{Call, CallFailure, Handler},
         summary::{WatchRequestSummary, scan_watch},
-        watch_responses::{self, ScannedMessage, WatchResponseScanner},
     },
+    response::watch_scanner::{self, ScannedMessage, WatchResponseScanner},
 };
 
 /// How long a create request may wait for its rate. The client waits too, or goes away.
@@ -332,7 +332,7 @@ impl WatchSession {
         let mut state = self.state.lock();
         state.create.take_if(|create| matches!(create, CreateOutcome::Refused))?;
         self.answered.notify_one();
-        Some(watch_responses::refused(&state.header))
+        Some(watch_scanner::refused(&state.header))
     }
 
     /// Records a response of the upstream.

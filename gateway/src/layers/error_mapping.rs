@@ -40,10 +40,8 @@ use tonic::{Code, Status};
 
 use crate::{
     metrics::Metrics,
-    request::{
-        call::{Call, CallFailure, Handler},
-        response_reader::{is_overload, status_text},
-    },
+    request::call::{Call, CallFailure, Handler},
+    response::{is_overload, status_text},
 };
 
 /// Pause before a client is told that its stream or call broke. It keeps the client from retrying in a tight loop.

@@ -35,10 +35,8 @@ use tonic::{Code, Status};
 
 use crate::{
     mirror::MirrorView,
-    request::{
-        call::{Call, CallFailure, Handler, SkippableLayer},
-        response_reader::{self, ResponsePart, ResponseReader},
-    },
+    request::call::{Call, CallFailure, Handler, SkippableLayer},
+    response::{self, ResponsePart, ResponseReader},
 };
 
 /// Most unanswered renewals. At this limit, the gateway stops reading the client's requests.
@@ -208,7 +206,7 @@ impl<S: Handler> KeepAliveSession<S> {
             match reply {
                 Ok(ResponsePart::Message(message)) => return Ok(Some(self.on_response(&message))),
                 Ok(ResponsePart::End(trailers)) => {
-                    let status = response_reader::status(&trailers);
+                    let status = response::status(&trailers);
                     if status.code() == Code::Ok {
                         return Ok(None);
                     }

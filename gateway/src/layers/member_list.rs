@@ -14,10 +14,8 @@ use prost::{
 
 use crate::{
     registration::ClientUrls,
-    request::{
-        call::{Call, CallFailure, Handler, SkippableLayer},
-        response_reader,
-    },
+    request::call::{Call, CallFailure, Handler, SkippableLayer},
+    response,
 };
 
 /// The field `members` of `MemberListResponse`.
@@ -56,7 +54,7 @@ impl<S: Handler> Handler for MemberListLayer<S> {
             return Ok(response);
         }
         let (mut head, body) = response.into_parts();
-        let answered = response_reader::unary(Response::from_parts(head.clone(), body).into()).boxed().await?;
+        let answered = response::unary(Response::from_parts(head.clone(), body).into()).boxed().await?;
         let (message, trailers) = match answered {
             Ok(answered) => answered,
             // The upstream returned only a status. Pass it on as a trailers-only response.

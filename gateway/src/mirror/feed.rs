@@ -17,6 +17,18 @@
 //!   clients resume them at the upstream.
 //! - The mirror's file fails: its streams end, and the keys are listed into a new file. If that fails too, the mirror
 //!   does without a file.
+//!
+//! `list` fills the mirror, and `tail` keeps it current. `watch_protocol` is the state machine for the messages of that
+//! watch, and `audit` compares the result with the upstream. With a `file`, values can leave memory, and a restarted
+//! gateway can `resume`.
+
+mod audit;
+pub(super) mod error;
+mod file;
+mod list;
+mod resume;
+pub(super) mod tail;
+pub(super) mod watch_protocol;
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,18 +36,17 @@ use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, MirrorLoader, Ranges};
 use tokio::time::{self, Instant};
 
+use self::{
+    error::FeedError,
+    file::{FileError, MirrorDir, MirrorFile, SavedMirror},
+    watch_protocol::has_reliable_progress,
+};
 use super::{
     config::MirrorConfig,
-    feed_error::FeedError,
-    file::{FileError, MirrorDir, MirrorFile, SavedMirror},
     key_ranges::{key_and_range_end, with_prefix},
-    list,
-    quorum_read_request::ReadCheck,
-    resume,
-    revision_waiters::RevisionWaiters,
+    reads::{quorum_read_request::ReadCheck, revision_waiters::RevisionWaiters},
     state::{MirrorState, ServingMirror},
-    tail,
-    watch_protocol::has_reliable_progress,
+    upstream_watch::compacted_revision,
 };
 use crate::own_calls::credentials::GatewayUser;
 
@@ -291,8 +302,7 @@ impl MirrorFeed {
         let load = match self.list_at(begin).await {
             Err(FeedError::Compacted) if begin < present => {
                 let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| key_and_range_end(&range).0);
-                let oldest =
-                    tail::compacted_revision(&self.state.caller, self.gateway_user.identity(), key, begin).await;
+                let oldest = compacted_revision(&self.state.caller, self.gateway_user.identity(), key, begin).await;
                 self.list_at(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?
             }
             listed => listed?,

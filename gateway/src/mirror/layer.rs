@@ -57,7 +57,7 @@ impl<S: Handler> Handler for MirrorLayer<S> {
                 Err(call) => call,
             },
             Rpc::LeaseKeepAlive if !has_unusual_metadata(call.request.headers()) => {
-                return Ok(active.bypass.raise_headers(active.renewals.serve(call)).into());
+                return Ok(active.tracker.raise_headers(active.renewals.serve(call)).into());
             }
             _ => call,
         };

@@ -30,10 +30,8 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    request::{
-        call::{Handler as _, OwnStream},
-        response_reader::{self, ResponsePart, ResponseReader},
-    },
+    request::call::{Handler as _, OwnStream},
+    response::{self, ResponsePart, ResponseReader},
     upstream::{LeaderReport, Upstream, UpstreamMember, call_requiring_a_leader},
 };
 
@@ -187,7 +185,7 @@ async fn ends_with_no_leader(member: &UpstreamMember) -> bool {
     call.request.extensions_mut().insert(OwnStream(Scope::Member));
     let Ok(response) = member.handle(call).await else { return false };
     match ResponseReader::new(response).next().await {
-        Ok(ResponsePart::End(trailers)) => response_reader::status(&trailers).message() == Error::NoLeader.message(),
+        Ok(ResponsePart::End(trailers)) => response::status(&trailers).message() == Error::NoLeader.message(),
         Ok(ResponsePart::Message(_)) | Err(_) => false,
     }
 }

@@ -42,10 +42,8 @@ use tonic::Status;
 use super::{leader_watch::LeaderWatch, metrics::MirrorMetrics};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
-    request::{
-        call::Call,
-        response_reader::{self, ResponsePart, ResponseReader},
-    },
+    request::call::Call,
+    response::{self, ResponsePart, ResponseReader},
 };
 
 /// Largest request. A renewal contains only a lease ID, so real ones are much smaller.
@@ -227,7 +225,7 @@ async fn follow(
                         renew(lease);
                     }
                 }
-                Ok(ResponsePart::End(trailers)) => return Err(response_reader::status(&trailers)),
+                Ok(ResponsePart::End(trailers)) => return Err(response::status(&trailers)),
                 Err(_) => return Err(Error::TimeoutDueToConnectionLost.into()),
             },
             next = requests.recv() => match next {

@@ -10,11 +10,10 @@ use http::HeaderMap;
 use tokio::time;
 
 use super::{
+    feed::tail::HEARTBEAT,
     metrics::MirrorOutcome,
-    quorum_read_request::ReadCheck,
-    reads::{NotServable, wait_until_fresh},
+    reads::{NotServable, quorum_read_request::ReadCheck, wait_until_fresh},
     state::{MirrorState, ServingMirror},
-    tail::HEARTBEAT,
 };
 use crate::own_calls::identity::CallerIdentity;
 

@@ -8,6 +8,13 @@
 //! was acknowledged through this gateway.
 //!
 //! In case of doubt, the range is passed on to the upstream.
+//!
+//! `quorum_read_batcher` asks the upstream at which revision, and to whom, the mirror may answer. One small
+//! `quorum_read_request` does so for all reads that wait. A read then waits in `revision_waiters` for that revision.
+
+pub(super) mod quorum_read_batcher;
+pub(super) mod quorum_read_request;
+pub(super) mod revision_waiters;
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,9 +34,9 @@ use prost::Message as _;
 use tokio::time;
 use tonic::{Code, Status};
 
+use self::quorum_read_request::ReadCheck;
 use super::{
     metrics::MirrorOutcome,
-    quorum_read_request::ReadCheck,
     state::{MirrorState, ServingMirror},
 };
 use crate::{

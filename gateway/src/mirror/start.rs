@@ -5,18 +5,17 @@ use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 
 use super::{
-    bypass::MirrorBypass, config::MirrorConfig, feed::MirrorFeed, leader_watch::LeaderWatch,
-    lease_renewals::LeaseRenewals, metrics::MirrorMetrics, mirror_view::MirrorView, state::MirrorState,
-    watch_authorizer::WatchAuthorizer,
+    config::MirrorConfig, feed::MirrorFeed, leader_watch::LeaderWatch, lease_renewals::LeaseRenewals,
+    metrics::MirrorMetrics, mirror_view::MirrorView, state::MirrorState, watches::authorizer::WatchAuthorizer,
 };
-use crate::{own_calls::caller::UpstreamCaller, upstream::Upstream};
+use crate::{monotonic_reads::RevisionTracker, own_calls::caller::UpstreamCaller, upstream::Upstream};
 
 /// A mirror with its background tasks.
 pub(crate) struct ActiveMirror {
     pub(super) state: Arc<MirrorState>,
     pub(super) authorizer: Arc<WatchAuthorizer>,
     pub(super) renewals: LeaseRenewals,
-    pub(super) bypass: MirrorBypass,
+    pub(crate) tracker: RevisionTracker,
     pub(super) max_message: usize,
     pub(super) max_request: usize,
     pub(super) progress_interval: Duration,
@@ -42,8 +41,10 @@ impl ActiveMirror {
         tasks.spawn(Arc::clone(&authorizer).run(Arc::clone(&state)));
         tasks.spawn(async move { leader.follow().await });
         let MirrorConfig { max_request_bytes: max_request, progress_interval, .. } = *config;
+        let reported_to = Arc::clone(&state);
+        let on_rollback = move |rollback| reported_to.report_rollback(rollback);
         Arc::new(ActiveMirror {
-            bypass: MirrorBypass::new(Some(Arc::clone(&state))),
+            tracker: RevisionTracker::new(Arc::clone(&state.rollback_detector), on_rollback),
             state,
             authorizer,
             renewals,

@@ -13,14 +13,15 @@ use forebay_keyspace::{mirror::MirrorReader, watch::Hub};
 use tokio::sync::{Notify, watch};
 
 use super::{
-    catch_up_limiter::CatchUpLimiter,
     leader_watch::LeaderWatch,
     metrics::MirrorMetrics,
-    quorum_read_batcher::QuorumReadBatcher,
-    revision_waiters::RevisionWaiters,
-    rollback_detector::{Rollback, RollbackDetector},
+    reads::{quorum_read_batcher::QuorumReadBatcher, revision_waiters::RevisionWaiters},
+    watches::catch_up_limiter::CatchUpLimiter,
 };
-use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
+use crate::{
+    monotonic_reads::rollback_detector::{Rollback, RollbackDetector},
+    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
+};
 
 /// Oldest state that may answer a serializable read. Everything that the upstream committed earlier than this is
 /// included.

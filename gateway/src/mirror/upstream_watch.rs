@@ -1,21 +1,31 @@
 //! Opens the gateway's own watch streams at the upstream, and sends requests on them.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, grpc};
 use forebay_proto::{
-    etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request::RequestUnion},
+    KeyRange,
+    etcdserverpb::{
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
+    },
     methods::WATCH,
 };
 use http_body::Frame;
 use http_body_util::StreamBody;
-use tokio::sync::mpsc;
+use prost::Message as _;
+use tokio::{sync::mpsc, time};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::key_ranges::key_and_range_end;
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
-    request::response_reader::ResponseReader,
+    response::{ResponsePart, ResponseReader},
 };
+
+/// How long opening a stream may take.
+pub(super) const OPEN_MAX: Duration = Duration::from_secs(3);
 
 /// Sends requests on an open watch stream.
 pub(super) type WatchRequestSender = mpsc::Sender<Result<Frame<Bytes>, BoxError>>;
@@ -39,6 +49,35 @@ pub(super) async fn open(
 /// Requests a progress notification. Returns false if the channel has no room for the request.
 pub(super) fn request_progress(requests: &WatchRequestSender) -> bool {
     requests.try_send(Ok(framed(RequestUnion::ProgressRequest(WatchProgressRequest {})))).is_ok()
+}
+
+/// Finds the revision of the upstream's last compaction, which must be above `below`.
+///
+/// A watch that starts at a compacted revision is cancelled with the revision of the compaction. This one watches a
+/// single key, so the upstream has no history to read.
+pub(super) async fn compacted_revision(
+    caller: &UpstreamCaller,
+    identity: &CallerIdentity,
+    key: Bytes,
+    below: i64,
+) -> Option<i64> {
+    let result = async {
+        let (_requests, mut replies) = open(caller, identity, vec![watcher(&KeyRange::Key(key), below)]).await.ok()?;
+        while let Ok(ResponsePart::Message(message)) = replies.next().await {
+            let response = WatchResponse::decode(message).ok()?;
+            if response.canceled {
+                return Some(response.compact_revision).filter(|revision| *revision > 0);
+            }
+        }
+        None
+    };
+    time::timeout(OPEN_MAX, result).await.ok()?
+}
+
+/// Returns the request for a watcher of this range.
+pub(super) fn watcher(range: &KeyRange, start_revision: i64) -> WatchCreateRequest {
+    let (key, range_end) = key_and_range_end(range);
+    WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }
 
 fn framed(request: RequestUnion) -> Frame<Bytes> {

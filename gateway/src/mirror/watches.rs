@@ -1,4 +1,11 @@
 //! Watch streams that the mirror serves.
+//!
+//! `authorizer` ends a stream when its client loses a permission. A watcher from before the mirror's window gets a
+//! `catch_up`, and `catch_up_limiter` bounds how many of those run at once.
+
+pub(super) mod authorizer;
+mod catch_up;
+pub(super) mod catch_up_limiter;
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,13 +20,12 @@ use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
 use tokio::time;
 use tonic::{Code, Status};
 
+use self::{authorizer::StreamAuthorization, catch_up::catch_up};
 use super::{
-    catch_up::catch_up,
-    feed_error::FeedError,
-    quorum_read_request::ReadCheck,
+    feed::error::FeedError,
+    reads::quorum_read_request::ReadCheck,
     start::ActiveMirror,
     state::{MirrorState, ServingMirror},
-    watch_authorizer::StreamAuthorization,
 };
 use crate::own_calls::identity::CallerIdentity;
 

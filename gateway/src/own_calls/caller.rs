@@ -16,10 +16,8 @@ use tonic::{Code, Status};
 
 use super::identity::CallerIdentity;
 use crate::{
-    request::{
-        call::{Call, CallFailure, Handler, OwnStream},
-        response_reader::{self, ResponseReader},
-    },
+    request::call::{Call, CallFailure, Handler, OwnStream},
+    response::{self, ResponseReader},
     upstream::Upstream,
 };
 
@@ -167,7 +165,7 @@ const USER_AGENT: &str = concat!("forebay-gateway/", env!("CARGO_PKG_VERSION"));
 
 /// Reads the status of a call that ended without a message. The deadline is the gateway's, and no concern of a client.
 fn failure_of(trailers: &HeaderMap) -> CallFailure {
-    match response_reader::status(trailers) {
+    match response::status(trailers) {
         status if status.code() == Code::DeadlineExceeded => CallFailure::DeadlineExceeded,
         status => CallFailure::Refused(status),
     }

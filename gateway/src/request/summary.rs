@@ -13,7 +13,7 @@ use forebay_proto::KeyRange;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 
-use super::protobuf::{FieldValue, fields};
+use crate::protobuf::{FieldValue, fields};
 
 /// Facts about one request.
 #[derive(Clone, Debug, Default, PartialEq)]

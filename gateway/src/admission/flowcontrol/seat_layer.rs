@@ -42,8 +42,8 @@ use crate::{
     request::{
         admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},
-        response_reader,
     },
+    response,
 };
 
 /// The most of a response that the gateway holds while it passes: the receive window of the response's stream.
@@ -237,7 +237,7 @@ fn outcome(rpc: Rpc, response: &Result<Box<Response>, CallFailure>) -> Option<Up
         return Some(UpstreamOutcome::Served);
     }
     let Some(code) = grpc::code(response.headers()) else { return Some(UpstreamOutcome::Served) };
-    let text = response_reader::status(response.headers());
+    let text = response::status(response.headers());
     let overloaded = text.message() == Error::TooManyRequests.message()
         || code == Code::Unavailable && text.message().starts_with(Error::Timeout.message());
     overloaded.then_some(UpstreamOutcome::Overloaded)

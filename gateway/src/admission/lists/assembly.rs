@@ -18,10 +18,7 @@ use prost::encoding;
 use tonic::Status;
 
 use super::page::{Page, PageStart};
-use crate::{
-    admission::memory::MemoryReservation,
-    request::{call::CallFailure, response_reader},
-};
+use crate::{admission::memory::MemoryReservation, request::call::CallFailure, response};
 
 /// The pages that were read so far.
 pub(super) struct ListAssembly {
@@ -54,9 +51,7 @@ impl ListAssembly {
 
     /// Returns true if a page failed because its revision was compacted after the first page.
     pub(super) fn was_compacted_meanwhile(&self, status: &HeaderMap) -> bool {
-        self.revision == 0
-            && self.next.is_some()
-            && response_reader::status(status).message() == Error::Compacted.message()
+        self.revision == 0 && self.next.is_some() && response::status(status).message() == Error::Compacted.message()
     }
 
     pub(super) fn objects(&self) -> u64 {

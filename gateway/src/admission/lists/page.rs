@@ -16,10 +16,8 @@ use crate::{
         memory::{MemoryReservation, OutOfMemory},
         refusal::Refusal,
     },
-    request::{
-        call::CallFailure,
-        protobuf::{FieldValue, fields, next_field},
-    },
+    protobuf::{FieldValue, fields, next_field},
+    request::call::CallFailure,
 };
 
 /// The start of a page.

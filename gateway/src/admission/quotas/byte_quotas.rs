@@ -27,7 +27,8 @@ use super::{QuotaLayer, undecided};
 use crate::{
     admission::{Admission, AdmissionState, flowcontrol::active_policy::ActivePolicy, refusal::Refusal, wait_limit},
     mirror::{FilledMirror, MirrorView},
-    request::{admitted::AdmittedRequest, call::CallFailure, response_reader},
+    request::{admitted::AdmittedRequest, call::CallFailure},
+    response,
 };
 
 /// The time between two checks if the writes under way have left enough room.
@@ -173,7 +174,7 @@ fn may_have_happened(code: Code) -> bool {
 
 impl Meter for PendingWrite {
     fn data(&mut self, data: &Bytes) {
-        self.revision = self.revision.or_else(|| response_reader::header(data).map(|header| header.revision));
+        self.revision = self.revision.or_else(|| response::header::header(data).map(|header| header.revision));
     }
 
     fn trailers(&mut self, _: &HeaderMap) {}

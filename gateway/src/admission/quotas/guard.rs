@@ -19,7 +19,7 @@ use forebay_proto::{
 use prost::{Message as _, encoding};
 
 use super::budget::{CountedBudget, GuardedCount, ObjectBudget};
-use crate::request::protobuf::{FieldValue, fields, next_field};
+use crate::protobuf::{FieldValue, fields, next_field};
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 

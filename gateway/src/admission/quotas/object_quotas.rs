@@ -34,8 +34,8 @@ use crate::{
     request::{
         admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},
-        response_reader,
     },
+    response,
 };
 
 /// How old a count may be if the budget is far from its limit.
@@ -186,7 +186,7 @@ impl<S: Handler> QuotaLayer<S> {
                 .collect();
             let guarded = guard::wrap(call.method, &admitted.message, &guard_revisions);
             let response = upstream.call(Method::find(guard::TXN), guarded).await?;
-            let message = match response_reader::unary_of_any_length(response).await? {
+            let message = match response::unary_of_any_length(response).await? {
                 Ok((message, _)) => message,
                 Err(status) if is_too_large(&status) => {
                     // The txn may be too large only because of the guard. The write is sent without it, so another
@@ -252,7 +252,7 @@ fn invalid_txn_response() -> CallFailure {
 
 /// Returns true if the upstream refused a request for its size, before it read it.
 fn is_too_large(status: &HeaderMap) -> bool {
-    let text = response_reader::status_text(status);
+    let text = response::status_text(status);
     [Error::RequestTooLarge, Error::TooManyOps].iter().any(|error| text == error.message())
 }
 
@@ -287,7 +287,7 @@ impl<S: Handler> QuotaReader<'_, S> {
             return Ok(Ok(objects));
         }
         let response = self.call(Method::find(RANGE), guard::count(budget)).await?;
-        match response_reader::unary(response).await? {
+        match response::unary(response).await? {
             Err(status) => Ok(Err(status)),
             Ok((message, _)) => {
                 let counted = guard::counted(&message).map(|objects| budget.count(objects));
@@ -306,7 +306,7 @@ impl<S: Handler> QuotaReader<'_, S> {
         let mut ranges = Vec::new();
         for txn in guard::read_states(&budgets) {
             let response = self.call(Method::find(guard::TXN), txn).await?;
-            match response_reader::unary(response).await? {
+            match response::unary(response).await? {
                 Ok((message, _)) => ranges.extend(guard::ranges(&message).ok_or_else(invalid_txn_response)?),
                 Err(status) => return Ok(Err(status)),
             }

@@ -23,8 +23,8 @@ use crate::{
     request::{
         buffered_request::{self, BufferedRequest},
         call::{Call, CallFailure},
-        response_reader,
     },
+    response,
     upstream::Pool,
 };
 
@@ -47,8 +47,8 @@ pub(super) async fn refuse_if_harmful(pool: &Pool, call: Box<Call>) -> Result<Bo
     match check_call(call, pool.0.message_bytes_max).await? {
         CrashCheck::Harmless(call) => Ok(call),
         CrashCheck::Refused(permission_check, status) => {
-            let answered = response_reader::unary(Box::pin(pool.forward(permission_check)).await?).await?;
-            let status = answered.map_or_else(|trailers| response_reader::status(&trailers), |_| status);
+            let answered = response::unary(Box::pin(pool.forward(permission_check)).await?).await?;
+            let status = answered.map_or_else(|trailers| response::status(&trailers), |_| status);
             Err(CallFailure::Refused(status))
         }
     }

@@ -22,10 +22,8 @@ use tonic::{Code, Status};
 
 use super::{request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
 use crate::{
-    request::{
-        call::{CallFailure, OwnStream},
-        response_reader,
-    },
+    request::call::{CallFailure, OwnStream},
+    response,
     upstream::connections::connection::{Connection, StreamPermit},
 };
 
@@ -117,7 +115,7 @@ pub(crate) async fn exchange(
     let (mut head, download) = response.into_parts();
     head.version = http::Version::default();
     let code = grpc::code(&head.headers);
-    if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response_reader::is_overload(&head.headers) {
+    if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response::is_overload(&head.headers) {
         return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
     }
     upload.settle();

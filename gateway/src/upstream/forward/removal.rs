@@ -25,7 +25,8 @@ use tokio::{
 
 use crate::{
     own_calls::identity::CallerIdentity,
-    request::{call::Handler as _, response_reader},
+    request::call::Handler as _,
+    response,
     upstream::{UpstreamMember, call_requiring_a_leader, endpoint::Endpoint, pool::PoolState},
 };
 
@@ -107,6 +108,6 @@ async fn ask<M: Message + Default>(
     let mut call = call_requiring_a_leader(path, Body::full(grpc::encode(message)));
     caller.sign(call.request.headers_mut());
     let member = UpstreamMember::at(Arc::clone(endpoint));
-    let response = async { response_reader::unary(member.handle(call).await.ok()?).await.ok()?.ok() };
+    let response = async { response::unary(member.handle(call).await.ok()?).await.ok()?.ok() };
     M::decode(timeout(CALL_MAX, response).await.ok()??.0).ok()
 }

@@ -9,10 +9,8 @@ use tonic::Code;
 
 use super::liveness::{LeaderReport, SILENCE_MAX};
 use crate::{
-    request::{
-        call::{Call, CallFailure},
-        response_reader,
-    },
+    request::call::{Call, CallFailure},
+    response,
     upstream::{
         connections::connection::{Connection, ConnectionSlot},
         endpoint::Endpoint,
@@ -59,8 +57,8 @@ async fn check_leader(endpoint: Arc<Endpoint>) {
 /// Returns what the result of a leader check says about the member's leader.
 pub(crate) async fn read_report(result: Result<Box<Response>, CallFailure>) -> LeaderReport {
     let Ok(response) = result else { return LeaderReport::Unknown };
-    let Ok(Err(trailers)) = response_reader::unary(response).await else { return LeaderReport::HasLeader };
-    let status = response_reader::status(&trailers);
+    let Ok(Err(trailers)) = response::unary(response).await else { return LeaderReport::HasLeader };
+    let status = response::status(&trailers);
     match status.code() {
         _ if status.message() == Error::NoLeader.message() => LeaderReport::Leaderless,
         // This error says nothing about the leader.

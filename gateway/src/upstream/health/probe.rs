@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use super::{EndpointHealth, EndpointRank};
 use crate::{
     gateway_id::{LOOP, VIA},
-    request::response_reader::{self, ResponsePart, ResponseReader},
+    response::{self, ResponsePart, ResponseReader},
     upstream::{
         connections::connection::Connection,
         forward::{exchange::exchange, upload::Upload},
@@ -135,11 +135,10 @@ async fn call_unary<M: Message + Default>(
     via: &http::HeaderValue,
 ) -> Result<M, Status> {
     let response = call(connection, path, message, via).await?;
-    let answered =
-        response_reader::unary(response).await.map_err(|failure| Status::unavailable(failure.to_string()))?;
+    let answered = response::unary(response).await.map_err(|failure| Status::unavailable(failure.to_string()))?;
     match answered {
         Ok((message, _)) => decode(message),
-        Err(trailers) => Err(response_reader::status(&trailers)),
+        Err(trailers) => Err(response::status(&trailers)),
     }
 }
 

@@ -14,10 +14,11 @@ use prost::Message as _;
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{feed_error::FeedError, file::MirrorFile, key_ranges::key_and_range_end};
+use super::{error::FeedError, file::MirrorFile};
 use crate::{
+    mirror::key_ranges::key_and_range_end,
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
-    request::response_reader::{self, ResponsePart},
+    response::{self, ResponsePart},
 };
 
 /// Intended size of a page, which needs this much memory here and at the upstream.
@@ -87,7 +88,7 @@ impl Lister<'_> {
                     self.add(&chunk.range_response.unwrap_or_default().kvs).await?;
                 }
                 ResponsePart::End(trailers) => {
-                    let status = response_reader::status(&trailers);
+                    let status = response::status(&trailers);
                     return match status.code() {
                         Code::Ok => Ok(true),
                         Code::Unimplemented if self.load.is_empty() => Ok(false),

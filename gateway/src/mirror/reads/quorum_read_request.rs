@@ -21,23 +21,23 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op},
 };
 
-use super::key_ranges::key_and_range_end;
+use crate::mirror::key_ranges::key_and_range_end;
 
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
 const RANGES_MAX: usize = 128;
 
 /// Checks that the upstream must make for one read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ReadCheck {
+pub(crate) struct ReadCheck {
     /// The range that the caller must be allowed to read. `None` if the caller has no identity to check.
-    pub(super) range: Option<KeyRange>,
+    pub(crate) range: Option<KeyRange>,
     /// The revision that must not be compacted, or 0.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
 }
 
 /// Checks that the upstream must make for all reads of one round.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ReadChecks {
+pub(crate) struct ReadChecks {
     ranges: HashSet<KeyRange>,
     /// The lowest revision that must not be compacted, or 0.
     revision: i64,
@@ -45,14 +45,14 @@ pub(super) struct ReadChecks {
 
 /// The request of one round.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum QuorumReadRequest {
+pub(crate) enum QuorumReadRequest {
     Range(RangeRequest),
     Txn(TxnRequest),
 }
 
 impl ReadChecks {
     /// Adds the checks for one more read. Returns false if there is no room for them.
-    pub(super) fn add(&mut self, read_check: &ReadCheck) -> bool {
+    pub(crate) fn add(&mut self, read_check: &ReadCheck) -> bool {
         if let Some(range) = &read_check.range
             && !self.ranges.contains(range)
         {
@@ -69,7 +69,7 @@ impl ReadChecks {
 
     /// Builds the request for all checks. Without ranges, it reads `key`, and fails if the caller may not read that
     /// key.
-    pub(super) fn request(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
+    pub(crate) fn request(&self, key: &Bytes, serializable: bool) -> QuorumReadRequest {
         let own = RangeRequest { key: key.clone(), revision: self.revision, serializable, ..Default::default() };
         if self.ranges.is_empty() {
             return QuorumReadRequest::Range(own);

@@ -23,12 +23,12 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{
-    metrics::MirrorMetrics,
-    quorum_read_request::{QuorumReadRequest, ReadCheck, ReadChecks},
-    rollback_detector::{Rollback, RollbackDetector},
+use super::quorum_read_request::{QuorumReadRequest, ReadCheck, ReadChecks};
+use crate::{
+    mirror::metrics::MirrorMetrics,
+    monotonic_reads::rollback_detector::{Rollback, RollbackDetector},
+    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
 };
-use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// How long the upstream may take for one round. etcd's own limit for a quorum read is 7 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ static DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
 
 /// Runs the quorum-read rounds of a mirror. Clones share them.
 #[derive(Clone)]
-pub(super) struct QuorumReadBatcher(Arc<BatcherState>);
+pub(crate) struct QuorumReadBatcher(Arc<BatcherState>);
 
 struct BatcherState {
     caller: UpstreamCaller,
@@ -77,7 +77,7 @@ struct PendingBatch {
 }
 
 impl QuorumReadBatcher {
-    pub(super) fn new(
+    pub(crate) fn new(
         caller: UpstreamCaller,
         rollback_detector: Arc<RollbackDetector>,
         report_rollback: impl Fn(Rollback) + Send + Sync + 'static,
@@ -101,7 +101,7 @@ impl QuorumReadBatcher {
     ///
     /// If a round is refused, the reason may be another read in it. The caller must then ask again
     /// [`alone`](QuorumReadBatcher::alone), or pass its request on to the upstream.
-    pub(super) async fn authorize(
+    pub(crate) async fn authorize(
         &self,
         identity: &CallerIdentity,
         serializable: bool,
@@ -139,16 +139,16 @@ impl QuorumReadBatcher {
     }
 
     /// Returns when the last shared round began that a quorum answered.
-    pub(super) fn last_round(&self) -> Option<Instant> {
+    pub(crate) fn last_round(&self) -> Option<Instant> {
         *self.0.last_round.lock()
     }
 
-    pub(super) fn forget_last_round(&self) {
+    pub(crate) fn forget_last_round(&self) {
         *self.0.last_round.lock() = None;
     }
 
     /// Like [`QuorumReadBatcher::authorize`], but in a round of its own. So a refusal is about this caller.
-    pub(super) async fn alone(
+    pub(crate) async fn alone(
         &self,
         identity: &CallerIdentity,
         serializable: bool,

@@ -17,8 +17,10 @@ use tokio::{
     time::{self, MissedTickBehavior},
 };
 
-use super::{feed_error::FeedError, quorum_read_request::ReadCheck, state::MirrorState};
-use crate::own_calls::identity::CallerIdentity;
+use crate::{
+    mirror::{feed::error::FeedError, reads::quorum_read_request::ReadCheck, state::MirrorState},
+    own_calls::identity::CallerIdentity,
+};
 
 /// How often permissions are checked. A revocation takes effect after this interval and one round, which is well within
 /// a second.
@@ -26,7 +28,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The permissions on which open streams depend, grouped by identity.
 #[derive(Default)]
-pub(super) struct WatchAuthorizer(Mutex<HashMap<CallerIdentity, AuthorizedStreams>>);
+pub(crate) struct WatchAuthorizer(Mutex<HashMap<CallerIdentity, AuthorizedStreams>>);
 
 struct AuthorizedStreams {
     /// The watched ranges, each with its number of watchers.
@@ -38,7 +40,7 @@ struct AuthorizedStreams {
 }
 
 /// The watched ranges of one stream. Dropping this value removes them from the checks.
-pub(super) struct StreamAuthorization {
+pub(crate) struct StreamAuthorization {
     authorizer: Arc<WatchAuthorizer>,
     identity: CallerIdentity,
     /// Ranges of all watchers that the stream ever had.
@@ -47,7 +49,7 @@ pub(super) struct StreamAuthorization {
 
 impl WatchAuthorizer {
     /// Registers a new stream. The receiver changes when the stream must end.
-    pub(super) fn admit(
+    pub(crate) fn admit(
         self: &Arc<WatchAuthorizer>,
         identity: CallerIdentity,
     ) -> (StreamAuthorization, watch::Receiver<()>) {
@@ -65,7 +67,7 @@ impl WatchAuthorizer {
     }
 
     /// Checks all permissions repeatedly until the future is dropped.
-    pub(super) async fn run(self: Arc<WatchAuthorizer>, state: Arc<MirrorState>) {
+    pub(crate) async fn run(self: Arc<WatchAuthorizer>, state: Arc<MirrorState>) {
         let mut interval = time::interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -105,19 +107,19 @@ impl WatchAuthorizer {
 }
 
 impl StreamAuthorization {
-    pub(super) fn identity(&self) -> &CallerIdentity {
+    pub(crate) fn identity(&self) -> &CallerIdentity {
         &self.identity
     }
 
     /// Records that this stream's watcher was allowed because auth is disabled.
-    pub(super) fn record_auth_disabled(&self) {
+    pub(crate) fn record_auth_disabled(&self) {
         if let Some(rights) = self.authorizer.0.lock().get_mut(&self.identity) {
             rights.relies_on_disabled_auth = true;
         }
     }
 
     /// Records that a watcher of this range was allowed.
-    pub(super) fn add(&self, range: KeyRange) {
+    pub(crate) fn add(&self, range: KeyRange) {
         if let Some(rights) = self.authorizer.0.lock().get_mut(&self.identity) {
             *rights.ranges.entry(range.clone()).or_default() += 1;
         }

@@ -29,15 +29,15 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{
-    metrics::OpenWatches,
-    state::MirrorState,
-    upstream_watch::{WatchRequestSender, open, request_progress},
-    watch_protocol::{has_reliable_progress, split_unfinished},
-};
 use crate::{
+    mirror::{
+        feed::watch_protocol::{has_reliable_progress, split_unfinished},
+        metrics::OpenWatches,
+        state::MirrorState,
+        upstream_watch::{WatchRequestSender, open, request_progress},
+    },
     own_calls::identity::CallerIdentity,
-    request::response_reader::{ResponsePart, ResponseReader},
+    response::{ResponsePart, ResponseReader},
 };
 
 /// Pause between two progress requests. A member does not answer them while a watcher lags.

@@ -30,17 +30,19 @@ use prost::Message as _;
 use tokio::time;
 
 use super::{
-    MirrorBypass, QUORUM_MAX,
-    message_filter::{MessageFilter, StreamPart},
+    QUORUM_MAX, RevisionTracker,
+    rollback_detector::{RollbackDetector, UpstreamPosition},
 };
 use crate::{
-    mirror::rollback_detector::{RollbackDetector, UpstreamPosition},
     request::{
         call::{Call, CallFailure, Handler},
-        response_reader,
-        response_reader::header,
         summary::{WatchRequestSummary, scan_watch},
-        watch_responses::scan_head,
+    },
+    response::{
+        self,
+        header::header,
+        message_filter::{MessageFilter, StreamPart},
+        watch_scanner::scan_head,
     },
 };
 
@@ -74,22 +76,22 @@ impl Meter for CreateRecorder {
 
 /// Forwards a watch stream.
 pub(super) async fn forward<S: Handler>(
-    bypass: &MirrorBypass,
+    tracker: &RevisionTracker,
     inner: &Arc<S>,
     mut call: Box<Call>,
 ) -> Result<Box<Response>, CallFailure> {
     let creates = PendingCreates::default();
-    let recorder = CreateRecorder(creates.clone(), bypass.rollback_detector.clone());
+    let recorder = CreateRecorder(creates.clone(), tracker.rollback_detector.clone());
     *call.request.body_mut() = std::mem::take(call.request.body_mut()).metered(recorder);
     let metadata = call.request.headers().clone();
-    let opened = bypass.rollback_detector.position();
+    let opened = tracker.rollback_detector.position();
     let response = inner.handle(call).await?;
     if grpc::code(response.headers()).is_some() {
         return Ok(response);
     }
     let (head, body) = response.into_parts();
-    let (bypass, inner) = (bypass.clone(), inner.clone());
-    let watch = ForwardedWatch { bypass, inner, metadata, creates, opened, confirmed: 0, moved: HashMap::new() };
+    let (tracker, inner) = (tracker.clone(), inner.clone());
+    let watch = ForwardedWatch { tracker, inner, metadata, creates, opened, confirmed: 0, moved: HashMap::new() };
     let frames = stream::try_unfold((watch, MessageFilter::new(body)), async |(mut watch, mut filter)| {
         Ok::<_, BoxError>(watch.next(&mut filter).await?.map(|frame| (frame, (watch, filter))))
     });
@@ -97,7 +99,7 @@ pub(super) async fn forward<S: Handler>(
 }
 
 struct ForwardedWatch<S> {
-    bypass: MirrorBypass,
+    tracker: RevisionTracker,
     inner: Arc<S>,
     /// The client's metadata, for quorum reads in its name.
     metadata: HeaderMap,
@@ -132,7 +134,7 @@ impl<S: Handler> ForwardedWatch<S> {
     /// Returns true if the message with this head needs no change. Notes its revision before the client sees it.
     fn passes(&self, head: &Bytes) -> bool {
         let Some(header) = header(head) else { return true };
-        self.bypass.record_member_header(&header, &self.opened);
+        self.tracker.record_member_header(&header, &self.opened);
         let scanned = scan_head(&head.slice(PREFIX..));
         if !scanned.created {
             return !self.moved.contains_key(&scanned.watch_id);
@@ -152,7 +154,7 @@ impl<S: Handler> ForwardedWatch<S> {
             }
             if self.confirmed < create.known {
                 // The upstream was restored, so that revision means nothing.
-                self.opened = self.bypass.rollback_detector.position();
+                self.opened = self.tracker.rollback_detector.position();
                 return Ok(());
             }
             self.moved.insert(created.watch_id, create.known);
@@ -165,11 +167,11 @@ impl<S: Handler> ForwardedWatch<S> {
         let range = grpc::encode(&RangeRequest { key, count_only: true, ..RangeRequest::default() });
         let mut request = http::Request::post(RANGE).body(Body::full(range)).ok()?;
         *request.headers_mut() = self.metadata.clone();
-        let before = self.bypass.rollback_detector.position();
+        let before = self.tracker.rollback_detector.position();
         let response = self.inner.handle(Call::new(Method::find(RANGE), None, None, request)).await.ok()?;
-        let (message, _) = response_reader::unary(response).await.ok()?.ok()?;
+        let (message, _) = response::unary(response).await.ok()?.ok()?;
         let header = header(&grpc::framed(&message))?;
-        self.bypass.record_header(&header, &before);
+        self.tracker.record_header(&header, &before);
         Some(header.revision)
     }
 
@@ -205,8 +207,8 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
-    use super::{super::BypassLayer, *};
-    use crate::request::response_reader::{ResponsePart, ResponseReader};
+    use super::{super::MonotonicReadLayer, *};
+    use crate::response::{ResponsePart, ResponseReader};
 
     type Frames = mpsc::UnboundedSender<Result<Frame<Bytes>, BoxError>>;
 
@@ -245,7 +247,7 @@ mod tests {
     }
 
     struct Stream {
-        bypass: MirrorBypass,
+        tracker: RevisionTracker,
         upstream: Arc<ScriptedUpstream>,
         client: Frames,
         member: Frames,
@@ -258,12 +260,12 @@ mod tests {
             let ((client, requests), (member, responses)) = (channel(), channel());
             let upstream =
                 Arc::new(ScriptedUpstream { quorum: quorum.into(), responses: responses.into(), ..Default::default() });
-            let bypass = MirrorBypass::new(None);
-            bypass.rollback_detector.watched(100);
+            let tracker = RevisionTracker::without_mirror();
+            tracker.rollback_detector.watched(100);
             let request = http::Request::post(WATCH).header("token", "mine").body(requests).unwrap();
-            let layer = BypassLayer { inner: Arc::clone(&upstream), bypass: bypass.clone() };
+            let layer = MonotonicReadLayer { inner: Arc::clone(&upstream), tracker: tracker.clone() };
             let response = layer.handle(Call::new(Method::find(WATCH), None, None, request)).await.unwrap();
-            Stream { bypass, upstream, client, member, responses: ResponseReader::new(response) }
+            Stream { tracker, upstream, client, member, responses: ResponseReader::new(response) }
         }
 
         /// Creates a watcher on a member that is at `revision`. Returns the revision that the client gets.
@@ -304,14 +306,14 @@ mod tests {
         assert_eq!(stream.send(1, 95, &[]).await, None, "the client would resume before the watcher began");
         assert_eq!(stream.send(1, 121, &[100, 101, 121]).await, Some((121, vec![101, 121])));
         assert_eq!(stream.send(-1, 122, &[]).await, Some((122, vec![])));
-        assert_eq!(stream.bypass.rollback_detector.revision(), 122, "no later read may be older");
+        assert_eq!(stream.tracker.rollback_detector.revision(), 122, "no later read may be older");
     }
 
     #[tokio::test(start_paused = true)]
     async fn b45_only_a_watcher_on_a_lagging_member_needs_a_quorum() {
         let mut stream = Stream::open(0).await;
         assert_eq!(stream.create(1, 0, 100).await.unwrap(), 100);
-        stream.bypass.rollback_detector.watched(101);
+        stream.tracker.rollback_detector.watched(101);
         assert_eq!(stream.create(2, 50, 100).await.unwrap(), 101, "nothing is left out for this one");
         assert!(matches!(stream.create(3, 0, 100).await, Err(CallFailure::Broken(_))));
     }
@@ -327,15 +329,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn b40_a_stream_from_before_a_restore_does_not_bring_its_revisions_back() {
         let mut stream = Stream::open(100).await;
-        stream.bypass.rollback_detector.forget();
+        stream.tracker.rollback_detector.forget();
         assert_eq!(stream.send(1, 101, &[101]).await, Some((101, vec![101])));
-        assert_eq!(stream.bypass.rollback_detector.revision(), 0);
+        assert_eq!(stream.tracker.rollback_detector.revision(), 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn b45_a_renewal_by_a_lagging_member_has_the_known_revision() {
-        let (bypass, (member, responses)) = (MirrorBypass::new(None), channel());
-        let mut responses = ResponseReader::new(bypass.raise_headers(grpc::respond(responses)).into());
+        let (tracker, (member, responses)) = (RevisionTracker::without_mirror(), channel());
+        let mut responses = ResponseReader::new(tracker.raise_headers(grpc::respond(responses)).into());
         for (sent, received) in [(100, 100), (90, 100), (200, 200), (100, 200)] {
             let renewal = |revision| LeaseKeepAliveResponse { header: at(revision), id: 7, ttl: 5 };
             member.send(Ok(Frame::data(grpc::encode(&renewal(sent))))).unwrap();

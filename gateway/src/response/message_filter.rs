@@ -5,20 +5,21 @@ use forebay_edge::{Body, BoxError, grpc::PREFIX};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
 
-use crate::request::{call::CallFailure, watch_responses::HEAD_BYTES};
+use super::watch_scanner::HEAD_BYTES;
+use crate::request::call::CallFailure;
 
 /// The largest message that is taken out. A larger one breaks the stream, and its client opens another one.
 const TAKEN_BYTES_MAX: usize = 16 << 20;
 
 /// The next part of a stream.
-pub(super) enum StreamPart {
+pub(crate) enum StreamPart {
     /// Bytes of messages that pass, or the trailers.
     Passed(Frame<Bytes>),
     /// A whole message, with its prefix.
     Taken(Bytes),
 }
 
-pub(super) struct MessageFilter {
+pub(crate) struct MessageFilter {
     body: Body,
     /// Bytes that were read and not returned yet.
     pending: Bytes,
@@ -27,13 +28,13 @@ pub(super) struct MessageFilter {
 }
 
 impl MessageFilter {
-    pub(super) fn new(body: Body) -> MessageFilter {
+    pub(crate) fn new(body: Body) -> MessageFilter {
         MessageFilter { body, pending: Bytes::new(), left: 0 }
     }
 
     /// Returns the next part. `passes` gets the prefix and the first [`HEAD_BYTES`] of a message. If it returns false,
     /// it may be asked again.
-    pub(super) async fn next(
+    pub(crate) async fn next(
         &mut self,
         mut passes: impl FnMut(&Bytes) -> bool,
     ) -> Result<Option<StreamPart>, BoxError> {

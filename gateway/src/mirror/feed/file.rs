@@ -28,14 +28,17 @@ use forebay_storage::{
 use serde::{Deserialize, Serialize};
 
 use self::writer::{FileWriter, WriterState};
-use super::{key_ranges::key_and_range_end, metrics::MirrorMetrics, rollback_detector::UpstreamPosition};
+use crate::{
+    mirror::{key_ranges::key_and_range_end, metrics::MirrorMetrics},
+    monotonic_reads::rollback_detector::UpstreamPosition,
+};
 
 const CHECKPOINT_BUCKET: &[u8] = b"mirror";
 const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 
 /// The reason why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FileError {
+pub(crate) enum FileError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("another gateway uses the directory; give each its own --data-dir")]

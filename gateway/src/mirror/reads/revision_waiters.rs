@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 /// The revision that readers can see, and the tasks that wait for later ones.
 #[derive(Debug, Default)]
-pub(super) struct RevisionWaiters {
+pub(crate) struct RevisionWaiters {
     revision: AtomicI64,
     waiting: Mutex<BinaryHeap<Reverse<RevisionWaiter>>>,
 }
@@ -25,12 +25,12 @@ struct RevisionWaiter {
 
 impl RevisionWaiters {
     /// Returns the revision that readers can see.
-    pub(super) fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revision.load(Ordering::Acquire)
     }
 
     /// Call this when readers can see `revision`. It wakes the tasks that waited for it.
-    pub(super) fn advance(&self, revision: i64) {
+    pub(crate) fn advance(&self, revision: i64) {
         let mut waiting = self.waiting.lock();
         self.revision.fetch_max(revision, Ordering::AcqRel);
         while waiting.peek().is_some_and(|Reverse(first)| first.revision <= revision) {
@@ -42,7 +42,7 @@ impl RevisionWaiters {
     }
 
     /// Waits until readers can see `revision`. There is no time limit: the caller must set one.
-    pub(super) async fn wait(&self, revision: i64) {
+    pub(crate) async fn wait(&self, revision: i64) {
         if self.revision() >= revision {
             return;
         }

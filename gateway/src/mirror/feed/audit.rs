@@ -19,8 +19,10 @@ use forebay_proto::{
 };
 use tonic::Status;
 
-use super::key_ranges::key_and_range_end;
-use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
+use crate::{
+    mirror::key_ranges::key_and_range_end,
+    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
+};
 
 /// How often a page is compared.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// How a response contradicts earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Rollback {
+pub(crate) enum Rollback {
     /// Another cluster answers.
     #[error("another cluster answers at the upstream's address")]
     Cluster,
@@ -23,15 +23,15 @@ pub(super) enum Rollback {
 
 /// Tracks the cluster and its highest revision, and checks every response against them.
 #[derive(Debug, Default)]
-pub(super) struct RollbackDetector(Mutex<UpstreamPosition>);
+pub(crate) struct RollbackDetector(Mutex<UpstreamPosition>);
 
 /// The cluster, the first member seen, and the highest term and revision seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct UpstreamPosition {
-    pub(super) cluster_id: u64,
-    pub(super) member_id: u64,
-    pub(super) term: u64,
-    pub(super) revision: i64,
+pub(crate) struct UpstreamPosition {
+    pub(crate) cluster_id: u64,
+    pub(crate) member_id: u64,
+    pub(crate) term: u64,
+    pub(crate) revision: i64,
     /// Incremented by [`RollbackDetector::forget`].
     epoch: u64,
 }
@@ -39,18 +39,18 @@ pub(super) struct UpstreamPosition {
 impl RollbackDetector {
     /// Returns the highest known revision of the upstream. No client has seen a later one, and no new response may be
     /// older.
-    pub(super) fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.position().revision
     }
 
     /// Returns the current position. Take it before a quorum read begins, and pass it to
     /// [`RollbackDetector::check_quorum_header`] with the response.
-    pub(super) fn position(&self) -> UpstreamPosition {
+    pub(crate) fn position(&self) -> UpstreamPosition {
         *self.0.lock()
     }
 
     /// Checks the header of the response to a quorum read. `before` is the position before the read began.
-    pub(super) fn check_quorum_header(
+    pub(crate) fn check_quorum_header(
         &self,
         header: &ResponseHeader,
         before: &UpstreamPosition,
@@ -71,7 +71,7 @@ impl RollbackDetector {
     }
 
     /// Checks the header of any other response. It may come from a member that lags.
-    pub(super) fn check_member_header(
+    pub(crate) fn check_member_header(
         &self,
         header: &ResponseHeader,
         before: &UpstreamPosition,
@@ -88,7 +88,7 @@ impl RollbackDetector {
     }
 
     /// Notes a revision of the upstream's watch. Call this before clients can see the revision.
-    pub(super) fn watched(&self, revision: i64) {
+    pub(crate) fn watched(&self, revision: i64) {
         let mut position = self.0.lock();
         position.revision = position.revision.max(revision);
     }
@@ -103,14 +103,14 @@ impl RollbackDetector {
     }
 
     /// Forgets everything that was learnt from the upstream.
-    pub(super) fn forget(&self) {
+    pub(crate) fn forget(&self) {
         let mut position = self.0.lock();
         *position = UpstreamPosition { epoch: position.epoch + 1, ..UpstreamPosition::default() };
     }
 
     /// Returns the header fields for responses from the mirror. They name the member that was seen first, so that
     /// clients always see the same one, and the highest term.
-    pub(super) fn header(&self) -> HeaderBase {
+    pub(crate) fn header(&self) -> HeaderBase {
         let UpstreamPosition { cluster_id, member_id, term, .. } = self.position();
         HeaderBase { cluster_id, member_id, raft_term: term }
     }

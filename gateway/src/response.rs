@@ -1,4 +1,11 @@
 //! Reads a gRPC response message by message, for the few calls whose responses the gateway reads.
+//!
+//! All other responses pass as bytes. The submodules look into those while they pass, without collecting them.
+
+pub(crate) mod counter;
+pub(crate) mod header;
+pub(crate) mod message_filter;
+pub(crate) mod watch_scanner;
 
 use std::pin::Pin;
 
@@ -7,13 +14,12 @@ use forebay_edge::{
     Body, Response,
     grpc::{self, PREFIX},
 };
-use forebay_proto::{Error, etcdserverpb::ResponseHeader};
+use forebay_proto::Error;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
-use prost::Message as _;
 use tonic::Status;
 
-use super::call::CallFailure;
+use crate::request::call::CallFailure;
 
 /// Default limit for one message. The calls that use it have small responses.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -143,17 +149,3 @@ pub(crate) fn status_text(headers: &HeaderMap) -> String {
 pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
     status_text(headers) == Error::TooManyRequests.message()
 }
-
-/// Decodes the header at the beginning of a response. Returns `None` if `data` does not contain all of it.
-pub(crate) fn header(data: &Bytes) -> Option<ResponseHeader> {
-    let mut message = data.get(grpc::PREFIX..)?;
-    if message.first() != Some(&HEADER_TAG) {
-        return None;
-    }
-    message.advance(1);
-    let len = prost::encoding::decode_varint(&mut message).ok()?;
-    ResponseHeader::decode(message.get(..usize::try_from(len).ok()?)?).ok()
-}
-
-/// Protobuf key of field 1, for a value with a length.
-const HEADER_TAG: u8 = 0x0a;

@@ -9,11 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, Ranges};
-use forebay_proto::{
-    KeyRange,
-    etcdserverpb::{WatchCreateRequest, WatchResponse},
-    mvccpb::Event,
-};
+use forebay_proto::{KeyRange, etcdserverpb::WatchResponse, mvccpb::Event};
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tokio::{
@@ -24,23 +20,25 @@ use tonic::Status;
 
 use super::{
     audit::{self, AuditCursor, AuditResult, audit},
-    config::MirrorConfig,
-    feed_error::{FeedError, denial},
+    error::{FeedError, denial},
     file::MirrorFile,
-    key_ranges::key_and_range_end,
-    quorum_read_request::ReadCheck,
-    rollback_detector::Rollback,
-    state::{MirrorState, ServingMirror},
-    upstream_watch::{open, request_progress},
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
 };
 use crate::{
-    own_calls::{caller::UpstreamCaller, credentials::GatewayUser, identity::CallerIdentity},
-    request::response_reader::{self, ResponsePart},
+    mirror::{
+        config::MirrorConfig,
+        key_ranges::key_and_range_end,
+        reads::quorum_read_request::ReadCheck,
+        state::{MirrorState, ServingMirror},
+        upstream_watch::{OPEN_MAX, compacted_revision, open, request_progress, watcher},
+    },
+    monotonic_reads::rollback_detector::Rollback,
+    own_calls::{credentials::GatewayUser, identity::CallerIdentity},
+    response::{self, ResponsePart},
 };
 
 /// How often the upstream is asked for its revision.
-pub(super) const HEARTBEAT: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
 /// How long a stream may deliver no events while the upstream has a later revision than the mirror. After that, the
 /// stream counts as dead.
 ///
@@ -52,8 +50,6 @@ const STALL_LONGEST: Duration = Duration::from_secs(60);
 const PAST_MAX: Duration = Duration::from_secs(5);
 /// The assumed speed of a list. A mirror with a large file may lag for as much longer as a new list would take.
 const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
-/// How long opening a stream may take.
-const OPEN_MAX: Duration = Duration::from_secs(3);
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -191,7 +187,7 @@ impl WatchTail<'_> {
                 reply = replies.next() => match reply {
                     Ok(ResponsePart::Message(message)) => self.receive(&mut protocol, message, &mut progress_requested),
                     Ok(ResponsePart::End(trailers)) => {
-                        tracing::debug!(status = %response_reader::status(&trailers), "the upstream ended the watch");
+                        tracing::debug!(status = %response::status(&trailers), "the upstream ended the watch");
                         Err(StreamEnd::Reopen("ended"))
                     }
                     Err(_) => Err(StreamEnd::Reopen("broken")),
@@ -379,32 +375,4 @@ async fn next_rollback(rollbacks: &mut watch::Receiver<Option<Rollback>>) -> Rol
 /// Returns the range for which the gateway's own rounds check the permission. `None` if the gateway calls anonymously.
 pub(super) fn own_range(state: &MirrorState, identity: &CallerIdentity, ranges: &Ranges) -> Option<KeyRange> {
     if state.may_be_user(identity) { ranges.iter().next() } else { None }
-}
-
-/// Finds the revision of the upstream's last compaction, which must be above `below`.
-///
-/// A watch that starts at a compacted revision is cancelled with the revision of the compaction. This one watches a
-/// single key, so the upstream has no history to read.
-pub(super) async fn compacted_revision(
-    caller: &UpstreamCaller,
-    identity: &CallerIdentity,
-    key: Bytes,
-    below: i64,
-) -> Option<i64> {
-    let result = async {
-        let (_requests, mut replies) = open(caller, identity, vec![watcher(&KeyRange::Key(key), below)]).await.ok()?;
-        while let Ok(ResponsePart::Message(message)) = replies.next().await {
-            let response = WatchResponse::decode(message).ok()?;
-            if response.canceled {
-                return Some(response.compact_revision).filter(|revision| *revision > 0);
-            }
-        }
-        None
-    };
-    time::timeout(OPEN_MAX, result).await.ok()?
-}
-
-fn watcher(range: &KeyRange, start_revision: i64) -> WatchCreateRequest {
-    let (key, range_end) = key_and_range_end(range);
-    WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }

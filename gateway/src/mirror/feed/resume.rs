@@ -15,8 +15,11 @@ use forebay_keyspace::mirror::MirrorReader;
 use forebay_proto::{KeyRange, etcdserverpb::RangeRequest};
 use tonic::Status;
 
-use super::{audit, key_ranges::key_and_range_end};
-use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
+use super::audit;
+use crate::{
+    mirror::key_ranges::key_and_range_end,
+    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
+};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;

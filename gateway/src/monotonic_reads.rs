@@ -1,4 +1,4 @@
-//! Forwards calls past the mirror, and keeps clients from seeing an older state than before.
+//! Keeps clients from seeing an older state than before, in the responses that the upstream gives.
 //!
 //! Any member may answer a forwarded call. If that member lags, its response may be older than one that the client has
 //! already seen. So this layer notes the revision of every response, and handles older ones:
@@ -12,16 +12,13 @@
 //! - Renewals of leases: as those other unary calls.
 //! - Watches that the mirror does not serve: see [`watch`].
 
-mod message_filter;
+pub(crate) mod rollback_detector;
 mod watch;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use forebay_edge::{
-    Body, BoxError, Meter, Response,
-    grpc::{self, PREFIX},
-};
+use bytes::Bytes;
+use forebay_edge::{Body, BoxError, Meter, Response, grpc};
 use forebay_keyspace::eval;
 use forebay_policies::Rpc;
 use forebay_proto::{
@@ -32,43 +29,38 @@ use forebay_proto::{
 use futures::{FutureExt as _, stream};
 use http::{HeaderMap, request::Parts};
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::StreamBody;
 use prost::Message as _;
 use tokio::time::{self, Instant};
 
-use self::message_filter::{MessageFilter, StreamPart};
-use super::{
-    mirror_view::MirrorView,
-    rollback_detector::{Rollback, RollbackDetector, UpstreamPosition},
-    state::MirrorState,
-};
-use crate::request::{
-    admitted::AdmittedRequest,
-    buffered_request::rejoin,
-    call::{Call, CallFailure, Handler, SkippableLayer},
-    response_reader::header,
+use self::rollback_detector::{Rollback, RollbackDetector, UpstreamPosition};
+use crate::{
+    request::{
+        admitted::AdmittedRequest,
+        call::{Call, CallFailure, Handler, SkippableLayer},
+    },
+    response::{
+        header::{header, raise_revision, read_header, with_revision},
+        message_filter::{MessageFilter, StreamPart},
+    },
 };
 
 /// How long a quorum may take to answer a serializable read, after a lagging member answered it with an old state.
 const QUORUM_MAX: Duration = Duration::from_secs(2);
 
-/// Upper bound for the length of a response header, including the bytes before it.
-const HEADER_MAX: usize = 128;
-
-/// Layer that forwards calls past the mirror, and checks the revisions of their responses.
-pub(crate) struct BypassLayer<S> {
+/// Checks the revisions in the responses to forwarded calls.
+pub(crate) struct MonotonicReadLayer<S> {
     inner: Arc<S>,
-    bypass: MirrorBypass,
+    tracker: RevisionTracker,
 }
 
-impl<S> BypassLayer<S> {
-    pub(crate) fn new(inner: S, mirror: Option<&MirrorView>) -> BypassLayer<S> {
-        let bypass = MirrorBypass::new(mirror.map(|MirrorView(state)| Arc::clone(state)));
-        BypassLayer { inner: Arc::new(inner), bypass }
+impl<S> MonotonicReadLayer<S> {
+    pub(crate) fn new(inner: S, tracker: RevisionTracker) -> MonotonicReadLayer<S> {
+        MonotonicReadLayer { inner: Arc::new(inner), tracker }
     }
 }
 
-impl<S: Handler> SkippableLayer for BypassLayer<S> {
+impl<S: Handler> SkippableLayer for MonotonicReadLayer<S> {
     type Inner = S;
 
     fn inner(&self) -> &S {
@@ -76,17 +68,17 @@ impl<S: Handler> SkippableLayer for BypassLayer<S> {
     }
 }
 
-impl<S: Handler> Handler for BypassLayer<S> {
+impl<S: Handler> Handler for MonotonicReadLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
-        let BypassLayer { inner, bypass } = self;
-        let before = bypass.rollback_detector.position();
+        let MonotonicReadLayer { inner, tracker } = self;
+        let before = tracker.rollback_detector.position();
         match ResponseRevision::to(&call) {
             ResponseRevision::Any => inner.handle(call).await,
-            ResponseRevision::Watch => watch::forward(bypass, inner, call).boxed().await,
-            ResponseRevision::Headers => Ok(bypass.raise_headers(*inner.handle(call).await?).into()),
+            ResponseRevision::Watch => watch::forward(tracker, inner, call).boxed().await,
+            ResponseRevision::Headers => Ok(tracker.raise_headers(*inner.handle(call).await?).into()),
             ResponseRevision::Present => {
                 let response = inner.handle(call).await?;
-                Ok(bypass.record_when_sent(response, before))
+                Ok(tracker.record_when_sent(response, before))
             }
             ResponseRevision::Header => {
                 let (response_header, response) = read_header(inner.handle(call).await?).boxed().await?;
@@ -97,13 +89,13 @@ impl<S: Handler> Handler for BypassLayer<S> {
                     response_header => {
                         response_header
                             .iter()
-                            .for_each(|response_header| bypass.record_header(response_header, &before));
+                            .for_each(|response_header| tracker.record_header(response_header, &before));
                         Ok(response)
                     }
                 }
             }
             ResponseRevision::Local(linearizable_request) => {
-                bypass.read(&**inner, call, linearizable_request, before).boxed().await
+                tracker.read(&**inner, call, linearizable_request, before).boxed().await
             }
             ResponseRevision::LocalStream(linearizable_request) => {
                 let (head, _) = call.request.into_parts();
@@ -115,10 +107,9 @@ impl<S: Handler> Handler for BypassLayer<S> {
 
 /// Compares responses with the highest revision that clients have seen. Clones share their state.
 #[derive(Clone)]
-pub(super) struct MirrorBypass {
+pub(crate) struct RevisionTracker {
     rollback_detector: Arc<RollbackDetector>,
-    /// State of the mirror, if there is one.
-    state: Option<Arc<MirrorState>>,
+    on_rollback: Arc<dyn Fn(Rollback) + Send + Sync>,
 }
 
 /// The kind of revision in a response's header.
@@ -185,34 +176,41 @@ fn linearizable(mut txn: TxnRequest) -> TxnRequest {
     txn
 }
 
-impl MirrorBypass {
-    /// With the state of a mirror, the highest revision is shared with that mirror.
-    pub(super) fn new(state: Option<Arc<MirrorState>>) -> MirrorBypass {
-        MirrorBypass {
-            rollback_detector: state.as_ref().map_or_else(Arc::default, |state| Arc::clone(&state.rollback_detector)),
-            state,
-        }
+impl RevisionTracker {
+    /// Creates a tracker that shares the highest revision with a mirror. `on_rollback` must make the detector forget
+    /// the upstream's position, now or later.
+    pub(crate) fn new(
+        rollback_detector: Arc<RollbackDetector>,
+        on_rollback: impl Fn(Rollback) + Send + Sync + 'static,
+    ) -> RevisionTracker {
+        RevisionTracker { rollback_detector, on_rollback: Arc::new(on_rollback) }
+    }
+
+    /// Creates the tracker of a gateway without a mirror.
+    pub(crate) fn without_mirror() -> RevisionTracker {
+        let rollback_detector = Arc::<RollbackDetector>::default();
+        RevisionTracker::new(Arc::clone(&rollback_detector), move |_| rollback_detector.forget())
     }
 
     /// Gives each message of a stream at least the highest known revision.
-    pub(super) fn raise_headers(&self, response: Response) -> Response {
+    pub(crate) fn raise_headers(&self, response: Response) -> Response {
         if grpc::code(response.headers()).is_some() {
             return response;
         }
         let opened = self.rollback_detector.position();
-        let next = move |(mut filter, bypass): (MessageFilter, MirrorBypass)| async move {
+        let next = move |(mut filter, tracker): (MessageFilter, RevisionTracker)| async move {
             let passes = |head: &Bytes| {
                 let Some(response_header) = header(head) else { return true };
-                bypass.record_member_header(&response_header, &opened);
-                !is_older(&response_header, &bypass.rollback_detector.position())
+                tracker.record_member_header(&response_header, &opened);
+                !is_older(&response_header, &tracker.rollback_detector.position())
             };
             let frame = filter.next(passes).await?.map(|part| match part {
                 StreamPart::Passed(frame) => frame,
                 StreamPart::Taken(old) => {
-                    Frame::data(with_revision(&old, bypass.rollback_detector.revision()).unwrap_or(old))
+                    Frame::data(with_revision(&old, tracker.rollback_detector.revision()).unwrap_or(old))
                 }
             });
-            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, bypass))))
+            Ok::<_, BoxError>(frame.map(|frame| (frame, (filter, tracker))))
         };
         response
             .map(|body| Body::new(StreamBody::new(stream::try_unfold((MessageFilter::new(body), self.clone()), next))))
@@ -249,8 +247,8 @@ impl MirrorBypass {
         if grpc::code(response.headers()).is_some() {
             return response;
         }
-        let bypass = self.clone();
-        response.map(|body| body.metered(HeaderRecorder { bypass, before, done: false })).into()
+        let tracker = self.clone();
+        response.map(|body| body.metered(HeaderRecorder { tracker, before, done: false })).into()
     }
 
     fn record_header(&self, response_header: &ResponseHeader, before: &UpstreamPosition) {
@@ -258,7 +256,7 @@ impl MirrorBypass {
             return;
         }
         if let Err(rollback) = self.rollback_detector.check_quorum_header(response_header, before) {
-            self.report_rollback(rollback);
+            (self.on_rollback)(rollback);
         }
     }
 
@@ -266,13 +264,6 @@ impl MirrorBypass {
     fn record_member_header(&self, response_header: &ResponseHeader, opened: &UpstreamPosition) {
         // A stream of another cluster may be a remnant. Only a quorum read decides that the upstream was replaced.
         let _ = self.rollback_detector.check_member_header(response_header, opened);
-    }
-
-    fn report_rollback(&self, rollback: Rollback) {
-        match &self.state {
-            Some(state) => state.report_rollback(rollback),
-            None => self.rollback_detector.forget(),
-        }
     }
 }
 
@@ -294,7 +285,7 @@ fn framed(
 
 /// Reads the header of a response before the client gets it.
 struct HeaderRecorder {
-    bypass: MirrorBypass,
+    tracker: RevisionTracker,
     before: UpstreamPosition,
     done: bool,
 }
@@ -304,63 +295,9 @@ impl Meter for HeaderRecorder {
         if !std::mem::replace(&mut self.done, true)
             && let Some(response_header) = header(data)
         {
-            self.bypass.record_header(&response_header, &self.before);
+            self.tracker.record_header(&response_header, &self.before);
         }
     }
 
     fn trailers(&mut self, _: &HeaderMap) {}
-}
-
-/// Waits for the header of a response. Returns the header, if there is one, and the unchanged response.
-async fn read_header(response: Box<Response>) -> Result<(Option<ResponseHeader>, Box<Response>), CallFailure> {
-    if let Some((data, _)) = response.body().whole() {
-        return Ok((header(data), response));
-    }
-    if grpc::code(response.headers()).is_some() {
-        return Ok((None, response));
-    }
-    let (head, mut body) = response.into_parts();
-    let mut buffered = Bytes::new();
-    loop {
-        let response_header = header(&buffered);
-        if response_header.is_some() || buffered.len() > HEADER_MAX {
-            return Ok((response_header, Response::from_parts(head, rejoin(VecDeque::from([buffered]), body)).into()));
-        }
-        let Some(frame) = body.frame().await else {
-            return Err(CallFailure::Broken("the upstream ended its response without a status".into()));
-        };
-        match frame.map_err(CallFailure::from_body)?.into_data() {
-            Ok(data) if buffered.is_empty() => buffered = data,
-            Ok(data) => buffered = [buffered, data].concat().into(),
-            Err(frame) => {
-                let trailers = frame.into_trailers().unwrap_or_default();
-                return Ok((None, Response::from_parts(head, Body::with_trailers(buffered, trailers)).into()));
-            }
-        }
-    }
-}
-
-/// Replaces the revision in the header of a response. The first frame must contain the whole header.
-async fn raise_revision(response: Box<Response>, revision: i64) -> Result<Box<Response>, CallFailure> {
-    let (head, mut body) = response.into_parts();
-    let first = body.frame().await.and_then(Result::ok).and_then(|frame| frame.into_data().ok());
-    let data =
-        first.ok_or_else(|| CallFailure::Broken("the first frame of the upstream's response is missing".into()))?;
-    let raised = with_revision(&data, revision).unwrap_or(data);
-    Ok(Response::from_parts(head, rejoin(VecDeque::from([raised]), body)).into())
-}
-
-fn with_revision(data: &Bytes, revision: i64) -> Option<Bytes> {
-    let response_header = header(data)?;
-    let [flag, length @ ..] = *data.first_chunk::<PREFIX>()?;
-    // Tag and length take one byte each, because the header is shorter than 128 bytes.
-    let header_end = PREFIX + 2 + response_header.encoded_len();
-    let raised = ResponseHeader { revision: revision.max(response_header.revision), ..response_header };
-    let grown = raised.encoded_len() - response_header.encoded_len();
-    let mut out = BytesMut::with_capacity(data.len() + grown);
-    out.put_u8(flag);
-    out.put_u32(u32::from_be_bytes(length) + u32::try_from(grown).ok()?);
-    prost::encoding::message::encode(1, &raised, &mut out);
-    out.put_slice(data.get(header_end..)?);
-    Some(out.freeze())
 }

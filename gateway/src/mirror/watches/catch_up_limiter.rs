@@ -35,7 +35,7 @@ const COOLDOWN_FACTOR: u32 = 7;
 const COOLDOWN_MAX: Duration = Duration::from_secs(5);
 
 /// Hands out the permits for the catch-ups of a gateway.
-pub(super) struct CatchUpLimiter {
+pub(crate) struct CatchUpLimiter {
     short: PermitPool,
     long: PermitPool,
 }
@@ -55,7 +55,7 @@ impl Default for CatchUpLimiter {
 /// Permit to receive past events.
 ///
 /// A catch-up must drop its permit when it stops receiving, because its client does not read or because nothing comes.
-pub(super) struct CatchUpPermit {
+pub(crate) struct CatchUpPermit {
     /// `None` only while this value is dropped.
     permit: Option<OwnedSemaphorePermit>,
     waiting: Arc<AtomicUsize>,
@@ -68,7 +68,7 @@ pub(super) struct CatchUpPermit {
 
 impl CatchUpLimiter {
     /// Waits for a permit. `is_long` says whether the catch-up has already used up a short permit.
-    pub(super) async fn next(&self, is_long: bool) -> CatchUpPermit {
+    pub(crate) async fn next(&self, is_long: bool) -> CatchUpPermit {
         let (pool, bytes) = if is_long { (&self.long, LONG_BYTES) } else { (&self.short, SHORT_BYTES) };
         let _waiting = WaiterCount::of(&pool.waiting);
         let permit = Arc::clone(&pool.free).acquire_owned().await.expect("the semaphore is never closed");
@@ -76,7 +76,7 @@ impl CatchUpLimiter {
     }
 
     /// Returns a permit to continue without a pause, if no long catch-up waits for one.
-    pub(super) fn try_acquire_long(&self) -> Option<CatchUpPermit> {
+    pub(crate) fn try_acquire_long(&self) -> Option<CatchUpPermit> {
         // The semaphore gives returned permits to waiting catch-ups first.
         let permit = Arc::clone(&self.long.free).try_acquire_owned().ok()?;
         Some(self.long.wrap_permit(permit, LONG_BYTES))
@@ -97,7 +97,7 @@ impl PermitPool {
 
 impl CatchUpPermit {
     /// Counts received bytes. Returns true if the permit is used up.
-    pub(super) fn is_spent_by(&mut self, bytes: usize) -> bool {
+    pub(crate) fn is_spent_by(&mut self, bytes: usize) -> bool {
         self.received = Some(Instant::now());
         self.bytes = self.bytes.saturating_sub(bytes);
         self.bytes == 0

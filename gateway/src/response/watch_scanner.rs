@@ -11,7 +11,7 @@ use forebay_proto::{
 };
 use prost::Message as _;
 
-use super::protobuf::{FieldValue, next_field};
+use crate::protobuf::{FieldValue, next_field};
 
 /// Bytes at the start of a message that are read. The header, the IDs and the flags stand there, before the events.
 pub(crate) const HEAD_BYTES: usize = 160;

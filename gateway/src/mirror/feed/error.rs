@@ -4,11 +4,12 @@ use forebay_keyspace::mirror::Desync;
 use forebay_proto::Error;
 use tonic::{Code, Status};
 
-use super::{file::FileError, rollback_detector::Rollback, watch_protocol::ProtocolViolation};
+use super::{file::FileError, watch_protocol::ProtocolViolation};
+use crate::monotonic_reads::rollback_detector::Rollback;
 
 /// Reason why there is no mirror at the moment.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FeedError {
+pub(crate) enum FeedError {
     /// The upstream is unreachable or returned an error.
     #[error("a request to the upstream failed: {0}")]
     Unreachable(Status),
@@ -52,7 +53,7 @@ const DENIALS: [Error; 5] =
     [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision, Error::PermissionDenied, Error::AuthFailed];
 
 /// Returns the status for the reason of a cancelled watch, if the reason is a denied permission.
-pub(super) fn denial(reason: &str) -> Option<Status> {
+pub(crate) fn denial(reason: &str) -> Option<Status> {
     DENIALS.iter().find(|error| reason.ends_with(error.message())).map(|error| (*error).into())
 }
 

@@ -33,7 +33,7 @@ pub(super) enum WatchError {
 
 /// A message that a correct upstream never sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ProtocolViolation {
+pub(crate) enum ProtocolViolation {
     #[error("the watch response has a different cluster ID")]
     Cluster,
     #[error("the watch of all keys skipped a revision")]
@@ -188,7 +188,7 @@ impl WatchProtocol {
 
 /// Removes the last revision from a fragment's events and returns it, because the next fragment may continue it. All
 /// earlier revisions are complete.
-pub(super) fn split_unfinished(events: &mut Vec<Event>) -> Vec<Event> {
+pub(crate) fn split_unfinished(events: &mut Vec<Event>) -> Vec<Event> {
     let last = events.last().map_or(0, mod_revision);
     let whole = events.iter().rposition(|event| mod_revision(event) != last).map_or(0, |before| before + 1);
     events.split_off(whole)
@@ -200,7 +200,7 @@ fn mod_revision(event: &Event) -> i64 {
 
 /// Returns whether members of this version send progress notifications only after all events that they cover. Older
 /// releases may send them too early.
-pub(super) fn has_reliable_progress(version: (u32, u32, u32)) -> bool {
+pub(crate) fn has_reliable_progress(version: (u32, u32, u32)) -> bool {
     match version {
         (3, 4, patch) => patch >= 25,
         (3, 5, patch) => patch >= 8,
