@@ -7,86 +7,65 @@
 //! requests a seat in fair order.
 //!
 //! The crate `forebay-policies` makes the decisions. This module has the bytes, the clock and the waiting tasks. Every
-//! call passes `admit`, where `identity` finds its client, and ends in `settle`, which hands it to `reporting`. Calls
-//! that reach the upstream also pass `flowcontrol`. `housekeeping`, `policy_file`, `shares` and `upstream_quotas` work
-//! in the background. The other files concern only the calls that their names say.
+//! call passes `admit`, where `identity` finds its client and `charge` applies its rule's limits, and ends in `settle`.
+//! Calls that reach the upstream also pass `flowcontrol`. `housekeeping`, `policy_file` and `shared_rates` work in the
+//! background. The other files concern only the calls that their names say.
 
+pub(crate) mod active_policy;
 mod admit;
+mod charge;
 pub(crate) mod config;
 pub(crate) mod flowcontrol;
 mod housekeeping;
 pub(crate) mod identity;
 mod lists;
-mod login_limiter;
 mod logins;
 mod memory;
 pub(crate) mod metrics;
 mod namespace;
 mod policy_file;
 pub(crate) mod quotas;
+mod receive;
 pub(crate) mod refusal;
-mod refusal_log;
-mod reporting;
 mod settle;
-mod shares;
-mod upstream_quotas;
+mod shared_rates;
 mod watches;
 
 use std::{
-    hash::RandomState,
-    num::NonZeroU32,
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
-use forebay_policies::{
-    Accounts, Policy, SizeEstimates, WatchCounts, accounting::Accounting, failed_logins::FailedLoginLimiter,
-};
-use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use forebay_policies::{Accounts, Policy, SizeEstimates, WatchCounts};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 pub(crate) use self::{
-    admit::AdmitLayer,
-    flowcontrol::{active_policy::ActivePolicy, seat_layer::SeatLayer, seats::now},
-    lists::PagedListLayer,
-    metrics::AdmissionMetrics,
-    quotas::QuotaLayer,
+    active_policy::ActivePolicy, admit::AdmitLayer, flowcontrol::seat_layer::SeatLayer, lists::PagedListLayer,
+    metrics::AdmissionMetrics, quotas::QuotaLayer,
+};
+use self::{
+    charge::ConcurrencyWaiters,
+    flowcontrol::pressure::Pressure,
+    identity::Identities,
+    logins::LoginLimiter,
+    memory::MemoryLimiter,
+    quotas::{ByteCounts, ObjectBudgets, upstream_quotas::UpstreamQuotas},
 };
 pub use self::{
     config::AdmissionConfig,
     identity::OwnCall,
     policy_file::{PolicyError, PolicyFile},
 };
-use self::{
-    flowcontrol::pressure::Pressure,
-    identity::Identities,
-    login_limiter::LoginLimiter,
-    memory::MemoryLimiter,
-    quotas::{ByteQuotas, ObjectBudgets},
-    refusal_log::RefusalLog,
-    upstream_quotas::UpstreamQuotas,
-};
-use crate::{
-    operator::{
-        admin_token::AdminToken, recent::RecentActivity, tap::TapSubscribers, traffic_recorder::TrafficRecorder,
-    },
-    own_calls::gateway_client::GatewayClient,
-};
+use crate::{operator::admin_token::AdminToken, own_calls::gateway_client::GatewayClient, reporting::Reporter};
 
 /// The longest that a request waits for its admission. etcd's clients give up after five seconds, and their next
 /// attempt costs more than the wait.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Rows of the accounting. Each row has one client, prefix and method.
-const ROWS: usize = 4096;
 /// Prefixes whose object counts and sizes are remembered.
 const SIZES: usize = 20_000;
-/// The number of slashes in the prefixes of the accounting, such as `/registry/pods/default/`.
-const ACCOUNT_DEPTH: u8 = 4;
-/// The limit for log lines about slow requests.
-const SLOW_LINES: Quota = Quota::per_second(NonZeroU32::new(10).unwrap()).allow_burst(NonZeroU32::new(50).unwrap());
 
 /// The state that the layers of admission share. Cheap to clone.
 #[derive(Clone)]
@@ -98,9 +77,6 @@ pub(crate) struct AdmissionState {
     /// The usage of every flow. It is kept when the policy changes.
     pub(crate) accounts: Mutex<Accounts>,
     pub(crate) identities: Identities,
-    /// Failed logins, which delay the next ones.
-    pub(crate) failed_logins: Mutex<FailedLoginLimiter>,
-    /// Limits the logins that run at once.
     logins: LoginLimiter,
     pub(crate) sizes: Mutex<SizeEstimates>,
     /// The text of the policy file when it was last read.
@@ -109,33 +85,19 @@ pub(crate) struct AdmissionState {
     pub(crate) watch_counts: Mutex<WatchCounts>,
     pub(crate) memory: MemoryLimiter,
     budgets: ObjectBudgets,
-    byte_quotas: ByteQuotas,
+    byte_counts: ByteCounts,
     /// Quotas that the upstream enforces.
     upstream_quotas: UpstreamQuotas,
     /// The client for the gateway's own calls to the upstream.
     pub(crate) gateway_client: OnceLock<Arc<GatewayClient>>,
     /// Notified when another policy becomes active.
     pub(crate) policy_changed: Notify,
-    /// Notified when a request ends that counted towards a limit of its rule.
-    pub(crate) ended: Notify,
-    /// Requests that wait for such a notification.
-    pub(crate) queued: AtomicU64,
+    concurrency_waiters: ConcurrencyWaiters,
     /// The load of the upstream, and how long requests wait for seats.
     pub(crate) pressure: Pressure,
     /// A client that sends this token is the operator.
     pub(crate) admin_token: Option<AdminToken>,
-    /// The load of each client, prefix and method.
-    pub(crate) accounting: Mutex<Accounting>,
-    /// The load and the refusals of the last hour.
-    pub(crate) recent: Mutex<RecentActivity>,
-    /// The requests of the last hour, to try other policies on them.
-    pub(crate) recorder: TrafficRecorder,
-    /// Receives every request that has ended, for the operator's tap.
-    pub(crate) tap: TapSubscribers,
-    /// A request that takes at least this long is slow.
-    pub(crate) slow: Duration,
-    pub(crate) slow_lines: DefaultDirectRateLimiter,
-    refusals: Mutex<RefusalLog>,
+    pub(crate) reporter: Reporter,
     pub(crate) metrics: AdmissionMetrics,
 }
 
@@ -147,28 +109,20 @@ impl Admission {
             active_policy: ArcSwap::from_pointee(ActivePolicy::new(config.policy, &metrics, None)),
             accounts: Mutex::new(Accounts::new()),
             identities: Identities::new(),
-            failed_logins: Mutex::new(FailedLoginLimiter::new(RandomState::new(), now(), 1)),
             logins: LoginLimiter::default(),
             policy_text: Mutex::default(),
             sizes: Mutex::new(SizeEstimates::new(SIZES)),
             watch_counts: Mutex::default(),
             memory,
             budgets: ObjectBudgets::default(),
-            byte_quotas: ByteQuotas::default(),
+            byte_counts: ByteCounts::default(),
             upstream_quotas: UpstreamQuotas::default(),
             gateway_client: OnceLock::new(),
             policy_changed: Notify::new(),
-            ended: Notify::new(),
-            queued: AtomicU64::new(0),
+            concurrency_waiters: ConcurrencyWaiters::default(),
             pressure: Pressure::new(),
             admin_token: config.admin_token,
-            accounting: Mutex::new(Accounting::new(ROWS)),
-            recent: Mutex::default(),
-            recorder: TrafficRecorder::new(now()),
-            tap: TapSubscribers::new(),
-            slow: config.slow_request,
-            slow_lines: RateLimiter::direct(SLOW_LINES),
-            refusals: Mutex::default(),
+            reporter: Reporter::new(config.slow_request, metrics.clone()),
             metrics,
         }))
     }

@@ -4,7 +4,7 @@ mod call_metrics;
 mod deadline;
 mod drain;
 mod error_mapping;
-mod keep_alive;
+mod lease_keep_alive;
 mod loop_guard;
 mod member_list;
 
@@ -12,6 +12,6 @@ pub(crate) use call_metrics::MetricsLayer;
 pub(crate) use deadline::DeadlineLayer;
 pub(crate) use drain::{DrainLayer, DrainSwitch};
 pub(crate) use error_mapping::ErrorMappingLayer;
-pub(crate) use keep_alive::KeepAliveLayer;
+pub(crate) use lease_keep_alive::LeaseKeepAliveLayer;
 pub(crate) use loop_guard::LoopGuardLayer;
 pub(crate) use member_list::MemberListLayer;

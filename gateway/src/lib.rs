@@ -4,6 +4,7 @@
 //! on one screen.
 
 mod admission;
+mod clock;
 mod config;
 mod endpoint_sync;
 mod gateway;
@@ -17,6 +18,7 @@ mod own_calls;
 mod probes;
 mod protobuf;
 mod registration;
+mod reporting;
 mod request;
 mod response;
 mod stack;

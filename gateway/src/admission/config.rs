@@ -35,6 +35,3 @@ impl Default for AdmissionConfig {
         }
     }
 }
-
-/// The time that each window of the accounting covers.
-pub(crate) const WINDOW: Duration = Duration::from_secs(10);

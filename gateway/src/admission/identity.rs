@@ -68,26 +68,8 @@ impl IdentityRules {
         IdentityRules { metadata, trusted, agents: policy.uses_agents() }
     }
 
-    /// The names that `policy` uses and that are not read under these rules. Requests are recorded without them.
-    pub(crate) fn unrecorded_names(&self, policy: &Policy) -> Vec<String> {
-        let mut unrecorded = Vec::new();
-        if policy.uses_agents() && !self.agents {
-            unrecorded.push("user agents are not recorded, because the active policy does not use them".to_owned());
-        }
-        if policy.uses_metadata() {
-            let wanted = IdentityRules::new(policy);
-            let key = wanted.metadata_key();
-            if key != self.metadata_key() {
-                unrecorded.push(format!("the metadata key {key} is not recorded: the active policy does not use it"));
-            } else if wanted.trusted != self.trusted {
-                let note = "names in metadata are only recorded from peers that the active policy trusts";
-                unrecorded.push(note.to_owned());
-            }
-        }
-        unrecorded
-    }
-
-    fn metadata_key(&self) -> HeaderName {
+    /// The metadata key that is read.
+    pub(crate) fn metadata_key(&self) -> HeaderName {
         self.metadata.clone().unwrap_or(CLIENT)
     }
 
@@ -206,21 +188,6 @@ mod tests {
         assert_eq!(identities.identify(&mut stranger, &identity_rules, None).0.metadata, None);
         let left: Vec<_> = stranger.headers().keys().map(HeaderName::as_str).collect();
         assert_eq!(left, ["token"], "what a stranger says about himself goes no further");
-    }
-
-    #[test]
-    fn names_that_only_another_policy_uses_are_not_recorded() {
-        let policy = |identity: &str| Policy { identity: vec![identity.parse().unwrap()], ..Policy::builtin() };
-        let unrecorded = |active: &Policy, other: &Policy| IdentityRules::new(active).unrecorded_names(other).len();
-        let [agents, tenants, teams, addresses] =
-            ["userAgent", "metadata:x-tenant", "metadata:x-team", "peerIP"].map(policy);
-        for other in [&agents, &tenants, &teams] {
-            assert_eq!((unrecorded(&addresses, other), unrecorded(other, other)), (1, 0), "{:?}", other.identity);
-            assert_eq!(unrecorded(other, &addresses), 0);
-        }
-        assert_eq!(unrecorded(&tenants, &teams), 1);
-        let trusting = Policy { trusted_peers: vec!["10.0.0.0/8".parse().unwrap()], ..tenants.clone() };
-        assert_eq!(unrecorded(&tenants, &trusting), 1);
     }
 
     #[test]

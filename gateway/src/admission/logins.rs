@@ -1,34 +1,62 @@
 //! The additional steps of a login: its permit before, and its token or wrong password afterwards.
+//!
+//! A wrong password counts only after the upstream has refused it. So that few passwords can be tried before the first
+//! refusal counts, each address may have only a few logins under way. Its other logins wait.
 
-use std::net::IpAddr;
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use forebay_edge::{Body, Response, grpc};
+use forebay_policies::failed_logins::{FailedLoginLimiter, network};
 use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
+use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{AdmissionState, flowcontrol::seats::now, refusal::Refusal};
+use super::{AdmissionState, refusal::Refusal};
 use crate::{
+    clock::now,
     request::{admitted::AdmittedRequest, call::CallFailure},
     response,
 };
 
-impl AdmissionState {
-    /// Waits until a login may start. The error tells the client how long it must wait because of earlier wrong
-    /// passwords.
-    pub(super) async fn acquire_login_permit(
-        &self,
-        address: IpAddr,
-        user: &[u8],
-    ) -> Result<OwnedSemaphorePermit, Refusal> {
-        let permit = self.logins.acquire(address).await;
-        let wait = self.failed_logins.lock().wait(now(), address, user);
-        if wait.is_zero() {
-            return Ok(permit);
-        }
-        Err(Refusal::guesses(wait))
-    }
+/// Logins that one address may have under way. A large value lets more wrong passwords through before they count. With
+/// a small value, clients that start together wait longer.
+const CONCURRENT_LOGINS_MAX: usize = 16;
+/// Number of semaphores. Addresses are distributed over them by a keyed hash, so a client cannot find out with which
+/// addresses it shares one.
+const SHARDS: usize = 1024;
 
+/// Limits how many logins run at once, and delays logins after failed ones.
+pub(super) struct LoginLimiter {
+    hasher: RandomState,
+    shards: Box<[Arc<Semaphore>]>,
+    failed: Mutex<FailedLoginLimiter>,
+}
+
+impl Default for LoginLimiter {
+    fn default() -> LoginLimiter {
+        let shards = (0..SHARDS).map(|_| Arc::new(Semaphore::new(CONCURRENT_LOGINS_MAX))).collect();
+        let failed = Mutex::new(FailedLoginLimiter::new(RandomState::new(), now(), 1));
+        LoginLimiter { hasher: RandomState::new(), shards, failed }
+    }
+}
+
+impl LoginLimiter {
+    /// Waits until a login may start. It ends when the permit is dropped. The error tells the client how long it must
+    /// wait because of earlier wrong passwords.
+    pub(super) async fn acquire(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
+        let shard = self.hasher.hash_one(network(address)) as usize % SHARDS;
+        let permit = Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed");
+        let wait = self.failed.lock().wait(now(), address, user);
+        if wait.is_zero() { Ok(permit) } else { Err(Refusal::guesses(wait)) }
+    }
+}
+
+impl AdmissionState {
     /// Remembers the user of a new token, or counts a wrong password.
     pub(super) async fn record_login(
         &self,
@@ -49,7 +77,7 @@ impl AdmissionState {
                 if response::status_text(&trailers) == Error::AuthFailed.message()
                     && let Some((address, user)) = admitted.login()
                 {
-                    self.failed_logins.lock().failed(now(), address, user);
+                    self.logins.failed.lock().failed(now(), address, user);
                 }
                 head.headers.extend(trailers);
                 Ok(Response::from_parts(head, Body::empty()).into())

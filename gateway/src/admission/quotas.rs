@@ -13,6 +13,7 @@ mod guard;
 mod object_quotas;
 mod stored_objects;
 mod superseded;
+pub(super) mod upstream_quotas;
 mod usage;
 
 use std::time::Duration;
@@ -23,7 +24,7 @@ use futures::FutureExt as _;
 use tokio::task::JoinSet;
 
 pub(crate) use self::{budget::BudgetUsage, stored_objects::StoredObject};
-pub(super) use self::{budget::ObjectBudgets, byte_counts::ByteQuotas};
+pub(super) use self::{budget::ObjectBudgets, byte_counts::ByteCounts};
 use super::{
     Admission,
     refusal::{Refusal, RefusalKind},
@@ -47,7 +48,7 @@ impl<S> QuotaLayer<S> {
     pub(crate) fn new(inner: S, admission: Admission, mirror_view: Option<MirrorView>) -> QuotaLayer<S> {
         let mut _tasks = JoinSet::new();
         if let Some(mirror_view) = mirror_view.clone() {
-            admission.0.byte_quotas.watch(mirror_view);
+            admission.0.byte_counts.watch(mirror_view);
             _tasks.spawn(admission.clone().keep_counting_bytes());
         }
         QuotaLayer { inner, admission, mirror_view, _tasks }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
+use forebay_policies::{Cost, Limit, LimitRefusal, Policy};
 use forebay_proto::{Error, rpc};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
@@ -56,6 +57,25 @@ impl Refusal {
     /// Too many logins failed, so the client must wait before the next one.
     pub(crate) fn guesses(after: Duration) -> Refusal {
         Refusal { rule: "login-guesses".into(), reason: "guesses", kind: RefusalKind::RetryAfter(after) }
+    }
+
+    /// A limit of a rule refused a request with this cost.
+    pub(crate) fn by_limit(policy: &Policy, refused: &LimitRefusal, cost: &Cost) -> Refusal {
+        let rule = policy.rule(refused.rule);
+        let kind = match (refused.limit, refused.retry_after) {
+            (Limit::RequestBytes, _) => RefusalKind::Invalid(Error::RequestTooLarge),
+            (Limit::Ops, _) => RefusalKind::Invalid(Error::TooManyOps),
+            (Limit::Objects, _) => {
+                let objects_max = rule.limits.objects.or(rule.total.objects).map_or(0, |objects_max| objects_max.0);
+                RefusalKind::TooLarge(format!(
+                    "forebay: rule {}: the range may return {} objects, but only {objects_max} are allowed; \
+                     read it with a limit",
+                    rule.name, cost.objects
+                ))
+            }
+            (_, after) => RefusalKind::RetryAfter(after.unwrap_or(Duration::from_secs(1))),
+        };
+        Refusal { rule: rule.name.as_str().into(), reason: refused.limit.name(), kind }
     }
 
     /// The gRPC code and message.

@@ -10,8 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
-use forebay_policies::{ActualCost, Client, Cost, Receipt, Request, Rpc, Work};
-use forebay_services::watch::HistoryLimiter;
+use forebay_policies::{ActualCost, Cost, Receipt, Rpc, Work};
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
@@ -19,14 +18,13 @@ use tonic::Code;
 
 use super::{
     Admission, AdmissionState,
-    flowcontrol::seats::now,
     memory::MemoryReservation,
     namespace::{ClientNamespace, rewrite_response_body},
     refusal::RefusalReport,
-    reporting::CallEnd,
 };
 use crate::{
-    operator::traffic_recorder::StreamId,
+    clock::now,
+    reporting::{CallEnd, traffic_recorder::StreamId},
     request::{admitted::AdmittedRequest, call::CallFailure},
     response::counter::{self, ResponseCounter},
 };
@@ -72,7 +70,8 @@ impl<'s> AdmittedCall<&'s AdmissionState> {
         };
         let counter = ResponseCounter::new(fields);
         let receipt = Some(receipt);
-        let stream = (admitted.rpc.work() == Work::Stream).then(|| shared.report_open_stream(&admitted, began));
+        let stream =
+            (admitted.rpc.work() == Work::Stream).then(|| shared.reporter.report_open_stream(&admitted, began));
         AdmittedCall {
             shared,
             admitted,
@@ -147,24 +146,9 @@ impl AdmittedCall {
         self.namespace.take()
     }
 
-    /// The client that sent the call.
-    pub(super) fn client(&self) -> &Client {
-        &self.admitted.client
-    }
-
-    /// The limiter that charges the client for the history that its watches read.
-    pub(super) fn history_limiter(&self) -> HistoryLimiter {
-        let (shared, admitted) = (Arc::clone(&self.shared), Arc::clone(&self.admitted));
-        HistoryLimiter(Arc::new(move |bytes| {
-            let load = bytes as u64;
-            shared.metrics.load.inc_by(load);
-            // A stream can outlive a policy, so the active one is used.
-            let policy = &shared.active_policy.load().policy;
-            let request = Request::new(&admitted.client, admitted.rpc);
-            let rule = policy.classify(&request, &admitted.cost).rule;
-            let flow = policy.flow(rule, &request);
-            shared.accounts.lock().spend(now(), policy, rule, flow, load)
-        }))
+    /// The request of the call.
+    pub(super) fn request(&self) -> &Arc<AdmittedRequest> {
+        &self.admitted
     }
 }
 
@@ -214,7 +198,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         let now = now();
         if !receipt.is_free() {
             shared.accounts.lock().settle(now, &admitted.policy.policy, receipt, load);
-            shared.ended.notify_waiters();
+            shared.concurrency_waiters.wake();
         }
         shared.metrics.load.inc_by(load);
         let end = CallEnd {
@@ -226,7 +210,7 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
             refusal: self.report.as_ref(),
             stream: self.stream,
         };
-        shared.report_call(admitted, &request, end);
+        shared.reporter.report_call(admitted, &request, end);
         if self.code == Code::Ok
             && admitted.reveals_sizes()
             && !admitted.expected.is_some_and(|expected| expected.is_met(actual, counted.total))

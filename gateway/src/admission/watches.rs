@@ -24,6 +24,7 @@ use forebay_policies::{
     ActualCost, ChargeDecision, Client, Cost, Limit, Receipt, RejectReason, Request, Rpc, SeatRequest,
 };
 use forebay_proto::{Error, KeyRange, etcdserverpb::WatchRequest};
+use forebay_services::watch::HistoryLimiter;
 use futures::{FutureExt as _, future::BoxFuture, stream, task::AtomicWaker};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -35,18 +36,14 @@ use tokio::{
 use tonic::Code;
 
 use super::{
-    Admission,
-    flowcontrol::{
-        active_policy::ActivePolicy,
-        seats::{Seats, now},
-    },
-    namespace::rewrite_response_body,
-    refusal::RefusalReport,
-    settle::AdmittedCall,
+    Admission, active_policy::ActivePolicy, flowcontrol::seats::Seats, namespace::rewrite_response_body,
+    refusal::RefusalReport, settle::AdmittedCall,
 };
 use crate::{
-    operator::traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
+    clock::now,
+    reporting::traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
     request::{
+        admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},
         summary::{WatchRequestSummary, scan_watch},
     },
@@ -70,9 +67,9 @@ pub(super) async fn open_stream(
     mut call: Box<Call>,
     mut admitted_call: Box<AdmittedCall>,
 ) -> Result<Box<Response>, CallFailure> {
-    let session = WatchSession::new(admission.clone(), admitted_call.client().clone());
+    let session = WatchSession::new(admission.clone(), admitted_call.request().client.clone());
     call.request = session.requests(mem::take(&mut call.request), message_bytes_max);
-    call.request.extensions_mut().insert(admitted_call.history_limiter());
+    call.request.extensions_mut().insert(history_limiter(admission, admitted_call.request()));
     let inner = Arc::clone(inner);
     let mut opening = async move { inner.handle(call).await }.boxed();
     tokio::select! {
@@ -98,6 +95,21 @@ pub(super) async fn open_stream(
             Ok(grpc::respond(rewrite_response_body(namespace, Rpc::Watch, body)).into())
         }
     }
+}
+
+/// The limiter that charges the client for the history that its watches read.
+fn history_limiter(admission: &Admission, admitted: &Arc<AdmittedRequest>) -> HistoryLimiter {
+    let (shared, admitted) = (Arc::clone(&admission.0), Arc::clone(admitted));
+    HistoryLimiter(Arc::new(move |bytes| {
+        let load = bytes as u64;
+        shared.metrics.load.inc_by(load);
+        // A stream can outlive a policy, so the active one is used.
+        let policy = &shared.active_policy.load().policy;
+        let request = Request::new(&admitted.client, admitted.rpc);
+        let rule = policy.classify(&request, &admitted.cost).rule;
+        let flow = policy.flow(rule, &request);
+        shared.accounts.lock().spend(now(), policy, rule, flow, load)
+    }))
 }
 
 /// Waits for a seat. The seat is held until the returned sender is dropped, for [`SEAT_HOLD_MAX`] at most.
@@ -187,7 +199,7 @@ impl Drop for OpenWatch {
             self.admission.0.accounts.lock().settle(now(), &self.policy.policy, receipt, 0);
         }
         self.admission.0.watch_counts.lock().close(&self.keys);
-        self.admission.0.recorder.close(self.recorded, now(), ActualCost::default());
+        self.admission.0.reporter.recorder.close(self.recorded, now(), ActualCost::default());
     }
 }
 
@@ -254,7 +266,7 @@ impl WatchSession {
             let class = policy.policy.classify(&request, &cost);
             let charge = shared.accounts.lock().charge(now(), &policy.policy, &class, &request, &cost, RATE_WAIT_MAX);
             if let Some(refusal) = charge.shadow {
-                shared.count_shadow(&policy.policy, refusal);
+                shared.reporter.count_shadow(&policy.policy, refusal);
             }
             let rule = policy.policy.rule(class.rule).name.clone();
             let entry = TrafficEntry {
@@ -282,14 +294,14 @@ impl WatchSession {
                         let reason = refusal.limit.name().into();
                         let report = RefusalReport { rule: rule.as_str().into(), reason, retry_after: None, text };
                         let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
-                        shared.recorder.add(&entry, began, Duration::ZERO, outcome);
+                        shared.reporter.recorder.add(&entry, began, Duration::ZERO, outcome);
                         let client = self.client.name(&policy.policy.identity);
-                        shared.report_refusal(client, Rpc::Watch, keys.start(), &report);
+                        shared.reporter.report_refusal(client, Rpc::Watch, keys.start(), &report);
                         return CreateOutcome::Refused;
                     }
                 },
             };
-            let recorded = shared.recorder.open(&entry, began);
+            let recorded = shared.reporter.recorder.open(&entry, began);
             let open = OpenWatch::new(self.admission.clone(), keys.clone(), Arc::clone(&policy), receipt, recorded);
             let flow = policy.policy.flow(class.rule, &request);
             let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };

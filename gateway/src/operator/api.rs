@@ -59,8 +59,8 @@ impl Admission {
         let limit = from_fn_with_state(Arc::new(RateLimiter::direct(POSTED_FILES)), limit_rate);
         Router::new()
             .route("/forebay/v1/top", page(|admission| admission.0.top()))
-            .route("/forebay/v1/history", page(|admission| admission.0.recent.lock().load_json()))
-            .route("/forebay/v1/refusals", page(|admission| admission.0.recent.lock().refusals_json()))
+            .route("/forebay/v1/history", page(|admission| admission.0.reporter.recent.lock().load_json()))
+            .route("/forebay/v1/refusals", page(|admission| admission.0.reporter.recent.lock().refusals_json()))
             .route("/forebay/v1/policy", page(|admission| admission.0.policy_status()))
             .route("/forebay/v1/policy/file", page(|admission| json!({"text": *admission.0.policy_text.lock()})))
             .route("/forebay/v1/policy/check", post(policy_check).layer(limit.clone()).get(unknown))
@@ -189,7 +189,7 @@ async fn policy_trial(State(admission): State<Admission>, PostedPolicy(loaded): 
 /// Sends every request from now on, one per line, for as long as the client reads. A client that reads too slowly
 /// misses some, and gets their number.
 async fn tap(State(admission): State<Admission>) -> Response {
-    let lines = stream::unfold(admission.0.tap.open(), |mut taps| async move {
+    let lines = stream::unfold(admission.0.reporter.tap.open(), |mut taps| async move {
         let line = match taps.recv().await {
             Ok(event) => event.to_string(),
             Err(RecvError::Lagged(missed)) => json!({"missed": missed}).to_string(),

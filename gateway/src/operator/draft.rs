@@ -13,7 +13,7 @@ use forebay_proto::KeyRange;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::admission::{AdmissionState, config::WINDOW};
+use crate::{admission::AdmissionState, reporting::WINDOW};
 
 /// Traffic as the accounting knows it.
 struct Traffic {
@@ -38,7 +38,7 @@ impl AdmissionState {
     /// Drafts a rule for the traffic of a row.
     pub(crate) fn draft(&self, DraftQuery { client, prefix, rpc }: DraftQuery) -> Result<Value, String> {
         let traffic = {
-            let accounting = self.accounting.lock();
+            let accounting = self.reporter.accounting.lock();
             let row = accounting.rows().iter().find(|row| {
                 row.client == client && row.rpc.name() == rpc && row.prefix.escape_ascii().to_string() == prefix
             });

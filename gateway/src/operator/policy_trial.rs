@@ -19,7 +19,10 @@ use tokio::{
     time,
 };
 
-use crate::admission::{Admission, now, quotas::StoredObject};
+use crate::{
+    admission::{Admission, identity::IdentityRules, quotas::StoredObject},
+    clock::now,
+};
 
 /// How long a dry run may take, including the wait for an earlier one. `forebay policy try` gives up after a minute.
 const TRIAL_MAX: Duration = Duration::from_secs(50);
@@ -54,13 +57,13 @@ impl Admission {
     async fn replay(&self, policy: Policy) -> Result<PolicyComparison, PolicyTrialError> {
         // A replay needs some ten times the memory of the record, so there is one at a time. Its thread goes on when
         // this future is dropped, so the thread has the lock.
-        let replay_lock = Arc::clone(&self.0.recorder.replaying).lock_owned().await;
+        let replay_lock = Arc::clone(&self.0.reporter.recorder.replaying).lock_owned().await;
         let caller = StopOnDrop::default();
         let stop = Arc::clone(&caller.0);
         let began = now();
         let admission = self.clone();
         let active_policy = self.0.active_policy.load_full();
-        let mut notes = active_policy.identity_rules.unrecorded_names(&policy);
+        let mut notes = unrecorded_names(&active_policy.identity_rules, &policy);
         if policy.namespaces != active_policy.policy.namespaces {
             notes.push("namespaces: the recorded keys have the prefixes of the active policy".to_owned());
         }
@@ -75,7 +78,7 @@ impl Admission {
             }
         }
         let prepared = task::spawn_blocking(move || {
-            let recording = admission.0.recorder.recording(began);
+            let recording = admission.0.reporter.recorder.recording(began);
             let stored = ranges(&quotas);
             let mut quotas = ReplayedQuotas::new(&quotas, &recording);
             let mut unmirrored = Vec::new();
@@ -109,4 +112,43 @@ impl Admission {
 
 fn uncounted(range: &KeyRange, error: &str) -> String {
     format!("quotas of {}: not all objects could be counted: {error}", range.start().escape_ascii())
+}
+
+/// The names that `policy` uses and that are not read under the active rules. Requests are recorded without them.
+fn unrecorded_names(active: &IdentityRules, policy: &Policy) -> Vec<String> {
+    let mut unrecorded = Vec::new();
+    if policy.uses_agents() && !active.agents {
+        unrecorded.push("user agents are not recorded, because the active policy does not use them".to_owned());
+    }
+    if policy.uses_metadata() {
+        let wanted = IdentityRules::new(policy);
+        let key = wanted.metadata_key();
+        if key != active.metadata_key() {
+            unrecorded.push(format!("the metadata key {key} is not recorded: the active policy does not use it"));
+        } else if wanted.trusted != active.trusted {
+            let note = "names in metadata are only recorded from peers that the active policy trusts";
+            unrecorded.push(note.to_owned());
+        }
+    }
+    unrecorded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_only_another_policy_uses_are_not_recorded() {
+        let policy = |identity: &str| Policy { identity: vec![identity.parse().unwrap()], ..Policy::builtin() };
+        let unrecorded = |active: &Policy, other: &Policy| unrecorded_names(&IdentityRules::new(active), other).len();
+        let [agents, tenants, teams, addresses] =
+            ["userAgent", "metadata:x-tenant", "metadata:x-team", "peerIP"].map(policy);
+        for other in [&agents, &tenants, &teams] {
+            assert_eq!((unrecorded(&addresses, other), unrecorded(other, other)), (1, 0), "{:?}", other.identity);
+            assert_eq!(unrecorded(other, &addresses), 0);
+        }
+        assert_eq!(unrecorded(&tenants, &teams), 1);
+        let trusting = Policy { trusted_peers: vec!["10.0.0.0/8".parse().unwrap()], ..tenants.clone() };
+        assert_eq!(unrecorded(&tenants, &trusting), 1);
+    }
 }

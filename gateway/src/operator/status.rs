@@ -5,14 +5,18 @@ use std::time::Duration;
 use forebay_policies::{LevelId, Mode, RuleId};
 use serde_json::{Value, json};
 
-use crate::admission::{AdmissionState, config::WINDOW, now, quotas::BudgetUsage};
+use crate::{
+    admission::{AdmissionState, quotas::BudgetUsage},
+    clock::now,
+    reporting::WINDOW,
+};
 
 impl AdmissionState {
     /// The load by client, prefix and method in the last complete window.
     pub(super) fn top(&self) -> Value {
         let seconds = WINDOW.as_secs_f64();
         let millis = |after: Option<Duration>| after.map(|after| after.as_millis() as u64);
-        let refusals = self.recent.lock().window_refusals();
+        let refusals = self.reporter.recent.lock().window_refusals();
         let refusals = refusals.iter().filter(|pair| pair.refused > 0).map(|pair| {
             json!({
                 "client": pair.client,
@@ -21,7 +25,7 @@ impl AdmissionState {
                 "retryAfterMillis": millis(pair.retry_after),
             })
         });
-        let accounting = self.accounting.lock();
+        let accounting = self.reporter.accounting.lock();
         let sums = |sums: forebay_policies::accounting::RequestSums| {
             json!({
                 "requests": sums.requests,
@@ -93,7 +97,7 @@ impl AdmissionState {
         json!({
             "name": policy.name,
             "current": self.metrics.policy_is_current.get() == 1,
-            "recordedSeconds": self.recorder.covered(now()).as_secs_f64(),
+            "recordedSeconds": self.reporter.recorder.covered(now()).as_secs_f64(),
             "rules": rules,
             "levels": levels,
         })
@@ -140,7 +144,7 @@ mod tests {
         let metrics = Metrics::new(&Registry::new()).expect("fresh names");
         let admission = Admission::new(AdmissionConfig::default(), metrics.admission.clone());
         {
-            let (mut accounting, client) = (admission.0.accounting.lock(), ClientName::User("a"));
+            let (mut accounting, client) = (admission.0.reporter.accounting.lock(), ClientName::User("a"));
             accounting.record(
                 client,
                 b"/a/",

@@ -14,7 +14,7 @@ use forebay_policies::{Client, Cost, ExpectedObjects, RangeContent, Request, Req
 use forebay_proto::KeyRange;
 
 use super::summary::{RangeSummary, RequestSummary};
-use crate::admission::{flowcontrol::active_policy::ActivePolicy, identity::TokenId};
+use crate::admission::{active_policy::ActivePolicy, identity::TokenId};
 
 /// Facts about an admitted request. They travel with the request in its [`Call`](crate::request::call::Call).
 pub(crate) struct AdmittedRequest {

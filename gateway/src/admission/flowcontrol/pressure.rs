@@ -16,7 +16,7 @@ use forebay_policies::{
 use parking_lot::Mutex;
 use rand::Rng as _;
 
-use super::seats::now;
+use crate::clock::now;
 
 /// The mean wait for a seat above which requests are shed. Waiting longer does not help, and the queues drop requests
 /// long before this.

@@ -29,16 +29,15 @@ use http_body::{Frame, SizeHint};
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{
-    active_policy::LONG_WRITES,
-    seats::{Seat, SeatFeedback, Seats, now},
-};
+use super::seats::{Seat, SeatFeedback, Seats};
 use crate::{
     admission::{
         Admission,
+        active_policy::LONG_WRITES,
         memory::{MemoryReservation, SMALL},
         refusal::{Refusal, RefusalKind},
     },
+    clock::now,
     request::{
         admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},

@@ -19,6 +19,8 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time};
 
+use crate::clock::now;
+
 /// The seats for one kind of request.
 pub(crate) struct Seats {
     state: Mutex<SeatState>,
@@ -244,11 +246,6 @@ impl Drop for Seat {
             self.end(now(), None);
         }
     }
-}
-
-/// The current time. Tests can pause this clock.
-pub(crate) fn now() -> Instant {
-    time::Instant::now().into_std()
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const UNANSWERED_MAX: Duration = Duration::from_secs(1);
 
 /// The bytes in each budget.
 #[derive(Default)]
-pub(in crate::admission) struct ByteQuotas {
+pub(in crate::admission) struct ByteCounts {
     pub(super) enforced: Mutex<MirroredUsage>,
     /// Usage of quotas in Shadow mode, which only count what they would refuse.
     pub(super) shadowed: Mutex<MirroredUsage>,
@@ -50,7 +50,7 @@ pub(super) struct MirroredUsage {
     last_id: u64,
 }
 
-impl ByteQuotas {
+impl ByteCounts {
     /// Sets the mirror whose bytes are counted.
     pub(super) fn watch(&self, mirror_view: MirrorView) {
         let _ = self.mirror_view.set(mirror_view);

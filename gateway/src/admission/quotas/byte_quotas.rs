@@ -25,7 +25,7 @@ use tonic::Code;
 
 use super::{QuotaLayer, undecided};
 use crate::{
-    admission::{Admission, AdmissionState, flowcontrol::active_policy::ActivePolicy, refusal::Refusal, wait_limit},
+    admission::{Admission, AdmissionState, active_policy::ActivePolicy, refusal::Refusal, wait_limit},
     mirror::{FilledMirror, MirrorView},
     request::{admitted::AdmittedRequest, call::CallFailure},
     response,
@@ -83,7 +83,7 @@ impl<S> QuotaLayer<S> {
         let shadowed = own_byte_quotas(shared, &active_policy, Mode::Shadow);
         if let Some(mirror) = self.mirror_view.as_ref().and_then(MirrorView::filled)
             && shadowed.clone().any(|quota| concerns(&quota))
-            && let Some(exceeded) = shared.byte_quotas.shadowed.lock().would_exceed(&mirror, shadowed, &writes)
+            && let Some(exceeded) = shared.byte_counts.shadowed.lock().would_exceed(&mirror, shadowed, &writes)
         {
             self.byte_quota_exceeded(&active_policy, &exceeded)?;
         }
@@ -97,7 +97,7 @@ impl<S> QuotaLayer<S> {
             let quotas = own_byte_quotas(shared, &active_policy, Mode::Enforce);
             let Some(quota) = quotas.clone().find(concerns) else { return Ok(None) };
             let Some((mirror_view, mirror)) = self.counting_mirror(quota, until).await? else { return Ok(None) };
-            let verdict = shared.byte_quotas.enforced.lock().admit(&mirror, quotas, &writes);
+            let verdict = shared.byte_counts.enforced.lock().admit(&mirror, quotas, &writes);
             match verdict {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),
                 // Deletes that the mirror has not seen yet may have made room, so the mirror catches up first.
@@ -182,6 +182,6 @@ impl Meter for PendingWrite {
 
 impl Drop for PendingWrite {
     fn drop(&mut self) {
-        self.admission.0.byte_quotas.enforced.lock().end_write(self.id, self.revision);
+        self.admission.0.byte_counts.enforced.lock().end_write(self.id, self.revision);
     }
 }

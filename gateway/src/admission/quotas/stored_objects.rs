@@ -30,7 +30,7 @@ pub(crate) struct StoredObject<'a> {
 impl Admission {
     /// Returns whether the mirror has every key of the range. Only then the sizes of its objects are known.
     pub(crate) fn mirrors(&self, range: &KeyRange) -> bool {
-        self.0.byte_quotas.mirror().is_some_and(|mirror| mirror.reader().ranges().covers(range))
+        self.0.byte_counts.mirror().is_some_and(|mirror| mirror.reader().ranges().covers(range))
     }
 
     /// Calls `visit` for each object in a range, if the mirror has the range. Returns `None` if not. A large range
@@ -41,7 +41,7 @@ impl Admission {
         range: &KeyRange,
         mut visit: impl FnMut(StoredObject<'_>),
     ) -> Option<Result<(), Error>> {
-        let mirror = self.0.byte_quotas.mirror().filter(|mirror| mirror.reader().ranges().covers(range))?;
+        let mirror = self.0.byte_counts.mirror().filter(|mirror| mirror.reader().ranges().covers(range))?;
         let view = mirror.reader().view();
         Some(view.evaluate(|snapshot| {
             snapshot.scan(range, view.revision(), &mut |version: &Version| {

@@ -59,16 +59,16 @@ impl AdmissionState {
         self.budgets
             .usage(policy)
             .into_iter()
-            .chain(self.byte_quotas.usage())
+            .chain(self.byte_counts.usage())
             .chain(self.upstream_quotas.usage())
             .collect()
     }
 
     /// Counts the changes that the mirror has seen by now, under the active policy.
     fn count_bytes(&self) {
-        let Some(mirror) = self.byte_quotas.mirror() else { return };
+        let Some(mirror) = self.byte_counts.mirror() else { return };
         let active_policy = self.active_policy.load_full();
-        for (mode, usage) in [(Mode::Enforce, &self.byte_quotas.enforced), (Mode::Shadow, &self.byte_quotas.shadowed)] {
+        for (mode, usage) in [(Mode::Enforce, &self.byte_counts.enforced), (Mode::Shadow, &self.byte_counts.shadowed)] {
             usage.lock().refresh(&mirror, own_byte_quotas(self, &active_policy, mode));
         }
     }

@@ -54,19 +54,19 @@ const ELECTION_MAX: Duration = Duration::from_secs(3);
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Layer that keeps the clients' keep-alive streams open.
-pub(crate) struct KeepAliveLayer<S> {
+pub(crate) struct LeaseKeepAliveLayer<S> {
     inner: Arc<S>,
     mirror: Option<MirrorView>,
 }
 
-impl<S> KeepAliveLayer<S> {
+impl<S> LeaseKeepAliveLayer<S> {
     /// Keeps the keep-alive streams of `inner` open. A mirror tells a lost leader from an election.
-    pub(crate) fn new(inner: S, mirror: Option<MirrorView>) -> KeepAliveLayer<S> {
-        KeepAliveLayer { inner: Arc::new(inner), mirror }
+    pub(crate) fn new(inner: S, mirror: Option<MirrorView>) -> LeaseKeepAliveLayer<S> {
+        LeaseKeepAliveLayer { inner: Arc::new(inner), mirror }
     }
 }
 
-impl<S: Handler> SkippableLayer for KeepAliveLayer<S> {
+impl<S: Handler> SkippableLayer for LeaseKeepAliveLayer<S> {
     type Inner = S;
 
     fn inner(&self) -> &S {
@@ -74,7 +74,7 @@ impl<S: Handler> SkippableLayer for KeepAliveLayer<S> {
     }
 }
 
-impl<S: Handler> Handler for KeepAliveLayer<S> {
+impl<S: Handler> Handler for LeaseKeepAliveLayer<S> {
     /// Must get only LeaseKeepAlive calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let session = KeepAliveSession::new(Arc::clone(&self.inner), self.mirror.clone(), call);

@@ -13,7 +13,10 @@ use prometheus::{
     proto::MetricFamily,
 };
 
-use crate::admission::{Admission, AdmissionState, config::WINDOW, quotas::BudgetUsage};
+use crate::{
+    admission::{Admission, AdmissionState, quotas::BudgetUsage},
+    reporting::WINDOW,
+};
 
 /// Clients, and also prefixes, that get a label of their own.
 const SHOWN: usize = 20;
@@ -113,7 +116,7 @@ impl TopClientsCollector {
         let (mut clients, mut prefixes) = (HashMap::new(), HashMap::new());
         let mut other = RequestSums::default();
         {
-            let accounting = self.shared.accounting.lock();
+            let accounting = self.shared.reporter.accounting.lock();
             for row in accounting.rows().iter().filter(|row| row.last.requests > 0) {
                 add(clients.entry(row.client.clone()).or_default(), row.last);
                 add(prefixes.entry(row.prefix.clone()).or_default(), row.last);
@@ -129,7 +132,7 @@ impl TopClientsCollector {
             self.prefix_load.with_label_values(&[&prefix]).set(sums.bytes as f64 / seconds);
             self.prefix_objects.with_label_values(&[&prefix]).set(sums.objects as f64 / seconds);
         }
-        let refusals = self.shared.recent.lock().window_refusals();
+        let refusals = self.shared.reporter.recent.lock().window_refusals();
         for pair in refusals {
             let labels = [pair.client.as_str(), pair.rule.as_str()];
             self.client_refused.with_label_values(&labels).set(pair.refused as f64 / seconds);
@@ -202,7 +205,7 @@ mod tests {
         let admission = Admission::new(config, metrics.admission.clone());
         admission.register(&registry).expect("fresh names");
         {
-            let mut accounting = admission.0.accounting.lock();
+            let mut accounting = admission.0.reporter.accounting.lock();
             for client in 0..10_000u32 {
                 let sums = RequestSums { requests: 1, objects: 1, bytes: u64::from(client), ..RequestSums::default() };
                 let prefix = format!("/registry/pods/namespace-{client}/");

@@ -16,8 +16,8 @@ use forebay_proto::quotas::{HOLD, HoldRequest, HoldResponse};
 use tokio::time;
 use tonic::{Code, Status};
 
-use super::{Admission, quotas::BudgetUsage};
-use crate::own_calls::gateway_client::GatewayClient;
+use super::BudgetUsage;
+use crate::{admission::Admission, own_calls::gateway_client::GatewayClient};
 
 /// The time between two requests to the upstream.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const DEFAULT_POLICY_NAME: &str = "policy";
 
 /// The quotas that the upstream has confirmed.
 #[derive(Default)]
-pub(super) struct UpstreamQuotas {
+pub(in crate::admission) struct UpstreamQuotas {
     report: ArcSwap<QuotaReport>,
 }
 
@@ -40,12 +40,12 @@ struct QuotaReport {
 
 impl UpstreamQuotas {
     /// Returns true if the upstream enforces this quota.
-    pub(super) fn holds(&self, quota: &Quota) -> bool {
+    pub(in crate::admission) fn holds(&self, quota: &Quota) -> bool {
         self.report.load().quotas.contains(quota)
     }
 
     /// The usage that the upstream reported last, for the operator.
-    pub(super) fn usage(&self) -> Vec<BudgetUsage> {
+    pub(in crate::admission) fn usage(&self) -> Vec<BudgetUsage> {
         self.report.load().usage.clone()
     }
 

@@ -1,52 +1,107 @@
 //! Reports calls and refusals to the operator: in the accounting, the traffic recorder, the tap, the metrics and the
-//! log. No decision about a request depends on these reports.
+//! log. No decision about a request depends on these reports. `operator` shows them.
 
-use std::time::Duration;
+pub(crate) mod recent;
+mod refusal_log;
+pub(crate) mod tap;
+pub(crate) mod traffic_recorder;
+
+use std::{num::NonZeroU32, time::Duration};
 
 use forebay_edge::{Response, grpc};
-use forebay_policies::{ActualCost, ClientName, Policy, Request, Rpc, accounting::RequestSums, prefix};
-use tokio::time::Instant;
+use forebay_policies::{
+    ActualCost, ClientName, Policy, Request, Rpc,
+    accounting::{Accounting, RequestSums},
+    prefix,
+};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::{task, time::Instant};
 use tonic::Code;
 
-use super::{
-    ACCOUNT_DEPTH, AdmissionState,
-    flowcontrol::seats::now,
-    refusal::{Refusal, RefusalReport},
+use self::{
+    recent::{ClientLoads, RecentActivity},
+    refusal_log::{RefusalLog, RefusalSummary},
+    tap::TapSubscribers,
+    traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome, TrafficRecorder},
 };
 use crate::{
-    operator::{
-        tap,
-        traffic_recorder::{StreamId, TrafficEntry, TrafficOutcome},
+    admission::{
+        AdmissionMetrics,
+        refusal::{Refusal, RefusalReport},
     },
+    clock::now,
     request::admitted::AdmittedRequest,
 };
 
+/// The time that each window of the accounting covers.
+pub(crate) const WINDOW: Duration = Duration::from_secs(10);
+/// Rows of the accounting. Each row has one client, prefix and method.
+const ROWS: usize = 4096;
+/// Rows of the accounting that are updated at once. Every request needs the same lock, so this must take far less than
+/// 100 microseconds.
+const ROWS_AT_ONCE: usize = 128;
+/// The number of slashes in the prefixes of the accounting, such as `/registry/pods/default/`.
+const ACCOUNT_DEPTH: u8 = 4;
+/// The limit for log lines about slow requests.
+const SLOW_LINES: Quota = Quota::per_second(NonZeroU32::new(10).unwrap()).allow_burst(NonZeroU32::new(50).unwrap());
 /// Bytes that HTTP/2 needs for a call in addition to its messages: frame headers, and indexed header fields. They are
 /// added so that the accounting agrees with the bytes on the wire.
 const HTTP2_OVERHEAD_BYTES: u64 = 87;
 
 /// The outcome of an admitted call.
-pub(super) struct CallEnd<'a> {
-    pub(super) began: std::time::Instant,
-    pub(super) ended: std::time::Instant,
-    pub(super) code: Code,
-    pub(super) actual: ActualCost,
+pub(crate) struct CallEnd<'a> {
+    pub(crate) began: std::time::Instant,
+    pub(crate) ended: std::time::Instant,
+    pub(crate) code: Code,
+    pub(crate) actual: ActualCost,
     /// The number of keys in the range, if the response states it.
-    pub(super) count: Option<u64>,
+    pub(crate) count: Option<u64>,
     /// The refusal, if a lower layer of the gateway refused the call.
-    pub(super) refusal: Option<&'a RefusalReport>,
-    /// The result of [`AdmissionState::report_open_stream`], if the call is a stream.
-    pub(super) stream: Option<StreamId>,
+    pub(crate) refusal: Option<&'a RefusalReport>,
+    /// The result of [`Reporter::report_open_stream`], if the call is a stream.
+    pub(crate) stream: Option<StreamId>,
 }
 
-impl AdmissionState {
+/// The receiver of all reports.
+pub(crate) struct Reporter {
+    /// The load of each client, prefix and method.
+    pub(crate) accounting: Mutex<Accounting>,
+    /// The load and the refusals of the last hour.
+    pub(crate) recent: Mutex<RecentActivity>,
+    /// The requests of the last hour, to try other policies on them.
+    pub(crate) recorder: TrafficRecorder,
+    /// Receives every request that has ended, for the operator's tap.
+    pub(crate) tap: TapSubscribers,
+    /// A request that takes at least this long is slow.
+    slow: Duration,
+    slow_lines: DefaultDirectRateLimiter,
+    refusals: Mutex<RefusalLog>,
+    metrics: AdmissionMetrics,
+}
+
+impl Reporter {
+    /// Creates a reporter that logs requests which take `slow` or longer.
+    pub(crate) fn new(slow: Duration, metrics: AdmissionMetrics) -> Reporter {
+        Reporter {
+            accounting: Mutex::new(Accounting::new(ROWS)),
+            recent: Mutex::default(),
+            recorder: TrafficRecorder::new(now()),
+            tap: TapSubscribers::new(),
+            slow,
+            slow_lines: RateLimiter::direct(SLOW_LINES),
+            refusals: Mutex::default(),
+            metrics,
+        }
+    }
+
     /// Reports a stream that was admitted.
-    pub(super) fn report_open_stream(&self, admitted: &AdmittedRequest, began: Instant) -> StreamId {
+    pub(crate) fn report_open_stream(&self, admitted: &AdmittedRequest, began: Instant) -> StreamId {
         self.recorder.open(&traffic_entry(admitted, &admitted.request()), began.into_std())
     }
 
     /// Reports an admitted call that has ended.
-    pub(super) fn report_call(&self, admitted: &AdmittedRequest, request: &Request<'_>, end: CallEnd<'_>) {
+    pub(crate) fn report_call(&self, admitted: &AdmittedRequest, request: &Request<'_>, end: CallEnd<'_>) {
         let CallEnd { began, ended, code, actual, count, refusal, stream } = end;
         let duration = ended.saturating_duration_since(began);
         let sums = RequestSums {
@@ -90,7 +145,7 @@ impl AdmissionState {
     }
 
     /// The response to a refused request. `began` is the time at which its admission began.
-    pub(super) fn refuse(&self, admitted: &AdmittedRequest, refusal: &Refusal, began: Instant) -> Box<Response> {
+    pub(crate) fn refuse(&self, admitted: &AdmittedRequest, refusal: &Refusal, began: Instant) -> Box<Response> {
         let response = refusal.response();
         let (policy, request) = (&admitted.policy.policy, &admitted.request());
         let sums = RequestSums { requests: 1, bytes: request.bytes, refused: 1, ..RequestSums::default() };
@@ -107,7 +162,7 @@ impl AdmissionState {
     }
 
     /// Counts and logs a refusal. This is called once for every refusal that a client receives.
-    pub(super) fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
+    pub(crate) fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
         self.metrics.refused.with_label_values(&[&*report.rule, &*report.reason]).inc();
         let folder = prefix::folder(key, ACCOUNT_DEPTH);
         self.accounting.lock().record_refusal(client, folder, rpc, &report.rule, report.retry_after);
@@ -129,7 +184,7 @@ impl AdmissionState {
     }
 
     /// Counts a request that a rule in Shadow mode would have refused.
-    pub(super) fn count_shadow(&self, policy: &Policy, refusal: forebay_policies::LimitRefusal) {
+    pub(crate) fn count_shadow(&self, policy: &Policy, refusal: forebay_policies::LimitRefusal) {
         let rule = &policy.rule(refusal.rule).name;
         self.metrics.shadow_refused.with_label_values(&[rule, refusal.limit.name()]).inc();
     }
@@ -154,6 +209,47 @@ impl AdmissionState {
             code = ?code,
             "slow request"
         );
+    }
+
+    /// Ends a part of the accounting's window. Requests are counted in between.
+    pub(crate) async fn end_window_part(&self) {
+        let is_window_over = self.accounting.lock().begin_rotation();
+        let mut loads = ClientLoads::default();
+        while self.update_rows(is_window_over.then_some(&mut loads)) {
+            task::yield_now().await;
+        }
+        if is_window_over {
+            let (heaviest, all) = (loads.heaviest(), self.accounting.lock().all().last);
+            self.recent.lock().observe(heaviest, all);
+        }
+    }
+
+    /// Updates some rows of the accounting, and adds them to `loads`. Returns false if there were no more.
+    fn update_rows(&self, loads: Option<&mut ClientLoads>) -> bool {
+        let mut accounting = self.accounting.lock();
+        let rows = accounting.rotate_rows(ROWS_AT_ONCE);
+        let has_rows = !rows.is_empty();
+        if let Some(loads) = loads {
+            loads.add(rows);
+        }
+        // Gives the lock to a waiting request, if there is one.
+        MutexGuard::unlock_fair(accounting);
+        has_rows
+    }
+
+    /// Logs how many more refusals there were.
+    pub(crate) fn log_refusal_summaries(&self) {
+        for RefusalSummary { client, refused, last } in self.refusals.lock().due(now()) {
+            tracing::warn!(
+                client,
+                refused,
+                rule = &*last.rule,
+                reason = &*last.reason,
+                retry_after_ms = last.retry_after.map(|after| after.as_millis() as u64),
+                error = &*last.text,
+                "refused more requests since the last log line"
+            );
+        }
     }
 }
 

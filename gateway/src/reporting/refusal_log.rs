@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::refusal::RefusalReport;
+use crate::admission::refusal::RefusalReport;
 
 /// The time between two summaries for the same client and rule.
 const INTERVAL: Duration = Duration::from_secs(60);

@@ -6,8 +6,7 @@ use forebay_policies::{Policy, RuleId, adaptive::GradientConfig};
 use prometheus::IntCounter;
 use rand::Rng as _;
 
-use super::seats::Seats;
-use crate::admission::{identity::IdentityRules, metrics::AdmissionMetrics};
+use super::{flowcontrol::seats::Seats, identity::IdentityRules, metrics::AdmissionMetrics};
 
 /// Seats of the upstream before anything was measured. The upstream commits writes that arrive together as one batch,
 /// so additional writes cost it little.

@@ -17,7 +17,8 @@ use forebay_policies::{
 };
 use serde_json::{Value, json};
 
-use crate::admission::{config::WINDOW, refusal::RefusalReport};
+use super::WINDOW;
+use crate::admission::refusal::RefusalReport;
 
 /// Points of the load; there is one for each window of the accounting.
 const POINTS: usize = 360;
