@@ -4,10 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use forebay_edge::Api;
-use forebay_proto::{etcdserverpb::StatusRequest, methods::STATUS};
 use futures::future::BoxFuture;
-use tokio::time;
-use tonic::Code;
 
 use crate::{
     admission::{Admission, PolicyFile},
@@ -16,14 +13,11 @@ use crate::{
     gateway_id::GatewayId,
     layers::DrainSwitch,
     metrics::Metrics,
-    own_calls::gateway_client::GatewayClient,
+    own_calls::{gateway_client::GatewayClient, status_poll},
     registration::{ClientUrls, Registrar},
     stack,
     upstream::Upstream,
 };
-
-/// How often the gateway asks for a member's status as its own user. This is also the time limit for such a call.
-const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A gateway in front of an upstream.
 #[derive(Clone)]
@@ -94,7 +88,7 @@ impl Gateway {
             admission.run(file),
             announce_quotas,
             share_limits,
-            self.poll_status(),
+            status_poll::run(&self.upstream, gateway_client),
             self.register(),
             self.follow_members()
         );
@@ -110,24 +104,6 @@ impl Gateway {
     async fn register(&self) {
         if let Some(registrar) = &self.registrar {
             registrar.run().await;
-        }
-    }
-
-    /// Asks for a member's status as the gateway's own user. While auth is enabled, etcd refuses the status to health
-    /// checks without a user.
-    async fn poll_status(&self) {
-        let Upstream::Remote(pool) = &self.upstream else { return };
-        pool.ready().await;
-        loop {
-            if pool.probed_statuses().is_empty() {
-                match self.gateway_client.unary(STATUS, &StatusRequest {}, STATUS_INTERVAL).await {
-                    Ok(status) => pool.set_fallback_status(Some(status)),
-                    // Another member may respond next time.
-                    Err(status) if status.code() == Code::Unavailable => {}
-                    Err(_) => pool.set_fallback_status(None),
-                }
-            }
-            time::sleep(STATUS_INTERVAL).await;
         }
     }
 

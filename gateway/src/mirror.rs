@@ -10,7 +10,6 @@
 
 mod config;
 mod feed;
-mod key_ranges;
 mod layer;
 mod leader_watch;
 mod lease_renewals;

@@ -4,3 +4,4 @@ pub(crate) mod caller;
 pub(crate) mod credentials;
 pub(crate) mod gateway_client;
 pub(crate) mod identity;
+pub(crate) mod status_poll;

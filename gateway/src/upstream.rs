@@ -23,6 +23,7 @@ mod forward;
 mod health;
 mod member;
 mod pool;
+mod version;
 
 use forebay_edge::{Api, Response, trace};
 use futures::FutureExt as _;

@@ -109,6 +109,14 @@ mod tests {
         prop::collection::vec(prop::sample::select(vec![0u8, b'/', b'a', b'b', 254, 255]), 0..4).prop_map(Bytes::from)
     }
 
+    #[test]
+    fn a_prefix_is_a_range() {
+        assert_eq!(range(b"a/"), KeyRange::Range(Bytes::from_static(b"a/"), Bytes::from_static(b"a0")));
+        assert_eq!(range(b"a\xff"), KeyRange::Range(Bytes::from_static(b"a\xff"), Bytes::from_static(b"b")));
+        assert_eq!(range(b"\xff\xff"), KeyRange::From(Bytes::from_static(b"\xff\xff")));
+        assert_eq!(range(b""), KeyRange::all());
+    }
+
     proptest! {
         #[test]
         fn holds_and_touches_agree_with_the_keys(prefix in bytes(), key in bytes(), end in bytes(), probe in bytes()) {

@@ -38,6 +38,15 @@ impl KeyRange {
         KeyRange::From(Bytes::new())
     }
 
+    /// Returns the pair that [`KeyRange::new`] decodes to this range.
+    pub fn key_and_range_end(&self) -> (Bytes, Bytes) {
+        match self.clone() {
+            KeyRange::Key(key) => (key, Bytes::new()),
+            KeyRange::Range(key, end) => (key, end),
+            KeyRange::From(key) => (key, Bytes::from_static(b"\0")),
+        }
+    }
+
     /// The lowest key of the range.
     pub fn start(&self) -> &[u8] {
         match self {
@@ -97,6 +106,13 @@ mod tests {
     fn an_end_of_one_zero_byte_is_no_end() {
         assert_eq!(pair(b"a", b"\0"), KeyRange::From(Bytes::from_static(b"a")));
         assert_eq!(pair(b"a", b"\0\0"), KeyRange::Range(Bytes::from_static(b"a"), Bytes::from_static(b"\0\0")));
+    }
+
+    #[test]
+    fn a_range_is_encoded_as_the_pair_that_it_came_from() {
+        for (key, end) in [("a", ""), ("a", "b"), ("a", "\0"), ("", "\0")] {
+            assert_eq!(KeyRange::new(key.into(), end.into()).key_and_range_end(), (key.into(), end.into()));
+        }
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use forebay_keyspace::mirror::WindowLimits;
+use forebay_keyspace::mirror::{Ranges, WindowLimits};
+use forebay_policies::prefix;
 
 pub use crate::own_calls::credentials::Credentials;
 
@@ -57,6 +58,11 @@ impl Default for MirrorConfig {
 }
 
 impl MirrorConfig {
+    /// Returns the keys under `prefixes`.
+    pub(super) fn ranges(&self) -> Ranges {
+        Ranges::new(self.prefixes.iter().map(|prefix| prefix::range(prefix)))
+    }
+
     /// Returns how much memory the history may use.
     pub(super) fn window_bytes(&self) -> u64 {
         self.max_bytes / 4

@@ -43,7 +43,6 @@ use self::{
 };
 use super::{
     config::MirrorConfig,
-    key_ranges::{key_and_range_end, with_prefix},
     reads::{quorum_read_request::ReadCheck, revision_waiters::RevisionWaiters},
     state::{MirrorState, ServingMirror},
     upstream_watch::compacted_revision,
@@ -233,8 +232,7 @@ impl MirrorFeed {
             return Ok(());
         };
         // With more memory or other prefixes, all keys are tried again.
-        self.is_reduced = self.config.max_bytes <= checkpoint.max_bytes
-            && checkpoint.is_of(&Ranges::new(self.config.prefixes.iter().map(with_prefix)));
+        self.is_reduced = self.config.max_bytes <= checkpoint.max_bytes && checkpoint.is_of(&self.config.ranges());
         if checkpoint.is_of(&self.ranges()) {
             self.mirror =
                 Some(Mirror::resume(keyspace, self.ranges(), self.config.window(), self.config.max_request_bytes));
@@ -244,7 +242,7 @@ impl MirrorFeed {
     }
 
     fn ranges(&self) -> Ranges {
-        if self.is_reduced { Ranges::new(self.config.prefixes.iter().map(with_prefix)) } else { Ranges::all() }
+        if self.is_reduced { self.config.ranges() } else { Ranges::all() }
     }
 
     /// Returns true if the mirror is one from the file, and can continue. If it cannot, it is dropped.
@@ -301,7 +299,7 @@ impl MirrorFeed {
         };
         let load = match self.list_at(begin).await {
             Err(FeedError::Compacted) if begin < present => {
-                let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| key_and_range_end(&range).0);
+                let key = self.ranges().iter().next().map_or_else(Bytes::new, |range| range.key_and_range_end().0);
                 let oldest = compacted_revision(&self.state.caller, self.gateway_user.identity(), key, begin).await;
                 self.list_at(oldest.map_or(present, |oldest| oldest.clamp(begin, present))).await?
             }
@@ -321,7 +319,7 @@ impl MirrorFeed {
         let ranges = self.ranges();
         let MirrorFeed { state, gateway_user, .. } = self;
         gateway_user.authenticate(&state.caller).await?;
-        if !ranges.is_all() && !state.caller.version().is_some_and(has_reliable_progress) {
+        if !ranges.is_all() && !state.caller.upstream().version().is_some_and(has_reliable_progress) {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };

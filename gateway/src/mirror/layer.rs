@@ -90,7 +90,7 @@ impl ActiveMirror {
 
     /// Returns whether the upstream may lack the call's method.
     fn may_be_unsupported(&self, call: &Call) -> bool {
-        call.method.rpc == Rpc::RangeStream && !self.state.caller.can_stream_ranges()
+        call.method.rpc == Rpc::RangeStream && !self.state.caller.upstream().can_stream_ranges()
     }
 
     /// Serves a watch stream. Returns the call if there is no mirror for it.

@@ -18,7 +18,6 @@ use tokio::{sync::mpsc, time};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::key_ranges::key_and_range_end;
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     response::{ResponsePart, ResponseReader},
@@ -76,7 +75,7 @@ pub(super) async fn compacted_revision(
 
 /// Returns the request for a watcher of this range.
 pub(super) fn watcher(range: &KeyRange, start_revision: i64) -> WatchCreateRequest {
-    let (key, range_end) = key_and_range_end(range);
+    let (key, range_end) = range.key_and_range_end();
     WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
 }
 

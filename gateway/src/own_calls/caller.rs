@@ -25,9 +25,6 @@ use crate::{
 /// value can be as large as the upstream's own limit, which an operator may have raised.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
-/// The first etcd release with RangeStream.
-const STREAMS_SINCE: (u32, u32, u32) = (3, 7, 0);
-
 /// A txn that only reads, so it may be sent again. The table's row is for txns of clients, which may write.
 static READ_ONLY_TXN: Method = Method { effect: Effect::Read, ..METHODS[Rpc::Txn as usize] };
 
@@ -49,19 +46,8 @@ impl UpstreamCaller {
         UpstreamCaller { upstream: self.upstream.clone(), requires_leader }
     }
 
-    /// Returns the lowest version of the reachable members, as `(major, minor, patch)`.
-    pub(crate) fn version(&self) -> Option<(u32, u32, u32)> {
-        let pool = match &self.upstream {
-            Upstream::Remote(pool) => pool,
-            // The member in this process is part of this build.
-            Upstream::Local(_) => return Some((3, 7, 0)),
-        };
-        pool.statuses().iter().map(|status| version(&status.version)).min()
-    }
-
-    /// Returns whether every member supports RangeStream.
-    pub(crate) fn can_stream_ranges(&self) -> bool {
-        self.version().is_some_and(|version| version >= STREAMS_SINCE)
+    pub(crate) fn upstream(&self) -> &Upstream {
+        &self.upstream
     }
 
     /// Sends one request and waits for one response, at most for `timeout`.
@@ -180,10 +166,4 @@ fn unavailable(failure: CallFailure) -> Status {
             Error::TimeoutDueToConnectionLost.into()
         }
     }
-}
-
-fn version(text: &str) -> (u32, u32, u32) {
-    let mut numbers = text.split(['.', '-']).map(|part| part.parse().unwrap_or(0));
-    let mut next = || numbers.next().unwrap_or(0);
-    (next(), next(), next())
 }

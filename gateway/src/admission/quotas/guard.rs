@@ -47,14 +47,10 @@ fn read_guard_ops(budget: &ObjectBudget) -> [RequestOp; 2] {
     [guard, count_of(&budget.range())].map(|range| RequestOp { request: Some(Request::RequestRange(range)) })
 }
 
+/// Returns the fields of a request for this range. etcd has no empty key and does not accept one in a request.
 pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
-    match range {
-        KeyRange::Key(key) => (key.clone(), Bytes::new()),
-        KeyRange::Range(start, end) => (start.clone(), end.clone()),
-        // etcd has no empty key and does not accept one in a request.
-        KeyRange::From(start) if start.is_empty() => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
-        KeyRange::From(start) => (start.clone(), Bytes::from_static(b"\0")),
-    }
+    let (key, range_end) = range.key_and_range_end();
+    (if *range == KeyRange::all() { Bytes::from_static(b"\0") } else { key }, range_end)
 }
 
 /// The count in the response to [`count`].

@@ -19,10 +19,7 @@ use forebay_proto::{
 };
 use tonic::Status;
 
-use crate::{
-    mirror::key_ranges::key_and_range_end,
-    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
-};
+use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// How often a page is compared.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
@@ -62,7 +59,7 @@ pub(super) async fn audit(
     cursor: AuditCursor,
 ) -> (AuditResult, AuditCursor) {
     let Some(range) = rest(reader, cursor.as_ref()) else { return (AuditResult::Skipped, None) };
-    let (key, range_end) = key_and_range_end(&range);
+    let (key, range_end) = range.key_and_range_end();
     let request = RangeRequest { key, range_end, limit: PAGE_KEYS, revision: reader.revision(), ..Default::default() };
     let (outcome, upstream_page) = match compare(caller, identity, reader, &request).await {
         Ok((AuditResult::Skipped, _)) | Err(_) => return (AuditResult::Skipped, cursor),
@@ -106,7 +103,7 @@ fn rest(reader: &MirrorReader, cursor: Option<&Bytes>) -> Option<KeyRange> {
 
 /// Returns the start of the mirrored range after this one.
 fn next_range_start(reader: &MirrorReader, range: &KeyRange) -> AuditCursor {
-    reader.ranges().iter().map(|next| key_and_range_end(&next).0).find(|start| range.is_past(start))
+    reader.ranges().iter().map(|next| next.key_and_range_end().0).find(|start| range.is_past(start))
 }
 
 fn is_same(ours: &RangeResult, theirs: &RangeResponse) -> bool {

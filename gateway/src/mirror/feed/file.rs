@@ -28,10 +28,7 @@ use forebay_storage::{
 use serde::{Deserialize, Serialize};
 
 use self::writer::{FileWriter, WriterState};
-use crate::{
-    mirror::{key_ranges::key_and_range_end, metrics::MirrorMetrics},
-    monotonic_reads::rollback_detector::UpstreamPosition,
-};
+use crate::{mirror::metrics::MirrorMetrics, monotonic_reads::rollback_detector::UpstreamPosition};
 
 const CHECKPOINT_BUCKET: &[u8] = b"mirror";
 const CHECKPOINT_KEY: &[u8] = b"checkpoint";
@@ -75,7 +72,7 @@ impl Checkpoint {
 }
 
 fn pairs(ranges: &Ranges) -> Vec<(Vec<u8>, Vec<u8>)> {
-    ranges.iter().map(|range| key_and_range_end(&range)).map(|(key, end)| (key.into(), end.into())).collect()
+    ranges.iter().map(|range| range.key_and_range_end()).map(|(key, end)| (key.into(), end.into())).collect()
 }
 
 /// The directory of the file, locked against other gateways. Its methods wait for the disk.

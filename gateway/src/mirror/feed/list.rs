@@ -16,7 +16,6 @@ use tonic::{Code, Status};
 
 use super::{error::FeedError, file::MirrorFile};
 use crate::{
-    mirror::key_ranges::key_and_range_end,
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
     response::{self, ResponsePart},
 };
@@ -48,7 +47,7 @@ pub(super) async fn list(
         load = load.with_file(file.for_list());
     }
     let mut lister = Lister { caller, identity, load, max_bytes, file };
-    let mut can_stream = caller.can_stream_ranges();
+    let mut can_stream = caller.upstream().can_stream_ranges();
     for range in &wanted {
         if can_stream && !lister.stream(range).await? {
             can_stream = false;
@@ -74,7 +73,7 @@ struct Lister<'a> {
 impl Lister<'_> {
     /// Lists a whole range with one RangeStream call. Returns false if the upstream does not support it.
     async fn stream(&mut self, range: &KeyRange) -> Result<bool, FeedError> {
-        let (key, range_end) = key_and_range_end(range);
+        let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, revision: self.load.revision(), ..Default::default() };
         let body = Body::full(grpc::encode(&request));
         let late = |_| Status::unavailable("timed out listing the upstream's keys");
@@ -100,7 +99,7 @@ impl Lister<'_> {
     }
 
     async fn pages(&mut self, range: &KeyRange) -> Result<(), FeedError> {
-        let (mut key, range_end) = key_and_range_end(range);
+        let (mut key, range_end) = range.key_and_range_end();
         let mut limit = PAGE_KEYS;
         loop {
             let revision = self.load.revision();

@@ -16,10 +16,7 @@ use forebay_proto::{KeyRange, etcdserverpb::RangeRequest};
 use tonic::Status;
 
 use super::audit;
-use crate::{
-    mirror::key_ranges::key_and_range_end,
-    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
-};
+use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;
@@ -32,7 +29,7 @@ pub(super) async fn has_same_history(
 ) -> Result<bool, Status> {
     let ranges: Vec<KeyRange> = reader.ranges().iter().chain(sample(reader).into_iter().map(KeyRange::Key)).collect();
     for range in ranges {
-        let (key, range_end) = key_and_range_end(&range);
+        let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
         if audit::compare(caller, identity, reader, &request).await?.0 != audit::AuditResult::Same {
             return Ok(false);

@@ -27,7 +27,6 @@ use super::{
 use crate::{
     mirror::{
         config::MirrorConfig,
-        key_ranges::key_and_range_end,
         reads::quorum_read_request::ReadCheck,
         state::{MirrorState, ServingMirror},
         upstream_watch::{OPEN_MAX, compacted_revision, open, request_progress, watcher},
@@ -342,7 +341,7 @@ impl WatchTail<'_> {
         match FeedError::from(status) {
             FeedError::Compacted => {
                 let identity = self.gateway_user.identity().clone();
-                let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| key_and_range_end(&range).0);
+                let key = self.ranges.iter().next().map_or_else(Bytes::new, |range| range.key_and_range_end().0);
                 if let Some(revision) = compacted_revision(&self.state.caller, &identity, key, self.oldest()).await {
                     self.mirror.set_compacted(revision);
                 }

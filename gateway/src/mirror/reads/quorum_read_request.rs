@@ -21,8 +21,6 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op},
 };
 
-use crate::mirror::key_ranges::key_and_range_end;
-
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
 const RANGES_MAX: usize = 128;
 
@@ -76,7 +74,7 @@ impl ReadChecks {
         }
         let op = |range| RequestOp { request: Some(request_op::Request::RequestRange(range)) };
         // Read a key that the user wants to read anyway. A missing permission for another key would fail the request.
-        let readable = self.ranges.iter().map(|range| key_and_range_end(range).0).min();
+        let readable = self.ranges.iter().map(|range| range.key_and_range_end().0).min();
         let taken = RangeRequest { key: readable.unwrap_or_default(), ..own };
         let success = if self.revision > 0 { vec![op(taken)] } else { Vec::new() };
         let failure = self.ranges.iter().map(|range| op(permission_check(range, serializable))).collect();
@@ -85,7 +83,7 @@ impl ReadChecks {
 }
 
 fn permission_check(range: &KeyRange, serializable: bool) -> RangeRequest {
-    let (key, range_end) = key_and_range_end(range);
+    let (key, range_end) = range.key_and_range_end();
     RangeRequest { key, range_end, serializable, limit: 1, ..Default::default() }
 }
 

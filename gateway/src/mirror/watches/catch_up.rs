@@ -66,7 +66,7 @@ pub(super) fn catch_up(
 ) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
     state.metrics.catch_up_started();
     let private = PrivateWatch {
-        requests_progress: state.caller.version().is_some_and(has_reliable_progress),
+        requests_progress: state.caller.upstream().version().is_some_and(has_reliable_progress),
         state: Arc::clone(&state),
         identity,
         memory,

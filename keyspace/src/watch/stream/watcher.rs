@@ -1,10 +1,6 @@
 //! One watcher of a stream: the events that it wants, where they come from, and how far it has got.
 
-use bytes::Bytes;
-use forebay_proto::{
-    KeyRange,
-    etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType},
-};
+use forebay_proto::etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType};
 
 use crate::{
     record::Version,
@@ -68,11 +64,7 @@ impl Watcher {
 
     /// The request for the upstream watch of a feed.
     pub(super) fn feed_request(&self, next: i64) -> WatchCreateRequest {
-        let (key, range_end) = match self.span.range() {
-            KeyRange::Key(key) => (key, Bytes::new()),
-            KeyRange::Range(start, end) => (start, end),
-            KeyRange::From(start) => (start, Bytes::from_static(b"\0")),
-        };
+        let (key, range_end) = self.span.range().key_and_range_end();
         let filters = [(kind::PUT, FilterType::Noput), (kind::DELETE, FilterType::Nodelete)];
         let filters = filters.into_iter().filter(|(kind, _)| self.wants & kind == 0);
         WatchCreateRequest {

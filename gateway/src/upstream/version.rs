@@ -1,0 +1,29 @@
+//! The release of the upstream, which decides what the gateway may ask of it.
+
+use super::Upstream;
+
+/// The first etcd release with RangeStream.
+const STREAMS_SINCE: (u32, u32, u32) = (3, 7, 0);
+
+impl Upstream {
+    /// Returns the lowest version of the reachable members, as `(major, minor, patch)`.
+    pub(crate) fn version(&self) -> Option<(u32, u32, u32)> {
+        let pool = match self {
+            Upstream::Remote(pool) => pool,
+            // The member in this process is part of this build.
+            Upstream::Local(_) => return Some((3, 7, 0)),
+        };
+        pool.statuses().iter().map(|status| parse(&status.version)).min()
+    }
+
+    /// Returns whether every member supports RangeStream.
+    pub(crate) fn can_stream_ranges(&self) -> bool {
+        self.version().is_some_and(|version| version >= STREAMS_SINCE)
+    }
+}
+
+fn parse(text: &str) -> (u32, u32, u32) {
+    let mut numbers = text.split(['.', '-']).map(|part| part.parse().unwrap_or(0));
+    let mut next = || numbers.next().unwrap_or(0);
+    (next(), next(), next())
+}
