@@ -85,15 +85,16 @@ impl BenchSettings {
         if self.key.is_empty() { &self.cert } else { &self.key }
     }
 
-    /// Returns the endpoints of each target. TLS flags are meant for the https endpoints. If there is none, they apply
-    /// to the endpoints without a scheme, as in etcd's benchmark tool.
+    /// Returns the endpoints of each target. With TLS flags, endpoints without a scheme use TLS, as in etcd's benchmark
+    /// tool. The exception is a comparison with an https target, which is how the cost of TLS is measured.
     pub(super) fn targets(&self) -> Vec<Vec<String>> {
         let mut targets = match self.compare.is_empty() {
             true => vec![self.endpoints.clone()],
             false => self.compare.iter().map(|target| vec![split_label(target).1.to_owned()]).collect(),
         };
         let uses_tls = !self.cacert.is_empty() || !self.cert.is_empty() || self.insecure_skip_tls_verify;
-        if uses_tls && !targets.iter().flatten().any(|endpoint| endpoint.starts_with("https://")) {
+        let compares_tls = self.compare.iter().any(|target| split_label(target).1.starts_with("https://"));
+        if uses_tls && !compares_tls {
             for endpoint in targets.iter_mut().flatten().filter(|endpoint| !endpoint.contains("://")) {
                 endpoint.insert_str(0, "https://");
             }
@@ -303,9 +304,10 @@ mod tests {
     }
 
     #[test]
-    fn tls_flags_apply_to_endpoints_without_a_scheme_unless_another_one_is_https() {
+    fn tls_flags_apply_to_endpoints_without_a_scheme_unless_they_are_compared_with_https() {
         let targets = |line: &str| bench(line).unwrap_or_else(|problems| panic!("{problems:?}")).targets;
         assert_eq!(targets("put --cacert=ca.crt --endpoints=a:1,http://b:1"), [["https://a:1", "http://b:1"]]);
+        assert_eq!(targets("put --cacert=ca.crt --endpoints=https://a:1,b:1"), [["https://a:1", "https://b:1"]]);
         assert_eq!(targets("put --cacert=ca.crt --compare=a:1,https://b:1"), [["a:1"], ["https://b:1"]]);
     }
 

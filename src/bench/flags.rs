@@ -136,7 +136,7 @@ pub fn flags() -> Vec<Flag<BenchSettings>> {
     vec![
         flag(TARGET, "endpoints", List(|s| &mut s.endpoints), "Endpoints of the target. Connections are spread over all of them."),
         flag(TARGET, "compare", List(|s| &mut s.compare), "Targets to compare with the first one, measured alternately: HOST:PORT, or NAME=HOST:PORT. Replaces --endpoints."),
-        flag(TARGET, "cacert", Text(|s| &mut s.cacert), "File with the CAs that sign the certificates of https endpoints."),
+        flag(TARGET, "cacert", Text(|s| &mut s.cacert), "File with the CAs that sign the endpoints' certificates. Endpoints without a scheme then use TLS, unless --compare names an https target."),
         flag(TARGET, "cert", Text(|s| &mut s.cert), "File with the client certificate."),
         flag(TARGET, "key", Text(|s| &mut s.key), "File with the certificate's key. Default: the certificate's file."),
         flag(TARGET, "insecure-skip-tls-verify", Bool(|s| &mut s.insecure_skip_tls_verify), "Do not verify the server's certificate. For tests only."),
