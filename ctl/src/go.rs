@@ -318,6 +318,18 @@ fn unescape<'t>(text: &'t [u8], out: &mut Vec<u8>) -> Option<&'t [u8]> {
     Some(rest)
 }
 
+/// Returns the endpoint to which etcd's Go client connects for this text. It ignores a path and the case of the scheme,
+/// and an empty host means this machine.
+pub fn endpoint(text: &str) -> String {
+    if text.starts_with("unix:") || text.starts_with("unixs:") {
+        return text.to_owned();
+    }
+    let (scheme, rest) = text.split_at(text.find("://").map_or(0, |at| at + "://".len()));
+    let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
+    let host = if authority.starts_with(':') { "127.0.0.1" } else { "" };
+    format!("{}{host}{authority}", scheme.to_ascii_lowercase())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -418,5 +430,18 @@ mod tests {
     #[test]
     fn quoting_leaves_one_printable_line() {
         assert_eq!(quote("a\"b\\c\n\x1b[31m\u{9b}é"), "\"a\\\"b\\\\c\\n\\x1b[31m\\u009bé\"");
+    }
+
+    #[test]
+    fn endpoints_are_read_like_the_go_client_does() {
+        for (text, expected) in [
+            (":2379", "127.0.0.1:2379"),
+            ("https://:2379", "https://127.0.0.1:2379"),
+            ("HTTP://Host:1/v3", "http://Host:1"),
+            ("[::1]:1/", "[::1]:1"),
+            ("unix:///run/etcd.sock", "unix:///run/etcd.sock"),
+        ] {
+            assert_eq!(endpoint(text), expected);
+        }
     }
 }

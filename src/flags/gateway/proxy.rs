@@ -3,7 +3,10 @@
 //! The gateway's own flags work too. Where the two differ, the behaviour is that of etcd's proxy: endpoints and port
 //! have defaults, the port uses TLS if certificate files are given, and TLS files for a side without TLS are ignored.
 
-use super::{settings::GatewaySettings, validate::KEEPALIVE_MIN};
+use super::{
+    settings::GatewaySettings,
+    validate::{KEEPALIVE_MIN, MAX_REQUEST, has_port},
+};
 use crate::{
     flags::{
         Environment, Failure, FailureKind, Invocation, Notice, Problem,
@@ -65,7 +68,11 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
 }
 
 fn endpoints(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
-    s.proxy.endpoints.extend(text.split(',').filter(|endpoint| !endpoint.is_empty()).map(str::to_owned));
+    for endpoint in text.split(',').map(str::trim).filter(|endpoint| !endpoint.is_empty()).map(go::endpoint) {
+        if !s.proxy.endpoints.contains(&endpoint) {
+            s.proxy.endpoints.push(endpoint);
+        }
+    }
     Ok(())
 }
 
@@ -85,11 +92,23 @@ fn without_path(url: &str) -> &str {
     url.match_indices('/').nth(2).filter(|_| url.starts_with("http")).map_or(url, |(at, _)| &url[..at])
 }
 
+/// Adds a port to an advertised address without one: that of its scheme, or else the one that the proxy listens on.
+fn with_port(address: &str, listen_port: u16) -> String {
+    let address = without_path(address);
+    let (port, authority) = match address.split_once("://") {
+        Some(("https", authority)) => (443, authority),
+        Some(("http", authority)) => (80, authority),
+        Some(_) => return address.to_owned(),
+        None => (listen_port, address),
+    };
+    if has_port(authority) { address.to_owned() } else { format!("{address}:{port}") }
+}
+
 fn max_send_bytes(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
-    // As in etcd, 0 and negative values keep the default.
+    // As in etcd, 0 and negative values keep the default. Units often write 2147483647 for no limit.
     if let Some(bytes) = go::parse_int(text).ok().and_then(|bytes| u64::try_from(bytes).ok()).filter(|bytes| *bytes > 0)
     {
-        s.max_request_bytes = bytes;
+        s.max_request_bytes = bytes.min(MAX_REQUEST as u64);
     }
     Ok(())
 }
@@ -130,7 +149,7 @@ fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) 
         ([], true) => vec![DEFAULT_ENDPOINT.to_owned()],
         (given, true) => given.to_vec(),
     };
-    let is_clear = |endpoint: &String| endpoint.trim().starts_with("http://");
+    let is_clear = |endpoint: &String| endpoint.starts_with("http://");
     if !s.endpoints.is_empty() && s.endpoints.iter().all(is_clear) && s.tls.forget_upstream() {
         notices.push(Notice::new(Level::Warn, "the endpoints are http://: ignoring --cacert, --cert and --key"));
     }
@@ -158,7 +177,9 @@ fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) 
         None => {}
         Some("") => "members".clone_into(&mut s.member_list),
         Some(given) => {
-            s.advertise_client_urls = vec![url("advertise-client-url", given)?];
+            let listen_port = s.listen_client_urls.first().and_then(Url::port).unwrap_or_default();
+            let urls = given.split(',').map(|text| url("advertise-client-url", &with_port(text.trim(), listen_port)));
+            s.advertise_client_urls = urls.collect::<Result<_, _>>()?;
             given.clone_into(&mut s.registered_address);
         }
     }
@@ -236,6 +257,25 @@ mod tests {
         let (config, _) = load(&args).expect("accepted");
         assert_eq!(config.listen_metrics_urls[0].as_str(), "http://127.0.0.1:2");
         assert_eq!(config.advertise_client_urls[0].as_str(), "http://front:1");
+    }
+
+    #[test]
+    fn endpoints_may_be_written_as_for_etcds_proxy() {
+        let (config, _) = load(&["--endpoints=:1,http://a:1/v3", "--endpoints=HTTP://a:1"]).expect("accepted");
+        assert_eq!(config.endpoints, ["http://127.0.0.1:1", "http://a:1"]);
+    }
+
+    #[test]
+    fn an_advertised_address_needs_no_port() {
+        let (config, _) = load(&["--advertise-client-url=https://a,http://[::1]/,b,c:1"]).expect("accepted");
+        let urls: Vec<&str> = config.advertise_client_urls.iter().map(Url::as_str).collect();
+        assert_eq!(urls, ["https://a:443", "http://[::1]:80", "http://b:23790", "http://c:1"]);
+    }
+
+    #[test]
+    fn a_huge_send_limit_means_the_largest_one() {
+        let (config, _) = load(&["--max-send-bytes=2147483647"]).expect("accepted");
+        assert_eq!(config.max_request_bytes, MAX_REQUEST);
     }
 
     #[test]

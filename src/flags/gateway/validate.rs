@@ -27,7 +27,7 @@ pub(super) const KEEPALIVE_MIN: Duration = Duration::from_secs(6);
 /// The smallest memory limit. With less, a few of the largest requests would not fit.
 const MEMORY_MIN: u64 = 64 << 20;
 /// The largest accepted message size. gRPC does not allow much more, so a larger value has a wrong unit.
-const MAX_REQUEST: usize = 1 << 30;
+pub(super) const MAX_REQUEST: usize = 1 << 30;
 
 pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>> {
     let mut problems = Vec::new();
@@ -204,8 +204,7 @@ fn memory_limit(text: &str) -> Result<usize, Problem> {
 fn endpoint(text: &str, default_scheme: &str, listening: &[Url]) -> Result<String, Problem> {
     let (scheme, authority) = text.split_once("://").unwrap_or((default_scheme, text));
     let authority = authority.strip_suffix('/').unwrap_or(authority);
-    let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
-    let port = if has_port { "" } else { ":2379" };
+    let port = if has_port(authority) { "" } else { ":2379" };
     let malformed = |error: String| {
         Problem::new(format!("endpoint {}: {error}", go::quote(text)))
             .hint("write endpoints as 10.0.0.1:2379 or http://10.0.0.1:2379")
@@ -223,6 +222,11 @@ fn endpoint(text: &str, default_scheme: &str, listening: &[Url]) -> Result<Strin
             .hint("listen on another port, as with --listen-client-urls=http://127.0.0.1:23790")),
         None => Ok(url.as_str().to_owned()),
     }
+}
+
+/// Returns true if a port follows the host, which may be an IPv6 address in brackets.
+pub(super) fn has_port(authority: &str) -> bool {
+    authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'))
 }
 
 /// Reads `--endpoints-auto-sync-interval`.
