@@ -84,7 +84,9 @@ impl Command<'_> {
         let is_command = |word| COMMANDS.contains(&word) || ["--version", "--help", "-h"].contains(&word);
         if !name.starts_with("forebay") && !first.is_some_and(is_command) {
             let tools = TOOLS.map(|(tool, _)| tool).join(", ");
-            let hint = format!("name the binary forebay, etcd, etcdctl, {tools}, or give a command, as in `{name} up`");
+            let example = if name.contains("ctl") { "ctl get KEY" } else { "up" };
+            let hint =
+                format!("name the binary forebay, etcd, etcdctl, {tools}, or give a command, as in `{name} {example}`");
             return Err((2, Problem::new(format!("unknown program name {}", quote(name))).hint(hint)));
         }
         let Some((first, after)) = rest.split_first() else { return Ok(Command::Up(rest)) };
