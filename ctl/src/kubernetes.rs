@@ -101,12 +101,18 @@ fn yaml(value: &Value) -> Option<String> {
     Some(text.trim_end().replace(FORCES_QUOTES.1, "\""))
 }
 
-/// Marks the texts that readers of YAML 1.1, such as kubectl, would take for booleans or numbers in base 60.
+/// Marks the texts that readers of YAML 1.1, such as kubectl, would take for booleans, numbers, times or special keys.
 fn mark_ambiguous(value: &Value) -> yaml_serde::Value {
     let text = |text: &String| {
-        let is_boolean = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| text.eq_ignore_ascii_case(word));
-        let is_number = text.contains(':') && text.bytes().all(|byte| b"0123456789:._+-".contains(&byte));
-        format!("{}{text}", if is_boolean || is_number { FORCES_QUOTES.0 } else { "" }).into()
+        let is_word =
+            ["y", "n", "yes", "no", "on", "off", "=", "<<"].iter().any(|word| text.eq_ignore_ascii_case(word));
+        let digits = text.trim_start_matches(['+', '-', '.']);
+        let is_number = digits.starts_with(|first: char| first.is_ascii_digit())
+            && text.contains([':', '_'])
+            && text.bytes().all(|byte| byte.is_ascii_hexdigit() || b"x:._+-".contains(&byte));
+        let is_time =
+            matches!(text.as_bytes(), [a, b, c, d, b'-', e, ..] if [a, b, c, d, e].into_iter().all(u8::is_ascii_digit));
+        format!("{}{text}", if is_word || is_number || is_time { FORCES_QUOTES.0 } else { "" }).into()
     };
     match value {
         Value::String(value) => text(value),
@@ -177,6 +183,9 @@ mod tests {
             shown(r#"{"at":"12:30","b":["No",true],"on":"yes"}"#),
             "at: \"12:30\"\nb:\n- \"No\"\n- true\n\"on\": \"yes\""
         );
+        for text in ["2020-01-01", "2020-01-01 10:00:00", "1_000", "0x_f", "-1:30", "=", "<<"] {
+            assert_eq!(shown(format!(r#"{{"a":"{text}"}}"#)), format!(r#"a: "{text}""#));
+        }
     }
 
     #[test]
@@ -215,7 +224,7 @@ kind: ConfigMap
 metadata:
   annotations:
     note: a
-  creationTimestamp: 2026-12-23T02:59:59Z
+  creationTimestamp: \"2026-12-23T02:59:59Z\"
   labels:
     app: web
   name: greeting
