@@ -179,10 +179,10 @@ impl ParsedArguments {
         Duration::parse(&self.text(name)).expect("invariant: values are checked when they are set").to_std()
     }
 
-    /// Returns the values of a list flag.
+    /// Returns the values of a list flag. As in CSV, a value may stand in double quotes.
     pub fn list(&self, name: &str) -> Vec<String> {
         let text = self.text(name);
-        text.split(',').map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
+        text.split(',').map(|item| item.trim().trim_matches('"').to_owned()).filter(|item| !item.is_empty()).collect()
     }
 
     /// Returns the arguments as text.

@@ -1,6 +1,7 @@
 //! One run of a command: its arguments, its connections to the cluster, and its printer.
 
 use std::{
+    cell::OnceCell,
     ffi::OsString,
     os::unix::ffi::OsStringExt as _,
     rc::Rc,
@@ -13,6 +14,7 @@ use futures::future::LocalBoxFuture;
 use crate::{
     arguments::ParsedArguments,
     client::{Client, ClientSettings, Error, Login},
+    go,
     host::{HostFunctions, TlsFiles},
     outcome::{CommandResult, Failure, status},
     password,
@@ -28,6 +30,8 @@ pub struct Call {
     pub given: ParsedArguments,
     pub host: HostFunctions,
     pub environment: Vec<(String, String)>,
+    /// Kept for commands that connect to one endpoint after another, so that they ask for the password only once.
+    login: OnceCell<Login>,
 }
 
 /// Default size limits for requests and responses, in bytes.
@@ -35,6 +39,10 @@ const SEND_MAX: usize = 2 << 20;
 const RECEIVE_MAX: usize = i32::MAX as usize;
 
 impl Call {
+    pub fn new(given: ParsedArguments, host: HostFunctions, environment: Vec<(String, String)>) -> Call {
+        Call { given, host, environment, login: OnceCell::new() }
+    }
+
     pub fn printer(&self) -> Result<Printer, Failure> {
         Printer::new(&self.given)
     }
@@ -93,19 +101,28 @@ impl Call {
         let server_name = if given.is("insecure-discovery") { String::new() } else { given.text("discovery-srv") };
         let is_insecure = given.is("insecure-skip-tls-verify");
         let files = TlsFiles { cert, key, cacert, server_name, is_insecure };
-        let login = login(&given.text("user"), &given.text("password"), &given.text("auth-jwt-token"), "Password: ")?;
-        self.settings_with(endpoints, &files, given.is("insecure-transport"), login, protocol)
+        self.settings_with(endpoints, &files, given.is("insecure-transport"), self.login()?, protocol)
+    }
+
+    fn login(&self) -> Result<Login, Failure> {
+        if let Some(known) = self.login.get() {
+            return Ok(known.clone());
+        }
+        let [user, password, token] = ["user", "password", "auth-jwt-token"].map(|name| self.given.text(name));
+        let given = login(&user, &password, &token, "Password: ")?;
+        Ok(self.login.get_or_init(|| given).clone())
     }
 
     /// Returns the settings for connections with these TLS files and this login, instead of those of the flags.
     pub fn settings_with(
         &self,
-        mut endpoints: Vec<String>,
+        endpoints: Vec<String>,
         files: &TlsFiles,
         is_plain: bool,
         login: Login,
         protocol: &'static str,
     ) -> Result<ClientSettings, Failure> {
+        let mut endpoints: Vec<String> = endpoints.iter().map(|endpoint| go::endpoint(endpoint)).collect();
         // Endpoints without a scheme use TLS if the first endpoint does. In etcdctl, the first endpoint decides for all
         // of them.
         let is_tls = match endpoints.first().and_then(|first| first.split_once(':')) {

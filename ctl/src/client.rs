@@ -12,7 +12,7 @@ mod tests;
 mod watch;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     future::Future,
     rc::Rc,
     time::{Duration, Instant},
@@ -41,6 +41,8 @@ use self::{error::LostRequest, links::Links};
 const ATTEMPTS: usize = 100;
 /// Pause after a majority of the endpoints has failed.
 const PAUSE: Duration = Duration::from_millis(25);
+/// A token of this age may have expired, because the shortest TTL of tokens is one second.
+const TOKEN_AGE_MAX: Duration = Duration::from_millis(500);
 /// The API version that the client reports to servers.
 const API_VERSION: &str = "3.7";
 
@@ -92,6 +94,7 @@ pub struct Client {
     pub settings: ClientSettings,
     links: Links,
     token: RefCell<Option<MetadataValue<Ascii>>>,
+    logged_in_at: Cell<Instant>,
 }
 
 impl Client {
@@ -101,7 +104,8 @@ impl Client {
             return Err(Error::Local("etcdclient: no available endpoints".to_owned()));
         }
         let links = Links::open(&settings);
-        let client = Rc::new(Client { settings, links, token: RefCell::new(None) });
+        let logged_in_at = Cell::new(Instant::now());
+        let client = Rc::new(Client { settings, links, token: RefCell::new(None), logged_in_at });
         client.log_in(Some(Instant::now() + client.settings.dial_timeout)).await?;
         Ok(client)
     }
@@ -126,14 +130,20 @@ impl Client {
         };
         let token = token.parse().map_err(|_| Error::Local("the token cannot stand in a header".to_owned()))?;
         *self.token.borrow_mut() = Some(token);
+        self.logged_in_at.set(Instant::now());
         Ok(())
     }
 
     /// Opens a stream of responses on any connection. If this fails, it is not tried again.
+    ///
+    /// Like etcd's Go client, it first gets a new token. A server reports an expired one only inside the stream.
     pub async fn open<Q, A, S>(&self, until: Option<Instant>, ask: Q, send: S) -> Result<ResponseStream<A>, Error>
     where
         S: AsyncFnOnce(Channel, Request<Q>) -> Result<Response<Streaming<A>>, Status>,
     {
+        if self.logged_in_at.get().elapsed() > TOKEN_AGE_MAX {
+            self.log_in(until).await?;
+        }
         let (link, channel) = self.links.ready(until).await?;
         match within(until, send(channel, self.request(ask))).await? {
             Ok(answer) => Ok(ResponseStream { link, stream: answer.into_inner() }),

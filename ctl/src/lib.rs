@@ -129,7 +129,7 @@ fn dispatch(words: Vec<Bytes>, environment: &[(String, String)], host: HostFunct
     if !["completion", "__complete", "options", "version", "help"].contains(&given.path.name) {
         take_variables(&mut given, environment)?;
     }
-    let call = Rc::new(Call { given, host, environment: environment.to_vec() });
+    let call = Rc::new(Call::new(given, host, environment.to_vec()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = tokio::task::LocalSet::new().block_on(&runtime, run(call));
     // Do not wait for threads that still read standard input or connect.

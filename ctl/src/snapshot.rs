@@ -67,14 +67,16 @@ pub async fn save<E>(
     // changed, continue without that.
     let _ = nice(PRIORITY);
     let part = PathBuf::from(format!("{}.part", path.display()));
-    let saved = receive(&part, &mut next, progress).await;
+    let failed = |what: String| |error| SaveError::Io(what, error);
+    let saved = receive(&part, &mut next, progress).await.and_then(|saved| {
+        let what = format!("could not rename {} to {}", part.display(), path.display());
+        fs::rename(&part, path).map(|()| saved).map_err(failed(what))
+    });
     if saved.is_err() {
         // Ignore this error, because the first one is reported.
         let _ = fs::remove_file(&part);
     }
     let saved = saved?;
-    let failed = |what: String| |error| SaveError::Io(what, error);
-    fs::rename(&part, path).map_err(failed(format!("could not rename {} to {}", part.display(), path.display())))?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let synced = fs::File::open(folder).and_then(|folder| folder.sync_all());
     synced.map_err(failed(format!("could not fsync {}", folder.display())))?;

@@ -73,3 +73,6 @@ pub use range::{KeyRange, prefix_end};
 
 /// The encoded `FileDescriptorSet` of all files, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
+
+/// The metadata key that makes a gateway keep the members' own client URLs in a member list. Its value is ignored.
+pub const MEMBER_URLS_KEY: &str = "forebay-member-urls";

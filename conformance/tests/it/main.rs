@@ -15,6 +15,7 @@ mod cluster;
 mod console;
 mod corruption;
 mod crash;
+mod ctl;
 mod damage;
 mod doctor;
 mod etcdctl;
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         console::TESTS,
         corruption::TESTS,
         crash::TESTS,
+        ctl::TESTS,
         damage::TESTS,
         doctor::TESTS,
         doctor::full::TESTS,

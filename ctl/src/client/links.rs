@@ -16,7 +16,10 @@ use tokio::{
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::{ClientSettings, Error, within};
-use crate::go;
+use crate::{
+    go,
+    screen::{self, Style},
+};
 
 /// A byte stream to a server.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -82,7 +85,16 @@ impl Links {
                 unreachable!("invariant: the state that was waited for has a connection that stands")
             }
             Ok(Err(_)) => Err(Error::Local("the client is closed".to_owned())),
-            Err(_) => Err(Error::Deadline { because: self.reasons() }),
+            Err(_) => {
+                let because = self.reasons();
+                // A terminal shows the reasons in the error's hint. A log needs them too, and has them with etcdctl.
+                if !Style::stderr().is_terminal {
+                    for reason in because.iter().flat_map(|reasons| reasons.lines()) {
+                        screen::print_error(&format!("Warning: cannot connect to {reason}"));
+                    }
+                }
+                Err(Error::Deadline { because })
+            }
         }
     }
 

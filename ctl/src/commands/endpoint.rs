@@ -6,7 +6,7 @@ use std::{
 };
 
 use forebay_proto::{
-    Error as Known,
+    Error as Known, MEMBER_URLS_KEY,
     etcdserverpb::{
         AlarmType, DefragmentRequest, HashKvRequest, HashKvResponse, MemberListRequest, RangeRequest, StatusRequest,
         StatusResponse, alarm_request::AlarmAction, cluster_client::ClusterClient, kv_client::KvClient,
@@ -14,6 +14,7 @@ use forebay_proto::{
     },
 };
 use futures::future::join_all;
+use tonic::{Request, metadata::MetadataValue};
 
 use super::cluster;
 use crate::{
@@ -32,20 +33,39 @@ async fn endpoints(call: &Call) -> Result<Vec<String>, Failure> {
         return call.endpoints().await;
     }
     let client = call.client().await?;
+    let mut urls = client_urls(call, &client, false).await?;
+    // A gateway gives every member its own URL. Through it, one member would be checked or defragmented several times.
+    if repeated(&urls).is_some() {
+        urls = client_urls(call, &client, true).await?;
+    }
+    if let Some(shared) = repeated(&urls) {
+        screen::print_error(&format!(
+            "Warning: several members have the URL {shared}, so --cluster does not reach each of them. Give the \
+             members' own URLs in --endpoints."
+        ));
+    }
+    Ok(urls)
+}
+
+/// Returns the client URLs in the member list. With `skips_gateways`, gateways do not replace them with their own.
+async fn client_urls(call: &Call, client: &Client, skips_gateways: bool) -> Result<Vec<String>, Failure> {
+    let send = async |channel, mut ask: Request<MemberListRequest>| {
+        if skips_gateways {
+            ask.metadata_mut().insert(MEMBER_URLS_KEY, MetadataValue::from_static("true"));
+        }
+        ClusterClient::new(channel).member_list(ask).await
+    };
     let ask = MemberListRequest { linearizable: true };
-    let send = async |channel, ask| ClusterClient::new(channel).member_list(ask).await;
     let members = client.call(RetryPolicy::Safe, call.deadline(), ask, send).await.map_err(|error| {
         let text = format!("failed to fetch endpoints from etcd cluster member list: {error}");
         Failure::Failed { status: status::ERROR, text, hint: error.hint() }
     })?;
-    let urls: Vec<String> = members.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
-    if let Some(shared) = urls.iter().find(|url| urls.iter().filter(|other| other == url).count() > 1) {
-        screen::print_error(&format!(
-            "Warning: several members have the URL {shared}, as behind a gateway, so --cluster does not reach each of \
-             them. Give the members' own URLs in --endpoints."
-        ));
-    }
-    Ok(urls)
+    Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+}
+
+/// Returns a URL that is in the list more than once.
+fn repeated(urls: &[String]) -> Option<&String> {
+    urls.iter().find(|url| urls.iter().filter(|other| other == url).count() > 1)
 }
 
 /// Formats a duration like Go.
@@ -54,13 +74,12 @@ fn format_duration(duration: Duration) -> String {
 }
 
 pub async fn health(call: Rc<Call>) -> CommandResult {
-    let endpoints = endpoints(&call).await?;
-    let settings = call.settings(endpoints.clone())?;
-    let examine = endpoints.into_iter().zip(settings.endpoints.clone()).map(|(name, endpoint)| {
-        let settings = ClientSettings { endpoints: vec![endpoint], ..settings.clone() };
-        check_health(name, settings, call.given.duration("command-timeout"))
-    });
-    let found = join_all(examine).await;
+    let mut checks = Vec::new();
+    for endpoint in endpoints(&call).await? {
+        let settings = call.settings(vec![endpoint.clone()])?;
+        checks.push(check_health(endpoint, settings, call.given.duration("command-timeout")));
+    }
+    let found = join_all(checks).await;
     call.print(&found)?;
     match found.iter().all(|health| health.error.is_empty()) {
         true => Ok(()),

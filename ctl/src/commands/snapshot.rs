@@ -6,8 +6,8 @@ use forebay_proto::etcdserverpb::{SnapshotRequest, maintenance_client::Maintenan
 use forebay_utl::{files, gotext::humane_bytes};
 
 use crate::{
-    call::{Call, connect, os_string, run_utl, wait_with_notice},
-    client::Error,
+    call::{Call, os_string, run_utl, wait_with_notice},
+    client::{Client, Error},
     outcome::{CommandResult, Failure, status},
     screen::{self, Progress},
     snapshot,
@@ -26,7 +26,7 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
         return Err(Failure::new(status::INTERRUPTED, text));
     }
     let interrupted = |error: &Error| Failure::request(status::INTERRUPTED, error);
-    let client = connect(call.settings(endpoints)?).await?;
+    let client = Client::new(call.settings(endpoints)?).await.map_err(|error| interrupted(&error))?;
     // A large snapshot takes long, so only an explicit `--command-timeout` applies.
     let until = if call.given.has("command-timeout") { call.deadline() } else { None };
     let receive_max = client.settings.receive_max;

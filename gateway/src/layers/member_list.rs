@@ -2,9 +2,13 @@
 //!
 //! Clients that follow the list (clientv3's AutoSync, `etcdctl member list`) would otherwise bypass the gateway. The
 //! rest of the response keeps its bytes, including fields of later etcd releases.
+//!
+//! A tool that must reach each member, such as `ctl defrag --cluster`, asks for the unchanged list with
+//! [`MEMBER_URLS_KEY`].
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use forebay_edge::{Body, Response, grpc};
+use forebay_proto::MEMBER_URLS_KEY;
 use futures::FutureExt as _;
 use http::header::CONTENT_LENGTH;
 use prost::{
@@ -49,8 +53,9 @@ impl<S: Handler> Handler for MemberListLayer<S> {
     /// Must get only MemberList calls. `stack.rs` takes all other calls past this layer.
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let client_urls = self.client_urls.load_full();
+        let wants_member_urls = call.request.headers().contains_key(MEMBER_URLS_KEY);
         let response = self.inner.handle(call).await?;
-        if client_urls.is_empty() {
+        if client_urls.is_empty() || wants_member_urls {
             return Ok(response);
         }
         let (mut head, body) = response.into_parts();

@@ -1,0 +1,148 @@
+//! `forebay ctl` in situations that a script of single commands cannot set up.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use forebay_conformance::{
+    cluster::Cluster,
+    gateways::Gateway,
+    peers,
+    target::{Target, TargetKind, require},
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use crate::harness::tests;
+
+tests! {
+    Light elect_runs_a_command_only_while_it_leads;
+    Light commands_with_cluster_reach_each_member_behind_a_gateway;
+    Light a_new_watch_works_after_the_token_has_expired;
+    Light the_password_is_read_once_for_all_endpoints;
+    Light endpoints_may_be_written_as_for_etcdctl;
+    Light a_log_gets_the_reason_why_there_is_no_connection;
+}
+
+/// Starts `forebay ctl` for these endpoints. The variable `F` names the binary, for the commands that it runs.
+fn spawn(endpoints: &str, words: &[&str]) -> anyhow::Result<Child> {
+    let forebay = peers::forebay()?;
+    let mut command = Command::new(&forebay);
+    command.arg("ctl").args(words).env("ETCDCTL_ENDPOINTS", endpoints).env("F", &forebay);
+    Ok(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
+}
+
+/// Runs `forebay ctl` to its end. Returns the exit status, and standard output followed by standard error.
+fn run(endpoints: &str, words: &[&str], input: &str) -> anyhow::Result<(Option<i32>, String)> {
+    let mut child = spawn(endpoints, words)?;
+    child.stdin.take().context("stdin is piped")?.write_all(input.as_bytes())?;
+    let output = child.wait_with_output()?;
+    Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
+}
+
+/// Starts a member with auth enabled. The password of root is `secret`.
+async fn member_with_auth(args: &[&str]) -> anyhow::Result<Target> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, args).await?;
+    for words in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
+        let (status, output) = run(&target.url(), words, "")?;
+        assert_eq!(status, Some(0), "{output}");
+    }
+    Ok(target)
+}
+
+async fn elect_runs_a_command_only_while_it_leads() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let ctl = |words: &[&str]| run(&target.url(), words, "");
+    let lead = |script: &str| ctl(&["elect", "job", "me", "--", "sh", "-c", script]);
+    let candidates = || ctl(&["get", "--prefix", "job/"]).map(|(_, keys)| keys);
+
+    let failed = lead(r#""$F" ctl get --print-value-only "$ETCD_ELECT_KEY"; exit 3"#)?;
+    assert_eq!(failed, (Some(3), "me\nError: exit status 3\n".into()));
+    assert_eq!(candidates()?, "", "the leader resigns when its command ends");
+
+    let until_term =
+        |action: &str| lead(&format!("trap 'echo TERM; exit' TERM; {action}; for n in $(seq 300); do sleep 0.1; done"));
+    let deposed = until_term(r#""$F" ctl del "$ETCD_ELECT_KEY" >/dev/null"#)?;
+    assert_eq!(deposed, (Some(1), "TERM\nError: elect: leadership lost\n".into()));
+    let revoked = until_term(r#""$F" ctl lease revoke "${ETCD_ELECT_KEY#job/}" >/dev/null"#)?;
+    assert_eq!(revoked, deposed, "the leadership ends with its lease");
+    assert_eq!(until_term("kill $PPID")?, (Some(0), "TERM\n".into()));
+    assert_eq!(candidates()?, "", "the leader resigns after a signal");
+
+    assert_eq!(ctl(&["elect", "job", "me", "true"])?.0, Some(128), "a command needs the dashes");
+    Ok(())
+}
+
+async fn commands_with_cluster_reach_each_member_behind_a_gateway() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await?;
+    let urls = cluster.urls();
+    let gateway = Gateway::start(&urls, &[]).await?;
+    let ctl = |words: &[&str]| run(&gateway.client.to_string(), words, "");
+
+    let (_, members) = ctl(&["member", "list"])?;
+    assert_eq!(members.matches(&gateway.client.to_string()).count(), 3, "clients stay on the gateway: {members}");
+    let (status, output) = ctl(&["defrag", "--cluster", "--command-timeout=60s"])?;
+    assert_eq!((status, output.lines().count()), (Some(0), 3), "{output}");
+    assert!(urls.iter().all(|url| output.contains(&format!("member[{url}]"))), "{output}");
+
+    let follower = (cluster.leader().await? + 1) % 3;
+    cluster.kill(follower);
+    let (status, output) = ctl(&["endpoint", "health", "--cluster"])?;
+    assert!(status == Some(1) && output.contains(&format!("{} is unhealthy", urls[follower])), "{output}");
+    Ok(())
+}
+
+async fn a_new_watch_works_after_the_token_has_expired() -> anyhow::Result<()> {
+    let target = member_with_auth(&["--auth-token-ttl=2"]).await?;
+    assert_eq!(run(&target.url(), &["--user=root:secret", "put", "key", "value"], "")?.0, Some(0));
+    let mut watch = spawn(&target.url(), &["--user=root:secret", "watch", "-i"])?;
+    sleep(Duration::from_secs(5)).await;
+    let mut input = watch.stdin.take().context("stdin is piped")?;
+    input.write_all(b"watch key --rev=1\n")?;
+    let output = BufReader::new(watch.stdout.take().context("stdout is piped")?);
+    let events = spawn_blocking(|| output.lines().take(3).collect::<Result<Vec<_>, _>>());
+    let events = timeout(Duration::from_secs(30), events).await;
+    watch.kill()?;
+    let errors = String::from_utf8(watch.wait_with_output()?.stderr)?;
+    assert_eq!(events.with_context(|| format!("no event: {errors}"))???, ["PUT", "key", "value"], "{errors}");
+    Ok(())
+}
+
+async fn the_password_is_read_once_for_all_endpoints() -> anyhow::Result<()> {
+    let target = member_with_auth(&[]).await?;
+    let endpoints = format!("{},{}", target.url(), target.client);
+    for command in [&["endpoint", "status"][..], &["endpoint", "hashkv"], &["endpoint", "health"], &["defrag"]] {
+        let (status, output) =
+            run(&endpoints, &[&["--user=root", "--command-timeout=60s"], command].concat(), "secret\n")?;
+        assert_eq!((status, output.matches("Password:").count()), (Some(0), 1), "{command:?}: {output}");
+    }
+    Ok(())
+}
+
+async fn endpoints_may_be_written_as_for_etcdctl() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let address = target.client;
+    for endpoint in [format!(":{}", address.port()), format!("HTTP://{address}/v3"), format!("\"{address}\"")] {
+        assert_eq!(run(&endpoint, &["put", "key", "value"], "")?, (Some(0), "OK\n".into()), "{endpoint}");
+    }
+    Ok(())
+}
+
+async fn a_log_gets_the_reason_why_there_is_no_connection() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut target = Target::start(TargetKind::Server, &[]).await?;
+    target.stop().await?;
+    let url = target.url();
+    let expected = format!("Warning: cannot connect to {url}: connection refused\nError: context deadline exceeded\n");
+    assert_eq!(run(&url, &["get", "key", "--command-timeout=2s"], "")?, (Some(1), expected));
+    Ok(())
+}
