@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// After one measurement, messages of up to a hundredth of the memory limit may pass without another one.
-const CREDIT_PART: u64 = 100;
+const MEASUREMENTS_PER_LIMIT: u64 = 100;
 /// The pause between two measurements while there is no room.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this time, messages pass although there is no room. So streams continue slowly if memory never becomes free.
@@ -74,7 +74,7 @@ impl ResidentGate {
                 credit.measure_at = now + POLL_INTERVAL;
                 return false;
             }
-            (credit.bytes, credit.granted_at) = (self.limit / CREDIT_PART, now);
+            (credit.bytes, credit.granted_at) = (self.limit / MEASUREMENTS_PER_LIMIT, now);
         }
         credit.bytes = credit.bytes.saturating_sub(bytes);
         true

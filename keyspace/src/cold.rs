@@ -18,7 +18,7 @@ use std::{
 use forebay_proto::Error;
 use parking_lot::Mutex;
 
-use crate::record::{Revision, Version};
+use crate::{record::Version, revision::Revision};
 
 /// The db file, as the keyspace sees it.
 pub trait ValueStore: fmt::Debug + Send + Sync {

@@ -22,12 +22,7 @@ use std::sync::Arc;
 
 use forebay_proto::Error;
 
-use crate::{
-    hash::HashJob,
-    record::{Change, Revision, Version},
-    store::Keyspace,
-    tree::Tree,
-};
+use crate::{batch::Change, hash::HashJob, record::Version, revision::Revision, store::Keyspace, tree::Tree};
 
 /// An accepted compaction whose removals are not finished.
 #[derive(Debug)]

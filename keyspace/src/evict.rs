@@ -11,8 +11,9 @@
 use std::sync::Arc;
 
 use crate::{
+    batch::{Batch, Change},
     reader::Reader,
-    record::{AGE_MAX, Batch, Change, Version},
+    record::{AGE_MAX, Version},
     tree::KeySelection,
 };
 
@@ -272,7 +273,7 @@ mod tests {
     use crate::{
         cold::{OnRecord, PinnedRecords, ValueError, ValueStore},
         compact::CompactStep,
-        record::Revision,
+        revision::Revision,
         store::Keyspace,
     };
 

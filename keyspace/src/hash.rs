@@ -19,7 +19,8 @@ use forebay_proto::Error;
 use crate::{
     cold::{ReadError, ValueError},
     reader::Reader,
-    record::{REVISION_LEN, Revision, Version},
+    record::Version,
+    revision::{REVISION_LEN, Revision},
     shared::{PublishedState, RevisionHash, SharedKeyspace},
     tree::Chain,
 };

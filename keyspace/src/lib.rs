@@ -4,6 +4,7 @@
 //! watches are then served by the same code. The crate uses no file, socket, thread, clock or random number, and no
 //! order depends on a hash.
 
+mod batch;
 pub mod check;
 pub mod cold;
 pub mod compact;
@@ -15,17 +16,20 @@ mod protobuf;
 pub mod reader;
 pub mod record;
 pub mod restore;
+pub mod revision;
 mod shared;
 mod snapshot;
 pub mod store;
 mod tree;
 pub mod watch;
 
+pub use batch::{Batch, Change};
 pub use compact::CompactStep;
 pub use hash::HashJob;
 pub use reader::{Reader, View};
-pub use record::{Batch, Change, Put, RecordError, RecordForm, Revision, Version};
+pub use record::{Put, RecordError, RecordForm, Version};
 pub use restore::{Restore, RestorePiece};
+pub use revision::Revision;
 pub use shared::RevisionHash;
 pub use snapshot::Snapshot;
 pub use store::{Keyspace, WriteTxn};

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use forebay_proto::{Error, KeyRange};
 
 use crate::{
+    batch::Batch,
     cold::ReadError,
-    record::{Batch, Version},
+    record::Version,
     shared::{PublishedState, SharedKeyspace},
     snapshot::{Snapshot, SnapshotKind},
     tree::Leaf,

@@ -24,44 +24,13 @@ use smallvec::SmallVec;
 use triomphe::ThinArc;
 
 pub use self::parse::RecordError;
-use crate::protobuf::{
-    bytes_field_len, int_field_len, message_field_len, put_bytes_field, put_int_field, put_message_head, take_varint,
-    varint_tag,
+use crate::{
+    protobuf::{
+        bytes_field_len, int_field_len, message_field_len, put_bytes_field, put_int_field, put_message_head,
+        take_varint, varint_tag,
+    },
+    revision::Revision,
 };
-
-/// A position in the history of the store: the txn (`main`) and the change in the txn (`sub`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Revision {
-    /// The number of the txn. Only txns that change something are counted.
-    pub main: i64,
-    /// The number of the change in its txn, from 0.
-    pub sub: i64,
-}
-
-/// The length of a revision in a db file, without the tombstone mark.
-pub const REVISION_LEN: usize = 17;
-
-impl Revision {
-    /// The key in bucket `key` of the db file: both numbers in big-endian order, separated by `_`.
-    pub fn to_bytes(self) -> [u8; REVISION_LEN] {
-        let mut bytes = [b'_'; REVISION_LEN];
-        bytes[..8].copy_from_slice(&self.main.to_be_bytes());
-        bytes[9..].copy_from_slice(&self.sub.to_be_bytes());
-        bytes
-    }
-
-    /// Parses a key of bucket `key`. Returns the revision, and true if the key has the tombstone mark `t`.
-    pub fn from_bytes(bytes: &[u8]) -> Option<(Revision, bool)> {
-        let (revision, tombstone) = match bytes.len() {
-            REVISION_LEN => (bytes, false),
-            18 if bytes[17] == b't' => (&bytes[..REVISION_LEN], true),
-            _ => return None,
-        };
-        let main = i64::from_be_bytes(revision[..8].try_into().ok()?);
-        let sub = i64::from_be_bytes(revision[9..].try_into().ok()?);
-        (revision[8] == b'_').then_some((Revision { main, sub }, tombstone))
-    }
-}
 
 /// The fields that evaluations read of every version, stored next to the record. Other numbers are parsed on demand,
 /// because each byte here is spent for every version.
@@ -435,66 +404,8 @@ impl fmt::Debug for Version {
 
 /// Converts an offset or a sub revision to 32 bits. Requests are far smaller, so this fails only after a bug in the
 /// caller.
-fn narrow<N: TryInto<u32>>(number: N) -> u32 {
+pub(crate) fn narrow<N: TryInto<u32>>(number: N) -> u32 {
     number.try_into().ok().expect("a record is smaller than 4 GiB and a txn has fewer than 2^32 changes")
-}
-
-/// One change of one key.
-#[derive(Clone, Debug)]
-pub struct Change {
-    /// The new version of the key.
-    pub version: Version,
-    /// The live version before the change; `None` if the key did not exist, or if that version is compacted.
-    pub prev: Option<Version>,
-}
-
-/// The changes of one publish: complete main revisions, ascending by (main, sub).
-#[derive(Debug)]
-pub struct Batch {
-    /// Invariant: not empty, ascending by revision.
-    pub changes: Box<[Change]>,
-    /// Number of main revisions in the batch.
-    revisions: u32,
-}
-
-fn revisions(changes: &[Change]) -> usize {
-    changes.chunk_by(|a, b| a.version.mod_revision() == b.version.mod_revision()).count()
-}
-
-impl Batch {
-    /// Creates a batch from changes in ascending order of revision.
-    ///
-    /// # Panics
-    /// If there are no changes, or if they are not in order.
-    pub fn new(changes: Vec<Change>) -> Batch {
-        assert!(!changes.is_empty(), "a batch is not empty");
-        let ascends = changes.is_sorted_by(|a, b| a.version.revision() < b.version.revision());
-        assert!(ascends, "the changes of a batch ascend by revision");
-        Batch { revisions: narrow(revisions(&changes)), changes: changes.into() }
-    }
-
-    /// The first main revision.
-    pub fn first(&self) -> i64 {
-        self.changes[0].version.mod_revision()
-    }
-
-    /// The last main revision.
-    pub fn last(&self) -> i64 {
-        self.changes[self.changes.len() - 1].version.mod_revision()
-    }
-
-    /// Number of main revisions in the batch that are `>= from`.
-    pub fn revisions_since(&self, from: i64) -> usize {
-        if from <= self.first() {
-            return self.revisions as usize;
-        }
-        revisions(self.since(from))
-    }
-
-    /// The changes at main revisions `>= from`.
-    pub fn since(&self, from: i64) -> &[Change] {
-        &self.changes[self.changes.partition_point(|change| change.version.mod_revision() < from)..]
-    }
 }
 
 #[cfg(test)]

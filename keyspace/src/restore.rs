@@ -6,8 +6,10 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use crate::{
+    batch::{Batch, Change},
     evict::KeptValues,
-    record::{Batch, Change, RecordError, Revision, Version},
+    record::{RecordError, Version},
+    revision::Revision,
     shared::{PublishedState, SharedKeyspace},
     store::Keyspace,
     tree::{Chain, Tree},

@@ -11,11 +11,7 @@ use std::{
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-use crate::{
-    cold::ColdTier,
-    record::{Batch, Revision},
-    tree::Tree,
-};
+use crate::{batch::Batch, cold::ColdTier, revision::Revision, tree::Tree};
 
 /// A published state.
 #[derive(Clone, Debug)]

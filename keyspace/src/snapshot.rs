@@ -11,8 +11,9 @@ use std::{
 use forebay_proto::{Error, KeyRange};
 
 use crate::{
+    batch::Batch,
     cold::{ColdValues, ReadError, ValueError},
-    record::{Batch, RecordForm, Version},
+    record::{RecordForm, Version},
     shared::SharedKeyspace,
     tree::{Direction, Tree},
 };

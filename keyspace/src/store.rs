@@ -9,11 +9,13 @@ use std::{collections::VecDeque, sync::Arc};
 use forebay_proto::KeyRange;
 
 use crate::{
+    batch::{Batch, Change},
     cold::ValueStore,
     compact::Compaction,
     reader::Reader,
-    record::{Batch, Change, Put, Revision, Version},
+    record::{Put, Version},
     restore::Restore,
+    revision::Revision,
     shared::{PublishedState, SharedKeyspace},
     snapshot::{Snapshot, SnapshotKind},
     tree::{Direction, Tree},

@@ -50,9 +50,9 @@ pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Di
 
 /// Does the same as [`spawn`] for a response that holds a permit. Meanwhile, its client does not count as slow.
 pub fn spawn_for<T: Send + 'static>(permit: &MemoryPermit, work: impl FnOnce() -> T + Send + 'static) -> DiskWork<T> {
-    let making = permit.making();
+    let in_progress = permit.begin_response();
     spawn(move || {
-        let _making = making;
+        let _in_progress = in_progress;
         work()
     })
 }

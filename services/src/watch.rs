@@ -85,7 +85,7 @@ pub trait WatchSource: Send + Sync + 'static {
     ///
     /// A progress request waits for this. If the result is `false`, the request gets no response, as from an etcd whose
     /// watchers are behind.
-    fn fresh(&self) -> Option<BoxFuture<'static, bool>> {
+    fn wait_until_current(&self) -> Option<BoxFuture<'static, bool>> {
         None
     }
 
@@ -192,12 +192,12 @@ impl WatchBody {
             match &mut self.pending_request {
                 Some(PendingRequest::Create(request, admission)) => {
                     let Poll::Ready(admission) = admission.poll_unpin(cx) else { return Ok(()) };
-                    stream.know(self.source.known_revision());
+                    stream.record_revision(self.source.known_revision());
                     create(stream, request, admission);
                 }
                 Some(PendingRequest::Progress(fresh)) => {
                     let Poll::Ready(is_fresh) = fresh.poll_unpin(cx) else { return Ok(()) };
-                    stream.know(self.source.known_revision());
+                    stream.record_revision(self.source.known_revision());
                     if is_fresh {
                         stream.request_progress();
                     }
@@ -220,7 +220,7 @@ impl WatchBody {
                         Some(admission) => self.pending_request = Some(PendingRequest::Create(request, admission)),
                     },
                     Some(RequestUnion::CancelRequest(cancel)) => stream.cancel(cancel.watch_id),
-                    Some(RequestUnion::ProgressRequest(_)) => match self.source.fresh() {
+                    Some(RequestUnion::ProgressRequest(_)) => match self.source.wait_until_current() {
                         None => stream.request_progress(),
                         Some(fresh) => self.pending_request = Some(PendingRequest::Progress(fresh)),
                     },
@@ -239,7 +239,7 @@ impl WatchBody {
         let ticked = self.progress.poll_tick(cx).is_ready();
         let Some(stream) = &mut self.stream else { return Poll::Pending };
         if ticked {
-            stream.know(self.source.known_revision());
+            stream.record_revision(self.source.known_revision());
             stream.tick_progress();
             // A second poll registers the waker for the next tick.
             let _ = self.progress.poll_tick(cx);

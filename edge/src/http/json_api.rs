@@ -71,7 +71,7 @@ impl HttpState {
         let answer = async {
             let mut request = self.one_message(route, headers, request).await?;
             request.extensions_mut().insert(memory.clone());
-            let _making = memory.making();
+            let _in_progress = memory.begin_response();
             let (headers, mut replies) = ResponseMessages::new(self.api.call(request).await);
             let len = replies.next_len().await;
             let mut permit = memory.kept();

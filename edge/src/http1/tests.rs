@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Echoes the body of a request. Some paths have a special behaviour.
 async fn answer(request: Request<Body>) -> Response<Body> {
@@ -39,7 +39,7 @@ fn connect() -> (DuplexStream, tokio::task::JoinHandle<io::Result<()>>, Arc<Noti
     let (client, server) = duplex(1 << 20);
     let leaving = Arc::new(Notify::new());
     let told = leaving.clone();
-    let serving = tokio::spawn(async move { serve(server, b"", PATIENCE, &told, answer).await });
+    let serving = tokio::spawn(async move { serve(server, b"", WAIT_MAX, &told, answer).await });
     (client, serving, leaving)
 }
 
@@ -74,7 +74,7 @@ async fn an_idle_connection_stays_open_and_a_head_that_has_begun_must_end() {
     client.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
     let began = Instant::now();
     assert_eq!(serving.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
-    assert_eq!(began.elapsed().as_secs(), PATIENCE.as_secs());
+    assert_eq!(began.elapsed().as_secs(), WAIT_MAX.as_secs());
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,7 +223,7 @@ async fn an_upgrade_hands_over_the_connection_and_its_buffered_bytes() {
         std::future::ready(Response::builder().status(101).header("upgrade", "x").body(Body::empty()).unwrap())
     };
     client.write_all(b"GET / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\nearly").await.unwrap();
-    serve(server, b"", PATIENCE, &Notify::new(), handler).await.unwrap();
+    serve(server, b"", WAIT_MAX, &Notify::new(), handler).await.unwrap();
     let said = until(&mut client, "heard").await;
     assert!(said.starts_with("HTTP/1.1 101 Switching Protocols\r\n") && was_upgraded.load(Ordering::SeqCst), "{said}");
 }

@@ -112,9 +112,9 @@ impl RequestMemory {
 
     /// Marks the response as being made until the result is dropped. During this time, the client does not count as
     /// slow.
-    pub fn making(&self) -> ResponseInProgress {
+    pub fn begin_response(&self) -> ResponseInProgress {
         if let Some(exchange) = &self.exchange {
-            exchange.progress.making.fetch_add(1, Ordering::Relaxed);
+            exchange.progress.responses_in_progress.fetch_add(1, Ordering::Relaxed);
         }
         ResponseInProgress(self.clone())
     }
@@ -141,7 +141,7 @@ impl RequestMemory {
         let _waiting = WaiterCount::of(&budget.waiting);
         let permit = MemoryPermit::of(exchange.reserve(share).await);
         if let Some(gate) = &budget.gate {
-            let _making = self.making();
+            let _in_progress = self.begin_response();
             gate.pass(self.needed_for(bytes) as u64).await;
         }
         self.keep(permit)
@@ -170,7 +170,7 @@ pub struct ResponseInProgress(RequestMemory);
 impl Drop for ResponseInProgress {
     fn drop(&mut self) {
         if let Some(exchange) = &self.0.exchange {
-            exchange.progress.making.fetch_sub(1, Ordering::Relaxed);
+            exchange.progress.responses_in_progress.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -211,10 +211,10 @@ impl MemoryPermit {
         if self.is_counted() { with_guard(bytes, self) } else { bytes }
     }
 
-    /// Does the same as [`RequestMemory::making`] for the request that holds this permit.
-    pub fn making(&self) -> ResponseInProgress {
+    /// Does the same as [`RequestMemory::begin_response`] for the request that holds this permit.
+    pub fn begin_response(&self) -> ResponseInProgress {
         let exchange = self.0.first().map(|reserved| Arc::clone(&reserved.exchange));
-        RequestMemory { exchange, ..RequestMemory::default() }.making()
+        RequestMemory { exchange, ..RequestMemory::default() }.begin_response()
     }
 
     /// Returns true if the permit stands for any memory.
@@ -368,9 +368,9 @@ mod tests {
             memory.aborted().now_or_never().is_some()
         };
         let held = memory.try_hold(1 << 20).unwrap();
-        let making = memory.making();
+        let in_progress = memory.begin_response();
         assert!(!is_cut_after(60).await);
-        drop(making);
+        drop(in_progress);
         assert!(!is_cut_after(8).await);
         assert!(is_cut_after(20).await);
         drop(held);

@@ -125,7 +125,7 @@ fn call(stream: u32, path: &str) -> Vec<u8> {
 }
 
 /// Opens a raw HTTP/2 connection, and sends the preface with these settings.
-async fn by_hand(address: SocketAddr, settings: &[u8]) -> TcpStream {
+async fn connect_raw(address: SocketAddr, settings: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     stream.write_all(&frame(4, 0, 0, settings)).await.unwrap();
@@ -249,7 +249,7 @@ async fn a_frame_flood_closes_only_its_own_connection() {
         ("streams of the server", vec![], Box::new(|n| call(2 * n + 2, PUT))),
     ];
     for (what, begin, make) in floods {
-        let stream = by_hand(address, &[]).await;
+        let stream = connect_raw(address, &[]).await;
         let (mut reader, mut writer) = stream.into_split();
         // The flooding client reads its replies. Otherwise backpressure would stop it.
         let drain = tokio::spawn(async move {
@@ -293,7 +293,7 @@ async fn a_frame_flood_closes_only_its_own_connection() {
 async fn too_many_pings_get_the_goaway_of_grpc_go() {
     let limits = ListenerLimits { keepalive_min_time: Duration::from_secs(5), ..ListenerLimits::default() };
     let address = listen(limits, None).await;
-    let mut eager = by_hand(address, &[]).await;
+    let mut eager = connect_raw(address, &[]).await;
     let mut said = Vec::new();
     for _ in 0..4 {
         eager.write_all(&frame(6, 0, 0, &[7; 8])).await.unwrap();
@@ -334,12 +334,12 @@ async fn a_full_listener_makes_room_without_ending_a_call() {
     let limits = ListenerLimits { max_connections: 20, ..ListenerLimits::default() };
     let address = listen(limits, None).await;
     // This call stays open, because its response waits for a window.
-    let mut busy = by_hand(address, &NO_WINDOW).await;
+    let mut busy = connect_raw(address, &NO_WINDOW).await;
     busy.write_all(&call(1, RANGE)).await.unwrap();
     answer_begins(&mut busy).await;
     let mut idle = Vec::new();
     for _ in 0..40 {
-        idle.push(by_hand(address, &[]).await);
+        idle.push(connect_raw(address, &[]).await);
         let mut newcomer = NormalClient::connect(address).await;
         newcomer.is_served().await;
     }
@@ -361,12 +361,12 @@ async fn a_source_has_no_more_connections_than_its_bound() {
     let address = listen(limits, None).await;
     let mut busy = Vec::new();
     for _ in 0..3 {
-        let mut stream = by_hand(address, &NO_WINDOW).await;
+        let mut stream = connect_raw(address, &NO_WINDOW).await;
         stream.write_all(&call(1, RANGE)).await.unwrap();
         answer_begins(&mut stream).await;
         busy.push(stream);
     }
-    let mut fourth = by_hand(address, &[]).await;
+    let mut fourth = connect_raw(address, &[]).await;
     assert!(ends_within(LATENCY_MAX, &mut fourth).await);
     drop(busy.pop());
     // The server notices the closed connection after a delay.
@@ -409,7 +409,7 @@ async fn open_streams_are_limited_and_other_clients_are_served() {
     let limits = ListenerLimits { max_concurrent_streams: BOUND as u32, ..ListenerLimits::default() };
     tokio::spawn(serve(listener, handler, limits, Drain::default(), Duration::from_secs(1)));
     let mut normal = NormalClient::connect(address).await;
-    let (mut reader, mut writer) = by_hand(address, &[]).await.into_split();
+    let (mut reader, mut writer) = connect_raw(address, &[]).await.into_split();
     let drain = tokio::spawn(async move {
         let mut buffer = vec![0; 64 << 10];
         while reader.read(&mut buffer).await.is_ok_and(|len| len > 0) {}
@@ -503,7 +503,7 @@ async fn a_call_is_served_whatever_host_it_names() {
     // Real clients send unusual authorities. etcd's Go client 3.5.0 sends the list of all endpoints. gRPC's C library
     // and etcdctl 3.5 send the path of a Unix socket.
     for (authority, host) in [("#initially=[127.0.0.1:2379]", ""), ("%2Frun%2Fetcd.sock", "here"), ("here", "there")] {
-        let mut stream = by_hand(address, &[]).await;
+        let mut stream = connect_raw(address, &[]).await;
         let mut block = vec![0x83, 0x86];
         for (name, value) in
             [(&[0x04][..], PUT), (&[0x01], authority), (&[0x0f, 0x10], "application/grpc"), (&[0x0f, 0x17], host)]

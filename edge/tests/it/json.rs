@@ -108,8 +108,8 @@ struct ComparableResponse {
 }
 
 /// Fields that differ between two etcds, or that describe the connection.
-const FIELDS_OF_NO_INTEREST: [&str; 3] = ["date", "content-length", "transfer-encoding"];
-const NAMES_OF_NO_INTEREST: [&str; 11] = [
+const IGNORED_HEADERS: [&str; 3] = ["date", "content-length", "transfer-encoding"];
+const MASKED_JSON_FIELDS: [&str; 11] = [
     "cluster_id",
     "member_id",
     "leader",
@@ -125,7 +125,7 @@ const NAMES_OF_NO_INTEREST: [&str; 11] = [
 
 async fn answer(response: Response) -> ComparableResponse {
     let (head, body) = response.into_parts();
-    let fields = head.headers.iter().filter(|(name, _)| !FIELDS_OF_NO_INTEREST.contains(&name.as_str()));
+    let fields = head.headers.iter().filter(|(name, _)| !IGNORED_HEADERS.contains(&name.as_str()));
     let fields = fields.map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned()));
     let bytes = body.collect().await.expect("a body").to_bytes();
     let text = String::from_utf8_lossy(&bytes).into_owned();
@@ -138,21 +138,21 @@ async fn answer(response: Response) -> ComparableResponse {
 
 fn parsed(line: &str) -> Value {
     let mut value = serde_json::from_str(line).unwrap_or_else(|_| Value::from(line));
-    blot_out(&mut value);
+    mask_fields(&mut value);
     value
 }
 
-fn blot_out(value: &mut Value) {
+fn mask_fields(value: &mut Value) {
     match value {
         Value::Object(members) => {
             let is_member = members.contains_key("peerURLs");
             let is_lease = members.contains_key("grantedTTL");
             for (name, member) in members {
                 let is_own = (is_member && name == "ID") || (is_lease && name == "TTL");
-                if is_own || NAMES_OF_NO_INTEREST.contains(&name.as_str()) {
+                if is_own || MASKED_JSON_FIELDS.contains(&name.as_str()) {
                     *member = Value::Null;
                 }
-                blot_out(member);
+                mask_fields(member);
             }
         }
         // Two texts vary. Depending on the build, protojson writes some spaces as no-break spaces. The error for a
@@ -166,7 +166,7 @@ fn blot_out(value: &mut Value) {
                 .replace('\u{a0}', " ")
                 .replace("stream terminated by RST_STREAM with error code: CANCEL", "context deadline exceeded");
         }
-        Value::Array(elements) => elements.iter_mut().for_each(blot_out),
+        Value::Array(elements) => elements.iter_mut().for_each(mask_fields),
         _ => {}
     }
 }
@@ -257,7 +257,7 @@ async fn token(response: Response) -> String {
 }
 
 /// Adds a short deadline if the request opens a stream that does not end by itself.
-fn for_a_moment(case: Case) -> Case {
+fn with_short_deadline(case: Case) -> Case {
     if case.is_stream_without_end() { case.with("grpc-timeout", "250m") } else { case }
 }
 
@@ -272,7 +272,8 @@ fn recorded_cases() -> Vec<Case> {
         // etcd's error for half a surrogate pair depends on the bytes that follow it.
         let has_surrogate = body.contains(r"\ud") || body.contains(r"\uD");
         if !has_random_id && !has_surrogate {
-            cases.push(for_a_moment(post(path, percent_encoding::percent_decode_str(body).collect::<Vec<u8>>())));
+            cases
+                .push(with_short_deadline(post(path, percent_encoding::percent_decode_str(body).collect::<Vec<u8>>())));
         }
     }
     cases
@@ -437,7 +438,7 @@ async fn every_method_is_answered_alike() {
         ("/v3/kv/put", &format!(r#"{{"key":"YQ==","value":"{value}"}}"#)),
         ("/v3/kv/range", r#"{"key":"YQ=="}"#),
     ];
-    let cases: Vec<Case> = cases.iter().map(|(path, body)| for_a_moment(post(path, *body))).collect();
+    let cases: Vec<Case> = cases.iter().map(|(path, body)| with_short_deadline(post(path, *body))).collect();
     both.compare(cases).await;
 }
 
@@ -483,7 +484,7 @@ async fn authenticated_and_anonymous_requests_are_answered_alike() {
         ("/v3/cluster/member/list", r#"{"linearizable":true}"#),
     ];
     let asked = |field: Option<(&'static str, &str)>| -> Vec<Case> {
-        let cases = questions.iter().map(|(path, body)| for_a_moment(post(path, *body)));
+        let cases = questions.iter().map(|(path, body)| with_short_deadline(post(path, *body)));
         cases.map(|case| field.iter().fold(case, |case, (name, value)| case.with(name, value))).collect()
     };
     both.compare(asked(None)).await;
@@ -494,8 +495,9 @@ async fn authenticated_and_anonymous_requests_are_answered_alike() {
         for prefix in ["", "Bearer "] {
             for (path, body) in questions {
                 // Each etcd knows its own tokens only.
-                let with =
-                    |token: &str| for_a_moment(post(path, body)).with("authorization", &format!("{prefix}{token}"));
+                let with = |token: &str| {
+                    with_short_deadline(post(path, body)).with("authorization", &format!("{prefix}{token}"))
+                };
                 let difference = both.difference(with(&theirs), with(&ours)).await;
                 assert!(difference.is_none(), "{}", difference.unwrap_or_default());
             }

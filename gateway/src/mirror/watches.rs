@@ -95,7 +95,7 @@ impl WatchSource for MirroredWatch {
         Some(admitted.boxed())
     }
 
-    fn fresh(&self) -> Option<BoxFuture<'static, bool>> {
+    fn wait_until_current(&self) -> Option<BoxFuture<'static, bool>> {
         let (state, serving) = (Arc::clone(&self.state), Arc::clone(&self.serving));
         let identity = self.authorization.identity().clone();
         let caught_up = async move {

@@ -5,7 +5,8 @@
 
 use crate::{
     evict::{COLD_LEN_MIN, KeptValues},
-    record::{Revision, Version},
+    record::Version,
+    revision::Revision,
 };
 
 /// The values that a mirror with a file always keeps in memory.

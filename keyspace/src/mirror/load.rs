@@ -7,7 +7,8 @@ use forebay_proto::mvccpb::KeyValue;
 use super::{Desync, Journal, KEPT_VALUES, Key, Ranges};
 use crate::{
     cold::ValueStore,
-    record::{Revision, Version},
+    record::Version,
+    revision::Revision,
     store::Keyspace,
     tree::{Chain, Tree},
 };

@@ -43,7 +43,8 @@ pub use self::{
 };
 use self::{trim::WindowTrimmer, window::Window};
 use crate::{
-    record::{Revision, Version},
+    record::Version,
+    revision::Revision,
     store::Keyspace,
     watch::{History as _, Hub},
 };

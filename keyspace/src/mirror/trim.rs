@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use super::Journal;
 use crate::{
+    batch::{Batch, Change},
     compact::CompactStep,
-    record::{Batch, Change},
     store::Keyspace,
 };
 

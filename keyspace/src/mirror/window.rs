@@ -12,10 +12,11 @@ use forebay_proto::{
 
 use super::Ranges;
 use crate::{
+    batch::{Batch, Change},
     cold::ColdValues,
     eval::{self, RangeResult, ResultChunks},
     reader::{Reader, View},
-    record::{Batch, Change, Version},
+    record::Version,
     snapshot::Snapshot,
     watch::History,
 };

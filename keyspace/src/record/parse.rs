@@ -2,8 +2,11 @@
 
 use triomphe::ThinArc;
 
-use super::{RecordHeader, Revision, Version};
-use crate::protobuf::{bytes_tag, take_varint, varint_len, varint_tag};
+use super::{RecordHeader, Version};
+use crate::{
+    protobuf::{bytes_tag, take_varint, varint_len, varint_tag},
+    revision::Revision,
+};
 
 /// The reason why an entry of a db file is not a valid version of a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::record::{Change, Revision, Version};
+use crate::{batch::Change, record::Version, revision::Revision};
 
 /// The versions of one key, at least one. Older versions stay until they are compacted.
 #[derive(Clone, Debug)]

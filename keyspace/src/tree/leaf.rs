@@ -9,7 +9,7 @@ use super::{
     heads::KeyHeads,
     skipped::SkippedKeys,
 };
-use crate::record::{Revision, Version};
+use crate::{record::Version, revision::Revision};
 
 /// A leaf with its lock. Readers share the lock while they clone versions, at most those of one leaf. The single writer
 /// holds it for one change, and so does an eviction. No other lock is taken while this one is held.

@@ -40,7 +40,7 @@ pub(crate) use self::{
     chain::Chain,
     leaf::{KeySelection, Leaf},
 };
-use crate::record::{Change, Revision, Version};
+use crate::{batch::Change, record::Version, revision::Revision};
 
 /// Maximum number of keys in a leaf, and of children of an inner node. A larger value makes the tree flatter, but
 /// splits and copies more expensive.

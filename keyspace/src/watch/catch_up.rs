@@ -8,7 +8,7 @@ use super::{
     interval::Span,
     outbox::{event_of, is_watched},
 };
-use crate::record::Batch;
+use crate::batch::Batch;
 
 /// Maximum number of revisions in one response, as in etcd.
 pub(super) const SLICE_REVISIONS_MAX: usize = 1000;

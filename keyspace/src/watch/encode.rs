@@ -177,7 +177,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::record::{Put, Revision};
+    use crate::{record::Put, revision::Revision};
 
     fn put(main: i64, version: i64, value: &[u8]) -> Version {
         let revision = Revision { main, sub: 0 };

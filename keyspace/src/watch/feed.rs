@@ -20,7 +20,7 @@ use forebay_proto::{
     mvccpb::{self, event::EventType},
 };
 
-use crate::record::{Revision, Version};
+use crate::{record::Version, revision::Revision};
 
 /// Maximum number of open feeds of a stream, not counting lasting ones. If a client returns after a long time, its
 /// watchers are fed one after the other.

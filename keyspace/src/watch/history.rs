@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use forebay_proto::KeyRange;
 
-use crate::{cold::ColdValues, reader::Reader, record::Batch};
+use crate::{batch::Batch, cold::ColdValues, reader::Reader};
 
 /// The revisions that watches can read: all since the last compaction, or a window of them.
 ///

@@ -25,7 +25,10 @@ use super::{
     mailbox::{Mailbox, MailboxItem, PostOutcome, ProgressScope},
     slab::Slab,
 };
-use crate::record::{Batch, Change, Version};
+use crate::{
+    batch::{Batch, Change},
+    record::Version,
+};
 
 /// Bits for the kinds of events that a watcher wants, and for the kind of a change.
 pub(super) mod kind {

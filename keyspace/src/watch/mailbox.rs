@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::record::Batch;
+use crate::batch::Batch;
 
 /// Maximum number of items that wait for a stream. When the queue is full, watchers read the history instead. With a
 /// large value, a stream that pauses briefly does not need the history. A small value limits the memory of ten thousand

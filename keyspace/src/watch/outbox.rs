@@ -13,7 +13,7 @@ use super::{
     stream::NO_WATCHER,
     values::OwnedEvent,
 };
-use crate::record::Batch;
+use crate::batch::Batch;
 
 /// A message about a watcher that carries no events.
 #[derive(Clone, Debug, PartialEq, Eq)]

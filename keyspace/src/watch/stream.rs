@@ -99,7 +99,7 @@ pub struct WatchStream {
     /// Boxed, because few streams ever have one.
     feeds: Option<Box<Feeds>>,
     outbox: Outbox,
-    /// See [`WatchStream::know`].
+    /// See [`WatchStream::record_revision`].
     known: i64,
     /// See [`Hub::purge`].
     epoch: u64,
@@ -142,7 +142,7 @@ impl WatchStream {
 
     /// Records a revision that the store has reached, even if the history does not show it yet. New watchers without a
     /// start revision begin after it. Later replies and progress notices have at least this revision.
-    pub fn know(&mut self, revision: i64) {
+    pub fn record_revision(&mut self, revision: i64) {
         self.known = self.known.max(revision);
     }
 

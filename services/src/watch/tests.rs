@@ -47,7 +47,7 @@ impl WatchSource for ScriptedSource {
         Some(admission.map(|admission| admission.expect("the test answers")).boxed())
     }
 
-    fn fresh(&self) -> Option<BoxFuture<'static, bool>> {
+    fn wait_until_current(&self) -> Option<BoxFuture<'static, bool>> {
         let fresh = self.fresh.lock().pop_front()?;
         Some(fresh.map(|fresh| fresh.expect("the test answers")).boxed())
     }

@@ -19,7 +19,7 @@ pub(super) struct TransferProgress {
     /// Two earlier samples of the progress, the older one first. They are at least the stall timeout apart.
     samples: Mutex<Option<[ProgressSample; 2]>>,
     /// The number of responses that are being made. While there is one, the client is not responsible for the delay.
-    pub(super) making: AtomicUsize,
+    pub(super) responses_in_progress: AtomicUsize,
 }
 
 /// The progress at one time.
@@ -45,7 +45,7 @@ impl TransferProgress {
             reserved_bytes,
         };
         let mut samples = self.samples.lock();
-        if self.making.load(Ordering::Relaxed) > 0 {
+        if self.responses_in_progress.load(Ordering::Relaxed) > 0 {
             *samples = None;
             return false;
         }

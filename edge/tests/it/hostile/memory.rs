@@ -12,7 +12,7 @@ async fn unread_responses_stay_within_the_memory_budget() {
         ..ListenerLimits::default()
     };
     let address = listen(limits, None).await;
-    let mut greedy = by_hand(address, &NO_WINDOW).await;
+    let mut greedy = connect_raw(address, &NO_WINDOW).await;
     let calls: Vec<u8> = (0..50).flat_map(|n| call(2 * n + 1, RANGE)).collect();
     greedy.write_all(&calls).await.unwrap();
     answer_begins(&mut greedy).await;
@@ -67,7 +67,7 @@ async fn a_response_with_one_unread_byte_still_holds_its_memory() {
     )
     .await;
     let all_but_a_byte = u32::try_from(LONG - 1).unwrap().to_be_bytes();
-    let mut greedy = by_hand(address, &[&[0, 4], &all_but_a_byte[..]].concat()).await;
+    let mut greedy = connect_raw(address, &[&[0, 4], &all_but_a_byte[..]].concat()).await;
     greedy.write_all(&frame(8, 0, 0, &0x7000_0000_u32.to_be_bytes())).await.unwrap();
     let mut brought = 0;
     for n in 0..12 {
@@ -98,7 +98,7 @@ async fn only_reads_are_refused_for_lack_of_memory_after_they_ran() {
     let patience = Duration::from_secs(60);
     let limits = ListenerLimits { max_answer_bytes: 8 * LONG, answer_timeout: patience, ..ListenerLimits::default() };
     tokio::spawn(serve(listener, answer, limits, Drain::default(), Duration::from_secs(1)));
-    let mut greedy = by_hand(address, &NO_WINDOW).await;
+    let mut greedy = connect_raw(address, &NO_WINDOW).await;
     for n in 0..8 {
         greedy.write_all(&call(2 * n + 1, "/greedy")).await.unwrap();
         answer_begins(&mut greedy).await;
@@ -182,7 +182,7 @@ async fn requests_as_json_that_never_end_take_no_more_than_their_budget() {
 
 /// Starts a gRPC call that announces a long message and sends only a part of it. The task returns the call's status
 /// code, or `None` if the connection ends.
-async fn call_a_part(address: SocketAddr, part: usize) -> tokio::task::JoinHandle<Option<Code>> {
+async fn send_partial_message(address: SocketAddr, part: usize) -> tokio::task::JoinHandle<Option<Code>> {
     let stream = TcpStream::connect(address).await.unwrap();
     let (mut sender, connection) =
         http2::Builder::new(TokioExecutor::new()).handshake(TokioIo::new(stream)).await.unwrap();
@@ -212,12 +212,12 @@ async fn messages_that_never_end_take_no_more_than_their_budget() {
         read.map_or_else(grpc::refuse, |_| grpc::reply_message(&PutResponse::default()))
     };
     tokio::spawn(serve(listener, reading, limits, Drain::default(), Duration::from_secs(1)));
-    let mut slow = call_a_part(address, 700 << 10).await;
+    let mut slow = send_partial_message(address, 700 << 10).await;
     assert!(tokio::time::timeout(Duration::from_millis(300), &mut slow).await.is_err(), "it is waited for");
     let started = Instant::now();
     let mut refused = 0;
     loop {
-        let mut another = call_a_part(address, 700 << 10).await;
+        let mut another = send_partial_message(address, 700 << 10).await;
         match tokio::time::timeout(Duration::from_millis(300), &mut another).await {
             Err(_) if refused > 0 && slow.is_finished() => break,
             Err(_) => another.abort(),

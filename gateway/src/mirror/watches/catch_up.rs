@@ -196,8 +196,11 @@ impl PrivateWatch {
                             memory_permit = self.memory.hold(MEMORY_FACTOR * len) => memory_permit,
                             () = sender.closed() => return,
                         };
-                        self.prepaid =
-                            Some(ReservedMemory { left: len, memory_permit, _in_progress: self.memory.making() });
+                        self.prepaid = Some(ReservedMemory {
+                            left: len,
+                            memory_permit,
+                            _in_progress: self.memory.begin_response(),
+                        });
                         self.attempts = 0;
                         break;
                     }

@@ -226,7 +226,7 @@ fn a_dropped_stream_leaves_nothing_behind() {
 fn b45_a_watcher_starts_after_the_known_revision_of_the_store() {
     let world = World::new();
     let mut client = world.open();
-    client.stream.know(4);
+    client.stream.record_revision(4);
     client.create(on_key("a"));
     client.stream.request_progress();
     assert_eq!(client.shown(), ["0@4 created"]);

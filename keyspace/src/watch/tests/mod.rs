@@ -20,7 +20,11 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use super::{Events, FeedCommand, FeedId, FeedItem, HeaderBase, History, HistoryAccess, Hub, StreamPoll, WatchStream};
-use crate::record::{Batch, Change, Put, Revision, Version};
+use crate::{
+    batch::{Batch, Change},
+    record::{Put, Version},
+    revision::Revision,
+};
 
 pub(crate) const BASE: HeaderBase = HeaderBase { cluster_id: 11, member_id: 12, raft_term: 13 };
 

@@ -1,0 +1,61 @@
+//! Changes of keys, and the batches in which they are published and kept in the history.
+
+use crate::record::{Version, narrow};
+
+/// One change of one key.
+#[derive(Clone, Debug)]
+pub struct Change {
+    /// The new version of the key.
+    pub version: Version,
+    /// The live version before the change; `None` if the key did not exist, or if that version is compacted.
+    pub prev: Option<Version>,
+}
+
+/// The changes of one publish: complete main revisions, ascending by (main, sub).
+#[derive(Debug)]
+pub struct Batch {
+    /// Invariant: not empty, ascending by revision.
+    pub changes: Box<[Change]>,
+    /// Number of main revisions in the batch.
+    revisions: u32,
+}
+
+fn revisions(changes: &[Change]) -> usize {
+    changes.chunk_by(|a, b| a.version.mod_revision() == b.version.mod_revision()).count()
+}
+
+impl Batch {
+    /// Creates a batch from changes in ascending order of revision.
+    ///
+    /// # Panics
+    /// If there are no changes, or if they are not in order.
+    pub fn new(changes: Vec<Change>) -> Batch {
+        assert!(!changes.is_empty(), "a batch is not empty");
+        let ascends = changes.is_sorted_by(|a, b| a.version.revision() < b.version.revision());
+        assert!(ascends, "the changes of a batch ascend by revision");
+        Batch { revisions: narrow(revisions(&changes)), changes: changes.into() }
+    }
+
+    /// The first main revision.
+    pub fn first(&self) -> i64 {
+        self.changes[0].version.mod_revision()
+    }
+
+    /// The last main revision.
+    pub fn last(&self) -> i64 {
+        self.changes[self.changes.len() - 1].version.mod_revision()
+    }
+
+    /// Number of main revisions in the batch that are `>= from`.
+    pub fn revisions_since(&self, from: i64) -> usize {
+        if from <= self.first() {
+            return self.revisions as usize;
+        }
+        revisions(self.since(from))
+    }
+
+    /// The changes at main revisions `>= from`.
+    pub fn since(&self, from: i64) -> &[Change] {
+        &self.changes[self.changes.partition_point(|change| change.version.mod_revision() < from)..]
+    }
+}
