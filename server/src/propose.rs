@@ -1,5 +1,6 @@
 //! Proposes requests: checks that they may get into the log, queues them for raft, and waits for their outcomes.
 
+mod limits;
 pub(crate) mod release_differences;
 pub(crate) mod waiters;
 
@@ -8,28 +9,21 @@ use std::time::Instant;
 use bytes::Bytes;
 use forebay_proto::{
     Error,
-    etcdserverpb::{
-        AlarmMember, AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, InternalRaftRequest,
-        alarm_request::AlarmAction,
-    },
+    etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
 };
-use forebay_storage::db::{KEY_MAX, VALUE_MAX};
 use futures::future::Either;
 use prost::Message as _;
 use tonic::Status;
 
+use self::limits::check_limits;
 use crate::{
     apply::{ApplyResult, Outcome},
-    auth::{Auth, Caller, check_permission},
+    auth::Caller,
     maintenance::alarms,
     member::{Deadline, Member, queue_error_status},
     metrics::RequestKind,
     raft::{Proposal, QueueError, RaftHandle},
 };
-
-/// The maximum size of a stored user or role. It grows with every grant, and many grants may be in progress at once. So
-/// this limit is well below the maximum size of a value in the db file.
-const RECORD_BYTES_MAX: usize = VALUE_MAX / 4;
 
 impl Member {
     /// Fails if the backend quota, the disk or the memory has no room for a write of this size. Unless only memory is
@@ -162,69 +156,4 @@ impl Member {
         }
         raised.is_ok()
     }
-}
-
-/// Checks a request of `caller` before it is proposed. `max_request_bytes` limits its encoded size.
-///
-/// Every member applies every entry of the log, and applies it again after a restart. An entry that cannot be stored
-/// would stop all members permanently. So the member that receives such a request refuses it.
-fn check_limits(
-    request: &InternalRaftRequest,
-    caller: &Caller,
-    auth: &Auth,
-    max_request_bytes: usize,
-) -> Result<(), Box<Status>> {
-    if request.encoded_len() > max_request_bytes {
-        return Err(Box::new(Error::RequestTooLarge.into()));
-    }
-    let checked = match request {
-        // These are checked first, because nearly all requests are of these kinds.
-        InternalRaftRequest { put: Some(_), .. } | InternalRaftRequest { txn: Some(_), .. } => Ok(()),
-        InternalRaftRequest { auth_user_add: Some(add), .. } => check_name("user", &add.name),
-        InternalRaftRequest { auth_role_add: Some(add), .. } => check_name("role", &add.name),
-        InternalRaftRequest { auth_user_grant_role: Some(grant), .. } => {
-            check_record_len("user", auth.read(|store| store.user_len(&grant.user)) + grant.role.len())
-        }
-        InternalRaftRequest { auth_role_grant_permission: Some(grant), .. } => check_grant(grant, caller, auth),
-        InternalRaftRequest { alarm: Some(request), .. } => check_alarm(request),
-        _ => Ok(()),
-    };
-    checked.map_err(Box::new)
-}
-
-/// Checks the name of a user or a role. The name is a key in the db file, so its length is limited.
-fn check_name(kind: &str, name: &str) -> Result<(), Status> {
-    if name.len() <= KEY_MAX {
-        return Ok(());
-    }
-    let len = name.len();
-    Err(Status::invalid_argument(format!("forebay: a {kind} name has at most {KEY_MAX} bytes, this one has {len}")))
-}
-
-fn check_record_len(kind: &str, len: usize) -> Result<(), Status> {
-    if len <= RECORD_BYTES_MAX {
-        return Ok(());
-    }
-    Err(Status::invalid_argument(format!("forebay: the {kind} would be larger than {RECORD_BYTES_MAX} bytes")))
-}
-
-/// Checks a permission. etcd before 3.5.8 stores a permission that names no keys. etcd before 3.4.25 crashes if the
-/// permission is missing.
-fn check_grant(grant: &AuthRoleGrantPermissionRequest, caller: &Caller, auth: &Auth) -> Result<(), Status> {
-    // A caller without the right to grant permissions must get that error first.
-    if auth.authorize(caller, |rights| rights.admin()).is_ok() {
-        check_permission(grant)?;
-    }
-    check_record_len("role", auth.read(|store| store.role_len(&grant.name)) + grant.encoded_len())
-}
-
-/// Checks an alarm request. etcd crashes when it has to raise an alarm of an unknown type.
-fn check_alarm(request: &AlarmRequest) -> Result<(), Status> {
-    if AlarmAction::try_from(request.action).is_err() {
-        return Err(Status::invalid_argument(format!("unknown alarm action {}", request.action)));
-    }
-    if request.action == AlarmAction::Activate as i32 && AlarmType::try_from(request.alarm).is_err() {
-        return Err(Status::invalid_argument(format!("unknown alarm type {}", request.alarm)));
-    }
-    Ok(())
 }

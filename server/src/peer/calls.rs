@@ -23,7 +23,7 @@ use crate::{
     auth::Credentials,
     lease::LeaseError,
     member::Member,
-    quotas::{ForwardedProposal, HOLDS, PROPOSE, peer_status},
+    quotas::{ForwardedProposal, PROPOSE, QUOTAS_PATH, peer_status},
 };
 
 /// The size limit of a request. Normal ones have only an ID or a revision.
@@ -63,7 +63,7 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 
 /// Returns true if this module serves the path.
 pub(super) fn serves(path: &str) -> bool {
-    matches!(path, "/members/hashkv" | "/downgrade/enabled" | "/leases" | "/leases/internal" | PROPOSE | HOLDS)
+    matches!(path, "/members/hashkv" | "/downgrade/enabled" | "/leases" | "/leases/internal" | PROPOSE | QUOTAS_PATH)
         || path.starts_with("/members/promote/")
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn answer(member: &Member, request: Request) -> Response {
         "/leases" => renew(member, request).await,
         "/leases/internal" => time_to_live(member, request).await,
         PROPOSE => propose(member, request).await,
-        HOLDS => Ok(json("{}\n".into())),
+        QUOTAS_PATH => Ok(json("{}\n".into())),
         path => {
             let credentials = Credentials::of(request.headers(), &http::Extensions::new());
             promote(member, path.trim_start_matches("/members/promote/"), &credentials).await

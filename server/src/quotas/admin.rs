@@ -23,8 +23,8 @@ use crate::{
 };
 
 /// A path on the peer port that only Forebay members have. It distinguishes them from etcd members.
-pub(crate) const HOLDS: &str = "/forebay/quotas";
-/// The time limit for requests to [`HOLDS`].
+pub(crate) const QUOTAS_PATH: &str = "/forebay/quotas";
+/// The time limit for requests to [`QUOTAS_PATH`].
 const HOLDS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of budgets in a response.
 const USAGE_MAX: usize = 1_000;
@@ -78,7 +78,7 @@ impl Member {
         let others = cluster_state.members.iter().filter(|member| member.id != self.id());
         let pending = others.filter_map(|member| member.peer_urls.first()).map(|url| async move {
             let client = self.0.peers.client();
-            let pending = client.fetch(url, Method::POST, HOLDS, HeaderMap::new(), Body::empty(), HOLDS_TIMEOUT);
+            let pending = client.fetch(url, Method::POST, QUOTAS_PATH, HeaderMap::new(), Body::empty(), HOLDS_TIMEOUT);
             pending.await.is_ok_and(|answer| answer.status == StatusCode::NOT_FOUND)
         });
         let is_etcd_by_peer = join_all(pending).await;

@@ -29,7 +29,7 @@ use std::{
     },
 };
 
-pub(crate) use admin::HOLDS;
+pub(crate) use admin::QUOTAS_PATH;
 pub(crate) use propose::{ForwardedProposal, PROPOSE, peer_status};
 
 use forebay_keyspace::{Change, Keyspace, Snapshot, Version};

@@ -19,7 +19,7 @@ const UNDECODABLE: &str = "auth: authentication failed, password was given for n
 const SHORT: usize = 8;
 
 /// Reads a request and proposes it. `entry` creates the log entry.
-async fn carry_out<M: Message + Default>(
+async fn decode_and_propose<M: Message + Default>(
     member: &Member,
     request: Request,
     entry: impl FnOnce(M) -> InternalRaftRequest,
@@ -35,7 +35,7 @@ macro_rules! changes {
     ($($method:ident: $request:ident => $field:ident, $response:ident;)*) => { $(
         pub(super) async fn $method(member: &Member, request: Request) -> Result<Response, Status> {
             let entry = |message: $request| InternalRaftRequest { $field: Some(message), ..Default::default() };
-            carry_out(member, request, entry).await?;
+            decode_and_propose(member, request, entry).await?;
             Ok(grpc::reply_message(&$response { header: Some(member.header()) }))
         }
     )* };
@@ -54,11 +54,11 @@ changes! {
 }
 
 /// Methods that only read. Like etcd, they propose an entry nevertheless.
-macro_rules! questions {
+macro_rules! read_methods {
     ($($method:ident: $request:ident => $field:ident, $answer:pat => $response:ident { $($data:ident),* };)*) => { $(
         pub(super) async fn $method(member: &Member, request: Request) -> Result<Response, Status> {
             let entry = |message: $request| InternalRaftRequest { $field: Some(message), ..Default::default() };
-            let Outcome::Auth($answer) = carry_out(member, request, entry).await? else {
+            let Outcome::Auth($answer) = decode_and_propose(member, request, entry).await? else {
                 unreachable!("a question about auth was proposed")
             };
             let header = Some(member.header());
@@ -67,7 +67,7 @@ macro_rules! questions {
     )* };
 }
 
-questions! {
+read_methods! {
     ordered_status: AuthStatusRequest => auth_status,
         AuthOutcome::Status { enabled, revision: auth_revision } => AuthStatusResponse { enabled, auth_revision };
     user: AuthUserGetRequest => auth_user_get, AuthOutcome::Roles(roles) => AuthUserGetResponse { roles };

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The time that a client waits for a response.
-const PATIENCE: Duration = Duration::from_secs(7);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 type Confirmation = Pin<Box<dyn Future<Output = Result<u64, QueueError>> + Send>>;
 
@@ -129,7 +129,7 @@ impl World {
         let Some(call) = call else { return self.ended(client, &CallOutcome::Unknown) };
         let pending = PendingCall { floor: self.checker.floor(), invoked: self.now, call };
         self.clients[client].pending = Some(pending);
-        self.after(PATIENCE, Event::Client(client, serial));
+        self.after(REQUEST_TIMEOUT, Event::Client(client, serial));
         // The response may already be available.
         self.poll_client(client);
         self.wake(member);
