@@ -15,6 +15,7 @@ mod http_client;
 pub mod identify;
 pub mod live;
 mod log;
+mod machine;
 mod metrics_page;
 mod text;
 

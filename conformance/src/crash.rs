@@ -46,7 +46,7 @@ const WRITERS: usize = 8;
 const CLEARED_EVERY: usize = 10;
 
 /// Of this many consecutive cycles, one also runs compactions, and another one runs defragmentations.
-const MAINTAINED_EVERY: usize = 4;
+const MAINTENANCE_PERIOD: usize = 4;
 
 /// How a target ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ pub async fn run(
             tasks.spawn(write(channel.clone(), Arc::clone(&known), cycle, writer, rng.random()));
         }
         tasks.spawn(read(channel.clone(), Arc::clone(&known)));
-        match cycle % MAINTAINED_EVERY {
+        match cycle % MAINTENANCE_PERIOD {
             1 => drop(tasks.spawn(compact(channel, Arc::clone(&known)))),
             3 => drop(tasks.spawn(defragment(channel, Arc::clone(&known)))),
             _ => {}

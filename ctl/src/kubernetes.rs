@@ -110,8 +110,9 @@ fn mark_ambiguous(value: &Value) -> yaml_serde::Value {
         let is_number = digits.starts_with(|first: char| first.is_ascii_digit())
             && text.contains([':', '_'])
             && text.bytes().all(|byte| byte.is_ascii_hexdigit() || b"x:._+-".contains(&byte));
-        let is_time =
-            matches!(text.as_bytes(), [a, b, c, d, b'-', e, ..] if [a, b, c, d, e].into_iter().all(u8::is_ascii_digit));
+        let is_time = text.split_once('-').is_some_and(|(year, rest)| {
+            year.len() == 4 && year.parse::<u16>().is_ok() && rest.starts_with(|first: char| first.is_ascii_digit())
+        });
         format!("{}{text}", if is_word || is_number || is_time { FORCES_QUOTES.0 } else { "" }).into()
     };
     match value {

@@ -8,7 +8,13 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{data_dir::DataDir, http_client::Target, log::LogSummary, metrics_page::MetricsPage};
+use super::{
+    data_dir::DataDir,
+    http_client::Target,
+    log::LogSummary,
+    machine::{Machine, this_machine},
+    metrics_page::MetricsPage,
+};
 
 /// Number of timed reads on each endpoint.
 const READS: usize = 10;
@@ -121,17 +127,6 @@ pub(super) struct Member {
     pub(super) host: String,
 }
 
-/// The load of this machine. Collected only if one of the endpoints runs on it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Machine {
-    pub(super) cpus: usize,
-    /// The load average of the last minute.
-    pub(super) load: f64,
-    pub(super) memory: u64,
-    pub(super) memory_available: u64,
-    pub(super) swap_used: u64,
-}
-
 /// The newest backup in a directory.
 #[derive(Clone, Debug)]
 pub(super) struct Backup {
@@ -188,7 +183,7 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
 /// are not among the gateway's endpoints.
 pub(super) async fn ask_this_process(target: &Target, find: impl Fn(&str) -> Option<Target>) -> Vec<Endpoint> {
     let health = target.get("/health").await.unwrap_or_else(|error| (503, format!("{error:#}")));
-    let own = ask_briefly(target, health).await;
+    let own = ask_without_token(target, health).await;
     let connected = own.upstream().into_iter().filter(|(_, is_connected)| *is_connected);
     let requests: Vec<_> = connected.filter_map(|(url, _)| find(&url)).map(ask_member).collect();
     let members = futures::future::join_all(requests).await;
@@ -198,11 +193,11 @@ pub(super) async fn ask_this_process(target: &Target, find: impl Fn(&str) -> Opt
 /// Queries a member behind this process. Returns `None` if it does not answer; then the gateway's own view decides.
 async fn ask_member(target: Target) -> Option<Endpoint> {
     let health = target.get("/health").await.ok()?;
-    Some(ask_briefly(&target, health).await).filter(|member| member.status.is_some())
+    Some(ask_without_token(&target, health).await).filter(|member| member.status.is_some())
 }
 
 /// Queries an endpoint without timed reads, and without a token. Facts that require authentication are left out.
-async fn ask_briefly(target: &Target, health: (u16, String)) -> Endpoint {
+async fn ask_without_token(target: &Target, health: (u16, String)) -> Endpoint {
     let mut endpoint = Endpoint { url: target.url.clone(), health, ..Endpoint::default() };
     if let Err(error) = api(target, "", &mut endpoint, 0).await {
         endpoint.refused = Some(format!("{error:#}"));
@@ -296,26 +291,6 @@ pub(super) fn is_here(host: &str) -> bool {
 /// Returns this machine's load, if one of the endpoints runs on it.
 pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
     targets.iter().any(|target| is_here(&target.host)).then(this_machine).flatten()
-}
-
-/// Returns this machine's load.
-pub(super) fn this_machine() -> Option<Machine> {
-    let load = fs::read_to_string("/proc/loadavg").ok()?.split(' ').next()?.parse().ok()?;
-    let memory = fs::read_to_string("/proc/meminfo").ok()?;
-    let meminfo_value = |name: &str| -> Option<u64> {
-        let line = memory.lines().find_map(|line| line.strip_prefix(name))?;
-        let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-        Some(kib << 10)
-    };
-    let swap = |name| meminfo_value(name).unwrap_or(0);
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    Some(Machine {
-        cpus,
-        load,
-        memory: meminfo_value("MemTotal:")?,
-        memory_available: meminfo_value("MemAvailable:")?,
-        swap_used: swap("SwapTotal:").saturating_sub(swap("SwapFree:")),
-    })
 }
 
 /// Returns the newest file in a directory.

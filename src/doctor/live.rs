@@ -34,6 +34,7 @@ use super::{
     checks::{self, CheckStatus, Finding},
     facts::{self, Facts},
     http_client::Target,
+    machine::this_machine,
 };
 
 /// The path of the findings.
@@ -92,7 +93,7 @@ impl LiveDoctor {
         let tls = self.0.upstream_tls.as_ref();
         let find = |url: &str| Target::parse(url, tls.is_some(), tls, MEMBER_TIMEOUT).ok();
         let endpoints = facts::ask_this_process(&self.0.target, find).await;
-        let facts = Facts { endpoints, machine: facts::this_machine(), ..Facts::default() };
+        let facts = Facts { endpoints, machine: this_machine(), ..Facts::default() };
         let mut findings = checks::examine(&facts);
         findings.retain(|finding| finding.verdict >= CheckStatus::Warn);
         findings.sort_by_key(|finding| Reverse(finding.verdict));

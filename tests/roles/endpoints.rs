@@ -42,7 +42,7 @@ const FAULTS: [(Fault, bool, &str); 13] = [
 /// How long a gateway may take to use a recovered endpoint: the promised second, and another one for a busy machine.
 const RECOVERY: Duration = Duration::from_secs(2);
 /// The limit for steps without a promised time, and for the unoptimized binary.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The CPU time of an idle gateway, as a part of one core. The unoptimized binary of the tests may take three times more.
 const IDLE_MAX: f64 = 0.02;
 const IDLE: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     let serves = serves || beside;
     let began = Instant::now();
     while is_read(&gateway).await != serves {
-        assert!(serves && began.elapsed() < PATIENCE, "{case}\n{}", gateway.log_text());
+        assert!(serves && began.elapsed() < WAIT_MAX, "{case}\n{}", gateway.log_text());
     }
     let before = gateway.cpu_time();
     sleep(IDLE).await;
@@ -83,7 +83,7 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     assert!(used <= used_max, "{case}: it uses {used} of a core\n{}", gateway.log_text());
     // On a busy machine, an attempt may time out, and the reason is different for a moment.
     while let Some(health) = unexpected_health(&gateway, reason).await.filter(|_| !serves) {
-        assert!(began.elapsed() < IDLE + 2 * PATIENCE, "{case}: {health}");
+        assert!(began.elapsed() < IDLE + 2 * WAIT_MAX, "{case}: {health}");
         sleep(Duration::from_millis(100)).await;
     }
     let log_text = gateway.log_text();
@@ -92,7 +92,7 @@ async fn check_case(fault: Fault, serves: bool, reason: &str, beside: bool, mirr
     assert!(!faulty.has_exceeded.load(Ordering::Relaxed), "{case}: more streams than are allowed");
 
     faulty.set_fault(None);
-    let (healed, recovery_max) = (Instant::now(), if is_optimized { RECOVERY } else { PATIENCE });
+    let (healed, recovery_max) = (Instant::now(), if is_optimized { RECOVERY } else { WAIT_MAX });
     while !is_read(&gateway).await && healed.elapsed() < recovery_max {}
     assert!(healed.elapsed() < recovery_max, "{case}: it does not recover\n{}", gateway.log_text());
 

@@ -10,11 +10,12 @@ use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
     Light etcd_3_4_has_exactly_the_listed_vulnerabilities;
-    Light nothing_works_on_etcd_3_7 = finds_nothing(TargetKind::Etcd(Release::V3_7), advisories::successful_exploits);
-    Light nothing_works_on_the_server = finds_nothing(TargetKind::Server, advisories::successful_exploits);
-    Light nothing_works_through_the_gateway =
+    Light no_attack_succeeds_on_etcd_3_7 =
+        finds_nothing(TargetKind::Etcd(Release::V3_7), advisories::successful_exploits);
+    Light no_attack_succeeds_on_the_server = finds_nothing(TargetKind::Server, advisories::successful_exploits);
+    Light no_attack_succeeds_through_the_gateway =
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), advisories::successful_exploits);
-    Light nothing_works_through_the_gateway_over_the_server =
+    Light no_attack_succeeds_through_the_gateway_over_the_server =
         finds_nothing(TargetKind::GatewayOverServer, advisories::successful_exploits);
     Light every_test_that_the_threat_model_names_is_there;
 }

@@ -19,7 +19,7 @@ use crate::{harness::tests, within};
 
 tests! {
     OwnCore the_report_matches_the_servers_metrics;
-    OwnCore every_load_runs_on_etcd_and_on_ours;
+    OwnCore every_workload_runs_on_etcd_and_on_forebay;
     Light exit_statuses_and_reports_follow_the_flags;
 }
 
@@ -93,7 +93,7 @@ async fn the_report_matches_the_servers_metrics() -> anyhow::Result<()> {
     .await
 }
 
-async fn every_load_runs_on_etcd_and_on_ours() -> anyhow::Result<()> {
+async fn every_workload_runs_on_etcd_and_on_forebay() -> anyhow::Result<()> {
     require(&KINDS)?;
     within(async {
         let scratch = tempfile::tempdir()?;

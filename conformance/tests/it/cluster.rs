@@ -16,7 +16,7 @@ use crate::harness::tests;
 tests! {
     Light three_members_go_on_when_their_leader_is_killed;
     Light a_member_joins_an_etcd_3_4_cluster_leads_it_and_follows_again = joins(Release::V3_4);
-    Light etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined;
+    Light etcd_3_4_takes_back_a_cluster_whose_version_a_member_has_held;
     Light a_member_joins_an_etcd_3_7_cluster_leads_it_and_follows_again = joins(Release::V3_7);
     Light a_member_joins_an_etcd_3_5_cluster_leads_it_and_follows_again = joins(Release::V3_5);
     Light a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member;
@@ -68,7 +68,7 @@ async fn joins(release: Release) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn etcd_3_4_takes_back_a_held_cluster_that_a_member_has_joined() -> anyhow::Result<()> {
+async fn etcd_3_4_takes_back_a_cluster_whose_version_a_member_has_held() -> anyhow::Result<()> {
     require(&[TargetKind::Server, ETCD_3_4])?;
     // Nothing reaches the db files, so etcd applies every entry that Forebay wrote.
     let mut cluster = Cluster::start(&[ETCD_3_4; 3], &["--backend-batch-interval=1h"]).await?;

@@ -18,7 +18,7 @@ use crate::harness::tests;
 tests! {
     Heavy every_view_renders_without_errors;
     Heavy changes_need_the_admin_token;
-    OwnCore the_first_paint_is_soon_on_a_screen_and_on_a_phone;
+    OwnCore the_first_paint_is_fast_on_a_desktop_and_on_a_phone;
     Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
 }
 
@@ -178,7 +178,7 @@ async fn changes_need_the_admin_token() -> anyhow::Result<()> {
 /// The limit for the fastest of several loads. It is twice the promised time, because the machine may be busy.
 const PAINT_MS: f64 = 2000.0;
 
-async fn the_first_paint_is_soon_on_a_screen_and_on_a_phone() -> anyhow::Result<()> {
+async fn the_first_paint_is_fast_on_a_desktop_and_on_a_phone() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::Server])?;
     let target = Target::start(TargetKind::Server, &[]).await?;

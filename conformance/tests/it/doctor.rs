@@ -29,7 +29,7 @@ tests! {
     Light a_nospace_alarm_is_reported_with_its_fix;
     Light old_etcds_and_gateways_are_examined_as_well;
     Light a_directory_in_use_is_left_alone_and_a_damaged_one_is_found;
-    Light a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found;
+    Light frequent_elections_an_unstarted_member_and_a_lost_quorum_are_reported;
     Light a_gateway_is_examined_with_its_admin_token;
     Light logs_backups_and_policy_files_are_examined;
 }
@@ -169,7 +169,7 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow
 }
 
 /// A cluster of three changes its leader repeatedly, adds a member that never starts, and then loses two members.
-async fn a_restless_cluster_a_member_that_never_starts_and_a_lost_quorum_are_found() -> anyhow::Result<()> {
+async fn frequent_elections_an_unstarted_member_and_a_lost_quorum_are_reported() -> anyhow::Result<()> {
     require(&[TargetKind::Server])?;
     let mut cluster = Cluster::start(&[TargetKind::Server; 3], &[]).await.unwrap();
     for _ in 0..5 {
@@ -238,7 +238,7 @@ async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
     let mut kv = KvClient::new(channel(format!("http://{client}")).await);
     examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "PASS", "control-plane is active").unwrap();
     // Nearly all puts are refused. This shows only after an accounting window has ended.
-    let patience = Instant::now() + PATIENCE;
+    let patience = Instant::now() + WAIT_MAX;
     loop {
         for _ in 0..10 {
             let _ = kv.put(PutRequest { key: "/jobs/a".into(), ..Default::default() }).await;
@@ -249,7 +249,7 @@ async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
         }
     }
     fs::write(&policy, "apiVersion: nonsense").unwrap();
-    let patience = Instant::now() + PATIENCE;
+    let patience = Instant::now() + WAIT_MAX;
     loop {
         match examine_as(&[&endpoint], "s3cret").unwrap().expect("policy", "WARN", "its policy file is invalid") {
             Ok(()) => break,
@@ -260,7 +260,7 @@ async fn a_gateway_is_examined_with_its_admin_token() -> anyhow::Result<()> {
 }
 
 /// Time limit for a gateway to notice a change.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 const POLICY: &str = "
 apiVersion: forebay.dev/v1alpha1

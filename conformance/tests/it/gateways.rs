@@ -13,6 +13,7 @@ use forebay_conformance::{
     cluster::Cluster,
     gateways::Gateway,
     http::Call,
+    pausable_proxy::PausableProxy,
     peers::{self, Release},
     session,
     target::{Target, TargetKind, require},
@@ -23,11 +24,6 @@ use forebay_proto::etcdserverpb::{
 };
 use futures::{StreamExt as _, stream};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
     sync::{oneshot, watch},
     task::JoinSet,
     time::{Instant, sleep, timeout},
@@ -194,47 +190,6 @@ async fn watchers_survive_a_kill(kind: TargetKind) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A TCP proxy that forwards nothing while `held` is true.
-struct PausableProxy {
-    url: String,
-    held: watch::Sender<bool>,
-    _task: JoinSet<()>,
-}
-
-impl PausableProxy {
-    async fn to(upstream: std::net::SocketAddr) -> anyhow::Result<PausableProxy> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}", listener.local_addr()?);
-        let held = watch::Sender::new(false);
-        let holds = held.subscribe();
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            let mut open = JoinSet::new();
-            while let Ok((client, _)) = listener.accept().await {
-                let holds = holds.clone();
-                open.spawn(async move {
-                    let Ok(server) = TcpStream::connect(upstream).await else { return };
-                    let ((from_client, to_client), (from_server, to_server)) =
-                        (client.into_split(), server.into_split());
-                    let (up, down) = (pump(from_client, to_server, holds.clone()), pump(from_server, to_client, holds));
-                    // If one direction ends, close the other too.
-                    tokio::select! { () = up => {} () = down => {} }
-                });
-            }
-        });
-        Ok(PausableProxy { url, held, _task: task })
-    }
-}
-
-async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut holds: watch::Receiver<bool>) {
-    let mut bytes = vec![0; 16 << 10];
-    while let Ok(count @ 1..) = from.read(&mut bytes).await {
-        if holds.wait_for(|held| !held).await.is_err() || to.write_all(&bytes[..count]).await.is_err() {
-            return;
-        }
-    }
-}
-
 async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow::Result<()> {
     require(&[TargetKind::Server, ETCD])?;
     within(async {
@@ -263,7 +218,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
                     && read.header.is_some_and(|header| header.revision >= paused)
             );
 
-            proxy.held.send_replace(true);
+            proxy.set_paused(true);
             put_key(&direct, "k", format!("cut {round}")).await?;
             // Wait longer than the maximum time by which a serializable read may be stale.
             sleep(Duration::from_millis(1200)).await;
@@ -273,7 +228,7 @@ async fn g3_a_gateway_that_was_paused_or_cut_off_answers_nothing_old() -> anyhow
                     ensure!(read == format!("cut {round}"), "read {read:?}, serializable: {serializable}");
                 }
             }
-            proxy.held.send_replace(false);
+            proxy.set_paused(false);
             let begun = Instant::now();
             while !matches!(ask(false).await, Ok(Ok(read)) if value(read.get_ref()) == format!("cut {round}")) {
                 ensure!(begun.elapsed() < LIMIT, "it does not come back");
@@ -364,10 +319,10 @@ async fn revoke_rights(kind: TargetKind) -> anyhow::Result<()> {
     ensure!(again.message().await?.is_some_and(|message| message.canceled), "and is refused");
 
     users.auth.user_delete(with_token(&users.root, pb::AuthUserDeleteRequest { name: "alice".into() })).await?;
-    ensure!(read(&alice, "a").await.is_err(), "nor for who is not there any more");
+    ensure!(read(&alice, "a").await.is_err(), "nor for a client that is gone");
     // Deleting alice raised the auth revision, against which tokens are checked. Bob's watch must still work.
     KvClient::new(direct.clone()).put(with_token(&users.root, put("b", "more"))).await?;
-    let event = timeout(LIMIT, bobs.message()).await.context("his watch is silent")?;
+    let event = timeout(LIMIT, bobs.message()).await.context("the user's watch is silent")?;
     ensure!(event?.is_some_and(|message| message.events.len() == 1), "on the stream that he had");
     ensure!(value(&read(&bob, "b").await?.into_inner()) == "more", "and his token is as good");
     Ok(())

@@ -18,10 +18,10 @@ use crate::{finds_nothing, harness::tests, sources};
 
 tests! {
     OwnCore exactly_the_listed_attacks_work_on_etcd_3_4;
-    OwnCore nothing_works_on_the_server = finds_nothing(TargetKind::Server, hostile::successful_attacks);
-    OwnCore nothing_works_through_the_gateway =
+    OwnCore no_attack_succeeds_on_the_server = finds_nothing(TargetKind::Server, hostile::successful_attacks);
+    OwnCore no_attack_succeeds_through_the_gateway =
         finds_nothing(TargetKind::GatewayOverEtcd(Release::V3_7), hostile::successful_attacks);
-    OwnCore nothing_works_through_the_gateway_over_the_server =
+    OwnCore no_attack_succeeds_through_the_gateway_over_the_server =
         finds_nothing(TargetKind::GatewayOverServer, hostile::successful_attacks);
     Light the_threat_model_lists_the_attacks_that_work_on_etcd_3_4;
     Heavy h1_streams_without_end_take_the_memory_of_etcd_3_4;

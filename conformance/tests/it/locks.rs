@@ -20,10 +20,13 @@ use forebay_loadtest::process::free_address;
 use crate::{for_each_installed, harness::tests, within};
 
 tests! {
-    Light the_directory_of_a_running_etcd_3_4_is_left_alone = within(is_left_alone(TargetKind::Etcd(Release::V3_4)));
-    Light the_directory_of_a_running_etcd_3_5_is_left_alone = within(is_left_alone(TargetKind::Etcd(Release::V3_5)));
-    Light the_directory_of_a_running_etcd_3_7_is_left_alone = within(is_left_alone(TargetKind::Etcd(Release::V3_7)));
-    Light the_directory_of_a_running_member_of_ours_is_left_alone = within(is_left_alone(TargetKind::Server));
+    Light the_directory_of_a_running_etcd_3_4_is_left_alone =
+        within(commands_change_nothing(TargetKind::Etcd(Release::V3_4)));
+    Light the_directory_of_a_running_etcd_3_5_is_left_alone =
+        within(commands_change_nothing(TargetKind::Etcd(Release::V3_5)));
+    Light the_directory_of_a_running_etcd_3_7_is_left_alone =
+        within(commands_change_nothing(TargetKind::Etcd(Release::V3_7)));
+    Light the_directory_of_a_running_member_of_ours_is_left_alone = within(commands_change_nothing(TargetKind::Server));
     Light a_running_member_of_ours_keeps_etcd_and_its_tools_out = within(keeps_etcd_out());
 }
 
@@ -128,7 +131,7 @@ impl Drop for TimeLimitedChild {
 }
 
 /// Starts a member, and then runs every Forebay command on the member's data directory.
-async fn is_left_alone(kind: TargetKind) -> anyhow::Result<()> {
+async fn commands_change_nothing(kind: TargetKind) -> anyhow::Result<()> {
     require(&[kind, TargetKind::Server])?;
     let forebay = peers::forebay()?;
     let target = Target::start(kind, &["--snapshot-count=20"]).await?;

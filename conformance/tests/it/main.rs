@@ -21,6 +21,7 @@ mod doctor;
 mod etcdctl;
 mod faults;
 mod flaps;
+mod full_disk;
 mod gateways;
 mod histories;
 mod hostile;
@@ -74,6 +75,7 @@ fn main() -> ExitCode {
         etcdctl::TESTS,
         faults::TESTS,
         flaps::TESTS,
+        full_disk::TESTS,
         gateways::TESTS,
         histories::TESTS,
         hostile::TESTS,

@@ -27,7 +27,7 @@ tests! {
     // A hard case: the allocator would round these values up by a fifth, and the buffers of all threads are large
     // compared with only 40 MB of live data.
     OwnCore a_compaction_returns_memory_of_a_small_store_too = within(check_compaction(4_000, 10 << 10, 10));
-    OwnCore keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them;
+    OwnCore keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused;
 }
 
 const KEYS: usize = 250;
@@ -198,7 +198,7 @@ async fn check_compaction(live_keys: usize, bytes: usize, versions: usize) -> an
     Ok(())
 }
 
-async fn keys_that_fill_memory_are_refused_and_so_is_a_limit_below_them() -> anyhow::Result<()> {
+async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -> anyhow::Result<()> {
     within(async {
         let args = ["--memory-limit=200MiB", "--log-level=warn"];
         let (mut target, kv) = member(&args).await?;

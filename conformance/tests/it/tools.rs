@@ -34,7 +34,7 @@ tests! {
     Light etcds_snapshots_are_restored_by_either_side =
         within(restore_snapshots(TargetKind::Etcd(Release::V3_7), &RESTORE_CASES));
     Light snapshots_of_etcd_3_5_are_restored_by_either_side;
-    Heavy a_snapshot_is_one_state_while_writes_go_on = within(saved_while_written());
+    Heavy a_snapshot_under_load_is_consistent = within(saved_while_written());
 }
 
 /// In each pair, etcd's tool comes first and ours second.
@@ -82,7 +82,7 @@ fn compare_output(tools: &[Tool; 2], args: &[&str], simplify: fn(&str) -> String
     Ok(ours)
 }
 
-fn as_it_is(text: &str) -> String {
+fn unchanged(text: &str) -> String {
     text.to_owned()
 }
 
@@ -108,16 +108,16 @@ fn compare_readers(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Res
     let dir = data_dir.to_str().expect("a temporary directory is UTF-8");
     let db = format!("{dir}/member/snap/db");
     for shape in ["simple", "table", "json", "fields"] {
-        compare_output(&tools.etcdutl, &["snapshot", "status", &db, "-w", shape], as_it_is)?;
+        compare_output(&tools.etcdutl, &["snapshot", "status", &db, "-w", shape], unchanged)?;
     }
     let of_3_5 = [tools.etcdutl_3_5.clone(), tools.etcdutl[1].clone()];
     compare_output(&of_3_5, &["snapshot", "status", &db, "-w", "json"], hash_and_revision)?;
-    for bucket in compare_output(&tools.dump_db, &["list-bucket", &db], as_it_is)?.lines() {
-        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket], as_it_is)?;
-        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket, "--decode"], as_it_is)?;
-        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket, "--limit", "2"], as_it_is)?;
+    for bucket in compare_output(&tools.dump_db, &["list-bucket", &db], unchanged)?.lines() {
+        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket], unchanged)?;
+        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket, "--decode"], unchanged)?;
+        compare_output(&tools.dump_db, &["iterate-bucket", &db, bucket, "--limit", "2"], unchanged)?;
     }
-    compare_output(&tools.dump_db, &["hash", &db], as_it_is)?;
+    compare_output(&tools.dump_db, &["hash", &db], unchanged)?;
     for types in ENTRY_TYPES {
         let flag = format!("-entry-type={types}");
         compare_output(&tools.dump_logs, &[&flag, dir], without_text)?;
@@ -132,7 +132,7 @@ fn compare_readers(tools: &Tools, data_dir: &Path, is_ours: bool) -> anyhow::Res
     anyhow::ensure!(tools.bbolt.run(&["check", &db])?.trim() == "OK");
     tools.etcdutl[1].run(&["check", dir])?;
     // This comes last, because `etcdutl hashkv` changes the file: it finishes an interrupted compaction.
-    compare_output(&tools.etcdutl, &["hashkv", &db, "-w", "json"], as_it_is)?;
+    compare_output(&tools.etcdutl, &["hashkv", &db, "-w", "json"], unchanged)?;
     Ok(())
 }
 
@@ -202,7 +202,7 @@ async fn restore_snapshots(from: TargetKind, cases: &[RestoreCase]) -> anyhow::R
     let file = target.scratch().join("snapshot.db");
     let file = file.to_str().expect("a temporary directory is UTF-8");
     tools.etcdutl[1].run(&["snapshot", "save", file, "--endpoints", &target.url()])?;
-    compare_output(&tools.etcdutl, &["snapshot", "status", file, "-w", "json"], as_it_is)?;
+    compare_output(&tools.etcdutl, &["snapshot", "status", file, "-w", "json"], unchanged)?;
     tools.etcdutl[1].run(&["snapshot", "verify", file])?;
     let restorer = match from {
         TargetKind::Etcd(Release::V3_5) => {
@@ -290,7 +290,7 @@ async fn saved_while_written() -> anyhow::Result<()> {
         let (save, url, path) = (tools.etcdutl[1].clone(), target.url(), file.clone());
         tokio::task::spawn_blocking(move || save.run(&["snapshot", "save", &path, "--endpoints", &url])).await??;
         let after = written.load(Ordering::SeqCst) + 1;
-        let status = compare_output(&tools.etcdutl, &["snapshot", "status", &file, "-w", "json"], as_it_is)?;
+        let status = compare_output(&tools.etcdutl, &["snapshot", "status", &file, "-w", "json"], unchanged)?;
         let status: serde_json::Value = serde_json::from_str(&status)?;
         last = status["revision"].as_i64().expect("a status has a revision");
         assert!((before..=after).contains(&last), "{last} is not between {before} and {after}");

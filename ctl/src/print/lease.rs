@@ -20,7 +20,7 @@ fn lease_fields(page: &mut Page, printer: &Printer, header: Option<&ResponseHead
 
 /// Implements `Printable` for the responses to a grant and to a renewal. They differ only in their message, and in the
 /// JSON field `Error`, which only the grant has.
-macro_rules! living {
+macro_rules! impl_printable_lease {
     ($($message:ident: $sentence:literal $(, $error:ident)?;)*) => { $(
         impl Printable for $message {
             fn simple(&self, page: &mut Page, _: &Printer) {
@@ -47,7 +47,7 @@ macro_rules! living {
     )* };
 }
 
-living! {
+impl_printable_lease! {
     LeaseGrantResponse: "lease {id:016x} granted with TTL({ttl}s)", error;
     LeaseKeepAliveResponse: "lease {id:016x} keepalived with TTL({ttl})";
 }

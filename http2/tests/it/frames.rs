@@ -118,7 +118,7 @@ async fn data_of_a_request_that_is_reset_before_its_handler_starts_reopens_the_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_bytes_make_a_server_panic_or_hang() {
+async fn random_bytes_never_make_a_server_panic_or_hang() {
     // The headers of a request, pieces of its body, and one frame each of six other types.
     let frames: [&[u8]; 9] = [
         b"\0\0\x06\x01\x04\0\0\0\x01\x83\x86\x84\x01\x01a",

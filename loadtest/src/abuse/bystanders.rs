@@ -25,7 +25,7 @@ const CLIENTS: usize = 4;
 const LEASES: i64 = 20;
 const TTL: i64 = 5;
 /// The timeout of a request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the source address of a client.
 fn source(client: usize) -> Ipv4Addr {
@@ -173,7 +173,7 @@ impl Bystanders {
         for id in &self.leases {
             let asked = LeaseTimeToLiveRequest { id: *id, keys: false };
             let mut client = LeaseClient::new(self.channel.clone());
-            let answer = time::timeout(PATIENCE, client.lease_time_to_live(asked)).await;
+            let answer = time::timeout(REQUEST_TIMEOUT, client.lease_time_to_live(asked)).await;
             let lives = answer.is_ok_and(|answer| answer.is_ok_and(|answer| answer.into_inner().ttl > 0));
             lost += u64::from(!lives);
         }
@@ -193,7 +193,7 @@ async fn put(channels: Vec<Connection>, rate: u32, windows: Arc<Mutex<Windows>>)
         open.spawn(async move {
             let key = format!("/registry/leases/kube-system/bystander-{}", n % 100).into();
             let put = PutRequest { key, value: vec![b'v'; 100].into(), ..PutRequest::default() };
-            let answer = time::timeout(PATIENCE, KvClient::new(channel).put(put)).await;
+            let answer = time::timeout(REQUEST_TIMEOUT, KvClient::new(channel).put(put)).await;
             let outcome = match answer {
                 Ok(Ok(_)) => Outcome::Answered,
                 Ok(Err(_)) => Outcome::Refused,

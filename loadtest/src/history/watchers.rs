@@ -39,7 +39,7 @@ pub async fn run(shared: Arc<Recorder>, connection: Connection, number: usize) {
     loop {
         let request = match resume.take() {
             Some((request, next)) => WatchCreateRequest { start_revision: next, ..request },
-            None => fresh(&shared, &mut rng, number),
+            None => new_watch_request(&shared, &mut rng, number),
         };
         let called = shared.now();
         let mut watch = Watch { called, request: request.clone(), messages: Vec::new(), settled: 0 };
@@ -83,7 +83,7 @@ enum WatchEnd {
 }
 
 /// Returns a request that begins now or a little in the past. The first watcher always watches all keys.
-fn fresh(shared: &Recorder, rng: &mut SmallRng, number: usize) -> WatchCreateRequest {
+fn new_watch_request(shared: &Recorder, rng: &mut SmallRng, number: usize) -> WatchCreateRequest {
     let setup = &shared.setup;
     let key = match number {
         0 => setup.prefix.clone(),

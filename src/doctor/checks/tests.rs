@@ -5,8 +5,9 @@ use serde_json::json;
 use super::*;
 use crate::doctor::{
     data_dir::DataDir,
-    facts::{Backup, Machine, Member},
+    facts::{Backup, Member},
     log::LogSummary,
+    machine::Machine,
     metrics_page::MetricsPage,
 };
 

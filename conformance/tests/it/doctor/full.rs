@@ -15,7 +15,7 @@ use forebay_proto::etcdserverpb::{
 };
 use tonic::transport::Channel;
 
-use super::{PATIENCE, endpoints, examine};
+use super::{WAIT_MAX, endpoints, examine};
 use crate::harness::tests;
 
 tests! {
@@ -90,7 +90,7 @@ async fn a_fragmented_file_is_reported_unless_it_shrinks_by_itself() -> anyhow::
             };
             match found {
                 Ok(()) => break,
-                other => assert!(began.elapsed() < PATIENCE, "{kind}: {other:?}"),
+                other => assert!(began.elapsed() < WAIT_MAX, "{kind}: {other:?}"),
             }
         }
     }

@@ -17,7 +17,7 @@ use forebay_loadtest::process::{Process, etcd_flags, free_address};
 use forebay_proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use serde_json::Value;
 
-use super::{PATIENCE, channel, endpoints, examine};
+use super::{WAIT_MAX, channel, endpoints, examine};
 use crate::{command_succeeds, harness::tests};
 
 tests! {
@@ -69,7 +69,7 @@ async fn high_latency_between_members_is_reported() -> anyhow::Result<()> {
         let found = ill.expect("latency", "WARN", "linearizable reads");
         match found.and_then(|()| ill.expect("network", "WARN", "round trip between members up to")) {
             Ok(()) => break,
-            other => assert!(began.elapsed() < PATIENCE, "{other:?}"),
+            other => assert!(began.elapsed() < WAIT_MAX, "{other:?}"),
         }
     }
     Ok(())
