@@ -55,6 +55,6 @@ pub use crate::{
     recording::Recording,
     request::{RangeContent, Request},
     sizes::SizeEstimates,
-    subject::{Network, Subject},
+    subject::{ADMIN_LISTENER, Network, Subject},
     watch_counts::WatchCounts,
 };

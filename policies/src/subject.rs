@@ -6,6 +6,9 @@ use forebay_proto::suggest;
 
 use crate::client::Client;
 
+/// The listener name that exempts a client from the limits of every policy.
+pub const ADMIN_LISTENER: &str = "admin";
+
 /// A pattern for clients: an attribute and its value, or `*` for all clients.
 ///
 /// ```
@@ -34,10 +37,14 @@ pub enum TextPattern {
 
 impl TextPattern {
     fn matches(&self, text: Option<&Arc<str>>) -> bool {
-        text.is_some_and(|text| match self {
-            TextPattern::Exactly(own) => **own == **text,
+        text.is_some_and(|text| self.matches_text(text))
+    }
+
+    pub(crate) fn matches_text(&self, text: &str) -> bool {
+        match self {
+            TextPattern::Exactly(own) => own == text,
             TextPattern::StartsWith(own) => text.starts_with(own.as_str()),
-        })
+        }
     }
 }
 

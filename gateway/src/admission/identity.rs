@@ -15,7 +15,7 @@ use forebay_edge::{
     listener::Peer,
     tls::{JsonTlsPeer, TlsPeer},
 };
-use forebay_policies::{Client, IdentitySource, Network, Policy};
+use forebay_policies::{ADMIN_LISTENER, Client, IdentitySource, Network, Policy};
 use http::{
     HeaderMap, HeaderName, Request,
     header::{AUTHORIZATION, USER_AGENT},
@@ -49,9 +49,6 @@ pub(crate) struct Identities {
 /// can always be reported.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnCall;
-
-/// The listener name that exempts a client from the limits of every policy.
-const ADMIN_LISTENER: &str = "admin";
 
 /// The parts of a policy that are about client names.
 #[derive(Clone, Debug, Default)]

@@ -4,6 +4,7 @@ mod levels;
 mod overlap;
 mod quotas;
 mod rules;
+mod subjects;
 
 use super::{
     Spec,
@@ -139,6 +140,7 @@ fn identity(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
                 .error(&position, "the admin list is empty, so a limit could lock you out")
                 .hint("omit the key to use the default: CN=root, user=root, listener=admin");
         }
+        subjects::check(spec, admins, &position, findings);
         for (at, subject) in admins.iter().enumerate().filter(|(_, subject)| subject.can_be_forged()) {
             findings
                 .error(&position.index(at), format!("anybody can claim to be {subject}, and would bypass every limit"));
@@ -159,6 +161,7 @@ fn namespaces(spec: &Spec, position: &CheckPosition, findings: &mut Findings) {
                 .error(&position.key("subjects"), "the namespace has no subjects")
                 .hint("write [\"*\"] to match all clients");
         }
+        subjects::check(spec, &namespace.subjects, &position.key("subjects"), findings);
         for (nth, subject) in namespace.subjects.iter().enumerate().filter(|(_, subject)| subject.is_agent()) {
             findings.warn(
                 &position.key("subjects").index(nth),

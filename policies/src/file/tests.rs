@@ -375,6 +375,32 @@ fn likely_mistakes_cause_warnings() {
 }
 
 #[test]
+fn subjects_and_limits_that_never_apply_cause_warnings() {
+    let text = spec(
+        "  admin: [CN=*.example.com, listener=admin]
+  flowRules:
+    - {name: a, match: {subjects: [listener=public, user=a-*], rpcs: [Put]}, limits: {watches: 1, streams: 1}}
+    - {name: b, match: {touching: [/a/]}, total: {watches: 1, streams: 1}}
+  namespaces:
+    - {name: c, subjects: [metadata=alice], prefix: /c/}",
+    );
+    let found = warnings(&text);
+    let wanted = [
+        "spec.admin[0]: CN=*.example.com matches only names that contain a literal *",
+        "spec.flowRules[0].match.subjects[0]: listener=public matches no client",
+        "spec.flowRules[0].limits.watches: this limit has no effect",
+        "spec.flowRules[0].limits.streams: this limit has no effect: none of",
+        "spec.flowRules[1].total.streams: this limit has no effect: a stream has no keys",
+        "spec.namespaces[0].subjects[0]: metadata=alice matches no client",
+    ];
+    assert_eq!(found.len(), wanted.len(), "{found:#?}");
+    for (found, wanted) in found.iter().zip(wanted) {
+        assert!(found.contains(wanted), "wanted {wanted:?}\nfound  {found:?}");
+    }
+    assert_eq!(warnings(&format!("{text}  trustedPeers: [10.0.0.1]\n")).len(), wanted.len() - 1);
+}
+
+#[test]
 fn a_file_that_is_too_large_is_not_read() {
     let text = spec(&format!("  admin: [CN={}]", "a".repeat(FILE_BYTES_MAX)));
     assert!(errors(&text)[0].contains("the file has more than"));

@@ -1,10 +1,10 @@
 //! Checks flow rules, for example rules that can never match, and limits that let no request pass.
 
-use forebay_proto::suggest;
+use forebay_proto::{methods::Work, suggest};
 
-use super::{CheckPosition, Findings, name, overlap, unique};
+use super::{CheckPosition, Findings, name, overlap, subjects, unique};
 use crate::{
-    Limits, Match,
+    Limits, Match, Rpc,
     file::{
         Mode, OnLimit, RuleSpec, Spec,
         document::{CATCH_ALL, EXEMPT},
@@ -19,11 +19,12 @@ pub(super) fn check(spec: &Spec, position: &CheckPosition, findings: &mut Findin
         name(&rule.name, &position, findings);
         level(spec, rule, &position, findings);
         matches(&rule.matches, &position.key("match"), findings);
-        if let Some(own) = &rule.limits {
-            limits(own, &position.key("limits"), findings);
-        }
-        if let Some(total) = &rule.total {
-            limits(total, &position.key("total"), findings);
+        subjects::check(spec, &rule.matches.subjects, &position.key("match").key("subjects"), findings);
+        for (key, given) in [("limits", &rule.limits), ("total", &rule.total)] {
+            if let Some(given) = given {
+                limits(given, &position.key(key), findings);
+                without_effect(given, &rule.matches, &position.key(key), findings);
+            }
         }
         if let (Some(own), Some(total)) = (&rule.limits, &rule.total) {
             below(own, total, &position.key("limits"), findings);
@@ -146,6 +147,21 @@ fn limits(limits: &Limits, position: &CheckPosition, findings: &mut Findings) {
         if set && !rated {
             findings.error(&position.key(burst), format!("{burst} needs a rate, but {rate} is not set"));
         }
+    }
+}
+
+/// Warns about limits on streams and watches in a rule that matches none.
+fn without_effect(limits: &Limits, matches: &Match, position: &CheckPosition, findings: &mut Findings) {
+    let excludes = |wanted: fn(&Rpc) -> bool| !matches.rpcs.is_empty() && !matches.rpcs.iter().any(wanted);
+    if limits.watches.is_some() && excludes(|rpc| *rpc == Rpc::Watch) {
+        findings.warn(&position.key("watches"), "this limit has no effect: the rule does not match Watch");
+    }
+    if limits.streams.is_some() && excludes(|rpc| rpc.work() == Work::Stream) {
+        findings.warn(&position.key("streams"), "this limit has no effect: none of the rule's methods opens a stream");
+    } else if limits.streams.is_some() && !(matches.keys.is_empty() && matches.touching.is_empty()) {
+        findings
+            .warn(&position.key("streams"), "this limit has no effect: a stream has no keys when it is opened")
+            .hint("use `watches`, or limit streams in a rule without keys");
     }
 }
 

@@ -1,0 +1,36 @@
+//! Finds subjects that match no client. Such a mistake is easy to miss, because the client just has no limit.
+
+use super::{CheckPosition, Findings};
+use crate::{
+    Subject,
+    file::Spec,
+    subject::{ADMIN_LISTENER, TextPattern},
+};
+
+pub(super) fn check(spec: &Spec, subjects: &[Subject], position: &CheckPosition, findings: &mut Findings) {
+    for (at, subject) in subjects.iter().enumerate() {
+        if let Some((text, hint)) = mistake(spec, subject) {
+            findings.warn(&position.index(at), format!("{subject} {text}")).hint(hint);
+        }
+    }
+}
+
+/// Returns what is wrong with a subject, and a hint.
+fn mistake(spec: &Spec, subject: &Subject) -> Option<(&'static str, &'static str)> {
+    let pattern = match subject {
+        Subject::Everybody | Subject::Ip(_) => return None,
+        Subject::Listener(pattern) if !pattern.matches_text(ADMIN_LISTENER) => {
+            return Some(("matches no client", "the only listener is admin, for clients with the admin token"));
+        }
+        Subject::Metadata(_) if spec.trusted_peers.is_empty() => {
+            return Some(("matches no client", "list the proxies that send the name in spec.trustedPeers"));
+        }
+        Subject::CommonName(pattern)
+        | Subject::User(pattern)
+        | Subject::Metadata(pattern)
+        | Subject::Agent(pattern)
+        | Subject::Listener(pattern) => pattern,
+    };
+    let (TextPattern::Exactly(text) | TextPattern::StartsWith(text)) = pattern;
+    text.contains('*').then_some(("matches only names that contain a literal *", "* is a wildcard only at the end"))
+}
