@@ -65,9 +65,9 @@ pack() { # archive folder names...
 # etcd's programs, each of which the binary is when it is called by that name, and our commands that have their man pages.
 programs=(etcd:server etcdctl:ctl etcdutl:utl etcd-dump-db:utl etcd-dump-logs:utl)
 
-echo "== the list of parts"
+echo "== the list of parts, and their licences"
 mkdir -p "$out"
-packaging/parts.py "$target" >"$out/forebay-$version-$arch.cdx.json"
+packaging/parts.py "$target" "$out/forebay-$version-$arch.cdx.json" "$work/THIRD-PARTY-NOTICES"
 
 echo "== the Debian package"
 root=$work/root share=$work/root/usr/share
@@ -88,6 +88,7 @@ for name in forebay etcdctl; do
 done
 forebay policy default --for kubernetes >"$share/doc/forebay/examples/policy.yaml"
 install -m 644 LICENSE "$share/doc/forebay/copyright"
+install -m 644 "$work/THIRD-PARTY-NOTICES" "$share/doc/forebay/"
 install -m 644 "$out/forebay-$version-$arch.cdx.json" "$share/doc/forebay/parts.cdx.json"
 # Where systemd looks on every release of Debian and Ubuntu, and where etcd-server has its unit.
 install -D -m 644 -t "$root/lib/systemd/system" packaging/systemd/*.service
@@ -97,7 +98,7 @@ control=$work/control
 mkdir "$control"
 sed -e "s/@VERSION@/$version-$revision/; s/@ARCH@/$arch/; s/@SIZE@/$(du -sk "$root" | cut -f 1)/" \
   packaging/debian/control >"$control/control"
-install -t "$control" packaging/debian/postinst packaging/debian/prerm packaging/debian/postrm
+install -t "$control" packaging/debian/{preinst,postinst,prerm,postrm}
 (cd "$root" && find . -type f -printf '%P\0' | sort -z | xargs -0 md5sum) >"$control/md5sums"
 echo 2.0 >"$work/debian-binary"
 pack "$work/control.tar.gz" "$control" .
@@ -110,10 +111,16 @@ install -m 644 "$work/package" "$out/$deb"
 echo "== the archive"
 name=forebay-$version-linux-$arch
 mkdir "$work/$name"
-mv "$root"/usr/bin/* "$work/$name/"
+mv "$root/usr/bin/forebay" "$work/$name/"
+# Hard links still work after they are moved elsewhere. tar stores the file under the first name, which is etcd.
+for program in "${programs[@]}"; do
+  ln "$work/$name/forebay" "$work/$name/${program%:*}"
+done
 mv "$share" "$work/$name/share"
-mv "$root/lib/systemd/system" "$work/$name/share/systemd"
-install -m 644 LICENSE "$work/$name/"
+# Without etcd.service, which needs the user and the directory of the Debian package.
+install -D -m 644 -t "$work/$name/share/systemd" packaging/systemd/forebay-*.service
+mv "$root/usr/lib/sysusers.d" "$work/$name/share/"
+install -m 644 LICENSE "$work/THIRD-PARTY-NOTICES" "$work/$name/"
 pack "$out/$name.tar.gz" "$work" "$name"
 
 cd "$out"

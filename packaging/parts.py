@@ -1,13 +1,15 @@
 #!/usr/bin/env python3
-"""Prints the parts of the binary for a target as a CycloneDX bill of materials: parts.py x86_64-unknown-linux-musl
+"""Lists the parts of the binary for a target: parts.py x86_64-unknown-linux-musl BILL NOTICES
 
-The parts are the crates that cargo links into it, with their licences, and the checksums of Cargo.lock.
+The parts are the crates that cargo links into it, musl and Rust's standard library. The file BILL gets a CycloneDX
+bill of materials with the checksums of Cargo.lock, and the file NOTICES gets the texts of the licences.
 """
 
 import datetime
 import json
 import os
 import pathlib
+import re
 import subprocess
 import sys
 import tomllib
@@ -15,6 +17,9 @@ import uuid
 from typing import Any
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
+# The parts that come with the compiler, which cargo does not list. notices.txt has their copyright notices.
+RUNTIME = {"musl": "MIT", "rust-std": "MIT OR Apache-2.0"}
+LICENCE_FILE = re.compile(r"(^|/)(\.?(un)?licen[cs]e|copying|copyright|notice)", re.IGNORECASE)
 
 
 def linked(target: str) -> set[tuple[str, str]]:
@@ -25,6 +30,27 @@ def linked(target: str) -> set[tuple[str, str]]:
     command = ["cargo", "tree", "--locked", "--package=forebay", "--edges=normal,no-proc-macro", f"--target={target}"]
     tree = subprocess.run([*command, "--prefix=none", "--format={p}"], cwd=ROOT, check=True, stdout=subprocess.PIPE)
     return {(line.split()[0], line.split()[1][1:]) for line in tree.stdout.decode().splitlines()}
+
+
+def notices(crates: list[dict[str, Any]]) -> str:
+    """The licence files of the crates and of the code that they bundle. Each text appears once, below its crates."""
+    texts: dict[str, str] = {}
+    users: dict[str, list[str]] = {}
+    for crate in sorted(crates, key=lambda crate: (crate["name"], crate["version"])):
+        folder = pathlib.Path(crate["manifest_path"]).parent
+        files = [path for path in sorted(folder.rglob("*")) if LICENCE_FILE.search(str(path.relative_to(folder)))]
+        found = [path.read_text(encoding="utf-8", errors="replace") for path in files if path.is_file()]
+        authors = f", by {', '.join(crate['authors'])}" if crate["authors"] and not found else ""
+        title = f"{crate['name']} {crate['version']} ({crate['license']}), {crate['repository'] or 'crates.io'}"
+        for text in found or [
+            "These crates have no licence file. The standard texts of their licences are in this file."
+        ]:
+            # Many copies differ only in white space.
+            words = " ".join(text.split())
+            texts.setdefault(words, text.strip("\n"))
+            users.setdefault(words, []).append(title + authors)
+    sections = ["\n".join(["=" * 80, *dict.fromkeys(users[words]), "-" * 80, texts[words], ""]) for words in texts]
+    return "\n".join([(ROOT / "packaging/notices.txt").read_text(), *sections])
 
 
 def main() -> None:
@@ -63,6 +89,8 @@ def main() -> None:
         return described
 
     parts = [component(identity) for identity in sorted(found, key=reference) if identity != root]
+    for name, licence in RUNTIME.items():
+        parts.append({"type": "library", "bom-ref": name, "name": name, "licenses": [{"expression": licence}]})
     time = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
     document = {
         "bomFormat": "CycloneDX",
@@ -79,7 +107,10 @@ def main() -> None:
             for identity in sorted(found, key=reference)
         ],
     }
-    print(json.dumps(document, indent=1))
+    pathlib.Path(sys.argv[2]).write_text(json.dumps(document, indent=1) + "\n")
+    # Our own crates have no source.
+    others = [package for package in packages.values() if package["source"]]
+    pathlib.Path(sys.argv[3]).write_text(notices(others), encoding="utf-8")
 
 
 if __name__ == "__main__":
