@@ -176,7 +176,7 @@ def static_pod(root: Root, path: pathlib.Path) -> None:
 
 
 def debian_package(root: Root, first: pathlib.Path, second: pathlib.Path) -> None:
-    """Replaces Debian's etcd, upgrades, removes and installs again: keys stay."""
+    """Replaces and purges Debian's etcd, upgrades, removes and installs again: keys and settings stay."""
 
     def install(package: pathlib.Path) -> None:
         shutil.copy(package, root.path / "tmp/package.deb")
@@ -192,7 +192,12 @@ def debian_package(root: Root, first: pathlib.Path, second: pathlib.Path) -> Non
             fail(f"{what} has {found.split()}, not {wanted[:-1]}")
 
     wanted: list[str] = []
-    if (root.path / "usr/bin/etcd").exists():
+    settings = root.path / "etc/default/etcd"
+    setting = "ETCD_QUOTA_BACKEND_BYTES=4000000000\n"
+    with settings.open("a") as output:
+        output.write(setting)
+    replaces = (root.path / "usr/bin/etcd").exists()
+    if replaces:
         served("debian")
         # As apt does, which removes packages first that cannot stay.
         root.run("dpkg", "--remove", "etcd-server", "etcd-client")
@@ -200,13 +205,25 @@ def debian_package(root: Root, first: pathlib.Path, second: pathlib.Path) -> Non
     served("first")
     install(second)
     served("upgraded")
+    if replaces:
+        # As `apt purge '~c'` does.
+        root.run("dpkg", "--purge", "etcd-server")
+        if not (root.path / "var/lib/etcd/default").exists():
+            fail("a purge of etcd-server deletes the data")
+        if not (root.path / "etc/systemd/system/multi-user.target.wants/etcd.service").is_symlink():
+            fail("a purge of etcd-server disables the unit")
+        served("etcd-server-purged")
     for action in ["--remove", "--purge"]:
         root.run("dpkg", action, "forebay")
         left = [name for name in ["forebay", *PROGRAMS] if (root.path / "usr/bin" / name).is_symlink()]
         if left or (root.path / "usr/bin/forebay").exists():
             fail(f"dpkg {action} leaves {left}")
+        if diversions := root.run("dpkg-divert", "--list", "forebay"):
+            fail(f"dpkg {action} leaves a {diversions}")
         install(second)
         served(action.strip("-"))
+    if not settings.exists() or setting not in settings.read_text():
+        fail("the settings in /etc/default/etcd are lost")
     say(f"the Debian package is installed, upgraded, removed and purged, and the keys stay: {' '.join(wanted)}")
 
     if not (version := root.run("etcd", "--version")).startswith("etcd Version: 3."):
@@ -215,6 +232,9 @@ def debian_package(root: Root, first: pathlib.Path, second: pathlib.Path) -> Non
         if not (root.path / "usr/share" / file).stat().st_size:
             fail(f"{file} is empty")
     root.run("forebay", "policy", "check", "/usr/share/doc/forebay/examples/policy.yaml")
+    notices = (root.path / "usr/share/doc/forebay/THIRD-PARTY-NOTICES").read_text(encoding="utf-8")
+    if missing := [name for name in ["musl", "\ntokio ", "Tokio Contributors"] if name not in notices]:
+        fail(f"the third-party notices lack {missing}")
 
 
 def proxies(root: Root) -> None:
@@ -240,6 +260,9 @@ def archive(root: Root, path: pathlib.Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(["tar", "-C", folder, "-xzf", path], check=True)
         (unpacked,) = pathlib.Path(folder).iterdir()
+        for file in ["THIRD-PARTY-NOTICES", "share/systemd/forebay-server.service", "share/sysusers.d/forebay.conf"]:
+            if not (unpacked / file).exists():
+                fail(f"the archive lacks {file}")
         # A binary that names no loader needs no file of any Linux.
         is_static = b"/ld-linux" not in (unpacked / "forebay").read_bytes()[:4096]
         bare = Root(pathlib.Path(folder) if is_static else root.path)
@@ -257,6 +280,19 @@ def archive(root: Root, path: pathlib.Path) -> None:
         say(f"the archive serves from {'an empty root' if is_static else 'a folder'}")
 
 
+def archive_programs(root: Root, path: pathlib.Path) -> None:
+    """Takes only etcd's programs from the archive, in the two ways of scripts that install etcd's own archive."""
+    shutil.copy(path, root.path / "tmp/archive.tar.gz")
+    for script in [
+        "tar -xzf ../archive.tar.gz; mv forebay-*/etcd* .; rm -r forebay-*",
+        "tar -xzf ../archive.tar.gz --strip-components=1 --wildcards '*/etcd' '*/etcdctl'",
+    ]:
+        said = root.run("sh", "-ec", f'cd "$(mktemp -d)"; {script}; ./etcd --version; ./etcdctl version')
+        if "etcd Version: 3." not in said or "etcdctl version: 3." not in said:
+            fail(f"after {script}, the programs say {said}")
+    say("etcd and etcdctl work without the rest of the archive")
+
+
 def inside(folder: pathlib.Path, root: Root) -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     subprocess.run(["mount", "-t", "proc", "proc", root.path / "proc"], check=True)
@@ -267,6 +303,7 @@ def inside(folder: pathlib.Path, root: Root) -> None:
     proxies(root)
     static_pod(root, HERE / "etcd.yaml")
     archive(root, packed)
+    archive_programs(root, packed)
 
 
 def main() -> None:
