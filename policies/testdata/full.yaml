@@ -44,8 +44,6 @@ spec:
         load: 50MiB/s
         loadBurst: 100MiB
         concurrency: 2
-        watches: 500
-        streams: 10
         requestBytes: 512KiB
         ops: 64
         objects: 500k

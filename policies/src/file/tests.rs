@@ -379,8 +379,11 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
     let text = spec(
         "  admin: [CN=*.example.com, listener=admin]
   flowRules:
-    - {name: a, match: {subjects: [listener=public, user=a-*], rpcs: [Put]}, limits: {watches: 1, streams: 1}}
-    - {name: b, match: {touching: [/a/]}, total: {watches: 1, streams: 1}}
+    - name: a
+      matchingPrecedence: 1
+      match: {subjects: [listener=public, user=a-*], rpcs: [Put]}
+      limits: {watches: 1, streams: 1}
+    - {name: b, matchingPrecedence: 2, match: {touching: [/a/]}, total: {watches: 1, streams: 1}}
   namespaces:
     - {name: c, subjects: [metadata=alice], prefix: /c/}",
     );
