@@ -112,13 +112,13 @@ echo "== the archive"
 name=forebay-$version-linux-$arch
 mkdir "$work/$name"
 mv "$root/usr/bin/forebay" "$work/$name/"
-# Hard links still work after they are moved elsewhere. tar stores the file under the first name, which is etcd.
-for program in "${programs[@]}"; do
-  ln "$work/$name/forebay" "$work/$name/${program%:*}"
+# Hard links still work after they are moved elsewhere. tar can extract one only together with its file, so etcd is a copy.
+cp "$work/$name/forebay" "$work/$name/etcd"
+for program in "${programs[@]:1}"; do
+  ln "$work/$name/etcd" "$work/$name/${program%:*}"
 done
 mv "$share" "$work/$name/share"
-# Without etcd.service, which needs the user and the directory of the Debian package.
-install -D -m 644 -t "$work/$name/share/systemd" packaging/systemd/forebay-*.service
+mv "$root/lib/systemd/system" "$work/$name/share/systemd"
 mv "$root/usr/lib/sysusers.d" "$work/$name/share/"
 install -m 644 LICENSE "$work/THIRD-PARTY-NOTICES" "$work/$name/"
 pack "$out/$name.tar.gz" "$work" "$name"
