@@ -200,12 +200,15 @@ impl<'t> BucketMut<'t> {
 
     /// Deletes a key. Returns false if the key does not exist.
     pub fn delete(&mut self, key: &[u8]) -> Result<bool> {
+        // Write between two leaves. Within one, this would copy values that the next calls delete.
+        if !self.bucket.tree.has_leaf_in_memory(key) {
+            self.relieve()?;
+        }
         let mut pages = Pages::new(&self.writer.store, self.staged.high_water);
         let found = self.bucket.tree.delete(&mut pages, key, 0)?;
         // Before it is written, the leaf may be merged with a sibling into a copy of both.
         self.bucket.weight += 3 * pages.bytes_read();
         self.bucket.changed |= found;
-        self.relieve()?;
         Ok(found)
     }
 
@@ -222,6 +225,7 @@ impl<'t> BucketMut<'t> {
         let mut sink = PageSink::new(self.writer, self.staged);
         self.bucket.write_tree(&mut pages, &mut sink, self.bucket.fill)?;
         sink.flush()?;
+        self.staged.reclaim();
         (self.bucket.broken, self.bucket.weight) = (false, 0);
         Ok(())
     }

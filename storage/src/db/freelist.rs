@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 pub(super) type OpenReaders = BTreeMap<u64, usize>;
 
 /// Consecutive pages, such as a page with its overflow pages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PageRun {
     pub(super) page: u64,
     pub(super) count: u64,

@@ -2,8 +2,13 @@
 //!
 //! Pages are taken from the freelist or from the end of the file. Consecutive pages are written with one call.
 
-use super::error::{Error, Result};
-use super::{freelist::PageRun, write::Writer};
+use std::{collections::BTreeSet, iter, mem};
+
+use super::{
+    error::{Error, Result},
+    freelist::{Freelist, PageRun},
+    write::Writer,
+};
 
 /// Bytes of page images to collect before writing them.
 const BUFFER: usize = 512 << 10;
@@ -18,19 +23,48 @@ pub(super) struct StagedPages {
     low: u64,
     /// The current high-water page.
     pub(super) high_water: u64,
-    pub(super) written: Vec<PageRun>,
+    pub(super) written: BTreeSet<PageRun>,
     pub(super) freed: Vec<PageRun>,
+    /// The number of runs at the start of `freed` that are known to belong to the committed state.
+    examined: usize,
+    /// Pages that this transaction has written and freed again. No reader has seen them, so they are free at once.
+    spare: Freelist,
 }
 
 impl StagedPages {
     pub(super) fn new(high_water: u64) -> Self {
-        Self { low: high_water, high_water, written: Vec::new(), freed: Vec::new() }
+        Self {
+            low: high_water,
+            high_water,
+            written: BTreeSet::new(),
+            freed: Vec::new(),
+            examined: 0,
+            spare: Freelist::default(),
+        }
+    }
+
+    /// Lets the transaction reuse the pages that it has both written and freed. No write may be buffered.
+    pub(super) fn reclaim(&mut self) {
+        for run in self.freed.split_off(self.examined) {
+            match self.written.remove(&run) {
+                true => self.spare.give_back(run),
+                false => self.freed.push(run),
+            }
+        }
+        self.examined = self.freed.len();
+    }
+
+    /// Removes and returns the reclaimed pages that were not used again.
+    pub(super) fn spare(&mut self) -> impl Iterator<Item = PageRun> {
+        iter::from_fn(|| self.spare.allocate(1)).map(|page| PageRun { page, count: 1 })
     }
 
     /// Removes and returns the pages that were taken from the freelist.
     pub(super) fn taken(&mut self) -> impl Iterator<Item = PageRun> {
         let low = self.low;
-        self.written.drain(..).filter(move |run| run.page < low)
+        let runs = mem::take(&mut self.written).into_iter().chain(self.spare()).filter(move |run| run.page < low);
+        // Reclaimed pages from the freelist may have been joined with new ones.
+        runs.map(move |run| PageRun { count: run.count.min(low - run.page), ..run })
     }
 }
 
@@ -63,7 +97,7 @@ impl<'w> PageSink<'w> {
         let page_size = self.page_size();
         let count = size.div_ceil(page_size);
         let run = PageRun { page: self.allocate(count as u64), count: count as u64 };
-        self.staged.written.push(run);
+        self.staged.written.insert(run);
         match self.rows.last_mut() {
             Some(row) if row.page + row.count == run.page => row.count += run.count,
             _ => self.rows.push(run),
@@ -82,7 +116,7 @@ impl<'w> PageSink<'w> {
     }
 
     fn allocate(&mut self, count: u64) -> u64 {
-        self.writer.freelist.allocate(count).unwrap_or_else(|| {
+        self.staged.spare.allocate(count).or_else(|| self.writer.freelist.allocate(count)).unwrap_or_else(|| {
             let page = self.staged.high_water;
             self.staged.high_water += count;
             page

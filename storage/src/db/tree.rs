@@ -74,6 +74,16 @@ impl Tree {
         Ok(true)
     }
 
+    /// Returns true if the leaf where `key` belongs is a node, not a page.
+    pub(super) fn has_leaf_in_memory(&self, key: &[u8]) -> bool {
+        let mut child = &self.root;
+        while let Child::Node(node) = child {
+            let Node::Branch(branch) = &**node else { return true };
+            child = &branch.items[branch.child_index(key)].child;
+        }
+        false
+    }
+
     /// The root, if it is a leaf in memory. Such a bucket may be small enough to be stored inline.
     pub(super) fn root_leaf(&self) -> Option<&Leaf> {
         match &self.root {

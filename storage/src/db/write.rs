@@ -1,7 +1,6 @@
 //! The write transaction and its commit. Changed pages are written beside the current state; then the new state takes
 //! effect.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::MutexGuard;
@@ -123,17 +122,11 @@ impl<'db> WriteTxn<'db> {
 
     fn publish(&mut self, store: &Store, meta: Meta) {
         let freelist = &mut self.writer.freelist;
-        let mut written = std::mem::take(&mut self.staged.written);
-        // No reader has seen pages that this transaction both wrote and freed. They are free at once.
-        let written_here: HashSet<PageRun> = written.iter().copied().collect();
-        let (unseen, freed): (Vec<_>, Vec<_>) = self.staged.freed.iter().partition(|run| written_here.contains(run));
-        if !unseen.is_empty() {
-            let unseen: HashSet<PageRun> = unseen.iter().copied().collect();
-            written.retain(|run| !unseen.contains(run));
-        }
-        unseen.into_iter().for_each(|run| freelist.give_back(run));
+        self.staged.reclaim();
+        self.staged.spare().for_each(|run| freelist.give_back(run));
+        let written = Vec::from_iter(std::mem::take(&mut self.staged.written));
         store.state(|state| {
-            freelist.commit(meta.txid, &written, &freed, !state.pins.is_empty());
+            freelist.commit(meta.txid, &written, &self.staged.freed, !state.pins.is_empty());
             // The meta page is durable, so pages that no reader sees are free now, and count as free.
             freelist.release(&state.pins, state.closed);
             state.meta = meta;

@@ -463,3 +463,44 @@ fn a_defragmented_file_of_long_values_is_not_much_larger_than_they_are() {
     db.defragment().unwrap();
     assert!(db.size() < (VALUES << 20) / 5 * 6, "{} bytes", db.size());
 }
+
+/// Deletes as a compaction does. A file that grew by much could exceed its quota just when the operator makes room.
+#[test]
+fn deleting_long_values_hardly_grows_the_file() {
+    const VALUES: u64 = 100;
+    const LEN: usize = 500_000;
+    for (kept, commits) in [(&[][..], true), (&[0, 99], true), (&[0, 99], false)] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
+        let db = Db::open(&path, Options { sync: false, ..Options::default() }).unwrap();
+        let mut model = Bucket::from_iter((0..VALUES).map(|key| (key.to_be_bytes().to_vec(), vec![key as u8; LEN])));
+        let mut txn = db.begin_write().unwrap();
+        model.iter().for_each(|(key, value)| txn.create_bucket_if_missing(b"key").unwrap().put(key, value).unwrap());
+        txn.commit().unwrap();
+        let before = db.size();
+
+        let mut txn = db.begin_write().unwrap();
+        for key in (0..VALUES).filter(|key| !kept.contains(key)).map(u64::to_be_bytes) {
+            assert!(txn.bucket(b"key").unwrap().delete(&key).unwrap());
+            model.retain(|other, _| !commits || *other != key);
+        }
+        if commits {
+            txn.commit().unwrap();
+        } else {
+            drop(txn);
+        }
+        assert!(db.size() <= before + 8 * LEN as u64, "{before} bytes became {}", db.size());
+
+        let mut txn = db.begin_write().unwrap();
+        for key in [b"a", b"b", b"c"] {
+            txn.bucket(b"key").unwrap().put(key, &vec![7; LEN]).unwrap();
+            model.insert(key.to_vec(), vec![7; LEN]);
+        }
+        txn.commit().unwrap();
+        let in_use = db.size_in_use();
+        drop(db);
+        let db = reopen(&path, &Options::default());
+        assert!(content(&db.begin_read())[&b"key"[..]] == model);
+        assert_eq!(db.size_in_use(), in_use, "no page is lost");
+    }
+}
