@@ -3,7 +3,7 @@
 //! The files are checked each time the value is needed. This costs a few system calls for each handshake. It needs no
 //! directory watcher and no signal, and it also notices a mounted secret that is replaced by changing a symbolic link.
 
-use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
+use std::{fmt, fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
 
 use parking_lot::Mutex;
 
@@ -15,6 +15,12 @@ pub(super) struct ReloadedFromFiles<T> {
     paths: Vec<PathBuf>,
     build: LoadFn<T>,
     built: Mutex<LoadedValue<T>>,
+}
+
+impl<T> fmt::Debug for ReloadedFromFiles<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReloadedFromFiles").field(&self.paths).finish()
+    }
 }
 
 struct LoadedValue<T> {

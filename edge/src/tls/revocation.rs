@@ -6,16 +6,21 @@
 use std::{
     collections::{HashMap, HashSet},
     path::Path,
+    sync::Arc,
 };
 
 use rustls::{CertificateError, pki_types::CertificateDer};
 
 use super::{
     Error, certificates,
+    reload::ReloadedFromFiles,
     x509::{Certificate, common_name, revocation_list},
 };
 
 const REQUIREMENT: &str = "it is malformed or indirect, or other bytes follow it; to join lists, convert them to PEM";
+
+/// The current content of a file with revocation lists.
+pub(super) type RevocationLists = Arc<ReloadedFromFiles<RevokedCertificates>>;
 
 /// The revoked serial numbers for each [`issuer_key`].
 #[derive(Debug, Default)]

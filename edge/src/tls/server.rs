@@ -14,7 +14,7 @@ use super::{
     Error, KeyPair, Protocol, TlsPeer, certificates,
     identity::{self, AllowedCertificates, ReverseLookup},
     reload::ReloadedFromFiles,
-    revocation::RevokedCertificates,
+    revocation::{RevocationLists, RevokedCertificates},
     trust::TrustedCertificates,
     verify::ClientVerifier,
 };
@@ -67,15 +67,23 @@ impl ServerOptions {
     fn paths(&self) -> Vec<PathBuf> {
         let identity = [&self.identity.certificate, &self.identity.key];
         let authorities = if let ClientVerification::Authorities(path) = &self.verify { Some(path) } else { None };
-        identity.into_iter().chain(authorities).chain(&self.revoked).cloned().collect()
+        identity.into_iter().chain(authorities).cloned().collect()
     }
 
-    fn build(&self) -> Result<ServerConfig, Error> {
+    /// Reads the revocation lists. They are reloaded on their own, so that another broken file cannot delay a revocation.
+    fn revocation_lists(&self) -> Result<Option<RevocationLists>, Error> {
+        let Some(path) = self.revoked.clone().filter(|_| self.verify != ClientVerification::None) else {
+            return Ok(None);
+        };
+        Ok(Some(Arc::new(ReloadedFromFiles::new(vec![path.clone()], move || RevokedCertificates::read(&path))?)))
+    }
+
+    fn build(&self, revoked: Option<RevocationLists>) -> Result<ServerConfig, Error> {
         let provider = self.protocol.provider()?;
         let builder =
             ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&self.protocol.versions())?;
         let identity = certificates::key_pair(&self.identity, &provider)?;
-        let mut config = match self.client_verifier(&provider)? {
+        let mut config = match self.client_verifier(&provider, revoked)? {
             None => builder.with_no_client_auth().with_cert_resolver(identity),
             Some(verifier) => {
                 let mut config = builder.with_client_cert_verifier(Arc::new(verifier)).with_cert_resolver(identity);
@@ -89,7 +97,11 @@ impl ServerOptions {
         Ok(config)
     }
 
-    fn client_verifier(&self, provider: &Arc<CryptoProvider>) -> Result<Option<ClientVerifier>, Error> {
+    fn client_verifier(
+        &self,
+        provider: &Arc<CryptoProvider>,
+        revoked: Option<RevocationLists>,
+    ) -> Result<Option<ClientVerifier>, Error> {
         let (hints, trusted) = match &self.verify {
             ClientVerification::None => return Ok(None),
             ClientVerification::Authorities(path) => {
@@ -99,7 +111,6 @@ impl ServerOptions {
             // The system has too many authorities to name them in each handshake.
             ClientVerification::System => (Vec::new(), TrustedCertificates::system(provider)?),
         };
-        let revoked = self.revoked.as_deref().map(RevokedCertificates::read).transpose()?.unwrap_or_default();
         let signed = trusted.authorities().map(|roots| {
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
             verifier.build().expect("invariant: there is an authority, and the library gets no revocation list")
@@ -118,8 +129,8 @@ pub struct Acceptor {
 impl Acceptor {
     /// Creates an acceptor. It reads the files once, so that errors are reported at start.
     pub fn new(options: ServerOptions) -> Result<Acceptor, Error> {
-        let check_address = options.check_address;
-        let config = ReloadedFromFiles::new(options.paths(), move || options.build())?;
+        let (check_address, revoked) = (options.check_address, options.revocation_lists()?);
+        let config = ReloadedFromFiles::new(options.paths(), move || options.build(revoked.clone()))?;
         Ok(Acceptor { config: Arc::new(config), check_address })
     }
 

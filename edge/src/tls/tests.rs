@@ -438,8 +438,11 @@ async fn changed_files_apply_to_the_next_handshake_and_broken_ones_are_ignored()
     assert!(handshake(&acceptor, &trusts_theirs).await.is_err(), "a session is not resumed past its revocation");
     fs::remove_file(ours.path("crl")).unwrap();
     assert!(handshake(&acceptor, &trusts_theirs).await.is_err(), "a list that is gone takes nothing back");
-    fs::write(ours.path("crl"), ours.revoke(&[8])).unwrap();
+    fs::write(ours.path("crl"), [&ours.revoke(&[8])[..], b"\n"].concat()).unwrap();
     assert!(handshake(&acceptor, &trusts_theirs).await.is_ok());
+    fs::write(&identity.certificate, "half a certificate").unwrap();
+    fs::write(ours.path("crl"), ours.revoke(&[7])).unwrap();
+    assert!(handshake(&acceptor, &trusts_theirs).await.is_err(), "a broken file delays no revocation");
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use webpki::EndEntityCert;
 
 use super::{
     identity::AllowedCertificates,
-    revocation::RevokedCertificates,
+    revocation::RevocationLists,
     trust::{TrustedCertificates, verify_handshake},
     x509::Usage,
 };
@@ -55,7 +55,7 @@ pub(super) struct ClientVerifier {
     pub(super) trusted: TrustedCertificates,
     /// The TLS library's verifier; `None` if no trusted certificate may sign others.
     pub(super) signed: Option<Arc<dyn ClientCertVerifier>>,
-    pub(super) revoked: RevokedCertificates,
+    pub(super) revoked: Option<RevocationLists>,
     pub(super) allowed: AllowedCertificates,
     /// The subjects of the trusted certificates.
     pub(super) hints: Vec<DistinguishedName>,
@@ -77,7 +77,9 @@ impl ClientCertVerifier for ClientVerifier {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         verified.or_else(|refused| self.trusted.verify_as_go(refused, leaf, intermediates, Usage::Client, now))?;
-        intermediates.iter().chain([leaf]).try_for_each(|certificate| self.revoked.check(certificate))?;
+        if let Some(revoked) = self.revoked.as_ref().map(|lists| lists.get()) {
+            intermediates.iter().chain([leaf]).try_for_each(|certificate| revoked.check(certificate))?;
+        }
         if self.allowed.allows(leaf) {
             Ok(ClientCertVerified::assertion())
         } else {

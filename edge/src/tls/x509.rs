@@ -169,9 +169,10 @@ impl<'a> Certificate<'a> {
 }
 
 /// The issuer and the serial numbers of a revocation list of version 1 or 2. Returns `None` if it is malformed, if
-/// other bytes follow it, or if it is indirect: has entries for other issuers.
+/// anything but white space follows it, or if it is indirect: has entries for other issuers.
 pub(super) fn revocation_list(der: &[u8]) -> Option<(&[u8], Vec<&[u8]>)> {
-    let list = Elements(der).next().filter(|list| list.tag == SEQUENCE && list.whole == der)?;
+    let mut all = Elements(der);
+    let list = all.next().filter(|list| list.tag == SEQUENCE && all.0.trim_ascii().is_empty())?;
     let mut fields = Elements(Elements(list.content).content(SEQUENCE)?);
     let (_version, _algorithm) = (fields.optional(INTEGER), fields.content(SEQUENCE)?);
     let issuer = fields.content(SEQUENCE)?;
