@@ -44,7 +44,8 @@ pub(super) fn watch(member: &Member, request: Request) -> Response {
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The memory limit for the list of keys that a stream's watchers read.
 const LISTED_BYTES_MAX: usize = 1 << 20;
-const UNLISTED: &str =
+/// Its code is UNAVAILABLE, because etcd's clients give up all watchers of a stream after most other codes.
+const RIGHTS_CHANGED: &str =
     "forebay: users or roles changed; create this stream's watchers again to have their permissions checked";
 
 /// The user of a stream.
@@ -82,16 +83,11 @@ impl GrantedRights {
         }
     }
 
-    /// Checks that the stream may continue.
-    fn check_still_allowed(&self, member: &Member) -> Result<(), Status> {
-        if self.unlisted.is_some_and(|revision| revision != member.auth().revision()) {
-            return Err(Status::unavailable(UNLISTED));
-        }
-        match self.authorize(member) {
-            // Auth changed again in the meantime. The next notification leads to another check.
-            Ok(()) | Err(Error::AuthOldRevision) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+    /// Returns true if the stream may continue.
+    fn is_still_allowed(&self, member: &Member) -> bool {
+        // With an old revision, auth changed again in the meantime. The next notification leads to another check.
+        self.unlisted.is_none_or(|revision| revision == member.auth().revision())
+            && matches!(self.authorize(member), Ok(()) | Err(Error::AuthOldRevision))
     }
 
     /// Checks that the user still has all listed permissions.
@@ -114,8 +110,8 @@ async fn revoked(member: Member, owner: Arc<StreamOwner>, mut changes: Receiver<
             // The sender lives as long as the member, and this future keeps the member alive.
             std::future::pending::<()>().await;
         }
-        if let Err(status) = owner.granted_rights.lock().check_still_allowed(&member) {
-            return status;
+        if !owner.granted_rights.lock().is_still_allowed(&member) {
+            return Status::unavailable(RIGHTS_CHANGED);
         }
     }
 }

@@ -175,7 +175,7 @@ async fn a_watch_ends_when_its_user_may_not_see_its_keys_any_more() {
     let take = AuthUserRevokeRoleRequest { name: "alice".to_owned(), role: "some".to_owned() };
     node.call_with::<AuthUserRevokeRoleResponse>(REVOKE_ROLE, root.clone(), &take).await.unwrap();
     node.call_with::<PutResponse>(PUT, root.clone(), &put("a", "2")).await.unwrap();
-    assert_eq!(refusal(hers.next::<WatchResponse>().await), error(Error::PermissionDenied));
+    assert_eq!(refusal(hers.next::<WatchResponse>().await).0, Code::Unavailable, "so that her client reconnects");
     assert_eq!(roots.events().await.events.len(), 1);
 }
 
@@ -184,7 +184,7 @@ async fn an_anonymous_watch_ends_when_auth_is_enabled() {
     let node = Node::start().await;
     let mut watch = node.watcher(watching("a")).await;
     set_up_auth(&node).await;
-    assert_eq!(refusal(watch.next::<WatchResponse>().await), error(Error::UserEmpty));
+    assert_eq!(refusal(watch.next::<WatchResponse>().await).0, Code::Unavailable, "so that its client logs in");
 }
 
 #[tokio::test]
