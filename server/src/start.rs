@@ -97,7 +97,13 @@ pub async fn start_on(
     let client = PeerClient::new(peer_ports.connector, timeouts, config.local_address());
     let plan = match log {
         Some(_) => bootstrap::replan(&config),
-        None => Some(bootstrap::plan(&config, &client, &peer_ports.ports).await?),
+        None => {
+            let plan = bootstrap::plan(&config, &client, &peer_ports.ports).await?;
+            if !config.force_new_cluster && !plan.can_use_db_of(&state.membership.members) {
+                return Err(StartError::MissingLog { log: config.wal_path(), db: db.path().to_owned() });
+            }
+            Some(plan)
+        }
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
     let (task_config, task_memory) = (config.clone(), memory.clone());
@@ -107,8 +113,7 @@ pub async fn start_on(
             None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref())?,
         };
         let mut state = files::install_received(&task_config, &task_memory, &dir, &db, state, log.snapshot_index())?;
-        let trusts_members = !task_config.force_new_cluster && !history::may_have_stale_members(&state);
-        if trusts_members && log.is_foreign_to(state.applied.index, &state.membership.members)? {
+        if would_mix_clusters(&task_config, &state, &log)? {
             return Err(StartError::ForeignLog { log: task_config.wal_path(), db: db.path().to_owned() });
         }
         let repairs = repair_members(&task_config, &mut state, &log)?;
@@ -303,6 +308,16 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
         Ok::<_, StartError>((db, state, log))
     })?;
     Ok((dir, db, state, log))
+}
+
+/// Returns true if the member would continue a db file with the log of another cluster.
+fn would_mix_clusters(config: &Config, state: &StoredState, log: &raft::OpenedLog) -> Result<bool, StartError> {
+    let index = state.applied.index;
+    // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves.
+    let is_just_restored = history::may_have_stale_members(state) && log.begins_with_restore_at(index);
+    // With this flag, people use a backup as the db file. That is safe if the log adds nothing to it.
+    let starts_from_backup = config.force_new_cluster && !log.has_committed_after(index);
+    Ok(!is_just_restored && !starts_from_backup && log.is_foreign_to(index, &state.membership.members)?)
 }
 
 /// Repairs the list of members in a db file that etcd 3.5 or older may have written wrongly. Returns the changes for

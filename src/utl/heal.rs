@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use forebay_proto::{
     Error,
     etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, cluster_client::ClusterClient},
@@ -90,9 +90,10 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
             return Err(Failure::Failed(problem.hint("start the member, or use --force to replace it anyway")));
         }
     }
-    let named = files.identity().map(|logged| logged.member_id).or(u64::from_str_radix(&settings.member, 16).ok());
-    if let Some(id) = named.filter(|id| !settings.force && files.belongs_to_others(*id)) {
-        let problem = Problem::new(format!("the db file in {} does not list member {id:x}", settings.data_dir));
+    let logged = files.identity();
+    let old = old_member_id(&settings, logged)?;
+    if !settings.force && files.belongs_to_others(old) {
+        let problem = Problem::new(format!("the db file in {} does not list member {old:x}", settings.data_dir));
         return Err(Failure::Failed(
             problem.hint("check --data-dir, --wal-dir and --member, or use --force to replace it anyway"),
         ));
@@ -100,7 +101,7 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     // The files are locked before the cluster removes the member, so that nobody can start the member in between.
     let locked = files.lock(settings.timeout.to_std())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (old, new) = runtime.block_on(replace(&settings, &files, out))?;
+    let new = runtime.block_on(replace(&settings, old, logged, out))?;
     let aside = files.begin_anew(locked, new)?;
     let aside: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
     writeln!(
@@ -114,16 +115,38 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Makes the cluster replace the member. Returns the old member's ID and the new member's identity. After an
-/// interruption it can be repeated.
-async fn replace(settings: &HealSettings, files: &Files, out: Out<'_>) -> anyhow::Result<(u64, Identity)> {
+/// Returns the ID of the damaged member, from its log or from `--member`.
+fn old_member_id(settings: &HealSettings, logged: Option<Identity>) -> anyhow::Result<u64> {
+    let logged = logged.map(|logged| logged.member_id);
+    if settings.member.is_empty() {
+        return logged.context(
+            "the log no longer contains the member's ID. If the log is in another directory, give --wal-dir. If it is \
+             lost, give --member, as `etcdctl member list` shows it",
+        );
+    }
+    let id = u64::from_str_radix(&settings.member, 16).context("--member: write the id in hexadecimal digits")?;
+    ensure!(
+        logged.is_none_or(|logged| logged == id),
+        "{} does not belong to member {id:x}; leave --member out",
+        settings.data_dir
+    );
+    Ok(id)
+}
+
+/// Makes the cluster replace the member `old`, and returns the new member's identity. After an interruption it can be
+/// repeated.
+async fn replace(
+    settings: &HealSettings,
+    old: u64,
+    logged: Option<Identity>,
+    out: Out<'_>,
+) -> anyhow::Result<Identity> {
     let session = settings.live.any().await?;
     let mut cluster = ClusterClient::new(session.channel.clone());
     // A linearizable list needs a quorum, so a response proves that the cluster works without the damaged member.
     let listed = cluster.member_list(session.request(MemberListRequest { linearizable: true })).await;
     let listed = listed.context("the cluster does not work without this member")?.into_inner();
     let cluster_id = listed.header.unwrap_or_default().cluster_id;
-    let logged = files.identity();
     if let Some(logged) = logged {
         ensure!(
             logged.cluster_id == cluster_id,
@@ -133,24 +156,6 @@ async fn replace(settings: &HealSettings, files: &Files, out: Out<'_>) -> anyhow
             settings.live.endpoints.join(",")
         );
     }
-    let old = match (&settings.member[..], logged) {
-        ("", Some(logged)) => logged.member_id,
-        ("", None) => {
-            bail!(
-                "the log no longer contains the member's ID. If the log is in another directory, give --wal-dir. If it is \
-                 lost, give --member, as `etcdctl member list` shows it"
-            )
-        }
-        (member, logged) => {
-            let id = u64::from_str_radix(member, 16).context("--member: write the id in hexadecimal digits")?;
-            ensure!(
-                logged.is_none_or(|logged| logged.member_id == id),
-                "{} does not belong to member {member}; leave --member out",
-                settings.data_dir
-            );
-            id
-        }
-    };
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
             for url in &member.client_ur_ls {
@@ -175,7 +180,7 @@ async fn replace(settings: &HealSettings, files: &Files, out: Out<'_>) -> anyhow
             );
             let waits = |member: &&Member| member.client_ur_ls.is_empty() && member.peer_ur_ls == peer_urls;
             if let Some(waiting) = listed.members.iter().find(waits) {
-                return Ok((old, Identity { member_id: waiting.id, cluster_id }));
+                return Ok(Identity { member_id: waiting.id, cluster_id });
             }
             MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false }
         }
@@ -192,7 +197,7 @@ async fn replace(settings: &HealSettings, files: &Files, out: Out<'_>) -> anyhow
         format!("member add; run this command again, with --initial-advertise-peer-urls={}", add.peer_ur_ls.join(","))
     })?;
     let member_id = added.into_inner().member.context("the response contains no member")?.id;
-    Ok((old, Identity { member_id, cluster_id }))
+    Ok(Identity { member_id, cluster_id })
 }
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,17 +1,22 @@
 //! `check`: finds out if a db file, or all files of a member, are undamaged and agree with each other.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use forebay_proto::{etcdserverpb::Metadata, mvccpb::KeyValue, raftpb::HardState};
+use forebay_proto::{
+    etcdserverpb::Metadata,
+    mvccpb::KeyValue,
+    raftpb::{ConfChange, EntryType, HardState},
+};
 use forebay_storage::{
     db::{Db, ReadTxn},
     disk::OsDisk,
     schema::{self, BUCKETS, KEY, RevisionKey},
+    snap::Membership,
     wal::{
         WalError,
         scan::{LogRecord, Scan, ScanStart},
@@ -42,35 +47,32 @@ pub struct Check {
 #[must_use]
 pub fn check(path: &Path, wal_dir: Option<&Path>, wait: Duration) -> Vec<Check> {
     let mut checks = Vec::new();
-    let mut look = |what: &'static str, found: Result<String>| {
-        let good = found.is_ok();
-        checks.push(Check { what, found });
-        good
-    };
+    let mut look = |what: &'static str, found: Result<String>| checks.push(Check { what, found });
     let db_path = files::db_path(path);
     if !path.is_dir() {
         look("digest", digest(path));
     }
-    let mut applied = None;
+    let (mut applied, mut membership) = (None, Membership::default());
     match files::open_read_only(&db_path, wait) {
-        Err(error) => {
-            look("pages", Err(error));
-        }
+        Err(error) => look("pages", Err(error)),
         Ok(db) => {
             look("pages", Ok(pages(&db)));
             let txn = db.begin_read();
             look("buckets", buckets(&txn, &db_path));
             look("keys", keys(&txn, &db_path));
             applied = schema::read_applied(&txn).ok();
+            membership = schema::read_membership(&txn).unwrap_or_default();
         }
     }
     if path.is_dir() {
-        let log = log(&wal_dir.map_or_else(|| files::wal_dir(path), Path::to_owned));
-        let range = log.as_ref().ok().map(|log| (log.first.unwrap_or(0), log.last));
-        if look("log", log.map(|log| log.to_string()))
-            && let (Some((index, _)), Some((first, last))) = (applied, range)
-        {
-            look("agreement", agreement(&db_path, index, first, last));
+        match log(&wal_dir.map_or_else(|| files::wal_dir(path), Path::to_owned)) {
+            Err(error) => look("log", Err(error)),
+            Ok(log) => {
+                look("log", Ok(log.to_string()));
+                if let Some((index, _)) = applied {
+                    look("agreement", agreement(&db_path, index, &membership, &log));
+                }
+            }
         }
     }
     checks
@@ -203,6 +205,10 @@ struct Log {
     first: Option<u64>,
     last: u64,
     entries: u64,
+    /// The IDs of all members that the log mentions.
+    members: HashSet<u64>,
+    /// True if a snapshot record lists the voters, which it does since etcd 3.5.
+    has_conf_state: bool,
     torn: Option<(PathBuf, u64)>,
 }
 
@@ -239,6 +245,7 @@ fn log(dir: &Path) -> Result<Log> {
                 metadata = Some(bytes.to_vec());
                 log.metadata = Metadata::decode(bytes)
                     .map_err(|error| ("the ids of member and cluster".to_owned(), error.to_string()))?;
+                log.members.insert(log.metadata.node_id());
             }
             LogRecord::State(state) => {
                 if (state.term(), state.commit()) < (log.state.term(), 0) || state.commit() < log.state.commit() {
@@ -251,6 +258,8 @@ fn log(dir: &Path) -> Result<Log> {
                     log.first = Some(snapshot.index());
                 }
                 log.last = log.last.max(snapshot.index());
+                log.has_conf_state |= snapshot.conf_state.is_some();
+                log.members.extend(snapshot.conf_state.iter().flat_map(|conf_state| &conf_state.voters));
             }
             LogRecord::Entry(entry) => {
                 let index = entry.index();
@@ -267,6 +276,9 @@ fn log(dir: &Path) -> Result<Log> {
                 }
                 (log.last, term) = (index, entry.term());
                 log.entries += 1;
+                if entry.r#type() == EntryType::EntryConfChange {
+                    log.members.extend(ConfChange::decode(entry.data()).map(|change| change.node_id()));
+                }
             }
         }
         Ok(())
@@ -279,12 +291,21 @@ fn log(dir: &Path) -> Result<Log> {
     Ok(log)
 }
 
-fn agreement(path: &Path, index: u64, first: u64, last: u64) -> Result<String> {
-    if (first..=last).contains(&index) {
+/// Checks that the log continues a db file with this index and these members.
+fn agreement(path: &Path, index: u64, stored: &Membership, log: &Log) -> Result<String> {
+    let (first, last) = (log.first.unwrap_or(0), log.last);
+    let mut ids = stored.members.iter().map(|member| &member.id).chain(&stored.removed);
+    // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves.
+    let is_just_restored = !log.has_conf_state && index == log.members.len() as u64 && index == log.state.commit();
+    let problem = if !(first..=last).contains(&index) {
+        format!("expected an index that the log knows, {first} to {last}, found {index}")
+    } else if !stored.members.is_empty() && !is_just_restored && !ids.any(|id| log.members.contains(id)) {
+        format!("expected members of cluster {:x}, found only others", log.metadata.cluster_id())
+    } else {
         return Ok(format!("the db file is at index {index}, the log goes from {first} to {last}"));
-    }
+    };
     Err(Error::refused_with(
-        format!("{}: expected an index that the log knows, {first} to {last}, found {index}", path.display()),
+        format!("{}: {problem}", path.display()),
         "the db file and the log belong to different members, or one of them is older than the other: restore a \
          snapshot into a new --data-dir, or add the member to its cluster again",
     ))

@@ -25,6 +25,7 @@ use forebay_storage::{
     },
 };
 use prost::Message as _;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use crate::{
     check,
@@ -96,8 +97,7 @@ impl Files {
     /// Refuses a directory of the log that [`Files::begin_anew`] cannot or must not rename.
     pub fn check_wal_dir(&self) -> Result<()> {
         let Some(dir) = self.wal_dir.as_ref().and_then(|dir| dir.canonicalize().ok()) else { return Ok(()) };
-        let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).context("look at", path);
-        if device(&dir)? != device(&dir.join(".."))? {
+        if is_mount_point(&dir)? {
             return Err(Error::refused_with(
                 format!("{} is a mount point, so it cannot be set aside", dir.display()),
                 "move the log into a directory below it, and give that as --wal-dir here and to the member",
@@ -164,6 +164,14 @@ impl Files {
         drop(locked);
         Ok(set_aside)
     }
+}
+
+fn is_mount_point(dir: &Path) -> Result<bool> {
+    // A bind mount has the device of its parent. Only Linux 5.8 and later tell it apart.
+    let status = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
+    let is_mount_root = status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+    let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).context("look at", path);
+    Ok(is_mount_root || device(dir)? != device(&dir.join(".."))?)
 }
 
 /// Returns true if the files could not be checked because another process uses them or this user may not read them.

@@ -76,6 +76,19 @@ pub(crate) struct BootstrapPlan {
     pub(crate) others: Vec<MemberRecord>,
 }
 
+impl BootstrapPlan {
+    /// Returns true if the member may continue from a db file that lists these members, although it has no log.
+    pub(crate) fn can_use_db_of(&self, stored: &[MemberRecord]) -> bool {
+        let is_stored = |id: u64| stored.iter().any(|member| member.id == id);
+        if is_stored(self.bootstrap.member_id) {
+            // The log had this member's votes and acknowledgements, on which other members rely.
+            return stored.len() == 1;
+        }
+        // A new member can use the file of its predecessor, but not that of another cluster.
+        stored.is_empty() || self.others.iter().any(|member| is_stored(member.id))
+    }
+}
+
 /// Decides how a member without a log starts. Asks other members if necessary.
 pub(crate) async fn plan(
     config: &Config,

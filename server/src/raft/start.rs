@@ -156,6 +156,17 @@ impl OpenedLog {
         Ok(!own.is_empty() && members.iter().all(|member| !own.contains(&member.id)))
     }
 
+    /// Returns true if the log begins as a restore writes it: with a snapshot after one entry for each member.
+    pub(crate) fn begins_with_restore_at(&self, index: u64) -> bool {
+        let voters = self.recovered.snapshot.conf_state.as_ref().map_or(0, |conf_state| conf_state.voters.len());
+        index == self.snapshot_index() && index == voters as u64
+    }
+
+    /// Returns true if the log has committed entries after this index.
+    pub(crate) fn has_committed_after(&self, index: u64) -> bool {
+        self.recovered.hard_state.commit() > index
+    }
+
     /// Writes the first entries of a new cluster, one for each member. They are committed from the start, and the same
     /// on all members.
     fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<(), RaftError> {

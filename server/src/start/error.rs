@@ -78,6 +78,18 @@ pub enum StartError {
         /// The db file.
         db: PathBuf,
     },
+    /// The db file has data that is not safe to use without its log.
+    #[error(
+        "the db file {db} has data, but {log} has no log; check --wal-dir, and that its volume is mounted. If the log \
+         is lost, replace the member: forebay utl heal --data-dir DIR --member ID --endpoints HOST:PORT of another \
+         member. To use a backup, run: forebay utl snapshot restore FILE --data-dir DIR"
+    )]
+    MissingLog {
+        /// The directory of the log.
+        log: PathBuf,
+        /// The db file.
+        db: PathBuf,
+    },
     /// The files belong to a member that was removed from its cluster.
     #[error(
         "member {0} was removed from its cluster and cannot rejoin; add a new member, and start it with a new \

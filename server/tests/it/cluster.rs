@@ -19,7 +19,10 @@ use tokio::net::TcpStream;
 
 use crate::{
     auth::{log_in, set_up_auth},
-    support::{Node, StoppedNode, error, eventually, get, grant, put, refusal, watch_create, watching_all},
+    support::{
+        LIMIT, Node, StoppedNode, copy_dir, error, eventually, get, grant, new_dir, put, refusal, watch_create,
+        watching_all,
+    },
 };
 
 /// A bound peer port.
@@ -541,6 +544,31 @@ async fn a_removed_member_ends_and_does_not_come_back() {
     let (status, text) =
         peer_request(&cluster.urls[0], Method::GET, &format!("/raft/stream/message/{id:x}"), &fine, Bytes::new()).await;
     assert_eq!((status, &text[..]), (StatusCode::GONE, "removed member\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_lost_its_log_starts_only_as_a_new_cluster() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    cluster.nodes[0].put(put("a", "1")).await.unwrap();
+    cluster.agree().await;
+    let lost = cluster.nodes.remove(1);
+    drop(cluster);
+    lost.member.stop().await;
+    let dir = Arc::new(new_dir());
+    copy_dir(lost.path(), dir.path());
+    std::fs::remove_dir_all(dir.path().join("member/wal")).unwrap();
+    let start = async |force_new_cluster, token: &str| {
+        let (data_dir, initial_cluster_token) = (dir.path().to_owned(), token.to_owned());
+        let config = Config { data_dir, force_new_cluster, initial_cluster_token, ..lost.member.config().clone() };
+        let started = Node::try_on_disk(dir.clone(), Arc::new(OsDisk), |default| *default = config);
+        tokio::time::timeout(LIMIT, started).await.expect("it does not wait for the others")
+    };
+    let token = &lost.member.config().initial_cluster_token;
+    for token in [token, "another cluster"] {
+        let error = start(false, token).await.err().expect("the log is missing").to_string();
+        assert!(error.contains("has no log") && error.contains("forebay utl heal"), "{error}");
+    }
+    assert_eq!(start(true, token).await.unwrap().range(get("a")).await.unwrap().kvs.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,11 @@ use forebay_proto::{
     mvccpb::{Event, KeyValue},
 };
 use forebay_server::Config;
-use forebay_storage::disk::OsDisk;
+use forebay_storage::{
+    db::{self, Db},
+    disk::OsDisk,
+    schema,
+};
 
 use crate::support::{
     Node, alarm, all, bytes, compaction, copy_dir, delete, error, get, grant, leased, new_dir, op, put, refusal,
@@ -416,27 +420,36 @@ async fn a_directory_is_used_by_one_member_at_a_time() {
 #[tokio::test]
 async fn the_log_of_another_cluster_is_refused_and_neither_is_changed() {
     let members = [("short", 3), ("long", 10)].map(|(token, keys)| (Arc::new(new_dir()), token, keys));
-    let start = async |data: usize, log: usize| {
+    let start = async |data: usize, log: usize, force_new_cluster: bool| {
         let change = |config: &mut Config| {
+            config.force_new_cluster = force_new_cluster;
             config.initial_cluster_token = members[data].1.into();
             config.wal_dir = Some(members[log].0.path().join("log"));
         };
         Node::try_on_disk(members[data].0.clone(), Arc::new(OsDisk), change).await
     };
     for (n, (_, token, keys)) in members.iter().enumerate() {
-        let node = start(n, n).await.unwrap();
+        let node = start(n, n, false).await.unwrap();
         for key in 0..*keys {
             node.put(put(&format!("{token}{key}"), "")).await.unwrap();
         }
         node.member.stop().await;
     }
-    for (data, log) in [(0, 1), (1, 0)] {
-        let started = tokio::time::timeout(Duration::from_secs(60), start(data, log)).await;
-        let error = started.expect("it ends").err().expect("the log is foreign").to_string();
-        assert!(error.contains("belong to different clusters"), "{error}");
+    for version in ["3.7.0", "3.5.0"] {
+        for (dir, ..) in &members {
+            let db = Db::open(dir.path().join("member/snap/db"), db::Options::default()).unwrap();
+            let mut txn = db.begin_write().unwrap();
+            schema::cluster_version(version).put(&mut txn).unwrap();
+            txn.commit().unwrap();
+        }
+        for (data, log, force_new_cluster) in [(0, 1, false), (1, 0, false), (0, 1, true)] {
+            let started = tokio::time::timeout(Duration::from_secs(60), start(data, log, force_new_cluster)).await;
+            let error = started.expect("it ends").err().expect("the log is foreign").to_string();
+            assert!(error.contains("belong to different clusters"), "{error}");
+        }
     }
     for (n, (_, _, keys)) in members.iter().enumerate() {
-        assert_eq!(start(n, n).await.unwrap().everything().await.len(), *keys);
+        assert_eq!(start(n, n, false).await.unwrap().everything().await.len(), *keys);
     }
 }
 

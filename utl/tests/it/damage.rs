@@ -13,6 +13,7 @@ use forebay_storage::{
 use forebay_utl::{
     buckets, check,
     files::{self, db_path, wal_dir},
+    restore::Restore,
 };
 
 use prost::Message as _;
@@ -129,13 +130,25 @@ fn a_log_is_checked_record_by_record_and_against_the_db() {
 }
 
 #[test]
+fn the_log_of_another_cluster_does_not_agree_with_the_db() {
+    let dir = tempfile::tempdir().unwrap();
+    let own = restore(&snapshot(dir.path(), &[]));
+    let other = Restore { data_dir: dir.path().join("other"), token: "other".into(), ..own.clone() };
+    own.run().unwrap();
+    let cluster_id = other.run().unwrap().cluster_id;
+    let checks = check::check(&own.data_dir, Some(&wal_dir(&other.data_dir)), WAIT);
+    let error = checks.last().unwrap().found.as_ref().unwrap_err().to_string();
+    assert!(error.contains(&format!("expected members of cluster {cluster_id:x}, found only others")), "{error}");
+}
+
+#[test]
 fn a_log_without_its_first_segments_does_not_know_what_was_in_them() {
     let dir = tempfile::tempdir().unwrap();
     let restore = restore(&snapshot(dir.path(), &[]));
-    restore.run().unwrap();
+    let member_id = restore.run().unwrap().member_id;
     let wal_dir = wal_dir(&restore.data_dir);
     fs::remove_dir_all(&wal_dir).unwrap();
-    let metadata = Metadata { node_id: Some(1), cluster_id: Some(2) }.encode_to_vec();
+    let metadata = Metadata { node_id: Some(member_id), cluster_id: Some(2) }.encode_to_vec();
     let options = Options { segment_bytes: 1, segments_max: 0 };
     let mut wal =
         Wal::create(&files::lock(&restore.data_dir, &wal_dir, WAIT).unwrap(), options, metadata.into()).unwrap();

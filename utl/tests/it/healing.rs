@@ -90,6 +90,8 @@ fn files_of_other_members_are_recognized() {
         let error = Files { wal_dir: Some(wrong), ..files.clone() }.check_wal_dir().unwrap_err();
         assert!(error.to_string().contains("is not the directory of a log"), "{error}");
     }
+    let error = Files { wal_dir: Some("/proc".into()), ..files }.check_wal_dir().unwrap_err();
+    assert!(error.to_string().contains("is a mount point"), "{error}");
 }
 
 #[test]
