@@ -64,7 +64,7 @@ pub(crate) const KEPT_VALUES: KeptValues = KeptValues { shorter_than: COLD_LEN_M
 
 /// The memory limit in bytes: the configured one, or else 80 % of what the container or machine has. 0 is no limit.
 pub fn effective_limit(configured: Option<u64>) -> u64 {
-    configured.or_else(|| system::available().map(|bytes| bytes / 10 * 8)).unwrap_or(0)
+    configured.unwrap_or_else(|| system::available() / 10 * 8)
 }
 
 /// How much memory is left when all values that may be evicted are evicted.

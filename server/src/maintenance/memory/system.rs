@@ -3,13 +3,23 @@
 use std::{fs, path::Path};
 
 /// The memory that the control group, or else the machine, has for this process.
-pub(super) fn available() -> Option<u64> {
-    let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let total = total.trim().trim_end_matches(" kB").parse::<u64>().ok()? << 10;
+pub(super) fn available() -> u64 {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limits = groups.lines().flat_map(|line| group_limits(Path::new("/sys/fs/cgroup"), line));
-    limits.chain([total]).min()
+    limits.fold(machine_memory(), u64::min)
+}
+
+/// Prefers `/proc/meminfo`, where some containers show their own limit. A hardened systemd unit may hide that file.
+fn machine_memory() -> u64 {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let kib = total.and_then(|total| total.trim().trim_end_matches(" kB").parse::<u64>().ok());
+    kib.map_or_else(physical_memory, |kib| kib << 10)
+}
+
+fn physical_memory() -> u64 {
+    let system = rustix::system::sysinfo();
+    system.totalram * u64::from(system.mem_unit)
 }
 
 /// The limits of a control group, given as a line of `/proc/self/cgroup`, and of all groups around it.
