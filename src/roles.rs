@@ -58,13 +58,13 @@ pub enum RoleExit {
 
 /// Runs the bundled server and the gateway in one process.
 pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
-    let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
+    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
     let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
         admission: AdmissionConfig {
-            policy: policy(file.as_ref())?,
+            policy: policy(file.as_mut())?,
             lists_in_pages: false,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
             ..AdmissionConfig::default()
@@ -91,7 +91,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     )?;
     let ended = run_member(&member, async {
         // The file may have changed while the member waited for its quorum.
-        if let Some(file) = &file {
+        if let Some(file) = &mut file {
             gateway.admission().reload_if_changed(file).await;
         }
         let running = gateway.clone();
@@ -111,8 +111,8 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
-    let file = config.policy.clone().map(|path| PolicyFile::new(path, false));
-    let policy = file.as_ref().map(PolicyFile::load).transpose()?;
+    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
+    let policy = file.as_mut().map(PolicyFile::load).transpose()?;
     let traces = Traces::start(config.tracing.as_ref())?;
     let api = traces.of("forebay.server", member.api());
     let probes = Arc::new(MemberProbes::new(member.clone(), registry.clone()));
@@ -153,7 +153,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     settings::warn_beyond_machine(&config);
     let registry = registry(config.backups.as_deref())?;
     let metrics = Metrics::new(&registry)?;
-    let file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
+    let mut file = config.policy.clone().map(|path| PolicyFile::new(path, config.shadow));
     let gateway_config = Config {
         advertise_client_urls: Url::strings(&config.advertise_client_urls),
         endpoint_sync: config.auto_sync,
@@ -164,7 +164,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         admission: AdmissionConfig {
             policy: match &config.namespace {
                 Some(prefix) => Policy::builtin().with_namespace(prefix),
-                None => policy(file.as_ref())?,
+                None => policy(file.as_mut())?,
             },
             memory_bytes: config.memory_limit,
             lists_in_pages: true,
@@ -218,7 +218,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
 }
 
 /// Reads the policy file, or returns the built-in policy without one.
-fn policy(file: Option<&PolicyFile>) -> anyhow::Result<Policy> {
+fn policy(file: Option<&mut PolicyFile>) -> anyhow::Result<Policy> {
     Ok(file.map_or_else(|| Ok(Policy::builtin()), PolicyFile::load)?)
 }
 

@@ -14,22 +14,16 @@ const NAMELESS: &str = "policy";
 
 /// Writes the file's quotas to the cluster whenever they change. Runs until it is dropped. An invalid file changes
 /// nothing.
-pub async fn keep_in_sync(member: Member, file: PolicyFile, mut policy: Policy) {
+pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy) {
     let mut stored: Option<Policy> = None;
-    let mut last_read = None;
     let mut ticks = time::interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
-        let reading = file.clone();
-        let Ok(read) = tokio::task::spawn_blocking(move || reading.text()).await else { continue };
-        let text = Some(read.as_ref().ok().cloned());
-        if text != last_read {
-            last_read = text;
-            match read.and_then(|text| file.parse(&text)) {
-                Ok(read) => policy = read,
-                Err(error) => {
-                    tracing::error!(%error, "the policy file cannot be used; the last good quotas stay in force");
-                }
+        match file.reload().await {
+            None => {}
+            Some(Ok(changed)) => policy = changed,
+            Some(Err(error)) => {
+                tracing::error!(%error, "the policy file cannot be used; the last good quotas stay in force");
             }
         }
         if stored.as_ref().is_some_and(|stored| *stored == policy) {

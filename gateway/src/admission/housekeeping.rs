@@ -15,7 +15,7 @@ impl Admission {
     /// Reloads the policy when the file changes, and updates gauges and the log, for as long as the future is polled.
     ///
     /// If the file cannot be used, the last good policy stays in force, and the log and a metric report the error.
-    pub async fn run(&self, file: Option<PolicyFile>) {
+    pub async fn run(&self, mut file: Option<PolicyFile>) {
         let mut polls = time::interval(POLL_INTERVAL);
         let mut window_parts = time::interval(WINDOW / PARTS as u32);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -23,7 +23,7 @@ impl Admission {
             tokio::select! {
                 _ = polls.tick() => {
                     self.0.update_gauges();
-                    if let Some(file) = &file {
+                    if let Some(file) = &mut file {
                         self.reload_if_changed(file).await;
                     }
                 }

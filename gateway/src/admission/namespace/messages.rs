@@ -35,9 +35,7 @@ impl RewrittenBody {
     fn next_message(&mut self) -> Option<Result<Bytes, CallFailure>> {
         let &[flag, a, b, c, d] = self.buffer.first_chunk::<PREFIX>()?;
         if flag != 0 {
-            let status =
-                tonic::Status::unimplemented("forebay: a client with a namespace cannot use compressed messages");
-            return Some(Err(CallFailure::Refused(status)));
+            return Some(Err(CallFailure::Broken("the upstream compressed a response without being asked".into())));
         }
         let len = u32::from_be_bytes([a, b, c, d]) as usize;
         if self.buffer.len() < PREFIX + len {
