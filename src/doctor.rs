@@ -110,6 +110,12 @@ pub fn run(args: &[String]) -> Report {
     }
     let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{} is not a flag", go::quote(word)))));
+    if settings.cert.is_empty() != settings.key.is_empty() {
+        problems.push(Problem::new("--cert and --key must be given together"));
+    }
+    if !settings.user.is_empty() && !settings.user.contains(':') {
+        problems.push(Problem::new("--user has no password").hint("write NAME:PASSWORD"));
+    }
     if !problems.is_empty() {
         return Report::failed(2, problems);
     }
@@ -204,7 +210,7 @@ mod tests {
 
     #[test]
     fn an_invalid_command_line_exits_with_status_two() {
-        for line in ["--enpoints=a", "--output=xml", "stray"] {
+        for line in ["--enpoints=a", "--output=xml", "stray", "--cert=a", "--user=root"] {
             let report = run(&[line.to_owned()]);
             assert_eq!((report.status, report.problems.len()), (2, 1), "{line}: {report:?}");
         }

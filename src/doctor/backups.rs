@@ -32,7 +32,7 @@ struct NewestBackup {
 /// Adds the metric to a registry. A thread of its own reads the folder, because a network mount may not respond.
 pub fn register(dir: &Path, registry: &Registry) -> anyhow::Result<()> {
     let opts =
-        Opts::new(NEWEST, "Modification time of the newest file in the --backups directory; 0 if there is none.");
+        Opts::new(NEWEST, "Modification time of the newest backup in the --backups directory; 0 if there is none.");
     let written = Arc::new(Mutex::new(None));
     let (last, folder) = (Arc::downgrade(&written), dir.to_owned());
     thread::Builder::new().name("backups".into()).spawn(move || watch(&folder, &last))?;

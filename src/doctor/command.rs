@@ -59,9 +59,17 @@ impl Access {
 
     /// The lines of a metrics page that match a pattern.
     pub(super) fn metrics(&self, url: &str, pattern: &str) -> String {
+        format!("{} | grep -E {}", self.curl("-s", url, "metrics"), shell(pattern))
+    }
+
+    /// Shows the TLS handshake with an endpoint, and its certificate.
+    pub(super) fn handshake(&self, url: &str) -> String {
+        self.curl("-sv", &url.replace("http://", "https://"), "health")
+    }
+
+    fn curl(&self, flags: &str, url: &str, page: &str) -> String {
         let insecure = if self.is_insecure { " --insecure" } else { "" };
-        let url = shell(&format!("{}/metrics", url.trim_end_matches('/')));
-        format!("curl -s{}{insecure} {url} | grep -E {}", self.tls(), shell(pattern))
+        format!("curl {flags}{}{insecure} {}", self.tls(), shell(&format!("{}/{page}", url.trim_end_matches('/'))))
     }
 
     /// A command that queries a running gateway, such as `top`.

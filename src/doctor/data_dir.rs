@@ -6,12 +6,14 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use forebay_storage::{
     db::{Db, Error, Options},
     schema,
 };
+use forebay_utl::check;
 
 /// The facts about one data directory.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +28,8 @@ pub(super) struct DataDir {
     /// Why the db file cannot be read.
     pub(super) db_error: Option<String>,
     pub(super) db: Option<DbContent>,
+    /// The first problem that `utl check` finds in the keys or the log.
+    pub(super) check_error: Option<String>,
     pub(super) wal_segments: usize,
     /// Free bytes on the disk of the directory.
     pub(super) free_bytes: Option<u64>,
@@ -74,6 +78,9 @@ pub(super) fn inspect(path: &Path) -> DataDir {
         Err(Error::Locked { .. }) => found.is_in_use = true,
         Err(Error::Io { source, .. }) if is_forbidden(&source) => found.forbidden = Some(db),
         Err(error) => found.db_error = Some(error.to_string()),
+    }
+    if found.db.is_some() && found.wal_segments > 0 {
+        found.check_error = check::must_be_whole(path, Duration::from_secs(1)).err().map(|error| error.to_string());
     }
     found
 }

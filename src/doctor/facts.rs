@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use forebay_proto::Error;
 use serde_json::{Value, json};
 
 use super::{
@@ -56,6 +57,8 @@ pub(super) struct Endpoint {
     pub(super) refused: Option<String>,
     pub(super) status: Option<Status>,
     pub(super) members: Vec<Member>,
+    /// The ID and first client URL of each voter.
+    pub(super) voter_urls: Vec<(u64, String)>,
     pub(super) alarms: Vec<String>,
     pub(super) page: Option<MetricsPage>,
     /// Latencies of linearizable reads of one key, shortest first.
@@ -87,8 +90,9 @@ impl Endpoint {
         let mut reached = [self.peer_ids("Local", true), self.peer_ids("Remote", true)].concat();
         // A member that has never reached a peer has no series for peers at all. It has no leader either.
         let is_member = self.page.as_ref().is_some_and(|page| page.sum("etcd_server_id").is_some());
-        reached
-            .extend(self.status.iter().filter(|status| is_member && status.leader == 0).map(|status| status.member_id));
+        reached.extend(
+            self.status.iter().filter(|status| is_member && status.leader == Some(0)).map(|status| status.member_id),
+        );
         reached
     }
 
@@ -100,7 +104,7 @@ impl Endpoint {
     }
 }
 
-/// The response of `Maintenance.Status`.
+/// The response of `Maintenance.Status`, or the same facts from the metrics.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Status {
     /// The member that responded, which may be behind a gateway.
@@ -110,7 +114,8 @@ pub(super) struct Status {
     pub(super) db_size_in_use: u64,
     /// Only members since 3.6 report it.
     pub(super) quota: Option<u64>,
-    pub(super) leader: u64,
+    /// The leader's ID, or 0 if there is no leader. `None` if there is one, but its ID is unknown.
+    pub(super) leader: Option<u64>,
     pub(super) is_learner: bool,
     pub(super) term: u64,
     pub(super) index: u64,
@@ -135,19 +140,34 @@ pub(super) struct Backup {
     pub(super) newest: Option<(String, Duration, u64)>,
 }
 
-/// Queries every endpoint, and then the members behind the gateways among them.
+/// Queries every endpoint, and then the other voters and the members behind gateways.
 pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target>, user: &str) -> Vec<Endpoint> {
     let mut endpoints = ask_all(targets, user).await;
     let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
     let mut behind: Vec<String> = endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect();
+    let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
+    let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
+        // The password must not travel in plain text if the operator has chosen TLS.
+        .flat_map(|endpoint| endpoint.voter_urls.iter().filter(|(_, url)| is_tls(url) || !is_tls(&endpoint.url)))
+        .filter(|(id, url)| !answered(*id) && !behind.contains(url))
+        .cloned()
+        .collect();
+    behind.extend(voters.iter().map(|(_, url)| url.clone()));
     behind.sort_unstable();
     behind.dedup();
     behind.retain(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
     let targets: Vec<Target> = behind.iter().filter_map(|url| find(url)).collect();
     // A member may refuse connections from here and still serve the gateway. Then the gateway's own view decides.
-    let answered = ask_all(&targets, user).await.into_iter();
-    endpoints.extend(answered.filter(|endpoint| endpoint.silent.is_none() && endpoint.status.is_some()));
+    let mut others = ask_all(&targets, user).await;
+    // A URL such as localhost may lead to another member from here.
+    let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
+    others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
+    endpoints.extend(others);
     endpoints
+}
+
+fn is_tls(url: &str) -> bool {
+    url.starts_with("https://")
 }
 
 async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
@@ -160,10 +180,7 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
                 return endpoint;
             }
         }
-        if let Err(error) = api(target, user, &mut endpoint, READS).await {
-            endpoint.refused = Some(format!("{error:#}"));
-        }
-        endpoint.page = page(target, "/metrics").await.map(|text| MetricsPage::parse(&text));
+        api_and_metrics(target, user, &mut endpoint, READS).await;
         match target.get_as_operator("/forebay/v1/top").await {
             Ok((200, text)) => endpoint.top = serde_json::from_str(&text).ok(),
             Ok((403, _)) => endpoint.is_withheld = true,
@@ -193,17 +210,27 @@ pub(super) async fn ask_this_process(target: &Target, find: impl Fn(&str) -> Opt
 /// Queries a member behind this process. Returns `None` if it does not answer; then the gateway's own view decides.
 async fn ask_member(target: Target) -> Option<Endpoint> {
     let health = target.get("/health").await.ok()?;
-    Some(ask_without_token(&target, health).await).filter(|member| member.status.is_some())
+    // The gateway's own calls show whether the member serves it.
+    let member = Endpoint { refused: None, ..ask_without_token(&target, health).await };
+    member.status.is_some().then_some(member)
 }
 
 /// Queries an endpoint without timed reads, and without a token. Facts that require authentication are left out.
 async fn ask_without_token(target: &Target, health: (u16, String)) -> Endpoint {
     let mut endpoint = Endpoint { url: target.url.clone(), health, ..Endpoint::default() };
-    if let Err(error) = api(target, "", &mut endpoint, 0).await {
+    api_and_metrics(target, "", &mut endpoint, 0).await;
+    endpoint.refused.take_if(|refusal| refusal == Error::UserEmpty.message());
+    endpoint
+}
+
+async fn api_and_metrics(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize) {
+    if let Err(error) = api(target, user, endpoint, reads).await {
         endpoint.refused = Some(format!("{error:#}"));
     }
     endpoint.page = page(target, "/metrics").await.map(|text| MetricsPage::parse(&text));
-    endpoint
+    if endpoint.status.is_none() {
+        endpoint.status = endpoint.page.as_ref().and_then(status_from_metrics);
+    }
 }
 
 async fn page(target: &Target, path: &str) -> Option<String> {
@@ -214,17 +241,26 @@ async fn api(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize)
     let token = match user.split_once(':') {
         None => None,
         Some((name, password)) => {
-            let answer =
-                target.post("/v3/auth/authenticate", &json!({"name": name, "password": password}), None).await?;
-            answer["token"].as_str().map(str::to_owned)
+            match target.post("/v3/auth/authenticate", &json!({"name": name, "password": password}), None).await {
+                Err(error) if error.to_string() == Error::AuthNotEnabled.message() => None,
+                answer => answer?["token"].as_str().map(str::to_owned),
+            }
         }
     };
     let token = token.as_deref();
     let response = target.post("/v3/maintenance/status", &json!({}), token).await?;
     (endpoint.status, endpoint.alarms) = (Some(status(&response)), alarms(&response));
+    if response["isLearner"] == true {
+        // A learner refuses the other calls.
+        return Ok(());
+    }
     let list = target.post("/v3/cluster/member/list", &json!({"linearizable": false}), token).await?;
-    endpoint.members = list["members"].as_array().into_iter().flatten().map(member).collect();
+    let listed = list["members"].as_array().into_iter().flatten();
+    endpoint.members = listed.clone().map(member).collect();
     endpoint.members.sort();
+    let voters = listed.filter(|member| member["isLearner"] != true);
+    endpoint.voter_urls =
+        voters.filter_map(|voter| Some((number(&voter["ID"]), voter["clientURLs"][0].as_str()?.to_owned()))).collect();
     for _ in 0..reads {
         let began = Instant::now();
         // The key rarely exists, so the time is the round trip and not the transfer of a value.
@@ -251,13 +287,29 @@ fn status(value: &Value) -> Status {
         db_size: number(&value["dbSize"]),
         db_size_in_use: number(&value["dbSizeInUse"]),
         quota: Some(number(&value["dbSizeQuota"])).filter(|quota| *quota > 0),
-        leader: number(&value["leader"]),
+        leader: Some(number(&value["leader"])),
         is_learner: value["isLearner"].as_bool().unwrap_or(false),
         term: number(&value["raftTerm"]),
         index: number(&value["raftIndex"]),
         applied: number(&value["raftAppliedIndex"]),
         revision: number(&value["header"]["revision"]),
     }
+}
+
+/// Reads a member's status from its metrics. They need neither a password nor a quorum.
+fn status_from_metrics(page: &MetricsPage) -> Option<Status> {
+    let label = |name, label| Some(page.samples(name).next()?.0.get(label));
+    let number = |name| page.sum(name).unwrap_or(0.0) as u64;
+    Some(Status {
+        member_id: u64::from_str_radix(&label("etcd_server_id", "server_id")?, 16).ok()?,
+        version: label("etcd_server_version", "server_version")?,
+        db_size: number("etcd_mvcc_db_total_size_in_bytes"),
+        db_size_in_use: number("etcd_mvcc_db_total_size_in_use_in_bytes"),
+        leader: (page.sum("etcd_server_has_leader")? == 0.0).then_some(0),
+        is_learner: number("etcd_server_is_learner") > 0,
+        revision: number("etcd_debugging_mvcc_current_revision"),
+        ..Status::default()
+    })
 }
 
 /// Returns the names of the alarms in a status, such as `NOSPACE`. A call that lists alarms would need a raft entry.
@@ -293,11 +345,17 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
     targets.iter().any(|target| is_here(&target.host)).then(this_machine).flatten()
 }
 
-/// Returns the newest file in a directory.
+/// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and may be
+/// readable only by root, so its content does not tell.
+const NO_BACKUPS: [&str; 11] = ["part", "tmp", "lock", "pid", "log", "txt", "json", "sh", "md5", "sha256", "sum"];
+
+/// Returns the newest backup in a directory.
 pub(super) fn newest_backup(dir: &Path) -> Backup {
     let files = fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {
-        let data = entry.metadata().ok().filter(fs::Metadata::is_file)?;
-        Some((data.modified().ok()?, entry.file_name().to_string_lossy().into_owned(), data.len()))
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_other = name.starts_with('.') || name.rsplit_once('.').is_some_and(|(_, end)| NO_BACKUPS.contains(&end));
+        let data = entry.metadata().ok().filter(|data| data.is_file() && data.len() > 0 && !is_other)?;
+        Some((data.modified().ok()?, name, data.len()))
     });
     let newest = files.max().map(|(modified, name, size)| {
         (name, SystemTime::now().duration_since(modified).unwrap_or(Duration::ZERO), size)

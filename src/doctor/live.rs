@@ -2,16 +2,10 @@
 //!
 //! `GET /forebay/v1/doctor` returns all problems. `/health` names the worst failure in its `reason`, and `/readyz?verbose`
 //! lists those of the cluster. Both keep their status: a load balancer must not give up a gateway because one of the
-//! members behind it is down. Both respond at once, with the findings of the last few seconds.
+//! members behind it is down. Both respond at once, with the last findings. If these are old, new ones
+//! are collected for the next request.
 
-use std::{
-    cmp::Reverse,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -58,7 +52,7 @@ struct LiveDoctorInner {
     /// The gateway's TLS settings for its endpoints. Without them, only members with http URLs are queried.
     upstream_tls: Option<ClientOptions>,
     last: Mutex<Option<(Instant, Arc<[Finding]>)>>,
-    is_examining: AtomicBool,
+    examining: tokio::sync::Mutex<()>,
 }
 
 impl LiveDoctor {
@@ -70,26 +64,30 @@ impl LiveDoctor {
             target,
             upstream_tls,
             last: Mutex::default(),
-            is_examining: AtomicBool::new(false),
+            examining: tokio::sync::Mutex::default(),
         }))
     }
 
     /// Returns the last warnings and failures without waiting, the worst first. If they are old, new ones are collected
     /// in the background.
     fn known(&self) -> Arc<[Finding]> {
-        let last = self.0.last.lock().clone();
-        let is_fresh = last.as_ref().is_some_and(|(at, _)| at.elapsed() < REUSED);
-        if !is_fresh && !self.0.is_examining.swap(true, Ordering::AcqRel) {
+        if self.younger_than(REUSED).is_none() && self.0.examining.try_lock().is_ok() {
             let doctor = self.clone();
-            tokio::spawn(async move {
-                doctor.examine().await;
-                doctor.0.is_examining.store(false, Ordering::Release);
-            });
+            tokio::spawn(async move { doctor.current().await });
         }
-        last.map_or_else(Arc::default, |(_, findings)| findings)
+        self.younger_than(Duration::MAX).unwrap_or_default()
     }
 
-    async fn examine(&self) -> Arc<[Finding]> {
+    fn younger_than(&self, age: Duration) -> Option<Arc<[Finding]>> {
+        self.0.last.lock().as_ref().filter(|(at, _)| at.elapsed() < age).map(|(_, findings)| Arc::clone(findings))
+    }
+
+    /// Collects new findings, unless another caller has just done so.
+    async fn current(&self) -> Arc<[Finding]> {
+        let _examining = self.0.examining.lock().await;
+        if let Some(findings) = self.younger_than(REUSED) {
+            return findings;
+        }
         let tls = self.0.upstream_tls.as_ref();
         let find = |url: &str| Target::parse(url, tls.is_some(), tls, MEMBER_TIMEOUT).ok();
         let endpoints = facts::ask_this_process(&self.0.target, find).await;
@@ -108,8 +106,7 @@ impl LiveDoctor {
     }
 
     async fn page(State(doctor): State<LiveDoctor>) -> impl IntoResponse {
-        let is_known = doctor.0.last.lock().is_some();
-        let problems = if is_known { doctor.known() } else { doctor.examine().await };
+        let problems = if doctor.younger_than(2 * REUSED).is_some() { doctor.known() } else { doctor.current().await };
         let shown = problems.iter().map(|Finding { verdict, check, evidence, next }| {
             json!({"verdict": verdict.word(), "check": check, "evidence": evidence, "next": next})
         });

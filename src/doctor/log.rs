@@ -2,12 +2,15 @@
 
 use std::{
     fs::File,
-    io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom},
+    io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom},
     path::Path,
 };
 
 /// The most bytes that are read. Of a longer log, this is its end.
 const BYTES_MAX: u64 = 64 << 20;
+
+/// The first bytes of files from gzip, xz and zstd.
+const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
 /// Messages of etcd that show a performance problem, and the name of the problem.
 const KNOWN_PROBLEMS: [(&str, &str); 7] = [
@@ -43,12 +46,23 @@ pub(super) fn read(path: &Path) -> LogSummary {
 }
 
 impl LogSummary {
-    fn count_all(&mut self, path: &Path) -> std::io::Result<()> {
+    fn count_all(&mut self, path: &Path) -> io::Result<()> {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(BYTES_MAX)))?;
-        for line in BufReader::new(file.take(BYTES_MAX)).split(b'\n') {
+        let skipped = length.saturating_sub(BYTES_MAX);
+        if skipped > 0 {
+            file.seek(SeekFrom::Start(skipped))?;
+        }
+        let mut reader = BufReader::new(file.take(BYTES_MAX));
+        let start = reader.fill_buf()?;
+        if COMPRESSED.iter().any(|magic| start.starts_with(magic)) {
+            return Err(io::Error::other("the file is compressed; unpack it first"));
+        }
+        for line in reader.by_ref().split(b'\n') {
             self.count(&String::from_utf8_lossy(&line?));
+        }
+        if length == 0 && reader.get_ref().limit() == 0 {
+            return Err(io::Error::other("the pipe has more than 64 MiB; pass only its end, with `tail`"));
         }
         Ok(())
     }
@@ -70,11 +84,13 @@ impl LogSummary {
     }
 }
 
-/// Returns true if a line is an error or worse: `"level":"error"` in zap's JSON, ` E | ` or ` C | ` in older logs.
+/// Returns true if a line is an error or worse: in zap's JSON or columns, in an older log, or as Go reports a crash.
 fn is_error(line: &str) -> bool {
-    ["\"level\":\"error\"", "\"level\":\"fatal\"", "\"level\":\"panic\"", " E | ", " C | ", "\tERROR\t", "\tFATAL\t"]
-        .iter()
-        .any(|mark| line.contains(mark))
+    let in_json = line.split_once("\"level\":\"").and_then(|(_, rest)| rest.split('"').next());
+    let level = in_json.or_else(|| line.split('\t').nth(1)).unwrap_or_default();
+    ["error", "fatal", "panic"].iter().any(|bad| level.eq_ignore_ascii_case(bad))
+        || [" E | ", " C | "].iter().any(|mark| line.contains(mark))
+        || ["panic: ", "fatal error: "].iter().any(|mark| line.starts_with(mark))
 }
 
 #[cfg(test)]
@@ -82,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_and_known_warnings_are_counted_in_both_log_formats() {
+    fn errors_and_known_warnings_are_counted_in_all_log_formats() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("etcd.log");
         let text = "{\"level\":\"info\",\"msg\":\"ok\"}\n{\"level\":\"error\",\"msg\":\"bad\"}\n\
@@ -93,6 +109,11 @@ mod tests {
         assert_eq!((log.lines, log.errors), (5, 2));
         assert!(log.last_error.expect("one").contains("worse"));
         assert_eq!(log.problems, [("slow requests", 1), ("slow disk", 1)]);
+        std::fs::write(&path, "2026-01-01T00:00:00Z\tfatal\ta.go:1\tbad\npanic: worse\n\t/a.go:1 error\n")
+            .expect("written");
+        assert_eq!(read(&path).errors, 2);
+        std::fs::write(&path, b"\x1f\x8b\x08").expect("written");
+        assert!(read(&path).unread.is_some_and(|why| why.contains("compressed")));
         assert!(read(&dir.path().join("none")).unread.is_some());
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod slow;
 
 use std::{
     fs,
+    io::Write as _,
     os::unix::fs::FileExt as _,
     process::{Command, Stdio},
     time::{Duration, Instant, SystemTime},
@@ -18,7 +19,9 @@ use forebay_conformance::{
     target::{Target, TargetKind, require},
 };
 use forebay_loadtest::process::{Process, etcd_flags, free_address};
-use forebay_proto::etcdserverpb::{MemberAddRequest, PutRequest, cluster_client::ClusterClient, kv_client::KvClient};
+use forebay_proto::etcdserverpb::{
+    DeleteRangeRequest, MemberAddRequest, PutRequest, cluster_client::ClusterClient, kv_client::KvClient,
+};
 use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
 
@@ -27,6 +30,7 @@ use crate::harness::tests;
 tests! {
     Light a_dead_member_is_reported_and_the_others_are_healthy;
     Light a_nospace_alarm_is_reported_with_its_fix;
+    Light with_auth_and_no_password_the_metrics_are_examined;
     Light old_etcds_and_gateways_are_examined_as_well;
     Light a_directory_in_use_is_left_alone_and_a_damaged_one_is_found;
     Light frequent_elections_an_unstarted_member_and_a_lost_quorum_are_reported;
@@ -96,6 +100,8 @@ async fn a_dead_member_is_reported_and_the_others_are_healthy() -> anyhow::Resul
     well.expect("leader", "PASS", "all follow").unwrap();
     well.expect("members", "PASS", "3 voters tolerate the loss of 1").unwrap();
     well.expect("versions", "PASS", "3.7").unwrap();
+    let one = format!("--endpoints={}", cluster.members[0].url());
+    examine(&[&one]).unwrap().expect("running", "PASS", "3 of 3").unwrap();
     let victim = (cluster.leader().await.unwrap() + 1) % 3;
     cluster.kill(victim);
     let ill = examine(&[&endpoints]).unwrap();
@@ -124,6 +130,38 @@ async fn a_nospace_alarm_is_reported_with_its_fix() -> anyhow::Result<()> {
         examined.expect("space", "FAIL", "NOSPACE").context(kind.to_string()).unwrap();
         examined.expect("running", "FAIL", "503").context(kind.to_string()).unwrap();
         assert_eq!(examined.status, 2);
+
+        kv.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }).await?;
+        let examined = examine(&[&format!("--endpoints={}", target.client)]).unwrap();
+        let fix = examined.findings.iter().find(|finding| finding["check"] == "space").context("a finding")?;
+        let fix = fix["next"].as_str().context("a command")?.replace("forebay ctl", "\"$0\" ctl");
+        // The second time, the revision is compacted already.
+        for _ in 0..2 {
+            let output = Command::new("sh").args(["-c", &fix]).arg(peers::forebay()?).output()?;
+            ensure!(output.status.success(), "{kind}: {output:?}");
+        }
+        kv.put(put(0)).await.context(kind.to_string())?;
+    }
+    Ok(())
+}
+
+async fn with_auth_and_no_password_the_metrics_are_examined() -> anyhow::Result<()> {
+    let kinds = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
+    require(&kinds)?;
+    for kind in kinds {
+        let target = Target::start(kind, &[]).await?;
+        let endpoints = format!("--endpoints={}", target.client);
+        examine(&[&endpoints, "--user=root:unused"])?.expect("members", "PASS", "1 voters")?;
+        for words in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"] {
+            let output = Command::new(peers::forebay()?).args(["ctl", &endpoints]).args(words.split(' ')).output()?;
+            ensure!(output.status.success(), "{kind}: {output:?}");
+        }
+        let examined = examine(&[&endpoints, "--user=root:wrong"])?;
+        examined.expect("api", "WARN", "authentication failed")?;
+        examined.expect("leader", "PASS", "all have a leader")?;
+        examined.expect("space", "PASS", "of 2.0GiB")?;
+        examined.expect("versions", "PASS", "3.7")?;
+        examined.expect("members", "SKIP", "list of members")?;
     }
     Ok(())
 }
@@ -158,6 +196,9 @@ async fn a_directory_in_use_is_left_alone_and_a_damaged_one_is_found() -> anyhow
     examine(&[&dir]).unwrap().expect("data-dir", "SKIP", "is in use").unwrap();
     target.kill();
     examine(&[&dir]).unwrap().expect("data-dir", "PASS", "every page").unwrap();
+    let segment = target.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    fs::OpenOptions::new().write(true).open(segment).unwrap().write_all_at(b"junk", 60).unwrap();
+    examine(&[&dir]).unwrap().expect("data-dir", "FAIL", "is damaged at offset").unwrap();
     let db = fs::OpenOptions::new().write(true).open(target.data_dir().join("member/snap/db")).unwrap();
     // Overwrite both meta pages, which makes the whole file unreadable.
     for page in 0..2 {
@@ -298,7 +339,11 @@ async fn logs_backups_and_policy_files_are_examined() -> anyhow::Result<()> {
     fs::create_dir(&backups).unwrap();
     let dir = backups.display().to_string();
     examine(&["--backups", &dir]).expect("backups", "FAIL", "contains no backup").unwrap();
-    let backup = fs::File::create(backups.join("a.db")).unwrap();
+    let mut backup = fs::File::create(backups.join("a.db")).unwrap();
+    examine(&["--backups", &dir]).expect("backups", "FAIL", "contains no backup").unwrap();
+    backup.write_all(b"data").unwrap();
+    file("backups/cron.log", "failed");
+    file("backups/b.db.part", "half");
     examine(&["--backups", &dir]).expect("backups", "PASS", "a.db").unwrap();
     backup.set_modified(SystemTime::now() - Duration::from_secs(72 * 3600)).unwrap();
     examine(&["--backups", &dir]).expect("backups", "WARN", "3 days old").unwrap();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_server::{membership::releases, version::Version};
 
-use super::{Finding, all, ctl, fail, pass, skip_without_metrics, statuses, warn};
+use super::{Finding, all, ctl, fail, pass, skip, skip_without_metrics, statuses, warn};
 use crate::doctor::{
     command::on_host,
     facts::{Endpoint, Facts, Member, host},
@@ -16,7 +16,9 @@ pub(super) fn running(facts: &Facts) -> Finding {
     if let Some(first) = silent.first() {
         let why = first.silent.as_deref().unwrap_or_default();
         let evidence = format!("{} of {total} do not answer; {}: {why}", silent.len(), first.url);
-        return fail("running", evidence, on_host(host(&first.url), SERVICES));
+        let is_about_tls = ["certificate", "fatal alert", "is not HTTP"].iter().any(|word| why.contains(word));
+        let next = if is_about_tls { facts.access.handshake(&first.url) } else { on_host(host(&first.url), SERVICES) };
+        return fail("running", evidence, next);
     }
     match facts.endpoints.iter().find(|endpoint| endpoint.health.0 != 200) {
         Some(sick) => {
@@ -39,7 +41,7 @@ struct DownMember {
 
 /// Returns the voters that are down. Members report which peers they reach, and gateways which members. The
 /// longer list is used, because either may know members that the other does not.
-fn down_members(facts: &Facts) -> Vec<DownMember> {
+fn down_members(facts: &Facts, voters: usize) -> Vec<DownMember> {
     let members: BTreeMap<u64, &Member> =
         facts.endpoints.iter().flat_map(|endpoint| &endpoint.members).map(|member| (member.id, member)).collect();
     let mut unreached: BTreeSet<u64> = facts.endpoints.iter().flat_map(Endpoint::unreached_peers).collect();
@@ -54,14 +56,31 @@ fn down_members(facts: &Facts) -> Vec<DownMember> {
     let listed = unreached.iter().filter_map(|id| members.get(id)).filter(|member| !member.is_learner);
     let by_peers: Vec<DownMember> =
         listed.map(|member| DownMember { name: member.name.clone(), host: member.host.clone() }).collect();
-    let mut upstream: BTreeMap<String, bool> = BTreeMap::new();
-    for (url, is_reached) in facts.endpoints.iter().flat_map(Endpoint::upstream) {
-        *upstream.entry(url).or_default() |= is_reached;
+    let (connected, lost) = upstream_urls(facts);
+    // A gateway's endpoints may include learners and removed members. Then it has lost more than can be voters.
+    let learners = statuses(facts).filter(|(endpoint, status)| status.is_learner && connected.contains(&endpoint.url));
+    let are_voters = connected.len() + lost.len() <= voters + learners.count();
+    match are_voters && lost.len() > by_peers.len() {
+        true => lost.into_iter().map(|url| DownMember { host: host(&url).to_owned(), name: url }).collect(),
+        false => by_peers,
     }
-    let lost = upstream.into_iter().filter(|(_, is_reached)| !is_reached);
-    let by_gateways: Vec<DownMember> =
-        lost.map(|(url, _)| DownMember { host: host(&url).to_owned(), name: url }).collect();
-    if by_gateways.len() > by_peers.len() { by_gateways } else { by_peers }
+}
+
+/// Returns the endpoints of gateways to which one is connected, and those to which none is.
+fn upstream_urls(facts: &Facts) -> (BTreeSet<String>, BTreeSet<String>) {
+    let upstream = || facts.endpoints.iter().flat_map(Endpoint::upstream);
+    let connected: BTreeSet<String> =
+        upstream().filter_map(|(url, is_connected)| is_connected.then_some(url)).collect();
+    let lost = upstream().map(|(url, _)| url).filter(|url| !connected.contains(url)).collect();
+    (connected, lost)
+}
+
+/// Says how many voters a verdict is based on, unless these are all.
+fn coverage(facts: &Facts) -> String {
+    let members = facts.endpoints.iter().flat_map(|endpoint| &endpoint.members);
+    let voters: BTreeSet<u64> = members.filter(|member| !member.is_learner).map(|member| member.id).collect();
+    let examined = voters.iter().filter(|id| statuses(facts).any(|(_, status)| status.member_id == **id)).count();
+    if examined < voters.len() { format!(" ({examined} of {} voters answered)", voters.len()) } else { String::new() }
 }
 
 pub(super) fn members(facts: &Facts) -> Vec<Finding> {
@@ -75,22 +94,28 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
         };
         findings.push(warn("api", format!("{}: {why}", refused.url), next));
     }
-    let status = ctl(facts, "endpoint status -w table");
-    if let Some((_, first)) = statuses(facts).next() {
-        if let Some((endpoint, _)) = statuses(facts).find(|(_, status)| status.leader == 0) {
-            findings.push(fail("leader", format!("{} has no leader and accepts no writes", endpoint.url), status));
-        } else if let Some((endpoint, other)) = statuses(facts).find(|(_, other)| other.leader != first.leader) {
-            let evidence = format!(
-                "{} follows {:x} in term {}, others {:x} in term {}",
-                endpoint.url, other.leader, other.term, first.leader, first.term
-            );
-            findings.push(fail("leader", evidence, status));
-        } else {
-            findings.push(pass("leader", format!("all follow {:x} in term {}", first.leader, first.term)));
-        }
-    }
+    findings.extend(leader(facts));
     findings.extend(quorum(facts));
     findings
+}
+
+/// Checks that all endpoints follow one leader.
+fn leader(facts: &Facts) -> Option<Finding> {
+    let next = ctl(facts, "endpoint status -w table");
+    let known = || statuses(facts).filter_map(|(endpoint, status)| Some((&endpoint.url, status.leader?, status.term)));
+    if let Some((url, ..)) = known().find(|(_, leader, _)| *leader == 0) {
+        return Some(fail("leader", format!("{url} has no leader and accepts no writes"), next));
+    }
+    let Some((_, leader, term)) = known().next() else {
+        return statuses(facts).next().map(|_| pass("leader", "all have a leader"));
+    };
+    Some(match known().find(|(_, other, _)| *other != leader) {
+        Some((url, other, other_term)) => {
+            let evidence = format!("{url} follows {other:x} in term {other_term}, others {leader:x} in term {term}");
+            fail("leader", evidence, next)
+        }
+        None => pass("leader", format!("all follow {leader:x} in term {term}")),
+    })
 }
 
 /// Checks which members are down, and how many more may fail.
@@ -100,9 +125,19 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     // With auth enabled, only authenticated users get the member list. If there is no list, count the members that a
     // gateway knows.
     let behind = facts.endpoints.iter().map(|endpoint| endpoint.upstream().len()).max().filter(|known| *known > 0);
-    let voters = listed.or(behind)?;
+    let next = ctl(facts, "member list -w table");
+    let Some(voters) = listed.or(behind) else {
+        let unreached = |endpoint: &Endpoint| {
+            let id = *endpoint.unreached_peers().first()?;
+            Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
+        };
+        return Some(match facts.endpoints.iter().find_map(unreached) {
+            Some(evidence) => warn("members", evidence, next),
+            None => skip("members", "no endpoint shows the list of members", next),
+        });
+    };
     let tolerated = voters.saturating_sub(1) / 2;
-    let down = down_members(facts);
+    let down = down_members(facts, voters);
     if let Some(first) = down.first() {
         let names: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
         let more = match tolerated.checked_sub(down.len()) {
@@ -113,7 +148,10 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         let evidence = format!("{} of {voters} members down: {}; {more}", down.len(), names.join(", "));
         return Some(fail("members", evidence, on_host(&first.host, SERVICES)));
     }
-    let next = ctl(facts, "member list -w table");
+    if let Some(lost) = upstream_urls(facts).1.into_iter().reduce(|all, url| format!("{all}, {url}")) {
+        let evidence = format!("the gateway does not reach {lost}: a voter or learner is down, or was removed");
+        return Some(warn("members", evidence, next));
+    }
     let Some(list) = lists.first() else {
         return Some(pass("members", format!("the gateway reaches all {voters} members that it knows")));
     };
@@ -126,7 +164,7 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         let evidence = format!("{voters} voters tolerate the loss of {tolerated}, no more than {} would", voters - 1);
         warn("members", evidence, next)
     } else {
-        pass("members", format!("{voters} voters tolerate the loss of {tolerated}"))
+        pass("members", format!("{voters} voters tolerate the loss of {tolerated}{}", coverage(facts)))
     })
 }
 
@@ -205,5 +243,5 @@ pub(super) fn versions(facts: &Facts) -> Finding {
         let evidence = format!("members differ: {evidence}{}; {upgrade}", faulty.collect::<String>());
         return warn("versions", evidence, ctl(facts, "endpoint status -w table"));
     }
-    pass("versions", evidence)
+    pass("versions", evidence + &coverage(facts))
 }

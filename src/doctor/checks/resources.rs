@@ -38,7 +38,9 @@ pub(super) fn data_dir(found: &DataDir) -> Vec<Finding> {
         let next = format!("forebay utl check {path}");
         findings.push(fail("data-dir", format!("the db file is damaged: {error}"), next));
     }
-    if let Some(db) = &found.db {
+    if let Some(error) = &found.check_error {
+        findings.push(fail("data-dir", error.clone(), format!("forebay utl check {path}")));
+    } else if let Some(db) = &found.db {
         let evidence = format!(
             "every page of the db file is valid: {} keys at revision {}, {} of {} in use, {} WAL files",
             db.keys,
@@ -71,7 +73,7 @@ pub(super) fn log(log: &LogSummary) -> Finding {
         if problems.is_empty() { String::new() } else { format!("; notable lines: {}", problems.join(", ")) };
     match &log.last_error {
         Some(last) => {
-            let next = format!(r#"grep -E '"level":"(error|fatal|panic)"|[EC] \|' {path}"#);
+            let next = format!(r#"grep -iE '("level":"|Z\s|[0-9]\s)(error|fatal|panic)|[EC] \||^panic:' {path}"#);
             warn("log", format!("{} errors in {} lines{problems}; the last: {last}", log.errors, log.lines), next)
         }
         None if !log.problems.is_empty() => {
@@ -89,10 +91,12 @@ pub(super) fn space(facts: &Facts) -> Finding {
         let next = ctl(facts, "endpoint hashkv --cluster");
         return fail("space", "alarm CORRUPT: members have different data", next);
     }
-    if alarms.contains(&"NOSPACE") {
-        let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
-        let steps = [&format!("compact {revision}"), "defrag", "alarm disarm"];
-        let next = steps.map(|step| ctl(facts, step)).join(" && ");
+    let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
+    // A compaction fails if the revision is compacted already. The next step is needed then too.
+    let shrink = format!("{}; {}", ctl(facts, &format!("compact --physical {revision}")), ctl(facts, "defrag"));
+    // A status from the metrics has no alarms.
+    if alarms.contains(&"NOSPACE") || facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE")) {
+        let next = format!("{shrink} && {}", ctl(facts, "alarm disarm"));
         return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
     }
     let quota = |endpoint: &Endpoint, status: &Status| {
@@ -115,8 +119,8 @@ pub(super) fn space(facts: &Facts) -> Finding {
     );
     let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
     match percent {
-        95.. => fail("space", evidence, ctl(facts, &format!("compact {}", status.revision))),
-        80..95 => warn("space", evidence, ctl(facts, &format!("compact {}", status.revision))),
+        95.. => fail("space", evidence, shrink),
+        80..95 => warn("space", evidence, shrink),
         _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, "defrag")),
         _ => pass("space", evidence),
     }
@@ -255,7 +259,8 @@ pub(super) fn backups(facts: &Facts) -> Finding {
     let first = first.map_or("127.0.0.1:2379", |endpoint| endpoint.url.as_str());
     let save = |dir: &str| {
         let save = facts.access.ctl(first, r#"snapshot save "$file""#);
-        format!(r#"file={}/$(date +%F-%H%M).db; {save} && forebay utl snapshot status "$file" -w table"#, shell(dir))
+        let (dir, status) = (shell(dir), r#"forebay utl snapshot status "$file" -w table"#);
+        format!("file={dir}/$(date +%F-%H%M).db; mkdir -p {dir} && {save} && {status}")
     };
     let judged = |dir: &str, age: Duration, evidence: String| {
         if age > BACKUP_AGE_MAX { warn("backups", evidence, save(dir)) } else { pass("backups", evidence) }

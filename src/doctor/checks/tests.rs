@@ -28,7 +28,7 @@ fn healthy_cluster() -> Facts {
             version: "3.7.1".to_owned(),
             db_size: 50 << 20,
             db_size_in_use: 40 << 20,
-            leader: 1,
+            leader: Some(1),
             term: 4,
             index: 100,
             applied: 100,
@@ -109,8 +109,10 @@ fn a_member_that_is_down_unhealthy_or_alone_is_found() {
     assert_eq!(verdict("running", silent), CheckStatus::Fail);
     let sick = |facts: &mut Facts| facts.endpoints[1].health = (503, r#"{"health":"false"}"#.to_owned());
     assert_eq!(verdict("running", sick), CheckStatus::Fail);
-    assert_eq!(verdict("leader", |facts| status(facts).leader = 0), CheckStatus::Fail);
-    assert_eq!(verdict("leader", |facts| status(facts).leader = 2), CheckStatus::Fail);
+    assert_eq!(verdict("leader", |facts| status(facts).leader = Some(0)), CheckStatus::Fail);
+    assert_eq!(verdict("leader", |facts| status(facts).leader = Some(2)), CheckStatus::Fail);
+    let expired = |facts: &mut Facts| facts.endpoints[1].silent = Some("invalid peer certificate: expired".to_owned());
+    assert_eq!(found("running", expired).next.as_deref(), Some("curl -sv https://10.0.0.2:2379/health"));
     let locked_out = |facts: &mut Facts| facts.endpoints[1].refused = Some("user name is empty".to_owned());
     assert!(found("api", locked_out).next.expect("a command").contains("--user"));
 }
@@ -150,6 +152,21 @@ fn members_behind_a_gateway_that_are_down_are_counted() {
 }
 
 #[test]
+fn a_lost_endpoint_of_a_gateway_that_is_no_voter_does_not_count_against_the_majority() {
+    let removed = "forebay_gateway_upstream_connections{endpoint=\"http://10.0.0.4:2379\"} 0\n";
+    for connections in [[2, 2, 2], [2, 0, 2]] {
+        let finding = found_by_gateway("members", gateway_page(connections, removed));
+        assert_eq!(finding.verdict, CheckStatus::Warn, "{finding:?}");
+        assert!(finding.evidence.contains("10.0.0.4") && !finding.evidence.contains("no write"), "{finding:?}");
+    }
+}
+
+#[test]
+fn a_verdict_says_if_voters_did_not_answer() {
+    assert_eq!(found("versions", |facts| facts.endpoints.truncate(2)).evidence, "3.7.1 (2 of 3 voters answered)");
+}
+
+#[test]
 fn a_member_that_others_do_not_reach_is_down_unless_it_answers() {
     let lost =
         |remote: &str| MetricsPage::parse(&format!("etcd_network_active_peers{{Local=\"1\",Remote=\"{remote}\"}} 0\n"));
@@ -173,7 +190,7 @@ fn a_member_that_was_down_before_the_others_started_is_down() {
             let page = format!("etcd_server_id{{server_id=\"1\"}} 1\n{}", series.collect::<String>());
             facts.endpoints.truncate(1);
             facts.endpoints[0].page = Some(MetricsPage::parse(&page));
-            facts.endpoints[0].status.as_mut().expect("it has one").leader = leader;
+            facts.endpoints[0].status.as_mut().expect("it has one").leader = Some(leader);
         })
     };
     assert_eq!(seen_by_m1(&[2], 1).evidence, "1 of 3 members down: m3; if one more fails, no write is accepted");
