@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forebay_policies::Rpc;
 use serde_json::Value;
 
 use crate::flags::{
@@ -113,6 +114,12 @@ impl Arguments {
         if let Some(word) = rest.first() {
             return Err(Problem::new(format!("unexpected {}", go::quote(word))).hint("this command takes only flags"));
         }
+        if !settings.rpc.is_empty() {
+            settings.rpc.parse::<Rpc>().map_err(|error| Problem::new(format!("--rpc: {error}")))?;
+        }
+        if settings.endpoint.starts_with("https://") {
+            return Err(Problem::new("--endpoint must be a port without TLS").hint("use one of --listen-metrics-urls"));
+        }
         let given = |text: String| (!text.is_empty()).then_some(text);
         let endpoint = settings.endpoint.strip_prefix("http://").unwrap_or(&settings.endpoint);
         Ok(Arguments {
@@ -132,7 +139,8 @@ impl Arguments {
             },
             by: GroupBy::read(&settings.by)?,
             client: given(settings.client),
-            prefix: given(settings.prefix),
+            // Events have their keys in this form.
+            prefix: given(settings.prefix.as_bytes().escape_ascii().to_string()),
             rpc: given(settings.rpc),
             slower: settings.slower.to_std(),
         })
@@ -144,7 +152,8 @@ impl Arguments {
         let is = |wanted: &Option<String>, key: &str| wanted.as_ref().is_none_or(|wanted| text(key) == wanted);
         let under = self.prefix.as_ref().is_none_or(|prefix| text("key").starts_with(prefix.as_str()));
         let took = Duration::from_micros(event["tookMicros"].as_u64().unwrap_or(u64::MAX));
-        is(&self.client, "client") && is(&self.rpc, "rpc") && under && took >= self.slower
+        // The requests that were missed may have matched.
+        event["missed"].is_u64() || is(&self.client, "client") && is(&self.rpc, "rpc") && under && took >= self.slower
     }
 }
 

@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends a GET and returns the whole response.
 pub(super) fn get(endpoint: &str, page: &str) -> Result<String, Problem> {
-    let mut reader = exchange(endpoint, "GET", page, "", Some(CONNECT_TIMEOUT))?;
+    let mut reader = exchange(endpoint, "GET", page, "", CONNECT_TIMEOUT)?;
     let mut text = String::new();
     reader.read_to_string(&mut text).map_err(|error| failed(endpoint, &error.to_string()))?;
     Ok(text)
@@ -25,7 +25,7 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a POST and returns the whole response.
 pub(super) fn post(endpoint: &str, page: &str, text: &str) -> Result<String, Problem> {
-    let mut reader = exchange(endpoint, "POST", page, text, Some(TRIAL_TIMEOUT))?;
+    let mut reader = exchange(endpoint, "POST", page, text, TRIAL_TIMEOUT)?;
     let mut answer = String::new();
     reader.read_to_string(&mut answer).map_err(|error| failed(endpoint, &error.to_string()))?;
     Ok(answer)
@@ -33,7 +33,9 @@ pub(super) fn post(endpoint: &str, page: &str, text: &str) -> Result<String, Pro
 
 /// Sends a GET and returns the response as a stream.
 pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<TcpStream>, Problem> {
-    exchange(endpoint, "GET", page, "", None)
+    let reader = exchange(endpoint, "GET", page, "", CONNECT_TIMEOUT)?;
+    reader.get_ref().set_read_timeout(None).map_err(|error| failed(endpoint, &error.to_string()))?;
+    Ok(reader)
 }
 
 fn exchange(
@@ -41,13 +43,13 @@ fn exchange(
     method: &str,
     page: &str,
     body: &str,
-    timeout: Option<Duration>,
+    timeout: Duration,
 ) -> Result<BufReader<TcpStream>, Problem> {
     let mut addresses = endpoint.to_socket_addrs().map_err(|error| failed(endpoint, &error.to_string()))?;
     let address = addresses.next().ok_or_else(|| failed(endpoint, "the host name has no address"))?;
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-        stream.set_read_timeout(timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
         let length = body.len();
         write!(stream, "{method} /forebay/v1/{page} HTTP/1.0\r\nHost: {address}\r\n")?;
         write!(stream, "Content-Length: {length}\r\n{}\r\n{body}", authorization())?;

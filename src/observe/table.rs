@@ -52,7 +52,7 @@ impl Table {
 }
 
 /// Escapes control characters.
-fn plain(cell: String) -> String {
+pub(super) fn plain(cell: String) -> String {
     if cell.chars().any(char::is_control) { cell.escape_default().to_string() } else { cell }
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     arguments::{Arguments, OutputFormat},
     request::{self, parse_json},
-    table::{bytes, print},
+    table::{bytes, plain, print},
 };
 use crate::flags::Problem;
 
@@ -22,14 +22,15 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
         }
         let line = if arguments.output == OutputFormat::Json { line } else { format_event(&event) };
         if print(&format!("{line}\n")) != ExitCode::SUCCESS {
-            break;
+            return Ok(ExitCode::SUCCESS);
         }
     }
+    eprintln!("tap: the gateway has closed the connection");
     Ok(ExitCode::SUCCESS)
 }
 
 fn unquoted(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    plain(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
 }
 
 /// Formats a tap event as one line.
@@ -59,6 +60,8 @@ fn refusal(refused: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -77,5 +80,9 @@ mod tests {
         };
         assert!(wants(&[]) && wants(&["--rpc=Range", "--prefix", "/a/", "--slower=1ms"]));
         assert!(!wants(&["--slower", "2ms"]) && !wants(&["--client=other"]) && !wants(&["--rpc=Put"]));
+        let filter = Arguments::read(&["--prefix=/ö/".to_owned(), "--rpc=Put".to_owned()]).unwrap();
+        assert!(filter.wants(&json!({"key": r"/\xc3\xb6/a", "rpc": "Put"})) && filter.wants(&json!({"missed": 5})));
+        assert!(Arguments::read(&["--rpc=put".to_owned()]).is_err());
+        assert!(!format_event(&json!({"client": "user=\u{1b}[2J\n"})).contains(char::is_control));
     }
 }
