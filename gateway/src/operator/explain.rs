@@ -21,12 +21,13 @@ impl AdmissionState {
         for (name, value) in query {
             summary.set(name, value)?;
         }
+        let rpc = summary.rpc.unwrap_or(Rpc::Range);
         let keys: Vec<KeyRange> = match (summary.key.is_empty(), summary.prefix) {
-            (true, _) => Vec::new(),
-            (false, true) => vec![prefix::range(summary.key.as_bytes())],
+            _ if !rpc.names_keys() && summary.key.is_empty() => Vec::new(),
+            (true, false) => Vec::new(),
+            (_, true) => vec![prefix::range(summary.key.as_bytes())],
             (false, false) => vec![KeyRange::new(summary.key.clone().into(), Default::default())],
         };
-        let rpc = summary.rpc.unwrap_or(Rpc::Range);
         let writes = u32::from(rpc.work() == forebay_policies::Work::Write);
         let watchers = if writes > 0 { self.watch_counts.lock().receivers(keys.iter()) } else { 0 };
         let request =
@@ -54,7 +55,7 @@ impl ExplainQuery {
             "client" => self.client = std::mem::take(&mut self.client).with(value)?,
             "rpc" => self.rpc = Some(value.parse::<Rpc>().map_err(|error| error.to_string())?),
             "key" => value.clone_into(&mut self.key),
-            "prefix" => self.prefix = value == "true",
+            "prefix" => self.prefix = value.parse().map_err(|_| format!("prefix: {value:?} is not true or false"))?,
             "objects" if value.is_empty() => {}
             "objects" => self.sizes.objects = Some(number()?),
             "objectBytes" => self.sizes.object_bytes = Some(number()?),
@@ -87,7 +88,9 @@ mod tests {
         assert!(text.contains("cost      unknown") && !text.contains("bytes of load"), "{text}");
         assert!(explain("rpc=Put&key=a").unwrap().contains("assuming that the request has 256 bytes"));
         assert!(explain("").is_ok());
-        for wrong in ["rpc=Rage", "client=nobody", "objects=many", "kye=a", "key=%zz", "key=%ff", "key=%"] {
+        assert!(explain("key=&prefix=true").unwrap().contains("cost      unknown"), "the empty prefix has all keys");
+        for wrong in ["rpc=Rage", "client=nobody", "objects=many", "kye=a", "prefix=yes", "key=%zz", "key=%ff", "key=%"]
+        {
             assert!(explain(wrong).is_err(), "{wrong}");
         }
     }
