@@ -9,6 +9,7 @@ mod rotation;
 
 use std::{
     fmt,
+    fs::File,
     io::{self, IsTerminal as _, Write as _},
     panic::Location,
     path::{Path, PathBuf},
@@ -161,7 +162,11 @@ impl Logger {
                         Some(rotation) => {
                             RotatingFile::open(path, rotation).map(|file| Sink::new(file, config.format, false))
                         }
-                        None => rotation::append_to(path).map(|file| Sink::new(file, config.format, false)),
+                        None => File::options()
+                            .create(true)
+                            .append(true)
+                            .open(path)
+                            .map(|file| Sink::new(file, config.format, false)),
                     };
                     opened.map_err(|error| cannot_open(path, &error))?
                 }

@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -13,6 +14,9 @@ use flate2::{Compression, write::GzEncoder};
 use serde::Deserialize;
 
 use super::line;
+
+/// The mode of a new log file, as in etcd.
+const PRIVATE: u32 = 0o600;
 
 /// When a log file is rotated, and how long rotated files are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,13 +45,15 @@ struct RotationJson {
 impl Rotation {
     /// Parses the value of `--log-rotation-config-json`.
     pub fn parse(json: &str) -> Result<Rotation, String> {
-        let given: RotationJson = serde_json::from_str(json).map_err(|error| match error.classify() {
-            serde_json::error::Category::Eof => {
-                "improperly formatted log rotation config: unexpected end of JSON input".to_owned()
-            }
-            serde_json::error::Category::Syntax => format!("improperly formatted log rotation config: {error}"),
-            _ => format!("invalid log rotation config: {error}"),
-        })?;
+        // Go ignores the case of keys, and no value is text.
+        let given: RotationJson =
+            serde_json::from_str(&json.to_ascii_lowercase()).map_err(|error| match error.classify() {
+                serde_json::error::Category::Eof => {
+                    "improperly formatted log rotation config: unexpected end of JSON input".to_owned()
+                }
+                serde_json::error::Category::Syntax => format!("improperly formatted log rotation config: {error}"),
+                _ => format!("invalid log rotation config: {error}"),
+            })?;
         if given.localtime {
             return Err("invalid log rotation config: local time is not supported here, only UTC".to_owned());
         }
@@ -73,7 +79,10 @@ pub(super) struct RotatingFile {
 
 impl RotatingFile {
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
-        let file = append_to(path)?;
+        if let Some(folder) = path.parent() {
+            fs::create_dir_all(folder)?;
+        }
+        let file = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(path)?;
         let len = file.metadata()?.len();
         Ok(RotatingFile { path: path.to_owned(), file, len, rotation, tidying: Arc::default() })
     }
@@ -83,7 +92,7 @@ impl RotatingFile {
         let aside = self.path.with_file_name(format!("{stem}-{}{extension}", stamp(SystemTime::now())));
         // If the file cannot be renamed, it continues to grow. A long log is better than none.
         fs::rename(&self.path, &aside)?;
-        self.file = append_to(&self.path)?;
+        self.file = create_like(&self.path, &self.file)?;
         self.len = 0;
         let (path, rotation, tidying) = (self.path.clone(), self.rotation, self.tidying.clone());
         let tidy = move || {
@@ -111,8 +120,15 @@ impl Write for RotatingFile {
     }
 }
 
-pub(super) fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+/// Creates an empty file that the same users may read as `model`.
+fn create_like(path: &Path, model: &File) -> io::Result<File> {
+    let model = model.metadata()?;
+    let file = OpenOptions::new().create(true).append(true).mode(PRIVATE).open(path)?;
+    file.set_len(0)?;
+    // Only root may give a file away, and some file systems have no permissions. The log continues without either.
+    let _ = fchown(&file, None, Some(model.gid())).and_then(|()| fchown(&file, Some(model.uid()), None));
+    let _ = file.set_permissions(model.permissions());
+    Ok(file)
 }
 
 /// Splits a file name into its stem and its extension with the dot.
@@ -167,14 +183,17 @@ fn tidy(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
 fn compress(path: &Path) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".gz");
-    let mut packed = GzEncoder::new(File::create(&name)?, Compression::default());
-    io::copy(&mut File::open(path)?, &mut packed)?;
+    let mut plain = File::open(path)?;
+    let mut packed = GzEncoder::new(create_like(Path::new(&name), &plain)?, Compression::default());
+    io::copy(&mut plain, &mut packed)?;
     packed.finish()?.sync_all()?;
     fs::remove_file(path)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     fn rotation(bytes_max: u64) -> Rotation {
@@ -201,7 +220,7 @@ mod tests {
     fn the_rotation_flag_is_parsed_as_in_etcd() {
         let etcds = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
         assert_eq!(Rotation::parse(etcds), Ok(rotation(100 << 20)));
-        let all = Rotation::parse(r#"{"maxsize":1,"maxage":2,"maxbackups":3,"compress":true,"filename":"x"}"#).unwrap();
+        let all = Rotation::parse(r#"{"MaxSize":1,"maxage":2,"maxbackups":3,"compress":true,"filename":"x"}"#).unwrap();
         assert_eq!((all.bytes_max, all.backups_max, all.compress), (1 << 20, Some(3), true));
         assert_eq!(all.age_max, Some(Duration::from_secs(2 * 86_400)));
         for (text, begins) in [
@@ -230,6 +249,19 @@ mod tests {
         let aside = "etcd-0000-00-00T00-00-00.000.log".to_owned();
         let expected = [(aside.clone(), 9), (aside.clone(), 20), (aside, 34), ("etcd.log".to_owned(), 5)];
         assert_eq!(listing(dir.path()), expected);
+    }
+
+    #[test]
+    fn a_new_log_is_private_and_its_successors_keep_its_mode() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/etcd.log");
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        let mut log = RotatingFile::open(&path, rotation(20)).unwrap();
+        assert_eq!(mode(&path), 0o600);
+        fs::set_permissions(&path, PermissionsExt::from_mode(0o640)).unwrap();
+        log.rotate().unwrap();
+        compress(&backups(&path).unwrap()[0].1).unwrap();
+        assert_eq!([mode(&path), mode(&backups(&path).unwrap()[0].1)], [0o640; 2]);
     }
 
     #[test]
