@@ -27,7 +27,7 @@ impl Traces {
     /// Starts the export with these settings.
     pub fn start(flags: Option<&TracingFlags>) -> anyhow::Result<Traces> {
         let Some(flags) = flags else { return Ok(Traces(None)) };
-        let otlp = OtlpExporter::builder().with_tonic().with_endpoint(format!("http://{}", flags.address));
+        let otlp = OtlpExporter::builder().with_tonic().with_endpoint(&flags.url);
         let otlp = otlp.build().context("--distributed-tracing-address")?;
         let fraction = f64::from(flags.per_million) / 1_000_000.0;
         let mut resource = Resource::builder()

@@ -8,7 +8,11 @@ use prometheus::{Registry, proto::MetricFamily};
 use serde_json::json;
 use tonic::Status;
 
-use crate::{member::Member, raft, version};
+use crate::{
+    member::Member,
+    raft::{self, Role},
+    version,
+};
 
 /// The source of a member's HTTP pages.
 pub struct MemberProbes {
@@ -69,7 +73,12 @@ impl Probes for MemberProbes {
             "commit": raft.commit,
             "applied": raft.applied,
             "lead": format!("{:x}", raft.leader),
-            "raftState": format!("{:?}", raft.role),
+            "raftState": match raft.role {
+                Role::Follower | Role::Learner => "StateFollower",
+                Role::PreCandidate => "StatePreCandidate",
+                Role::Candidate => "StateCandidate",
+                Role::Leader => "StateLeader",
+            },
         });
         Some(vec![("raft.status", status)])
     }

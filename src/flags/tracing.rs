@@ -5,8 +5,8 @@ use super::{Problem, go::quote};
 /// Validated settings for tracing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TracingFlags {
-    /// `host:port` of a collector that accepts OTLP over gRPC.
-    pub address: String,
+    /// The URL of a collector that accepts OTLP over gRPC: `http://host:port` or `unix:path`.
+    pub url: String,
     pub service_name: String,
     pub instance_id: String,
     /// How many of a million calls start a new trace, if they do not bring one.
@@ -51,16 +51,24 @@ impl TracingSettings {
             1_000_001.. => return Err(wrong("less than 1000000")),
             rate => u32::try_from(rate).expect("invariant: at most a million"),
         };
-        if self.address.contains("://") || !self.address.contains(':') {
-            let text = format!("--distributed-tracing-address: {} is not host:port", quote(&self.address));
-            return Err(Problem::new(text).hint("write localhost:4317, without a scheme"));
-        }
         Ok(Some(TracingFlags {
-            address: self.address.clone(),
+            url: self.url()?,
             service_name: self.service_name.clone(),
             instance_id: self.instance_id.clone(),
             per_million,
         }))
+    }
+
+    /// Converts the address, which etcd reads as a gRPC target.
+    fn url(&self) -> Result<String, Problem> {
+        match self.address.strip_prefix("dns:///").unwrap_or(&self.address) {
+            socket if socket.starts_with("unix:") => Ok(socket.to_owned()),
+            address if address.contains(':') && !address.contains("://") => Ok(format!("http://{address}")),
+            _ => {
+                let text = format!("--distributed-tracing-address: {} is not host:port", quote(&self.address));
+                Err(Problem::new(text).hint("write localhost:4317, or unix:///PATH"))
+            }
+        }
     }
 }
 
@@ -78,6 +86,11 @@ mod tests {
         assert!(settings.validate().expect_err("too little").text.contains("must be positive"));
         settings.sampling_rate = 1_000_000;
         assert_eq!(settings.validate().map(|flags| flags.map(|flags| flags.per_million)), Ok(Some(1_000_000)));
+        for (address, url) in [("dns:///collector:4317", "http://collector:4317"), ("unix:///a.sock", "unix:///a.sock")]
+        {
+            settings.address = address.to_owned();
+            assert_eq!(settings.url().as_deref(), Ok(url));
+        }
         settings.address = "http://collector:4317".to_owned();
         assert!(settings.validate().is_err());
     }

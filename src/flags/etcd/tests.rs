@@ -283,6 +283,7 @@ fn retention_is_hours_a_duration_or_revisions() {
     assert_eq!(of(&["--auto-compaction-retention=2"]), hours(2));
     assert_eq!(of(&["--auto-compaction-retention=60m"]), hours(1));
     assert_eq!(of(&["--auto-compaction-retention=0"]), None);
+    assert_eq!(of(&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"]), None);
     assert_eq!(
         of(&["--auto-compaction-mode=revision", "--auto-compaction-retention=1000"]),
         Some(AutoCompaction::Revision(1000))

@@ -67,7 +67,7 @@ pub fn validate(mut input: SourcedSettings) -> Validation {
     rules::bootstrap(&input, &mut findings);
     rules::timing(&input, &mut findings);
     rules::advertised(&input, &mut findings);
-    let auto_compaction = compaction::auto_compaction(&input.settings).unwrap_or_else(|problem| {
+    let auto_compaction = compaction::auto_compaction(&input.settings, &mut findings).unwrap_or_else(|problem| {
         findings.problems.push(problem);
         None
     });

@@ -119,7 +119,10 @@ impl Algorithm {
 
     /// Reads a public key from PEM. Like etcd, this also accepts a certificate.
     fn public(&self, pem: &[u8]) -> Result<ParsedPublicKey, String> {
-        let (kind, der) = section(pem, |kind| matches!(kind, SectionKind::PublicKey | SectionKind::Certificate))?;
+        // The PEM library skips this label of PKCS #1. The key library recognizes the format by its content.
+        let pem = String::from_utf8_lossy(pem).replace(" RSA PUBLIC KEY-----", " PUBLIC KEY-----");
+        let (kind, der) =
+            section(pem.as_bytes(), |kind| matches!(kind, SectionKind::PublicKey | SectionKind::Certificate))?;
         let key = match kind {
             SectionKind::Certificate => tls::public_key(&der).ok_or("its certificate is malformed")?,
             _ => der,

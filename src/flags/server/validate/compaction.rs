@@ -4,15 +4,22 @@ use std::time;
 
 use forebay_server::AutoCompaction;
 
-use crate::flags::{
-    Problem,
-    go::{self, Duration},
-    server::ServerSettings,
+use super::Findings;
+use crate::{
+    flags::{
+        Notice, Problem,
+        go::{self, Duration},
+        server::ServerSettings,
+    },
+    logging::Level,
 };
 
 const MODES: &str = "--auto-compaction-mode takes periodic or revision";
 
-pub(super) fn auto_compaction(settings: &ServerSettings) -> Result<Option<AutoCompaction>, Problem> {
+pub(super) fn auto_compaction(
+    settings: &ServerSettings,
+    findings: &mut Findings,
+) -> Result<Option<AutoCompaction>, Problem> {
     let retention = settings.auto_compaction_retention.as_str();
     let retention = if retention.is_empty() { "0" } else { retention };
     match settings.auto_compaction_mode.as_str() {
@@ -23,6 +30,12 @@ pub(super) fn auto_compaction(settings: &ServerSettings) -> Result<Option<AutoCo
         "revision" => match retention.parse() {
             Ok(0) => Ok(None),
             Ok(revisions) => Ok(Some(AutoCompaction::Revision(revisions))),
+            // etcd takes the duration's nanoseconds as the number of revisions, and so never compacts.
+            Err(_) if Duration::parse(retention).is_ok_and(|kept| kept >= Duration(0)) => {
+                let text = "history is never compacted: --auto-compaction-mode=revision needs a number, not a duration";
+                findings.notice(Notice::new(Level::Warn, text).with("auto-compaction-retention", retention));
+                Ok(None)
+            }
             Err(_) => Err(Problem::new(format!(
                 "error parsing CompactionRetention: {} is not a number of revisions",
                 go::quote(retention)

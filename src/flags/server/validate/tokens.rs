@@ -47,7 +47,7 @@ pub(super) fn auth_token(settings: &ServerSettings) -> Result<(TokenKind, Vec<St
             public_key: take("pub-key").map(PathBuf::from),
             private_key: take("priv-key").map(PathBuf::from),
             ttl: match take("ttl").map(Duration::parse) {
-                None => TTL,
+                None | Some(Ok(Duration(0))) => TTL,
                 Some(Ok(ttl)) if ttl > Duration(0) => ttl.to_std(),
                 Some(Ok(_)) => return Err(invalid("a ttl must be positive")),
                 Some(Err(error)) => return Err(invalid(&error)),
@@ -78,6 +78,7 @@ mod tests {
             private_key: Some("b.pem".into()),
             ttl: time::Duration::from_secs(600),
         });
+        assert_eq!(parse("jwt,sign-method=HS256,ttl=0").ok(), parse("jwt,sign-method=HS256").ok());
         assert_eq!(full.ok(), Some((token, vec!["colour".to_owned()])));
     }
 

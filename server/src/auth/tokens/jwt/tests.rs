@@ -74,6 +74,13 @@ fn a_token_of_every_method_is_verified_with_the_public_key() {
 }
 
 #[test]
+fn a_public_rsa_key_may_have_the_format_of_pkcs_1() {
+    let (files, (private, _)) = (Files::new(), new_pair("RS256"));
+    let (_, public) = Algorithm::of("RS256").unwrap().private(private.as_bytes()).unwrap();
+    open("RS256", files.write("public", &pem("RSA PUBLIC KEY", &public)), files.write("private", &private)).unwrap();
+}
+
+#[test]
 fn the_public_key_may_stand_in_a_certificate() {
     let now = SystemTime::now();
     for (method, other_method) in [("RS256", "ES256"), ("ES256", "RS256")] {
