@@ -109,7 +109,7 @@ def a_storm_is_refused_and_the_policy_undone(reader: Reader) -> None:
     reader.start(gateway + code(incident, "policy status").replace("10.0.0.7", "127.0.0.1"), "Enforce", "retry")
     reader.run(code(incident, "policy explain"), "verdict")
     storm("of list requests finish within")
-    reader.run(code(incident, "mode: Shadow"))
+    reader.run(code(incident, "sed -i.enforced"))
     reader.until("forebay policy status --endpoint 127.0.0.1:23790 | grep Shadow")
     reader.run("forebay bench put --endpoints 127.0.0.1:23790 --total 3000 --rate 0 --assert 'errors<0.01%'")
     reader.start(code(incident, "doctor --endpoints"), r"PASS +leader")

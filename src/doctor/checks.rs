@@ -118,6 +118,14 @@ fn ctl(facts: &Facts, words: &str) -> String {
     facts.access.ctl(&all(facts), words)
 }
 
+/// Returns a command of `forebay ctl` for each voter that answers, because learners refuse maintenance. A gateway stands
+/// in only if no voter answers.
+fn ctl_at_voters(facts: &Facts, words: &str) -> String {
+    let voters = statuses(facts).filter(|(endpoint, status)| !status.is_learner && endpoint.upstream().is_empty());
+    let urls: Vec<&str> = voters.map(|(endpoint, _)| endpoint.url.as_str()).collect();
+    if urls.is_empty() { ctl(facts, words) } else { facts.access.ctl(&urls.join(","), words) }
+}
+
 /// Skips a check for which no endpoint has the metrics. A gateway does not have those of the members behind it.
 fn skip_without_metrics(facts: &Facts, check: &'static str, evidence: &str) -> Finding {
     let members = facts.endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url);

@@ -147,8 +147,7 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
     let mut behind: Vec<String> = endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect();
     let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
     let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
-        // The password must not travel in plain text if the operator has chosen TLS.
-        .flat_map(|endpoint| endpoint.voter_urls.iter().filter(|(_, url)| is_tls(url) || !is_tls(&endpoint.url)))
+        .flat_map(|endpoint| &endpoint.voter_urls)
         .filter(|(id, url)| !answered(*id) && !behind.contains(url))
         .cloned()
         .collect();
@@ -156,18 +155,12 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
     behind.sort_unstable();
     behind.dedup();
     behind.retain(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
-    let targets: Vec<Target> = behind.iter().filter_map(|url| find(url)).collect();
-    // A member may refuse connections from here and still serve the gateway. Then the gateway's own view decides.
-    let mut others = ask_all(&targets, user).await;
+    let mut others = ask_members(behind.iter().filter_map(|url| find(url)).collect()).await;
     // A URL such as localhost may lead to another member from here.
     let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
     others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
     endpoints.extend(others);
     endpoints
-}
-
-fn is_tls(url: &str) -> bool {
-    url.starts_with("https://")
 }
 
 async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
@@ -202,17 +195,19 @@ pub(super) async fn ask_this_process(target: &Target, find: impl Fn(&str) -> Opt
     let health = target.get("/health").await.unwrap_or_else(|error| (503, format!("{error:#}")));
     let own = ask_without_token(target, health).await;
     let connected = own.upstream().into_iter().filter(|(_, is_connected)| *is_connected);
-    let requests: Vec<_> = connected.filter_map(|(url, _)| find(&url)).map(ask_member).collect();
-    let members = futures::future::join_all(requests).await;
-    std::iter::once(own).chain(members.into_iter().flatten()).collect()
+    let members = ask_members(connected.filter_map(|(url, _)| find(&url)).collect()).await;
+    std::iter::once(own).chain(members).collect()
 }
 
-/// Queries a member behind this process. Returns `None` if it does not answer; then the gateway's own view decides.
-async fn ask_member(target: Target) -> Option<Endpoint> {
-    let health = target.get("/health").await.ok()?;
-    // The gateway's own calls show whether the member serves it.
-    let member = Endpoint { refused: None, ..ask_without_token(&target, health).await };
-    member.status.is_some().then_some(member)
+/// Queries members that the operator has not named, so they get neither a password nor the admin token. Those that do
+/// not answer are left out: they may refuse this machine, and still serve their peers and gateways.
+async fn ask_members(targets: Vec<Target>) -> Vec<Endpoint> {
+    let requests = targets.into_iter().map(|target| async move {
+        let health = target.get("/health").await.ok()?;
+        let member = Endpoint { refused: None, ..ask_without_token(&target, health).await };
+        member.status.is_some().then_some(member)
+    });
+    futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// Queries an endpoint without timed reads, and without a token. Facts that require authentication are left out.

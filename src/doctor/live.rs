@@ -22,7 +22,7 @@ use http::{
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{self, Instant};
 
 use super::{
     checks::{self, CheckStatus, Finding},
@@ -36,6 +36,8 @@ pub const PATH: &str = "/forebay/v1/doctor";
 
 /// How long findings are reused. Probes may come every second from many places.
 const REUSED: Duration = Duration::from_secs(5);
+/// How long the page waits for new findings before it shows old ones.
+const RENEWAL_WAIT: Duration = Duration::from_millis(2500);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit for a member behind a gateway. It is short, because the first request for the findings waits for it.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,7 +75,7 @@ impl LiveDoctor {
     fn known(&self) -> Arc<[Finding]> {
         if self.younger_than(REUSED).is_none() && self.0.examining.try_lock().is_ok() {
             let doctor = self.clone();
-            tokio::spawn(async move { doctor.current().await });
+            tokio::spawn(async move { doctor.renew().await });
         }
         self.younger_than(Duration::MAX).unwrap_or_default()
     }
@@ -83,10 +85,10 @@ impl LiveDoctor {
     }
 
     /// Collects new findings, unless another caller has just done so.
-    async fn current(&self) -> Arc<[Finding]> {
+    async fn renew(&self) {
         let _examining = self.0.examining.lock().await;
-        if let Some(findings) = self.younger_than(REUSED) {
-            return findings;
+        if self.younger_than(REUSED).is_some() {
+            return;
         }
         let tls = self.0.upstream_tls.as_ref();
         let find = |url: &str| Target::parse(url, tls.is_some(), tls, MEMBER_TIMEOUT).ok();
@@ -95,9 +97,7 @@ impl LiveDoctor {
         let mut findings = checks::examine(&facts);
         findings.retain(|finding| finding.verdict >= CheckStatus::Warn);
         findings.sort_by_key(|finding| Reverse(finding.verdict));
-        let findings: Arc<[Finding]> = findings.into();
-        *self.0.last.lock() = Some((Instant::now(), Arc::clone(&findings)));
-        findings
+        *self.0.last.lock() = Some((Instant::now(), findings.into()));
     }
 
     /// The route of the page with all problems, for the operator.
@@ -106,7 +106,12 @@ impl LiveDoctor {
     }
 
     async fn page(State(doctor): State<LiveDoctor>) -> impl IntoResponse {
-        let problems = if doctor.younger_than(2 * REUSED).is_some() { doctor.known() } else { doctor.current().await };
+        if doctor.younger_than(2 * REUSED).is_none() {
+            let wait = if doctor.younger_than(Duration::MAX).is_some() { RENEWAL_WAIT } else { Duration::MAX };
+            let examiner = doctor.clone();
+            let _ = time::timeout(wait, tokio::spawn(async move { examiner.renew().await })).await;
+        }
+        let problems = doctor.known();
         let shown = problems.iter().map(|Finding { verdict, check, evidence, next }| {
             json!({"verdict": verdict.word(), "check": check, "evidence": evidence, "next": next})
         });

@@ -77,10 +77,16 @@ fn upstream_urls(facts: &Facts) -> (BTreeSet<String>, BTreeSet<String>) {
 
 /// Says how many voters a verdict is based on, unless these are all.
 fn coverage(facts: &Facts) -> String {
-    let members = facts.endpoints.iter().flat_map(|endpoint| &endpoint.members);
-    let voters: BTreeSet<u64> = members.filter(|member| !member.is_learner).map(|member| member.id).collect();
-    let examined = voters.iter().filter(|id| statuses(facts).any(|(_, status)| status.member_id == **id)).count();
-    if examined < voters.len() { format!(" ({examined} of {} voters answered)", voters.len()) } else { String::new() }
+    match voters_by_answer(facts) {
+        (_, silent) if silent.is_empty() => String::new(),
+        (answered, silent) => format!(" ({} of {} voters answered)", answered.len(), answered.len() + silent.len()),
+    }
+}
+
+/// Returns the voters that have answered the doctor, and the others.
+fn voters_by_answer(facts: &Facts) -> (BTreeSet<&Member>, BTreeSet<&Member>) {
+    let voters = facts.endpoints.iter().flat_map(|endpoint| &endpoint.members).filter(|member| !member.is_learner);
+    voters.partition(|voter| statuses(facts).any(|(_, status)| status.member_id == voter.id))
 }
 
 pub(super) fn members(facts: &Facts) -> Vec<Finding> {
@@ -131,6 +137,7 @@ fn quorum(facts: &Facts) -> Option<Finding> {
             let id = *endpoint.unreached_peers().first()?;
             Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
         };
+        let next = facts.access.doctor_as_root(&all(facts));
         return Some(match facts.endpoints.iter().find_map(unreached) {
             Some(evidence) => warn("members", evidence, next),
             None => skip("members", "no endpoint shows the list of members", next),
@@ -156,10 +163,15 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         return Some(pass("members", format!("the gateway reaches all {voters} members that it knows")));
     };
     let unstarted = list.members.iter().find(|member| member.name.is_empty());
+    let (answered, silent) = voters_by_answer(facts);
     Some(if let Some(other) = lists.iter().find(|other| other.members != list.members) {
         fail("members", format!("{} and {} list different members", list.url, other.url), next)
     } else if let Some(member) = unstarted {
         warn("members", format!("member {:x} was added and never started", member.id), next)
+    } else if let Some(member) = silent.first().filter(|_| answered.len() > 1) {
+        // etcd still counts a peer as active while that process is frozen.
+        let evidence = format!("{} does not answer, although other voters do; it may hang", member.name);
+        warn("members", evidence, on_host(&member.host, SERVICES))
     } else if voters.is_multiple_of(2) {
         let evidence = format!("{voters} voters tolerate the loss of {tolerated}, no more than {} would", voters - 1);
         warn("members", evidence, next)

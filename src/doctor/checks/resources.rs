@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Finding, ctl, fail, pass, seconds, skip, skip_without_metrics, statuses, warn};
+use super::{Finding, ctl, ctl_at_voters, fail, pass, seconds, skip, skip_without_metrics, statuses, warn};
 use crate::{
     doctor::{
         backups::NEWEST,
@@ -73,7 +73,9 @@ pub(super) fn log(log: &LogSummary) -> Finding {
         if problems.is_empty() { String::new() } else { format!("; notable lines: {}", problems.join(", ")) };
     match &log.last_error {
         Some(last) => {
-            let next = format!(r#"grep -iE '("level":"|Z\s|[0-9]\s)(error|fatal|panic)|[EC] \||^panic:' {path}"#);
+            let next = format!(
+                r#"grep -iE '("level":"|Z\s|[0-9]\s)(error|fatal|panic)|[EC] \||^(panic|fatal error):' {path}"#
+            );
             warn("log", format!("{} errors in {} lines{problems}; the last: {last}", log.errors, log.lines), next)
         }
         None if !log.problems.is_empty() => {
@@ -93,10 +95,11 @@ pub(super) fn space(facts: &Facts) -> Finding {
     }
     let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
     // A compaction fails if the revision is compacted already. The next step is needed then too.
-    let shrink = format!("{}; {}", ctl(facts, &format!("compact --physical {revision}")), ctl(facts, "defrag"));
+    let compact = ctl_at_voters(facts, &format!("compact --physical {revision}"));
+    let shrink = format!("{compact}; {}", ctl_at_voters(facts, "defrag"));
     // A status from the metrics has no alarms.
     if alarms.contains(&"NOSPACE") || facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE")) {
-        let next = format!("{shrink} && {}", ctl(facts, "alarm disarm"));
+        let next = format!("{shrink} && {}", ctl_at_voters(facts, "alarm disarm"));
         return fail("space", "alarm NOSPACE: all writes but deletes are refused (database space exceeded)", next);
     }
     let quota = |endpoint: &Endpoint, status: &Status| {

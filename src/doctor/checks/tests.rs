@@ -164,6 +164,7 @@ fn a_lost_endpoint_of_a_gateway_that_is_no_voter_does_not_count_against_the_majo
 #[test]
 fn a_verdict_says_if_voters_did_not_answer() {
     assert_eq!(found("versions", |facts| facts.endpoints.truncate(2)).evidence, "3.7.1 (2 of 3 voters answered)");
+    assert!(found("members", |facts| facts.endpoints.truncate(2)).evidence.starts_with("m3 does not answer"));
 }
 
 #[test]
@@ -261,6 +262,11 @@ fn space_that_runs_out_is_found() {
     };
     let finding = found("space", alarm("NOSPACE"));
     assert!(finding.next.expect("commands").contains("alarm disarm"));
+    let with_learner = found("space", |facts| {
+        alarm("NOSPACE")(facts);
+        status(facts).is_learner = true;
+    });
+    assert!(with_learner.next.is_some_and(|next| next.contains("10.0.0.3") && !next.contains("10.0.0.2")));
     assert_eq!(verdict("space", alarm("CORRUPT")), CheckStatus::Fail);
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 85), CheckStatus::Warn);
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), CheckStatus::Fail);
