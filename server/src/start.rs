@@ -99,7 +99,7 @@ pub async fn start_on(
         Some(_) => bootstrap::replan(&config),
         None => {
             let plan = bootstrap::plan(&config, &client, &peer_ports.ports).await?;
-            if !config.force_new_cluster && !plan.can_use_db_of(&state.membership.members) {
+            if !config.force_new_cluster && !plan.can_use_db(&state) {
                 return Err(StartError::MissingLog { log: config.wal_path(), db: db.path().to_owned() });
             }
             Some(plan)
@@ -313,8 +313,10 @@ fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Res
 /// Returns true if the member would continue a db file with the log of another cluster.
 fn would_mix_clusters(config: &Config, state: &StoredState, log: &raft::OpenedLog) -> Result<bool, StartError> {
     let index = state.applied.index;
-    // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves.
-    let is_just_restored = history::may_have_stale_members(state) && log.begins_with_restore_at(index);
+    // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves. Up to
+    // 3.5, a new cluster can also start from a plain copy of a backup.
+    let is_just_restored =
+        history::may_have_stale_members(state) && (log.begins_with_restore_at(index) || log.is_new());
     // With this flag, people use a backup as the db file. That is safe if the log adds nothing to it.
     let starts_from_backup = config.force_new_cluster && !log.has_committed_after(index);
     Ok(!is_just_restored && !starts_from_backup && log.is_foreign_to(index, &state.membership.members)?)

@@ -296,7 +296,7 @@ fn agreement(path: &Path, index: u64, stored: &Membership, log: &Log) -> Result<
     let (first, last) = (log.first.unwrap_or(0), log.last);
     let mut ids = stored.members.iter().map(|member| &member.id).chain(&stored.removed);
     // A restore by etcdctl 3.4 leaves the backup's members in the db file, until the new ones publish themselves.
-    let is_just_restored = !log.has_conf_state && index == log.members.len() as u64 && index == log.state.commit();
+    let is_just_restored = !log.has_conf_state && index == log.members.len() as u64;
     let problem = if !(first..=last).contains(&index) {
         format!("expected an index that the log knows, {first} to {last}, found {index}")
     } else if !stored.members.is_empty() && !is_just_restored && !ids.any(|id| log.members.contains(id)) {

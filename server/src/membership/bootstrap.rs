@@ -7,7 +7,9 @@ use forebay_edge::listener::Port;
 use forebay_storage::{identity, snap::MemberRecord};
 use futures::future;
 
+use super::history;
 use crate::{
+    backend::state::StoredState,
     config::{Config, InitialState},
     peer::{ClientError, PeerClient, get_members, get_versions, id_text},
     raft::Bootstrap,
@@ -77,12 +79,17 @@ pub(crate) struct BootstrapPlan {
 }
 
 impl BootstrapPlan {
-    /// Returns true if the member may continue from a db file that lists these members, although it has no log.
-    pub(crate) fn can_use_db_of(&self, stored: &[MemberRecord]) -> bool {
+    /// Returns true if the member may continue from this db file, although it has no log.
+    pub(crate) fn can_use_db(&self, state: &StoredState) -> bool {
+        let stored = &state.membership.members;
         let is_stored = |id: u64| stored.iter().any(|member| member.id == id);
         if is_stored(self.bootstrap.member_id) {
             // The log had this member's votes and acknowledgements, on which other members rely.
             return stored.len() == 1;
+        }
+        if self.others.is_empty() {
+            // As with etcd up to 3.5, a new cluster can start from a copy of a backup. The log replaces its members.
+            return stored.is_empty() || history::may_have_stale_members(state);
         }
         // A new member can use the file of its predecessor, but not that of another cluster.
         stored.is_empty() || self.others.iter().any(|member| is_stored(member.id))

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::Metadata,
-    raftpb::{ConfChange, ConfChangeType, ConfState, Entry, HardState, Snapshot, SnapshotMetadata},
+    raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata},
     walpb,
 };
 use forebay_storage::{
@@ -160,6 +160,12 @@ impl OpenedLog {
     pub(crate) fn begins_with_restore_at(&self, index: u64) -> bool {
         let voters = self.recovered.snapshot.conf_state.as_ref().map_or(0, |conf_state| conf_state.voters.len());
         index == self.snapshot_index() && index == voters as u64
+    }
+
+    /// Returns true if the log has only the entries that found a cluster.
+    pub(crate) fn is_new(&self) -> bool {
+        let is_change = |entry: &Entry| entry.r#type() == EntryType::EntryConfChange;
+        self.snapshot_index() == 0 && self.recovered.entries.iter().all(is_change)
     }
 
     /// Returns true if the log has committed entries after this index.

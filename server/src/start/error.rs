@@ -82,7 +82,7 @@ pub enum StartError {
     #[error(
         "the db file {db} has data, but {log} has no log; check --wal-dir, and that its volume is mounted. If the log \
          is lost, replace the member: forebay utl heal --data-dir DIR --member ID --endpoints HOST:PORT of another \
-         member. To use a backup, run: forebay utl snapshot restore FILE --data-dir DIR"
+         member. To continue alone from the db file, add --force-new-cluster"
     )]
     MissingLog {
         /// The directory of the log.

@@ -4,6 +4,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -436,12 +437,7 @@ async fn the_log_of_another_cluster_is_refused_and_neither_is_changed() {
         node.member.stop().await;
     }
     for version in ["3.7.0", "3.5.0"] {
-        for (dir, ..) in &members {
-            let db = Db::open(dir.path().join("member/snap/db"), db::Options::default()).unwrap();
-            let mut txn = db.begin_write().unwrap();
-            schema::cluster_version(version).put(&mut txn).unwrap();
-            txn.commit().unwrap();
-        }
+        members.iter().for_each(|(dir, ..)| set_cluster_version(dir.path(), version));
         for (data, log, force_new_cluster) in [(0, 1, false), (1, 0, false), (0, 1, true)] {
             let started = tokio::time::timeout(Duration::from_secs(60), start(data, log, force_new_cluster)).await;
             let error = started.expect("it ends").err().expect("the log is foreign").to_string();
@@ -451,6 +447,25 @@ async fn the_log_of_another_cluster_is_refused_and_neither_is_changed() {
     for (n, (_, _, keys)) in members.iter().enumerate() {
         assert_eq!(start(n, n, false).await.unwrap().everything().await.len(), *keys);
     }
+}
+
+#[tokio::test]
+async fn a_new_cluster_starts_from_a_copied_db_file_of_3_5() {
+    let old = Node::start().await;
+    old.put(put("a", "1")).await.unwrap();
+    old.member.stop().await;
+    std::fs::remove_dir_all(old.path().join("member/wal")).unwrap();
+    set_cluster_version(old.path(), "3.5.0");
+    let new = old.restart_with(|config| config.initial_cluster_token = "new".into()).await;
+    new.put(put("b", "1")).await.unwrap();
+    assert_eq!(new.restart().await.everything().await.len(), 2);
+}
+
+fn set_cluster_version(data_dir: &Path, version: &str) {
+    let db = Db::open(data_dir.join("member/snap/db"), db::Options::default()).unwrap();
+    let mut txn = db.begin_write().unwrap();
+    schema::cluster_version(version).put(&mut txn).unwrap();
+    txn.commit().unwrap();
 }
 
 #[tokio::test]
