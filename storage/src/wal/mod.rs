@@ -193,6 +193,11 @@ impl Wal {
         let names = self.retained.iter().chain([&self.tail]).map(|segment| segment.name);
         let needed = names.take_while(|name| name.index < index).count().saturating_sub(1);
         self.released.extend(self.retained.drain(..needed).map(|segment| segment.name));
+        self.purge();
+    }
+
+    /// Removes the oldest released segments beyond [`Options::segments_max`].
+    fn purge(&mut self) {
         let beyond = match self.options.segments_max {
             0 => 0,
             max => self.segments().saturating_sub(max).min(self.released.len()),
@@ -295,6 +300,7 @@ impl Wal {
         self.offset = self.encoder.bytes().len() as u64;
         let sealed = std::mem::replace(&mut self.tail, Segment { name, file });
         self.retained.push_back(sealed);
+        self.purge();
         tracing::info!(path = %final_path.display(), "created a new WAL segment");
         Ok(())
     }

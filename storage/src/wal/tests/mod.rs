@@ -214,6 +214,22 @@ fn a_segment_that_cannot_be_removed_leaves_no_gap_behind_it() {
 }
 
 #[test]
+fn a_new_segment_replaces_a_released_one() {
+    let (disk, dir) = simulated();
+    let mut wal = create(&disk, dir, Options { segments_max: 8, ..SMALL });
+    for index in 1..=280 {
+        wal.append(Some(&state(1, index)), &[entry(index, 1, &[1; 200])], true).unwrap();
+        if index == 200 {
+            wal.save_snapshot(&snapshot(200, 1)).unwrap();
+            wal.release_to(200);
+        }
+    }
+    assert_eq!(wal.segments(), 8);
+    drop(wal);
+    assert_eq!(indexes(&open(&disk, dir, SMALL).unwrap().1), (201..=280).collect::<Vec<_>>());
+}
+
+#[test]
 fn a_segment_that_a_snapshot_does_not_cover_is_never_removed() {
     let (disk, dir) = simulated();
     let mut wal = create(&disk, dir, Options { segments_max: 1, ..SMALL });
