@@ -260,13 +260,9 @@ impl Backend {
         self.defragment_while(&|| true)
     }
 
-    /// Defragments the file if much of it is free. Stops when so many changes are waiting that apply might soon have to
-    /// wait.
+    /// Defragments the file, but stops when so many changes are waiting that apply might soon have to wait.
     pub fn release_free_space(&self) -> Result<(), Status> {
-        match is_fragmented(self.shared.db.size(), self.shared.db.size_in_use()) {
-            true => self.defragment_while(&|| !self.shared.pending.lock().is_half_full()),
-            false => Ok(()),
-        }
+        self.defragment_while(&|| !self.shared.pending.lock().is_half_full())
     }
 
     fn defragment_while(&self, is_wanted: &dyn Fn() -> bool) -> Result<(), Status> {
@@ -349,14 +345,6 @@ impl PendingCommit {
     fn is_half_full(&self) -> bool {
         self.changes >= PENDING_MAX / 2 || self.bytes >= self.bytes_max / 2
     }
-}
-
-/// Free space in the file that is worth keeping for new data. The limit is this or 30 % of the space in use, whichever
-/// is larger.
-const SPARE_BYTES: u64 = 32 << 20;
-
-fn is_fragmented(size: u64, in_use: u64) -> bool {
-    size.saturating_sub(in_use) > SPARE_BYTES.max(in_use * 3 / 10)
 }
 
 fn unknown(error: impl std::fmt::Display) -> Status {

@@ -8,4 +8,5 @@ pub(crate) mod corruption;
 pub(crate) mod disk_space;
 pub(crate) mod memory;
 pub(crate) mod requests;
+mod shrink;
 pub(crate) mod upkeep;

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use forebay_keyspace::{CompactStep, HashJob, Keyspace};
+use forebay_keyspace::{CompactStep, HashJob, Keyspace, Version};
 use forebay_storage::{
     failpoint::{Point, reach},
     schema,
@@ -23,12 +23,18 @@ use forebay_storage::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::shrink::FileUsage;
 use crate::{
     backend::{Backend, BackendOp},
     metrics::CompactionMetrics,
     quotas::Quotas,
     raft::panic_text,
 };
+
+/// The size of a page in the db file.
+const PAGE_BYTES: u64 = 4096;
+/// The bytes that a commit may copy even if the file has no free space.
+const COPIED_BYTES_MIN: u64 = 1 << 20;
 
 /// The speed of compactions.
 #[derive(Clone, Copy, Debug)]
@@ -83,8 +89,10 @@ impl Compactor {
         metrics: CompactionMetrics,
     ) -> (Compactor, Compaction) {
         let (sender, scheduled) = channel();
-        let waiting = VecDeque::new();
-        (Compactor(sender), Compaction { scheduled, waiting, current: None, keyspace, quotas, backend, limit, metrics })
+        let (waiting, current, last_removed_bytes) = (VecDeque::new(), None, 0);
+        let compaction =
+            Compaction { scheduled, waiting, current, last_removed_bytes, keyspace, quotas, backend, limit, metrics };
+        (Compactor(sender), compaction)
     }
 
     /// Schedules the removals of the compaction at `revision`, which the keyspace has already accepted. The receiver
@@ -122,6 +130,8 @@ pub(crate) struct Compaction {
     scheduled: Receiver<CompactionRequest>,
     waiting: VecDeque<CompactionRequest>,
     current: Option<RunningCompaction>,
+    /// The bytes of keys and values that the last finished compaction has removed.
+    last_removed_bytes: u64,
     keyspace: Arc<Mutex<Keyspace>>,
     quotas: Arc<Quotas>,
     backend: Arc<Backend>,
@@ -136,6 +146,9 @@ struct RunningCompaction {
     done: oneshot::Sender<()>,
     began: Instant,
     is_first: bool,
+    removed_bytes: u64,
+    /// An estimate of the bytes that the next commit copies because of this compaction.
+    bytes_to_copy: u64,
 }
 
 impl Compaction {
@@ -149,12 +162,26 @@ impl Compaction {
         }
         let stepped = step(current.revision, &self.keyspace, &self.quotas, &self.backend, self.limit);
         stepped.observe(&self.metrics, std::mem::take(&mut current.is_first));
+        current.removed_bytes += stepped.removed_bytes;
+        current.bytes_to_copy += stepped.removed_bytes + PAGE_BYTES * stepped.removed as u64;
         if stepped.is_last {
             self.finish(current);
         } else {
+            self.commit_before_the_file_grows(&mut current);
             self.current = Some(current);
         }
         self.current.is_some() || !self.waiting.is_empty()
+    }
+
+    /// A commit copies the neighbours of each removed version, and frees their old pages only afterwards. One large commit
+    /// would grow the file, perhaps beyond its quota.
+    fn commit_before_the_file_grows(&self, current: &mut RunningCompaction) {
+        let db = self.backend.db();
+        if current.bytes_to_copy > COPIED_BYTES_MIN.max(db.size().saturating_sub(db.size_in_use()) / 2) {
+            current.bytes_to_copy = 0;
+            // If the file cannot be written, the member stops.
+            let _ = self.backend.flush();
+        }
     }
 
     fn begin(&mut self) -> Option<RunningCompaction> {
@@ -162,10 +189,17 @@ impl Compaction {
         if let Some(Err(error)) = hash.map(HashJob::run) {
             tracing::error!(%error, revision, "cannot hash the keys for a comparison with other members");
         }
-        Some(RunningCompaction { revision, done, began: Instant::now(), is_first: true })
+        Some(RunningCompaction {
+            revision,
+            done,
+            began: Instant::now(),
+            is_first: true,
+            removed_bytes: 0,
+            bytes_to_copy: 0,
+        })
     }
 
-    fn finish(&self, current: RunningCompaction) {
+    fn finish(&mut self, current: RunningCompaction) {
         self.metrics.total_millis.observe(millis(current.began.elapsed()));
         self.metrics.last.set(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64);
         // If the file cannot be written, the member stops, and `done` is dropped.
@@ -182,9 +216,22 @@ impl Compaction {
             "finished scheduled compaction"
         );
         let _ = current.done.send(());
-        // Shrink the db file, but keep some free space for the writes until the next compaction. This rewrites at most
-        // a few times as much data as was freed, and no request waits for it.
-        if let Err(status) = self.backend.release_free_space() {
+        let churn = std::mem::replace(&mut self.last_removed_bytes, current.removed_bytes).min(current.removed_bytes);
+        self.shrink_file(FileUsage { size: db.size(), in_use: db.size_in_use(), churn });
+    }
+
+    /// Shrinks a fragmented file. This rewrites at most a few times as much data as is free, and no request waits for it.
+    fn shrink_file(&self, usage: FileUsage) {
+        if !usage.is_fragmented() {
+            return;
+        }
+        if self.backend.db().disk_space().is_ok_and(|disk| !usage.can_be_copied(disk)) {
+            tracing::info!(
+                usage.size,
+                usage.in_use,
+                "the db file keeps its size, because the disk has no room for a copy"
+            );
+        } else if let Err(status) = self.backend.release_free_space() {
             tracing::warn!(error = status.message(), "cannot release the free space of the db file");
         }
     }
@@ -196,6 +243,8 @@ struct CompactionStep {
     is_last: bool,
     /// The number of removed versions.
     removed: usize,
+    /// The size of their keys and values.
+    removed_bytes: u64,
     /// The time for which the step blocked writers.
     took: Duration,
 }
@@ -221,7 +270,12 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
     reach(Point::CompactStep);
     let mut keyspace = keyspace.lock();
     let start = Instant::now();
-    let (is_last, removed) = match keyspace.compact_step_showing(limit, &mut |version| quotas.compacted(version)) {
+    let mut removed_bytes = 0;
+    let mut count = |version: &Version| {
+        removed_bytes += version.size();
+        quotas.compacted(version);
+    };
+    let (is_last, removed) = match keyspace.compact_step_showing(limit, &mut count) {
         CompactStep::Waiting => (false, 0),
         CompactStep::Removed(removed) => {
             let count = removed.len();
@@ -238,7 +292,7 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
         CompactStep::Idle => (true, 0),
     };
     reach(Point::CompactStepped);
-    CompactionStep { is_last, removed, took: start.elapsed() }
+    CompactionStep { is_last, removed, removed_bytes, took: start.elapsed() }
 }
 
 #[cfg(test)]

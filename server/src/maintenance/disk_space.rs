@@ -67,7 +67,7 @@ impl DiskReserve {
 }
 
 /// The free bytes beyond the reserve.
-fn room(space: Space) -> i64 {
+pub(super) fn room(space: Space) -> i64 {
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     signed(space.free) - signed(RESERVE_MAX.min(space.total / RESERVE_PART))
 }

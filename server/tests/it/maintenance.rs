@@ -120,6 +120,28 @@ async fn a_defragmentation_gives_back_what_a_compaction_freed() {
 }
 
 #[tokio::test]
+async fn a_compaction_of_scattered_versions_hardly_grows_the_file() {
+    let node = Node::with(|config| {
+        config.compaction_batch_limit = 50;
+        // Otherwise the timer would commit often enough on a slow machine.
+        config.backend_batch_interval = std::time::Duration::from_secs(3600);
+    })
+    .await;
+    let value = "v".repeat(16_000);
+    for n in (0..1200).chain((0..1200).step_by(2)) {
+        node.put(put(&format!("key {n}"), &value)).await.unwrap();
+    }
+    node.hash(HashRequest {}).await.unwrap();
+    let before = node.status(StatusRequest {}).await.unwrap().db_size;
+    node.compact(compaction(node.revision().await)).await.unwrap();
+    let after = node.status(StatusRequest {}).await.unwrap();
+    assert!(
+        after.db_size_in_use < before / 4 * 3 && after.db_size < before / 10 * 11,
+        "{before} bytes became {after:?}"
+    );
+}
+
+#[tokio::test]
 async fn space_that_a_compaction_freed_is_given_back_while_serving() {
     let node = Node::start().await;
     for n in 0..60 {

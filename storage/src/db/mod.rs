@@ -31,6 +31,7 @@ mod tree;
 mod tree_check;
 mod write;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ use parking_lot::Mutex;
 
 use crate::{
     data_dir::{LockedDataDir, lock_db},
-    disk::{Disk, DiskFile, OsDisk},
+    disk::{Disk, DiskFile, OsDisk, Space},
     failpoint::{Point, reach},
 };
 
@@ -180,6 +181,11 @@ impl Db {
     #[must_use]
     pub fn snapshot(&self) -> SnapshotReader {
         SnapshotReader::new(self.begin_read())
+    }
+
+    /// The size and the free space of the disk that has the file.
+    pub fn disk_space(&self) -> io::Result<Space> {
+        self.shared.options.disk.space(defragment::directory(&self.shared.path))
     }
 
     /// Writes the database to a new file without its free pages, and switches to that file.
