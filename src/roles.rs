@@ -159,7 +159,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         endpoint_sync: config.auto_sync,
         registration: config.registration.clone(),
         max_message_bytes: config.max_request_bytes + forebay_server::GRPC_OVERHEAD_BYTES,
-        user: settings::user(&config),
+        user: config.user.clone(),
         mirror: settings::mirror(&config),
         admission: AdmissionConfig {
             policy: match &config.namespace {

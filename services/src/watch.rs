@@ -75,6 +75,12 @@ pub trait WatchSource: Send + Sync + 'static {
         None
     }
 
+    /// Reports the outcome of the last create request: the ID of the new watcher, or `None` if there is none.
+    fn created(&self, _id: Option<i64>) {}
+
+    /// Reports that the client has cancelled a watcher.
+    fn canceled(&self, _id: i64) {}
+
     /// Decides whether a long message of this size may be written. An error cancels its watcher.
     fn check_memory(&self, _bytes: usize) -> Result<(), ValueError> {
         Ok(())
@@ -193,7 +199,7 @@ impl WatchBody {
                 Some(PendingRequest::Create(request, admission)) => {
                     let Poll::Ready(admission) = admission.poll_unpin(cx) else { return Ok(()) };
                     stream.record_revision(self.source.known_revision());
-                    create(stream, request, admission);
+                    self.source.created(create(stream, request, admission));
                 }
                 Some(PendingRequest::Progress(fresh)) => {
                     let Poll::Ready(is_fresh) = fresh.poll_unpin(cx) else { return Ok(()) };
@@ -216,10 +222,13 @@ impl WatchBody {
                 Poll::Ready(None) => self.requests = None,
                 Poll::Ready(Some(request)) => match request.request_union {
                     Some(RequestUnion::CreateRequest(request)) => match self.source.admit(&request) {
-                        None => create(stream, &request, CreateDecision::Serve),
+                        None => self.source.created(stream.create(&request)),
                         Some(admission) => self.pending_request = Some(PendingRequest::Create(request, admission)),
                     },
-                    Some(RequestUnion::CancelRequest(cancel)) => stream.cancel(cancel.watch_id),
+                    Some(RequestUnion::CancelRequest(cancel)) => {
+                        stream.cancel(cancel.watch_id);
+                        self.source.canceled(cancel.watch_id);
+                    }
                     Some(RequestUnion::ProgressRequest(_)) => match self.source.wait_until_current() {
                         None => stream.request_progress(),
                         Some(fresh) => self.pending_request = Some(PendingRequest::Progress(fresh)),
@@ -350,15 +359,14 @@ fn take(out: &mut BytesMut) -> Bytes {
     }
 }
 
-fn create(stream: &mut WatchStream, request: &WatchCreateRequest, admission: CreateDecision) {
+fn create(stream: &mut WatchStream, request: &WatchCreateRequest, admission: CreateDecision) -> Option<i64> {
     match admission {
-        CreateDecision::Serve => {
-            stream.create(request);
+        CreateDecision::Serve => stream.create(request),
+        CreateDecision::Feed => stream.create_unmirrored(request),
+        CreateDecision::Refuse(reason) => {
+            stream.refuse(reason);
+            None
         }
-        CreateDecision::Feed => {
-            stream.create_unmirrored(request);
-        }
-        CreateDecision::Refuse(reason) => stream.refuse(reason),
     }
 }
 

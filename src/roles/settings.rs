@@ -6,7 +6,7 @@ use forebay_edge::{
     http::{HttpOptions, Origins},
     listener::ListenerLimits,
 };
-use forebay_gateway::mirror::{Credentials, MirrorConfig};
+use forebay_gateway::mirror::MirrorConfig;
 use forebay_server::GRPC_OVERHEAD_BYTES;
 use rustix::process::{Resource, getrlimit};
 
@@ -73,11 +73,6 @@ pub(super) fn gateway_limits(config: &GatewayConfig) -> ListenerLimits {
     }
 }
 
-/// Returns the upstream user of a gateway.
-pub(super) fn user(config: &GatewayConfig) -> Option<Credentials> {
-    config.user.clone().map(|(name, password)| Credentials { name, password })
-}
-
 /// Returns the mirror's configuration.
 pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     let flags = config.mirror.as_ref()?;
@@ -89,7 +84,7 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
         max_bytes: flags.max_bytes,
         dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,
-        user: user(config),
+        user: config.user.clone(),
         has_common_name: config.tls.upstream.allow_common_name,
         max_request_bytes: config.max_request_bytes.min(upstream_max),
         ..defaults

@@ -7,6 +7,7 @@
 //! The reaction to an error depends on its kind:
 //!
 //! - The stream breaks, stalls or is cancelled: another stream continues at the next revision. Reads go on.
+//! - That stream fails too: reads wait until the upstream is back, and has been compared with the mirror.
 //! - The upstream has compacted that revision, or violates the watch protocol: the mirror serves nothing until it is
 //!   listed again. Then watches continue where they were.
 //! - The upstream was restored to an older state, or is another cluster: the same, but every watch ends as compacted.
@@ -84,7 +85,7 @@ pub(super) struct MirrorFeed {
     file_failures: u32,
     /// Kept as long as the mirror's revisions only grow.
     reached: Arc<RevisionWaiters>,
-    /// True if all keys did not fit, so that only the configured prefixes are mirrored.
+    /// True if all keys did not fit or may not be read, so that only the configured prefixes are mirrored.
     is_reduced: bool,
     /// True if the upstream's history does not continue that of the mirror.
     is_rolled_back: bool,
@@ -117,22 +118,23 @@ impl MirrorFeed {
         if let Err(error) = self.open_dir().await {
             tracing::warn!(%error, dir = ?self.config.dir, "cannot load the mirror from its file");
         }
-        let mut pause = PAUSE;
+        let (mut pause, mut last_reason) = (PAUSE, "");
         loop {
             let began = Instant::now();
             let (listed, end) = self.session().await;
             self.state.suspend();
             self.state.metrics.rebuild(end.reason());
-            match end {
-                FeedError::Unreachable(_) => tracing::debug!(reason = %end, "the mirror cannot be built yet"),
-                _ => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
+            let is_repeated = std::mem::replace(&mut last_reason, end.reason()) == end.reason() && !listed;
+            match is_repeated || matches!(end, FeedError::Unreachable(_)) {
+                true => tracing::debug!(reason = %end, "the mirror cannot be built yet"),
+                false => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
             }
             match &end {
                 FeedError::Rollback(_) => {
                     self.is_rolled_back = true;
                     self.state.forget();
                 }
-                FeedError::TooLarge if !self.is_reduced && !self.config.prefixes.is_empty() => {
+                _ if end.is_about_all_keys() && !self.is_reduced && !self.config.prefixes.is_empty() => {
                     self.is_reduced = true;
                     self.drop_mirror();
                     continue;

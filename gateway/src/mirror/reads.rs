@@ -171,6 +171,10 @@ pub(super) async fn wait_until_fresh(
 ) -> Result<(), NotServable> {
     let _span = trace::part("freshness round");
     let authorized = state.quorum_reads.authorize(identity, serializable, read_check).await;
+    if authorized.is_ok() && !serializable && !*state.is_verified.borrow() {
+        let verified = async { drop(state.is_verified.subscribe().wait_for(|is_verified| *is_verified).await) };
+        time::timeout(LAG_MAX, verified).boxed().await.map_err(|_| NotServable::Pass(MirrorOutcome::Lagging))?;
+    }
     if !state.is_serving(serving) {
         return Err(NotServable::Pass(MirrorOutcome::Absent));
     }

@@ -49,6 +49,10 @@ pub(super) struct MirrorState {
     pub(super) progress_wanted: Notify,
     /// See [`MirrorState::is_following`].
     following: AtomicBool,
+    /// False from an outage of the upstream until its history was compared with the mirror.
+    pub(super) is_verified: watch::Sender<bool>,
+    /// The revision of the upstream's users and roles, while it is known. Only JWTs show it.
+    pub(super) auth_revision: watch::Sender<Option<u64>>,
 }
 
 /// Tells a new stream whether it can expect a mirror.
@@ -102,6 +106,8 @@ impl MirrorState {
                 stream_generation: watch::Sender::new(0),
                 progress_wanted: Notify::new(),
                 following: AtomicBool::new(false),
+                is_verified: watch::Sender::new(true),
+                auth_revision: watch::Sender::new(None),
             }
         })
     }
@@ -121,6 +127,7 @@ impl MirrorState {
         // `report_rollback` takes the same lock.
         self.rollback.send_if_modified(|rollback| {
             if rollback.is_none() {
+                self.is_verified.send_replace(true);
                 self.serving.store(Some(Arc::clone(serving)));
                 self.metrics.set_serving(true);
                 self.availability.send_replace(Availability::Serving);
@@ -209,6 +216,13 @@ impl MirrorState {
     /// See [`MirrorState::is_following`].
     pub(super) fn set_following(&self, following: bool) {
         self.following.store(following, Ordering::SeqCst);
+        if !following {
+            self.set_auth_revision(None);
+        }
+    }
+
+    pub(super) fn set_auth_revision(&self, revision: Option<u64>) {
+        self.auth_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
     }
 
     /// Returns the lowest revision at which a serializable read may be answered.

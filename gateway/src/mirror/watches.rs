@@ -14,7 +14,7 @@ use forebay_edge::{
     listener::{MemoryPermit, RequestMemory},
 };
 use forebay_keyspace::watch::{FeedItem, FeedRequest, HeaderBase};
-use forebay_proto::{KeyRange, etcdserverpb::WatchCreateRequest};
+use forebay_proto::{Error, KeyRange, etcdserverpb::WatchCreateRequest};
 use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
 use tokio::time;
@@ -95,6 +95,14 @@ impl WatchSource for MirroredWatch {
         Some(admitted.boxed())
     }
 
+    fn created(&self, id: Option<i64>) {
+        self.authorization.created(id);
+    }
+
+    fn canceled(&self, id: i64) {
+        self.authorization.canceled(id);
+    }
+
     fn wait_until_current(&self) -> Option<BoxFuture<'static, bool>> {
         let (state, serving) = (Arc::clone(&self.state), Arc::clone(&self.serving));
         let identity = self.authorization.identity().clone();
@@ -158,6 +166,8 @@ impl PendingWatcher {
                 // does not show a rollback. Believe it only while the upstream watch is open.
                 FeedError::Compacted if is_following && is_sure => return CreateDecision::Feed,
                 FeedError::Unauthorised(status) => return self.denied(identity, &read_check, status).await,
+                // etcd 3.5.1 refuses every txn while it has no space, also one that only reads.
+                _ if status.message() == Error::NoSpace.message() => return CreateDecision::Feed,
                 // The client waits, as with an unreachable member, or connects elsewhere.
                 _ => {
                     tracing::debug!(%status, "cannot authorize a watcher yet; retrying");

@@ -1,7 +1,12 @@
 //! The gateway's own user in the upstream. The gateway fills the mirror and writes its own keys as this user.
 
-use std::time::Duration;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use forebay_proto::{
     Error,
     etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
@@ -17,6 +22,25 @@ use super::{caller::UpstreamCaller, identity::CallerIdentity};
 pub struct Credentials {
     pub name: String,
     pub password: String,
+    /// The file with the password. It is read again for each login, so that the password can change.
+    pub password_file: Option<PathBuf>,
+}
+
+impl Credentials {
+    /// Reads the password from a file.
+    pub fn read(name: &str, password_file: &Path) -> io::Result<Credentials> {
+        let password = fs::read_to_string(password_file)?.trim_end_matches(['\r', '\n']).to_owned();
+        // A pipe cannot be read again.
+        let password_file = password_file.is_file().then(|| password_file.to_owned());
+        Ok(Credentials { name: name.to_owned(), password, password_file })
+    }
+
+    /// Takes over a changed password. If the file cannot be read, the last one stays.
+    fn reload(&mut self) {
+        if let Some(Ok(read)) = self.password_file.as_ref().map(|path| Credentials::read(&self.name, path)) {
+            self.password = read.password;
+        }
+    }
 }
 
 impl std::fmt::Debug for Credentials {
@@ -32,11 +56,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct GatewayUser {
     credentials: Option<Credentials>,
     identity: CallerIdentity,
+    auth_revision: Option<u64>,
 }
 
 impl GatewayUser {
     pub(crate) fn new(credentials: Option<Credentials>) -> GatewayUser {
-        GatewayUser { credentials, identity: CallerIdentity::default() }
+        GatewayUser { credentials, identity: CallerIdentity::default(), auth_revision: None }
     }
 
     /// Returns the identity for the gateway's next call.
@@ -44,11 +69,18 @@ impl GatewayUser {
         &self.identity
     }
 
+    /// The revision of users and roles at the last login, if the token is a JWT. The upstream accepts such a token only
+    /// while that revision is current.
+    pub(crate) fn auth_revision(&self) -> Option<u64> {
+        self.auth_revision
+    }
+
     /// Gets a new token if a user is configured. An upstream with auth disabled needs no token.
     pub(crate) async fn authenticate(&mut self, caller: &UpstreamCaller) -> Result<(), Status> {
-        self.identity = CallerIdentity::default();
-        let Some(Credentials { name, password }) = &self.credentials else { return Ok(()) };
-        let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
+        (self.identity, self.auth_revision) = (CallerIdentity::default(), None);
+        let Some(credentials) = &mut self.credentials else { return Ok(()) };
+        credentials.reload();
+        let request = AuthenticateRequest { name: credentials.name.clone(), password: credentials.password.clone() };
         let anonymous = CallerIdentity::default();
         let result = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &anonymous, TIMEOUT).await;
         let token = match result {
@@ -58,10 +90,34 @@ impl GatewayUser {
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
             Err(status) => return Err(status),
         };
+        self.auth_revision = revision_in_jwt(&token);
         let mut token = HeaderValue::try_from(token)
             .map_err(|_| Status::internal("the upstream's auth token is not a valid metadata value"))?;
         token.set_sensitive(true);
         self.identity = CallerIdentity::with_token(token);
         Ok(())
+    }
+}
+
+fn revision_in_jwt(token: &str) -> Option<u64> {
+    let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+    serde_json::from_slice::<serde_json::Value>(&claims).ok()?["revision"].as_u64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_changed_password_is_used_and_a_missing_file_changes_nothing() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "old\n").unwrap();
+        let mut credentials = Credentials::read("gateway", file.path()).unwrap();
+        fs::write(&file, "new\r\n").unwrap();
+        credentials.reload();
+        assert_eq!(credentials.password, "new");
+        drop(file);
+        credentials.reload();
+        assert_eq!(credentials.password, "new");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::PathBuf, time};
 
-use forebay_gateway::Registration;
+use forebay_gateway::{Registration, mirror::Credentials};
 
 use super::{mirror::MirrorFlags, tls::GatewayTls};
 use crate::{
@@ -53,7 +53,7 @@ pub struct GatewayConfig {
     /// `None` if the mirror is off, and every call is forwarded.
     pub mirror: Option<MirrorFlags>,
     /// The upstream user and password for the gateway's own calls.
-    pub user: Option<(String, String)>,
+    pub user: Option<Credentials>,
     /// The policy file. Without one, the built-in policy applies.
     pub policy: Option<PathBuf>,
     /// The directory with saved snapshots of the upstream, whose age is reported.

@@ -1,6 +1,8 @@
 //! Validates the flags of the mirror, and the upstream user of the gateway.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
+
+use forebay_gateway::mirror::Credentials;
 
 use super::settings::GatewaySettings;
 use crate::flags::{Problem, go, server, syntax::bytes};
@@ -32,17 +34,16 @@ pub(super) fn validate(s: &GatewaySettings) -> Result<Option<MirrorFlags>, Probl
 }
 
 /// Returns the upstream user and password. The gateway uses them to fill its mirror and to write its own keys.
-pub(super) fn user(s: &GatewaySettings) -> Result<Option<(String, String)>, Problem> {
+pub(super) fn user(s: &GatewaySettings) -> Result<Option<Credentials>, Problem> {
     match (s.upstream_user.as_str(), s.upstream_password_file.as_str()) {
         ("", "") => Ok(None),
         ("", _) => Err(Problem::new("--upstream-password-file is given without a user").hint("set --upstream-user")),
         (user, "") => Err(Problem::new(format!("--upstream-user={user} is given without a password"))
             .hint("put the password into a file and set --upstream-password-file")),
-        (user, path) => {
-            let password = fs::read_to_string(path)
-                .map_err(|error| Problem::new(format!("--upstream-password-file {path}: {error}")))?;
-            Ok(Some((user.to_owned(), password.trim_end_matches(['\r', '\n']).to_owned())))
-        }
+        (user, path) => match Credentials::read(user, path.as_ref()) {
+            Ok(credentials) => Ok(Some(credentials)),
+            Err(error) => Err(Problem::new(format!("--upstream-password-file {path}: {error}"))),
+        },
     }
 }
 
@@ -64,14 +65,15 @@ mod tests {
     fn a_password_comes_from_a_file_and_only_with_a_user() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("password");
-        fs::write(&path, "secret\n").expect("a writable file");
+        std::fs::write(&path, "secret\n").expect("a writable file");
         let path = path.to_str().expect("a UTF-8 path").to_owned();
         let settings = |name: &str, path: &str| GatewaySettings {
             upstream_user: name.into(),
             upstream_password_file: path.into(),
             ..GatewaySettings::default()
         };
-        assert_eq!(user(&settings("root", &path)).expect("accepted"), Some(("root".into(), "secret".into())));
+        let read = user(&settings("root", &path)).expect("accepted").expect("a user");
+        assert_eq!((&read.name[..], &read.password[..]), ("root", "secret"));
         for (name, path) in [("root", ""), ("", &path[..]), ("root", "/nonexistent")] {
             assert!(user(&settings(name, path)).is_err(), "{name:?} {path:?}");
         }

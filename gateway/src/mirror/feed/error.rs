@@ -58,6 +58,14 @@ pub(crate) fn denial(reason: &str) -> Option<Status> {
 }
 
 impl FeedError {
+    /// Returns true if a mirror of fewer keys may avoid this error.
+    pub(super) fn is_about_all_keys(&self) -> bool {
+        match self {
+            FeedError::Unauthorised(status) => status.message() == Error::PermissionDenied.message(),
+            other => matches!(other, FeedError::TooLarge),
+        }
+    }
+
     /// Label for metrics.
     pub(super) fn reason(&self) -> &'static str {
         match self {

@@ -1,8 +1,8 @@
-//! Decides if a mirror from a file may continue with the upstream.
+//! Decides if a mirror may continue with the upstream, after one of the two was down.
 //!
-//! While the gateway was down, the upstream may have been restored from a backup, and then written beyond the file's
-//! revision. Its cluster ID and revision do not show that. So the upstream is read at the file's revision. If the two
-//! histories have parted, they differ in the last writes before it.
+//! Meanwhile, the upstream may have been restored from a backup, and then written beyond the mirror's revision. Its
+//! cluster ID and revision do not show that. So the upstream is read at the mirror's revision. If the two histories
+//! have parted, they differ in the last writes before it.
 
 use std::{
     cmp::Reverse,
@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::MirrorReader;
-use forebay_proto::{KeyRange, etcdserverpb::RangeRequest};
+use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
 use tonic::Status;
 
 use super::audit;
@@ -31,8 +31,10 @@ pub(super) async fn has_same_history(
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
-        if audit::compare(caller, identity, reader, &request).await?.0 != audit::AuditResult::Same {
-            return Ok(false);
+        match audit::compare(caller, identity, reader, &request).await {
+            Ok((audit::AuditResult::Same, _)) => {}
+            Err(status) if status.message() != Error::FutureRev.message() => return Err(status),
+            _ => return Ok(false),
         }
     }
     Ok(true)

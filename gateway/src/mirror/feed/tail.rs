@@ -22,6 +22,7 @@ use super::{
     audit::{self, AuditCursor, AuditResult, audit},
     error::{FeedError, denial},
     file::MirrorFile,
+    resume::has_same_history,
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
 };
 use crate::{
@@ -54,6 +55,10 @@ const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
+/// Label in metrics for a stream that the gateway's token did not allow.
+const DENIED: &str = "denied";
+/// Pause between two attempts to reach an upstream that is down.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Reason why one stream ended.
 enum StreamEnd {
@@ -106,15 +111,22 @@ pub(super) async fn follow(
     loop {
         let from = tail.mirror.revision();
         let ended = tail.stream().await;
+        let was_following = state.is_following();
         state.set_following(false);
         let reason = match ended {
             StreamEnd::Rebuild(end) => return end,
             StreamEnd::Denied(status) if !tail.log_in_again().await => return FeedError::Unauthorised(status),
-            StreamEnd::Denied(_) => "denied",
+            StreamEnd::Denied(_) => DENIED,
             StreamEnd::Reopen(reason) => reason,
         };
         tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
+        if !was_following
+            && reason != DENIED
+            && let Err(end) = tail.verify_after_outage().await
+        {
+            return end;
+        }
         if reason == STALLED {
             // The next stream has more to send, which takes a slow upstream longer.
             tail.stall_timeout = (tail.stall_timeout * 2).min(STALL_LONGEST);
@@ -235,6 +247,35 @@ impl WatchTail<'_> {
         }
     }
 
+    /// Waits until the upstream answers again, and checks that its history is still that of the mirror.
+    ///
+    /// It may have been restored meanwhile, and written beyond the mirror's revision. Then no header shows the rollback.
+    async fn verify_after_outage(&mut self) -> Result<(), FeedError> {
+        self.state.is_verified.send_replace(false);
+        let mut is_refused = false;
+        loop {
+            let compared = async {
+                // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
+                self.gateway_user.authenticate(&self.state.caller).await?;
+                has_same_history(&self.state.caller, self.gateway_user.identity(), &self.mirror.reader()).await
+            };
+            let compared = compared.await;
+            if let Some(rollback) = self.state.pending_rollback() {
+                return Err(FeedError::Rollback(rollback));
+            }
+            match compared.map_err(FeedError::from) {
+                // The next stream reports a compaction.
+                Ok(true) | Err(FeedError::Compacted) => break,
+                Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
+                // Users or roles may have changed after the login.
+                Err(end @ FeedError::Unauthorised(_)) if std::mem::replace(&mut is_refused, true) => return Err(end),
+                Err(_) => time::sleep(OUTAGE_PAUSE).await,
+            }
+        }
+        self.state.is_verified.send_replace(true);
+        Ok(())
+    }
+
     /// Applies one message of the stream.
     fn receive(
         &mut self,
@@ -328,6 +369,7 @@ impl WatchTail<'_> {
             Ok(revision) => {
                 self.denied = false;
                 self.state.set_following(true);
+                self.state.set_auth_revision(self.gateway_user.auth_revision());
                 self.state
                     .metrics
                     .lag(revision - self.mirror.revision(), self.behind.map(|(_, since)| since.elapsed()));
@@ -359,6 +401,7 @@ impl WatchTail<'_> {
     async fn log_in_again(&mut self) -> bool {
         let again = !self.denied && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.denied = true;
+        self.state.set_auth_revision(self.gateway_user.auth_revision());
         again && !self.gateway_user.identity().is_anonymous()
     }
 }

@@ -9,7 +9,10 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -23,7 +26,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::quorum_read_request::{QuorumReadRequest, ReadCheck, ReadChecks};
+use super::quorum_read_request::{QuorumReadRequest, RANGES_MAX, ReadCheck, ReadChecks};
 use crate::{
     mirror::metrics::MirrorMetrics,
     monotonic_reads::rollback_detector::{Rollback, RollbackDetector},
@@ -51,6 +54,8 @@ struct BatcherState {
     groups: Mutex<HashMap<BatchKey, VecDeque<PendingBatch>>>,
     /// When the last successful quorum-read round began.
     last_round: Mutex<Option<Instant>>,
+    /// The most ranges in one round. It shrinks if the upstream has a low `--max-txn-ops`.
+    ranges_max: AtomicUsize,
 }
 
 /// Reads with the same key can share a round.
@@ -91,6 +96,7 @@ impl QuorumReadBatcher {
             metrics,
             groups: Mutex::default(),
             last_round: Mutex::default(),
+            ranges_max: AtomicUsize::new(RANGES_MAX),
         }))
     }
 
@@ -113,9 +119,10 @@ impl QuorumReadBatcher {
             let mut groups = self.0.groups.lock();
             let is_idle = !groups.contains_key(&batch_key);
             let batches = groups.entry(batch_key.clone()).or_default();
-            if !batches.back_mut().is_some_and(|last| last.checks.add(read_check)) {
+            let ranges_max = self.0.ranges_max.load(Ordering::Relaxed);
+            if !batches.back_mut().is_some_and(|last| last.checks.add(read_check, ranges_max)) {
                 let mut batch = PendingBatch::default();
-                assert!(batch.checks.add(read_check), "an empty round has room for one");
+                assert!(batch.checks.add(read_check, 1), "an empty round has room for one");
                 batches.push_back(batch);
             }
             let (sender, answer) = oneshot::channel();
@@ -155,7 +162,7 @@ impl QuorumReadBatcher {
         read_check: &ReadCheck,
     ) -> Result<i64, Status> {
         let mut checks = ReadChecks::default();
-        assert!(checks.add(read_check), "an empty round has room for one");
+        assert!(checks.add(read_check, 1), "an empty round has room for one");
         self.0.metrics.joined_round();
         self.0.run_round(&BatchKey::of(identity, serializable, read_check), &checks).await
     }
@@ -190,6 +197,9 @@ impl BatcherState {
             QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &batch_key.identity, TIMEOUT).await,
         };
         self.metrics.round(began.elapsed());
+        if response.as_ref().is_err_and(|status| status.message() == Error::TooManyOps.message()) {
+            self.ranges_max.fetch_min((checks.ranges() / 2).max(1), Ordering::Relaxed);
+        }
         let header = response?.header.ok_or_else(|| Status::internal("the upstream's response has no header"))?;
         let checked = match batch_key.serializable {
             true => self.rollback_detector.check_member_header(&header, &before),

@@ -22,7 +22,7 @@ use forebay_proto::{
 };
 
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
-const RANGES_MAX: usize = 128;
+pub(super) const RANGES_MAX: usize = 128;
 
 /// Checks that the upstream must make for one read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,12 +49,17 @@ pub(crate) enum QuorumReadRequest {
 }
 
 impl ReadChecks {
+    /// The number of different ranges.
+    pub(super) fn ranges(&self) -> usize {
+        self.ranges.len()
+    }
+
     /// Adds the checks for one more read. Returns false if there is no room for them.
-    pub(crate) fn add(&mut self, read_check: &ReadCheck) -> bool {
+    pub(crate) fn add(&mut self, read_check: &ReadCheck, ranges_max: usize) -> bool {
         if let Some(range) = &read_check.range
             && !self.ranges.contains(range)
         {
-            if self.ranges.len() == RANGES_MAX {
+            if self.ranges.len() >= ranges_max {
                 return false;
             }
             self.ranges.insert(range.clone());
@@ -101,11 +106,11 @@ mod tests {
     #[test]
     fn b26_without_a_token_the_quorum_read_is_a_read_of_one_key() {
         let mut checks = ReadChecks::default();
-        assert!(checks.add(&read_check(None, 0)));
+        assert!(checks.add(&read_check(None, 0), RANGES_MAX));
         let expected = RangeRequest { key: KEY, ..Default::default() };
         assert_eq!(checks.request(&KEY, false), QuorumReadRequest::Range(expected.clone()));
         for revision in [9, 7, 8] {
-            assert!(checks.add(&read_check(None, revision)));
+            assert!(checks.add(&read_check(None, revision), RANGES_MAX));
         }
         assert_eq!(checks.request(&KEY, false), QuorumReadRequest::Range(RangeRequest { revision: 7, ..expected }));
     }
@@ -114,13 +119,13 @@ mod tests {
     fn b33_with_a_token_every_range_is_asked_for_in_the_branch_that_is_not_taken() {
         let mut checks = ReadChecks::default();
         for _ in 0..2 {
-            assert!(checks.add(&read_check(Some((b"b", b"")), 0)));
-            assert!(checks.add(&read_check(Some((b"c", b"\0")), 0)));
+            assert!(checks.add(&read_check(Some((b"b", b"")), 0), RANGES_MAX));
+            assert!(checks.add(&read_check(Some((b"c", b"\0")), 0), RANGES_MAX));
         }
         let QuorumReadRequest::Txn(txn) = checks.request(&KEY, false) else { panic!("a txn") };
         assert!(txn.compare.is_empty() && txn.success.is_empty());
         assert_eq!(txn.failure.len(), 2, "each range once");
-        assert!(checks.add(&read_check(Some((b"b", b"d")), 5)));
+        assert!(checks.add(&read_check(Some((b"b", b"d")), 5), RANGES_MAX));
         let QuorumReadRequest::Txn(txn) = checks.request(&KEY, true) else { panic!("a txn") };
         let ranges = |ops: &[RequestOp]| -> Vec<RangeRequest> {
             ops.iter()
@@ -139,7 +144,7 @@ mod tests {
     fn a_txn_has_no_more_ops_than_etcd_takes() {
         let mut checks = ReadChecks::default();
         let range = |at: usize| ReadCheck { range: Some(KeyRange::Key(Bytes::from(at.to_string()))), revision: 0 };
-        assert!((0..RANGES_MAX).all(|at| checks.add(&range(at))));
-        assert!(!checks.add(&range(RANGES_MAX)) && checks.add(&range(0)));
+        assert!((0..RANGES_MAX).all(|at| checks.add(&range(at), RANGES_MAX)));
+        assert!(!checks.add(&range(RANGES_MAX), RANGES_MAX) && checks.add(&range(0), RANGES_MAX));
     }
 }

@@ -6,11 +6,17 @@
 //!
 //! If the upstream refuses, all streams of that token end. Their clients reconnect, and each of their watches is then
 //! checked on its own.
+//!
+//! An expired token cannot be checked. Its streams stay open for as long as users and roles are known to be unchanged.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use forebay_proto::KeyRange;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use forebay_proto::{Error, KeyRange};
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
@@ -35,6 +41,10 @@ struct AuthorizedStreams {
     ranges: HashMap<KeyRange, usize>,
     /// True if an anonymous caller was allowed to watch because auth is disabled. This must then be checked again.
     relies_on_disabled_auth: bool,
+    /// The revision of users and roles at which the upstream last allowed all of this, if it was known.
+    accepted_at: Option<u64>,
+    /// True if the upstream no longer accepts the token.
+    is_expired: bool,
     streams: usize,
     denied: watch::Sender<()>,
 }
@@ -43,8 +53,8 @@ struct AuthorizedStreams {
 pub(crate) struct StreamAuthorization {
     authorizer: Arc<WatchAuthorizer>,
     identity: CallerIdentity,
-    /// Ranges of all watchers that the stream ever had.
-    ranges: Mutex<Vec<KeyRange>>,
+    /// The range of each watcher, by its ID. The watcher that is being created has none yet.
+    ranges: Mutex<HashMap<Option<i64>, KeyRange>>,
 }
 
 impl WatchAuthorizer {
@@ -57,6 +67,8 @@ impl WatchAuthorizer {
         let new = || AuthorizedStreams {
             ranges: HashMap::new(),
             relies_on_disabled_auth: false,
+            accepted_at: None,
+            is_expired: false,
             streams: 0,
             denied: watch::Sender::new(()),
         };
@@ -70,39 +82,73 @@ impl WatchAuthorizer {
     pub(crate) async fn run(self: Arc<WatchAuthorizer>, state: Arc<MirrorState>) {
         let mut interval = time::interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut auth_revision = state.auth_revision.subscribe();
+        let (mut checks, mut is_checked) = (FuturesUnordered::new(), HashSet::new());
         loop {
-            interval.tick().await;
-            let checks: Vec<(CallerIdentity, ReadCheck)> = self.checks();
-            let results: FuturesUnordered<_> = checks
-                .iter()
-                .map(async |(identity, read_check)| {
-                    match state.quorum_reads.authorize(identity, true, read_check).await {
-                        Err(status) if matches!(FeedError::from(status.clone()), FeedError::Unauthorised(_)) => {
-                            Some(identity)
-                        }
-                        // If the upstream does not respond, streams stay open.
-                        _ => None,
-                    }
-                })
-                .collect();
-            let denied: Vec<_> = results.filter_map(async |denied| denied).collect().await;
-            for identity in denied {
-                if let Some(rights) = self.0.lock().get(identity) {
-                    state.metrics.revoked(rights.streams);
-                    rights.denied.send_replace(());
+            tokio::select! {
+                _ = interval.tick() => {}
+                _ = auth_revision.changed() => {}
+                Some(identity) = checks.next() => {
+                    is_checked.remove(&identity);
+                    continue;
                 }
+            }
+            // A token for which the upstream does not answer must not delay the checks of others.
+            let identities: Vec<CallerIdentity> = self.0.lock().keys().cloned().collect();
+            for identity in identities.into_iter().filter(|identity| is_checked.insert(identity.clone())) {
+                checks.push(self.check(&state, identity));
             }
         }
     }
 
-    fn checks(&self) -> Vec<(CallerIdentity, ReadCheck)> {
-        let all = self.0.lock();
-        let each = all.iter().flat_map(|(identity, rights)| {
-            let nothing = rights.relies_on_disabled_auth.then(ReadCheck::default);
-            let ranges = rights.ranges.keys().map(|range| ReadCheck { range: Some(range.clone()), revision: 0 });
-            nothing.into_iter().chain(ranges).map(|read_check| (identity.clone(), read_check))
-        });
-        each.collect()
+    /// Checks the permissions of one token, and ends its streams if they are lost. Returns the token.
+    async fn check(&self, state: &MirrorState, identity: CallerIdentity) -> CallerIdentity {
+        let before = *state.auth_revision.borrow();
+        let checks = self.0.lock().get(&identity).map(AuthorizedStreams::checks).unwrap_or_default();
+        let results = join_all(checks.iter().map(|check| state.quorum_reads.authorize(&identity, true, check))).await;
+        let mut all = self.0.lock();
+        let Some(rights) = all.get_mut(&identity) else { return identity };
+        if !results.is_empty() && results.iter().all(Result::is_ok) {
+            rights.accepted_at = before;
+        }
+        let mut is_denied = false;
+        // If the upstream does not respond, streams stay open.
+        for status in results.into_iter().filter_map(Result::err) {
+            match FeedError::from(status) {
+                FeedError::Unauthorised(status) if status.message() == Error::InvalidAuthToken.message() => {
+                    rights.is_expired = true;
+                }
+                FeedError::Unauthorised(_) => is_denied = true,
+                _ => {}
+            }
+        }
+        let is_unchanged = rights.accepted_at.is_some() && rights.accepted_at == *state.auth_revision.borrow();
+        if is_denied || (rights.is_expired && !is_unchanged) {
+            // Another member may still know the token, so new streams get new checks.
+            (rights.accepted_at, rights.is_expired) = (None, false);
+            state.metrics.revoked(rights.streams);
+            rights.denied.send_replace(());
+        }
+        identity
+    }
+}
+
+impl AuthorizedStreams {
+    fn checks(&self) -> Vec<ReadCheck> {
+        if self.is_expired {
+            return Vec::new();
+        }
+        let ranges = self.ranges.keys().map(|range| ReadCheck { range: Some(range.clone()), revision: 0 });
+        self.relies_on_disabled_auth.then(ReadCheck::default).into_iter().chain(ranges).collect()
+    }
+
+    fn release(&mut self, range: &KeyRange) {
+        if let Some(count) = self.ranges.get_mut(range) {
+            *count -= 1;
+            if *count == 0 {
+                self.ranges.remove(range);
+            }
+        }
     }
 }
 
@@ -118,12 +164,35 @@ impl StreamAuthorization {
         }
     }
 
-    /// Records that a watcher of this range was allowed.
+    /// Records that a watcher of this range was allowed. [`StreamAuthorization::created`] follows.
     pub(crate) fn add(&self, range: KeyRange) {
         if let Some(rights) = self.authorizer.0.lock().get_mut(&self.identity) {
             *rights.ranges.entry(range.clone()).or_default() += 1;
         }
-        self.ranges.lock().push(range);
+        self.ranges.lock().insert(None, range);
+    }
+
+    /// Records the ID of the watcher that was just allowed, or that it was not created.
+    pub(crate) fn created(&self, id: Option<i64>) {
+        let mut ranges = self.ranges.lock();
+        match (ranges.remove(&None), id) {
+            (Some(range), Some(_)) => drop(ranges.insert(id, range)),
+            (range, _) => self.release(range),
+        }
+    }
+
+    /// Stops checking the range of a watcher.
+    pub(crate) fn canceled(&self, id: i64) {
+        let range = self.ranges.lock().remove(&Some(id));
+        self.release(range);
+    }
+
+    fn release(&self, range: Option<KeyRange>) {
+        if let Some(range) = range
+            && let Some(rights) = self.authorizer.0.lock().get_mut(&self.identity)
+        {
+            rights.release(&range);
+        }
     }
 }
 
@@ -131,14 +200,7 @@ impl Drop for StreamAuthorization {
     fn drop(&mut self) {
         let mut all = self.authorizer.0.lock();
         let Some(rights) = all.get_mut(&self.identity) else { return };
-        for range in self.ranges.get_mut() {
-            if let Some(count) = rights.ranges.get_mut(range) {
-                *count -= 1;
-                if *count == 0 {
-                    rights.ranges.remove(range);
-                }
-            }
-        }
+        self.ranges.get_mut().values().for_each(|range| rights.release(range));
         rights.streams -= 1;
         if rights.streams == 0 {
             all.remove(&self.identity);

@@ -74,7 +74,7 @@ async fn only_the_gateways_own_calls_use_its_user() {
     - {name: few, prefix: /q/, hard: {objects: 10}}
 ";
     let admission = AdmissionConfig { policy: policy(spec), ..AdmissionConfig::default() };
-    let user = Some(Credentials { name: "gateway".into(), password: "secret".into() });
+    let user = Some(Credentials { name: "gateway".into(), password: "secret".into(), password_file: None });
     let config = Config { admission, user, ..Config::default() };
     let (gateway, _) = local_gateway(&config, upstream.clone());
     let running = gateway.clone();

@@ -145,6 +145,30 @@ async fn b40_a_rollback_below_a_watched_revision_is_detected() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_after_an_outage_the_mirror_continues_only_with_the_same_history() {
+    for is_restored in [false, true] {
+        let setup = Setup::new().await;
+        let mut stream = setup.watch(None).await;
+        stream.create(all_from(0)).await;
+        setup.etcd.set_down(true);
+        sleep(Duration::from_secs(5)).await;
+        if is_restored {
+            setup.etcd.falsify("k", "restored");
+        }
+        setup.etcd.put("other", "1");
+        setup.etcd.set_down(false);
+        let expected = if is_restored { "restored" } else { "v2" };
+        for _ in 0..30 {
+            assert_eq!(value(&setup.get("k").await), expected);
+            sleep(Duration::from_millis(500)).await;
+        }
+        assert_eq!(stream.next().await.canceled, is_restored);
+        assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), f64::from(is_restored));
+        assert!(setup.served("hit") > 0.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_watch_from_a_compacted_revision_gets_no_events_from_before_a_restore() {
     let setup = Setup::new().await;
     for value in ["v3", "v4", "v5"] {

@@ -15,7 +15,7 @@ async fn with_auth() -> Setup {
     let etcd = FakeEtcd::new();
     etcd.put("a", "alice's");
     etcd.put("b", "bob's");
-    let user = Credentials { name: "gateway".into(), password: "secret".into() };
+    let user = Credentials { name: "gateway".into(), password: "secret".into(), password_file: None };
     let setup = Setup::over(etcd, MirrorConfig { user: Some(user), ..MirrorConfig::default() }).await;
     setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[key("a")]), ("bob", &[key("b")])]);
     setup.until("the gateway has a token", || setup.etcd.calls("Authenticate") >= 2).await;
@@ -79,6 +79,47 @@ async fn b33_a_revocation_reaches_new_reads_at_once_and_open_streams_within_a_se
 }
 
 #[tokio::test(start_paused = true)]
+async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
+    let setup = with_auth().await;
+    setup.etcd.set_jwt_revision(5);
+    // The gateway logs in again, and so learns the revision.
+    setup.etcd.set_down(true);
+    sleep(Duration::from_secs(5)).await;
+    setup.etcd.set_down(false);
+    sleep(Duration::from_secs(15)).await;
+    let mut alice = setup.watch(Some("alice")).await;
+    assert!(alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.created);
+    alice.is_silent().await;
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+    alice.is_silent().await;
+    setup.etcd.put("a", "later");
+    assert_eq!(alice.events(1).await, ["4 a later"]);
+    setup.etcd.set_jwt_revision(6);
+    let changed = tokio::time::Instant::now();
+    assert_eq!(alice.try_next().await.unwrap_err().0, 14);
+    assert!(changed.elapsed() <= Duration::from_secs(1), "{:?}", changed.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn b33_only_live_watchers_are_checked_even_with_few_operations_in_a_txn() {
+    let setup = with_auth().await;
+    setup.etcd.set_max_txn_ops(1);
+    let rights = |own: &[KeyRange]| setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", own)]);
+    rights(&[key("a"), key("b"), key("c")]);
+    let mut alice = setup.watch(Some("alice")).await;
+    for name in ["a", "b", "c"] {
+        assert!(!alice.create(pb::WatchCreateRequest { key: name.into(), ..Default::default() }).await.canceled);
+    }
+    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 2 });
+    alice.writer.send(pb::WatchRequest { request_union: Some(cancel) }.encode_to_vec()).await;
+    assert!(alice.next().await.canceled);
+    rights(&[key("a"), key("b")]);
+    alice.is_silent().await;
+    rights(&[key("a")]);
+    assert_eq!(alice.try_next().await.unwrap_err().0, 14);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b34_an_invalid_token_does_not_affect_other_clients() {
     let setup = with_auth().await;
     let watch = pb::WatchCreateRequest { key: "b".into(), ..Default::default() };
@@ -103,7 +144,7 @@ async fn b36_clients_without_a_token_get_only_the_permissions_of_the_common_name
     let etcd = FakeEtcd::new();
     etcd.put("a", "for all");
     etcd.put("b", "for few");
-    let user = Credentials { name: "gateway".into(), password: "secret".into() };
+    let user = Credentials { name: "gateway".into(), password: "secret".into(), password_file: None };
     let config = MirrorConfig { user: Some(user), has_common_name: true, ..MirrorConfig::default() };
     let setup = Setup::over(etcd, config).await;
     setup.etcd.set_common_name("cert");

@@ -145,7 +145,7 @@ async fn the_largest_txns_that_etcd_accepts_work_under_a_quota() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_with_narrow_permissions_gets_the_quota_error() {
-    let user = Credentials { name: "gateway".into(), password: "secret".into() };
+    let user = Credentials { name: "gateway".into(), password: "secret".into(), password_file: None };
     let mirror = MirrorConfig { user: Some(user), ..MirrorConfig::default() };
     let etcd = FakeEtcd::new();
     let own = KeyRange::Range("/q/".into(), "/q0".into());

@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use forebay_edge::{Body, Request, Response, Service, grpc};
 use forebay_keyspace::{
     CompactStep, Keyspace, check,
@@ -60,6 +61,11 @@ struct FakeEtcdState {
     rights: Option<HashMap<String, Vec<KeyRange>>>,
     /// Common name of the client certificate. It is used as the token of calls without a token.
     common_name: Option<&'static str>,
+    /// Set if logins return JWTs, with this auth revision.
+    jwt_revision: Option<u64>,
+    max_txn_ops: usize,
+    /// While true, new calls never get a response.
+    is_down: bool,
     calls: HashMap<String, usize>,
 }
 
@@ -77,6 +83,9 @@ impl FakeEtcd {
             lagging_at: None,
             rights: None,
             common_name: None,
+            jwt_revision: None,
+            max_txn_ops: 128,
+            is_down: false,
             calls: HashMap::new(),
         };
         let (held, lists_held, broken, leaderless) = Default::default();
@@ -182,6 +191,20 @@ impl FakeEtcd {
         self.0.state.lock().rights = Some(rights.collect());
     }
 
+    /// Sets the auth revision. Logins then return JWTs, which are valid until it changes.
+    pub(crate) fn set_jwt_revision(&self, revision: u64) {
+        self.0.state.lock().jwt_revision = Some(revision);
+    }
+
+    pub(crate) fn set_max_txn_ops(&self, ops: usize) {
+        self.0.state.lock().max_txn_ops = ops;
+    }
+
+    pub(crate) fn set_down(&self, is_down: bool) {
+        self.0.state.lock().is_down = is_down;
+        self.break_streams();
+    }
+
     /// Treats calls without a token as calls of this user.
     pub(crate) fn set_common_name(&self, name: &'static str) {
         self.0.state.lock().common_name = Some(name);
@@ -218,9 +241,20 @@ impl FakeEtcdState {
         pb::ResponseHeader { cluster_id: self.cluster_id, member_id: 1, raft_term: self.term, revision }
     }
 
+    /// A user's token is the user's name, perhaps followed by the claims of a JWT.
+    fn token(&self, user: &str) -> String {
+        let claims = |revision| BASE64_URL_SAFE_NO_PAD.encode(format!(r#"{{"revision":{revision}}}"#));
+        self.jwt_revision.map_or_else(|| user.to_owned(), |revision| format!("{user}.{}.signature", claims(revision)))
+    }
+
     fn permit(&self, token: Option<&str>, range: &KeyRange) -> Result<(), Error> {
         let Some(rights) = &self.rights else { return Ok(()) };
-        let ranges = rights.get(token.ok_or(Error::UserEmpty)?).ok_or(Error::InvalidAuthToken)?;
+        let token = token.ok_or(Error::UserEmpty)?;
+        let user = token.split('.').next().unwrap_or_default();
+        if token != user && token != self.token(user) {
+            return Err(Error::AuthOldRevision);
+        }
+        let ranges = rights.get(user).ok_or(Error::InvalidAuthToken)?;
         let covers = |own: &KeyRange| forebay_keyspace::mirror::Ranges::new([own.clone()]).covers(range);
         if ranges.iter().any(covers) { Ok(()) } else { Err(Error::PermissionDenied) }
     }
@@ -234,7 +268,7 @@ impl FakeEtcdState {
     }
 
     fn txn(&mut self, txn: &pb::TxnRequest, token: Option<&str>) -> Result<eval::TxnResult, Error> {
-        check::txn(txn, 128)?;
+        check::txn(txn, self.max_txn_ops)?;
         self.permit_txn(txn, token)?;
         if eval::is_read_only(txn) {
             let result = self.keyspace.reader().evaluate(|snapshot| eval::txn_read(snapshot, txn))?;
@@ -275,6 +309,9 @@ impl FakeEtcd {
     async fn answer(&self, request: Request) -> Result<Response, Status> {
         let method = request.uri().path().rsplit('/').next().expect("a path has parts").to_owned();
         *self.0.state.lock().calls.entry(method.clone()).or_default() += 1;
+        if self.0.state.lock().is_down {
+            std::future::pending::<()>().await;
+        }
         if grpc::requires_leader(request.headers()) {
             self.require_leader()?;
         }
@@ -328,8 +365,8 @@ impl FakeEtcd {
                 if self.0.state.lock().rights.is_none() {
                     return Err(Error::AuthNotEnabled.into());
                 }
-                // A user's token is the user's name.
-                Ok(grpc::reply_message(&pb::AuthenticateResponse { token: login.name, ..Default::default() }))
+                let token = self.0.state.lock().token(&login.name);
+                Ok(grpc::reply_message(&pb::AuthenticateResponse { token, ..Default::default() }))
             }
             "LeaseTimeToLive" => {
                 let state = self.0.state.lock();
