@@ -173,8 +173,8 @@ impl Compaction {
         self.current.is_some() || !self.waiting.is_empty()
     }
 
-    /// A commit copies the neighbours of each removed version, and frees their old pages only afterwards. One large commit
-    /// would grow the file, perhaps beyond its quota.
+    /// A commit copies the neighbours of each removed version, and frees their old pages only afterwards. One large
+    /// commit would grow the file, perhaps beyond its quota.
     fn commit_before_the_file_grows(&self, current: &mut RunningCompaction) {
         let db = self.backend.db();
         if current.bytes_to_copy > COPIED_BYTES_MIN.max(db.size().saturating_sub(db.size_in_use()) / 2) {
@@ -220,7 +220,7 @@ impl Compaction {
         self.shrink_file(FileUsage { size: db.size(), in_use: db.size_in_use(), churn });
     }
 
-    /// Shrinks a fragmented file. This rewrites at most a few times as much data as is free, and no request waits for it.
+    /// Shrinks a fragmented file. This rewrites at most a few times its free space, and no request waits for it.
     fn shrink_file(&self, usage: FileUsage) {
         if !usage.is_fragmented() {
             return;

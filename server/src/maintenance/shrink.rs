@@ -7,8 +7,10 @@ use super::disk_space::room;
 /// Free space in the file that is always kept for new data. The limit is this or 30 % of the space in use, whichever is
 /// larger.
 const SPARE_BYTES: u64 = 32 << 20;
-/// Disk space that must remain beside the copy and the reserve, for the next segment of the log and the next writes.
-const MARGIN_BYTES: u64 = 96 << 20;
+/// Disk space that must remain beside the copy and the reserve, for the writes meanwhile: twice the copy, within these
+/// limits. The upper one has room for a segment of the log.
+const MARGIN_MIN: u64 = 32 << 20;
+const MARGIN_MAX: u64 = 96 << 20;
 
 /// The state of the db file after a compaction.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +31,7 @@ impl FileUsage {
     /// Returns true if the copy fits on the disk without raising the NOSPACE alarm.
     pub(super) fn can_be_copied(self, disk: Space) -> bool {
         match u64::try_from(room(disk)) {
-            Ok(room) => self.in_use + MARGIN_BYTES <= room,
+            Ok(room) => self.in_use + (2 * self.in_use).clamp(MARGIN_MIN, MARGIN_MAX) <= room,
             // The alarm is raised already, and a small copy is the way out.
             Err(_) => 2 * self.in_use < disk.free,
         }
@@ -55,6 +57,7 @@ mod tests {
     fn a_copy_never_takes_the_reserve_of_a_disk_that_has_one() {
         let fits = |in_use, free: u64| usage(1000, in_use, 0).can_be_copied(Space { free: free << 20, total: 1 << 40 });
         assert!(fits(200, 360) && !fits(200, 359) && !fits(200, 150));
+        assert!(fits(6, 150) && !fits(6, 100));
         assert!(fits(10, 40) && !fits(30, 40), "the alarm is raised already");
     }
 }
