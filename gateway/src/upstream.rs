@@ -57,6 +57,14 @@ impl Upstream {
             Upstream::Local(api) => vec![UpstreamMember::local(api.clone())],
         }
     }
+
+    /// Returns true if there is a connection to any member.
+    pub(crate) fn is_connected(&self) -> bool {
+        match self {
+            Upstream::Remote(Pool(pool)) => pool.endpoints.load().iter().any(|endpoint| endpoint.is_connected()),
+            Upstream::Local(_) => true,
+        }
+    }
 }
 
 impl Handler for Upstream {

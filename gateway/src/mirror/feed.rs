@@ -7,7 +7,8 @@
 //! The reaction to an error depends on its kind:
 //!
 //! - The stream breaks, stalls or is cancelled: another stream continues at the next revision. Reads go on.
-//! - That stream fails too: reads wait until the upstream is back, and has been compared with the mirror.
+//! - No member is left, or that stream fails too: reads wait until the upstream is back, and has been compared with
+//!   the mirror.
 //! - The upstream has compacted that revision, or violates the watch protocol: the mirror serves nothing until it is
 //!   listed again. Then watches continue where they were.
 //! - The upstream was restored to an older state, or is another cluster: the same, but every watch ends as compacted.
@@ -63,6 +64,8 @@ const PAUSE_TOO_LARGE: Duration = Duration::from_secs(300);
 /// take minutes, and meanwhile the upstream must answer all reads.
 const BEHIND: Duration = Duration::from_secs(15);
 const BEHIND_LONGEST: Duration = Duration::from_secs(240);
+/// How long the upstream may take to tell its version.
+const VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
 /// After this many failures of the file in a row, the mirror does without one.
 const FILE_FAILURES_MAX: u32 = 2;
 /// How long watch streams stay open while the mirror is built again.
@@ -85,7 +88,7 @@ pub(super) struct MirrorFeed {
     file_failures: u32,
     /// Kept as long as the mirror's revisions only grow.
     reached: Arc<RevisionWaiters>,
-    /// True if all keys did not fit or may not be read, so that only the configured prefixes are mirrored.
+    /// True if all keys did not fit, so that only the configured prefixes are mirrored.
     is_reduced: bool,
     /// True if the upstream's history does not continue that of the mirror.
     is_rolled_back: bool,
@@ -134,7 +137,7 @@ impl MirrorFeed {
                     self.is_rolled_back = true;
                     self.state.forget();
                 }
-                _ if end.is_about_all_keys() && !self.is_reduced && !self.config.prefixes.is_empty() => {
+                FeedError::TooLarge if !self.is_reduced && !self.config.prefixes.is_empty() => {
                     self.is_reduced = true;
                     self.drop_mirror();
                     continue;
@@ -321,7 +324,7 @@ impl MirrorFeed {
         let ranges = self.ranges();
         let MirrorFeed { state, gateway_user, .. } = self;
         gateway_user.authenticate(&state.caller).await?;
-        if !ranges.is_all() && !state.caller.upstream().version().is_some_and(has_reliable_progress) {
+        if !ranges.is_all() && !upstream_version(state).await.is_some_and(has_reliable_progress) {
             return Err(FeedError::TooOld);
         }
         let read_check = ReadCheck { range: tail::own_range(state, gateway_user.identity(), &ranges), revision: 0 };
@@ -340,6 +343,15 @@ impl MirrorFeed {
         let (reader, hub, reached) = (mirror.reader(), mirror.hub().clone(), Arc::clone(&self.reached));
         Ok((Arc::new(ServingMirror { reader, hub, reached }), present))
     }
+}
+
+/// Returns the upstream's version. Right after a start, this waits for the first health check.
+async fn upstream_version(state: &MirrorState) -> Option<(u32, u32, u32)> {
+    let until = Instant::now() + VERSION_WAIT_MAX;
+    while state.caller.upstream().version().is_none() && Instant::now() < until {
+        time::sleep(PAUSE).await;
+    }
+    state.caller.upstream().version()
 }
 
 /// Runs work that waits for the disk.

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use forebay_proto::{
     Error,
     etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
@@ -56,12 +55,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct GatewayUser {
     credentials: Option<Credentials>,
     identity: CallerIdentity,
-    auth_revision: Option<u64>,
 }
 
 impl GatewayUser {
     pub(crate) fn new(credentials: Option<Credentials>) -> GatewayUser {
-        GatewayUser { credentials, identity: CallerIdentity::default(), auth_revision: None }
+        GatewayUser { credentials, identity: CallerIdentity::default() }
     }
 
     /// Returns the identity for the gateway's next call.
@@ -69,15 +67,9 @@ impl GatewayUser {
         &self.identity
     }
 
-    /// The revision of users and roles at the last login, if the token is a JWT. The upstream accepts such a token only
-    /// while that revision is current.
-    pub(crate) fn auth_revision(&self) -> Option<u64> {
-        self.auth_revision
-    }
-
     /// Gets a new token if a user is configured. An upstream with auth disabled needs no token.
     pub(crate) async fn authenticate(&mut self, caller: &UpstreamCaller) -> Result<(), Status> {
-        (self.identity, self.auth_revision) = (CallerIdentity::default(), None);
+        self.identity = CallerIdentity::default();
         let Some(credentials) = &mut self.credentials else { return Ok(()) };
         credentials.reload();
         let request = AuthenticateRequest { name: credentials.name.clone(), password: credentials.password.clone() };
@@ -90,18 +82,12 @@ impl GatewayUser {
             Err(status) if status.code() == Code::Unimplemented => return Ok(()),
             Err(status) => return Err(status),
         };
-        self.auth_revision = revision_in_jwt(&token);
         let mut token = HeaderValue::try_from(token)
             .map_err(|_| Status::internal("the upstream's auth token is not a valid metadata value"))?;
         token.set_sensitive(true);
         self.identity = CallerIdentity::with_token(token);
         Ok(())
     }
-}
-
-fn revision_in_jwt(token: &str) -> Option<u64> {
-    let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    serde_json::from_slice::<serde_json::Value>(&claims).ok()?["revision"].as_u64()
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The identity of a call, as the upstream sees it.
 
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
 
 /// The metadata key of a token.
@@ -32,6 +33,14 @@ impl CallerIdentity {
     /// Returns whether the call has no token. This is normal while the upstream has auth disabled.
     pub(crate) fn is_anonymous(&self) -> bool {
         self.0.is_none()
+    }
+
+    /// The revision of users and roles that the token claims, if it is a JWT. The upstream accepts such a token only
+    /// while that revision is current. The signature is not checked here.
+    pub(crate) fn auth_revision(&self) -> Option<u64> {
+        let claims = self.0.as_ref()?.1.to_str().ok()?.split('.').nth(1)?;
+        let claims: serde_json::Value = serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
+        claims["revision"].as_u64()
     }
 
     /// Adds the token to the metadata of a request.

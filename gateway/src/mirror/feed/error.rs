@@ -52,20 +52,15 @@ pub(crate) enum FeedError {
 const DENIALS: [Error; 5] =
     [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision, Error::PermissionDenied, Error::AuthFailed];
 
+/// The text of [`Error::AuthOldRevision`] in etcd 3.5.1.
+const OLD_REVISION_IN_3_5_1: &str = "auth: revision in header is old";
+
 /// Returns the status for the reason of a cancelled watch, if the reason is a denied permission.
 pub(crate) fn denial(reason: &str) -> Option<Status> {
     DENIALS.iter().find(|error| reason.ends_with(error.message())).map(|error| (*error).into())
 }
 
 impl FeedError {
-    /// Returns true if a mirror of fewer keys may avoid this error.
-    pub(super) fn is_about_all_keys(&self) -> bool {
-        match self {
-            FeedError::Unauthorised(status) => status.message() == Error::PermissionDenied.message(),
-            other => matches!(other, FeedError::TooLarge),
-        }
-    }
-
     /// Label for metrics.
     pub(super) fn reason(&self) -> &'static str {
         match self {
@@ -92,7 +87,7 @@ impl From<Status> for FeedError {
         let is_auth = DENIALS.iter().any(|error| status.message() == error.message());
         match status.code() {
             Code::OutOfRange if status.message() == Error::Compacted.message() => FeedError::Compacted,
-            _ if is_auth => FeedError::Unauthorised(status),
+            _ if is_auth || status.message() == OLD_REVISION_IN_3_5_1 => FeedError::Unauthorised(status),
             _ => FeedError::Unreachable(status),
         }
     }

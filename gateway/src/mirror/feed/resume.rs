@@ -27,7 +27,18 @@ pub(super) async fn has_same_history(
     identity: &CallerIdentity,
     reader: &MirrorReader,
 ) -> Result<bool, Status> {
-    let ranges: Vec<KeyRange> = reader.ranges().iter().chain(sample(reader).into_iter().map(KeyRange::Key)).collect();
+    // Sampling visits every key, so it waits until the upstream has answered.
+    Ok(are_same(caller, identity, reader, reader.ranges().iter().collect()).await?
+        && are_same(caller, identity, reader, sample(reader).into_iter().map(KeyRange::Key).collect()).await?)
+}
+
+/// Compares the count and the first key of each range.
+async fn are_same(
+    caller: &UpstreamCaller,
+    identity: &CallerIdentity,
+    reader: &MirrorReader,
+    ranges: Vec<KeyRange>,
+) -> Result<bool, Status> {
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };

@@ -16,7 +16,7 @@ use tokio::{
     sync::watch,
     time::{self, Instant, MissedTickBehavior},
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{
     audit::{self, AuditCursor, AuditResult, audit},
@@ -121,18 +121,16 @@ pub(super) async fn follow(
         };
         tracing::debug!(reason, "reopening the upstream watch");
         state.metrics.reconnected(reason);
-        if !was_following
-            && reason != DENIED
-            && let Err(end) = tail.verify_after_outage().await
-        {
-            return end;
-        }
         if reason == STALLED {
             // The next stream has more to send, which takes a slow upstream longer.
             tail.stall_timeout = (tail.stall_timeout * 2).min(STALL_LONGEST);
         }
         pause = if tail.mirror.revision() > from { REOPEN_PAUSE } else { (pause * 2).min(REOPEN_PAUSE_MAX) };
         time::sleep(pause).await;
+        let is_outage = (!was_following && reason != DENIED) || !state.caller.upstream().is_connected();
+        if is_outage && let Err(end) = tail.verify_after_outage().await {
+            return end;
+        }
     }
 }
 
@@ -249,7 +247,7 @@ impl WatchTail<'_> {
 
     /// Waits until the upstream answers again, and checks that its history is still that of the mirror.
     ///
-    /// It may have been restored meanwhile, and written beyond the mirror's revision. Then no header shows the rollback.
+    /// It may have been restored meanwhile, and written beyond the mirror's revision. No header shows that.
     async fn verify_after_outage(&mut self) -> Result<(), FeedError> {
         self.state.is_verified.send_replace(false);
         let mut is_refused = false;
@@ -369,7 +367,7 @@ impl WatchTail<'_> {
             Ok(revision) => {
                 self.denied = false;
                 self.state.set_following(true);
-                self.state.set_auth_revision(self.gateway_user.auth_revision());
+                self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
                 self.state
                     .metrics
                     .lag(revision - self.mirror.revision(), self.behind.map(|(_, since)| since.elapsed()));
@@ -392,7 +390,11 @@ impl WatchTail<'_> {
             FeedError::Unauthorised(_) if self.log_in_again().await => Ok(()),
             FeedError::Unauthorised(status) => Err(FeedError::Unauthorised(status).into()),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
-            _ => Ok(()),
+            FeedError::Unreachable(status) if status.code() == Code::Unavailable => Ok(()),
+            _ => {
+                self.state.set_auth_revision(None);
+                Ok(())
+            }
         }
     }
 
@@ -401,7 +403,7 @@ impl WatchTail<'_> {
     async fn log_in_again(&mut self) -> bool {
         let again = !self.denied && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.denied = true;
-        self.state.set_auth_revision(self.gateway_user.auth_revision());
+        self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
         again && !self.gateway_user.identity().is_anonymous()
     }
 }

@@ -41,7 +41,7 @@ struct AuthorizedStreams {
     ranges: HashMap<KeyRange, usize>,
     /// True if an anonymous caller was allowed to watch because auth is disabled. This must then be checked again.
     relies_on_disabled_auth: bool,
-    /// The revision of users and roles at which the upstream last allowed all of this, if it was known.
+    /// The revision of users and roles at which the upstream allowed all of this, if it was known.
     accepted_at: Option<u64>,
     /// True if the upstream no longer accepts the token.
     is_expired: bool,
@@ -108,8 +108,9 @@ impl WatchAuthorizer {
         let results = join_all(checks.iter().map(|check| state.quorum_reads.authorize(&identity, true, check))).await;
         let mut all = self.0.lock();
         let Some(rights) = all.get_mut(&identity) else { return identity };
-        if !results.is_empty() && results.iter().all(Result::is_ok) {
-            rights.accepted_at = before;
+        if rights.accepted_at.is_none() && !results.is_empty() && results.iter().all(Result::is_ok) {
+            // A member that lags may still accept a token of an older revision.
+            rights.accepted_at = before.filter(|_| before == identity.auth_revision());
         }
         let mut is_denied = false;
         // If the upstream does not respond, streams stay open.

@@ -87,7 +87,7 @@ async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
     sleep(Duration::from_secs(5)).await;
     setup.etcd.set_down(false);
     sleep(Duration::from_secs(15)).await;
-    let mut alice = setup.watch(Some("alice")).await;
+    let mut alice = setup.watch(Some(&setup.etcd.token("alice"))).await;
     assert!(alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.created);
     alice.is_silent().await;
     setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);

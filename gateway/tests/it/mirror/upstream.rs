@@ -196,6 +196,11 @@ impl FakeEtcd {
         self.0.state.lock().jwt_revision = Some(revision);
     }
 
+    /// The token that a login of this user would return.
+    pub(crate) fn token(&self, user: &str) -> String {
+        self.0.state.lock().token(user)
+    }
+
     pub(crate) fn set_max_txn_ops(&self, ops: usize) {
         self.0.state.lock().max_txn_ops = ops;
     }
@@ -365,7 +370,7 @@ impl FakeEtcd {
                 if self.0.state.lock().rights.is_none() {
                     return Err(Error::AuthNotEnabled.into());
                 }
-                let token = self.0.state.lock().token(&login.name);
+                let token = self.token(&login.name);
                 Ok(grpc::reply_message(&pb::AuthenticateResponse { token, ..Default::default() }))
             }
             "LeaseTimeToLive" => {
