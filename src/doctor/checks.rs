@@ -118,8 +118,8 @@ fn ctl(facts: &Facts, words: &str) -> String {
     facts.access.ctl(&all(facts), words)
 }
 
-/// Returns a command of `forebay ctl` for each voter that answers, because learners refuse maintenance. A gateway stands
-/// in only if no voter answers.
+/// Returns a command of `forebay ctl` for each voter that answers, because learners refuse maintenance. A gateway
+/// stands in only if no voter answers.
 fn ctl_at_voters(facts: &Facts, words: &str) -> String {
     let voters = statuses(facts).filter(|(endpoint, status)| !status.is_learner && endpoint.upstream().is_empty());
     let urls: Vec<&str> = voters.map(|(endpoint, _)| endpoint.url.as_str()).collect();

@@ -340,8 +340,8 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
     targets.iter().any(|target| is_here(&target.host)).then(this_machine).flatten()
 }
 
-/// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and may be
-/// readable only by root, so its content does not tell.
+/// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and
+/// may be readable only by root, so its content does not tell.
 const NO_BACKUPS: [&str; 11] = ["part", "tmp", "lock", "pid", "log", "txt", "json", "sh", "md5", "sha256", "sum"];
 
 /// Returns the newest backup in a directory.

@@ -70,7 +70,7 @@ impl ServerOptions {
         identity.into_iter().chain(authorities).cloned().collect()
     }
 
-    /// Reads the revocation lists. They are reloaded on their own, so that another broken file cannot delay a revocation.
+    /// Reads the revocation lists. They are reloaded on their own, so that no other file can delay a revocation.
     fn revocation_lists(&self) -> Result<Option<RevocationLists>, Error> {
         let Some(path) = self.revoked.clone().filter(|_| self.verify != ClientVerification::None) else {
             return Ok(None);
