@@ -120,6 +120,10 @@ impl PoolState {
                 leader_report(first_endpoint),
                 self.best_member(&endpoints, Scope::Cluster, read.start_index, tried)
             );
+            if let Some((other_report, ..)) = other {
+                // The other member has answered before the first one counted as silent.
+                first_endpoint.liveness.leave_for(other_report);
+            }
             let is_late = began.elapsed() >= LATE;
             if let Some((other_report, other, _)) = other
                 && (other_report > report
