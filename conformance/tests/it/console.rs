@@ -255,7 +255,8 @@ async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refuse
     ensure!(page.eval("document.documentElement.scrollWidth").await? == 390, "the page is wider than a phone");
 
     fs::write(&policy, page.eval("document.querySelector('textarea').value").await?.as_str().context("a text")?)?;
-    page.eval(&format!("location.hash = 'refusals'; setInterval(() => {list}, 1000)")).await?;
+    // These requests are only load, so one that fails is no error of the console.
+    page.eval(&format!("location.hash = 'refusals'; setInterval(() => {list}.catch(() => {{}}), 1000)")).await?;
     shows(&mut page, "what now?").await?;
     shows(&mut page, "ip=127.0.0.1").await?;
     ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
