@@ -155,7 +155,7 @@ fn k12_a_huge_overflow_count_takes_no_memory() {
     txn.commit().unwrap();
     let mut copy = Vec::new();
     db.snapshot().copy_to(&mut copy).unwrap();
-    drop(db);
+    db.close();
     let pages: u64 = 16 << 20;
     for meta in copy.chunks_exact_mut(4096).take(2) {
         meta[16 + 40..16 + 48].copy_from_slice(&pages.to_le_bytes());

@@ -300,7 +300,7 @@ fn a_transaction_larger_than_its_memory_is_all_or_nothing() {
     check(&db);
     assert_eq!((db.size(), db.size_in_use()), (size, used));
     drop(db);
-    let db = Db::open(directory.path().join("db"), options).unwrap();
+    let db = reopen(&directory.path().join("db"), &options);
     check(&db);
     db.defragment().unwrap();
     check(&db);
