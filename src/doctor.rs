@@ -155,6 +155,7 @@ fn examine(settings: &DoctorSettings) -> anyhow::Result<Vec<Finding>> {
             is_insecure: settings.insecure_skip_tls_verify,
             user: settings.user.split(':').next().unwrap_or_default().to_owned(),
         },
+        certificates: facts::certificates(path(&settings.cert).as_slice()),
         machine: facts::machine(&targets),
         log: path(&settings.log).map(|path| log::read(&path)),
         data_dir: path(&settings.data_dir).map(|path| data_dir::inspect(&path)),

@@ -9,7 +9,7 @@ mod settings;
 mod sockets;
 mod tls;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{path::Path, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use forebay_edge::{
@@ -83,6 +83,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
             admission: Some(gateway.admission().clone()),
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
             upstream_tls: None,
+            certificates: tls::member_certificates(&config),
         },
         probes,
         &registry,
@@ -124,6 +125,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
             admission: None,
             url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
             upstream_tls: None,
+            certificates: tls::member_certificates(&config),
         },
         probes,
         &registry,
@@ -203,6 +205,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         admission: Some(gateway.admission().clone()),
         url: own_url(&config.advertise_client_urls, &config.listen_client_urls),
         upstream_tls,
+        certificates: tls::gateway_certificates(&config),
     };
     let mut ports = serve(bound, tls, served, Arc::new(probes), &registry, settings::gateway_http(&config), &limits)?;
     ports.open_to_clients();
@@ -285,6 +288,8 @@ struct Services {
     url: String,
     /// The settings with which a gateway reaches endpoints that use TLS.
     upstream_tls: Option<ClientOptions>,
+    /// The files with this process's certificates.
+    certificates: Vec<PathBuf>,
 }
 
 /// Returns the URL that suggested commands use. Clients cannot connect to a listen address such as 0.0.0.0, so it is
@@ -299,7 +304,7 @@ fn own_url(advertised: &[Url], listening: &[Url]) -> String {
 fn serve(
     bound: BoundPorts,
     tls: Option<Acceptor>,
-    Services { grpc, admission, url, upstream_tls }: Services,
+    Services { grpc, admission, url, upstream_tls, certificates }: Services,
     probes: Arc<dyn Probes>,
     registry: &Registry,
     options: HttpOptions,
@@ -310,7 +315,7 @@ fn serve(
     }
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes, options, registry)?;
-    let doctor = LiveDoctor::new(&url, http.clone(), upstream_tls);
+    let doctor = LiveDoctor::new(&url, http.clone(), upstream_tls, certificates);
     let handlers = PortHandlers { grpc, max_message_bytes, http, admission, doctor };
     Ok(Ports::serve(bound, tls.as_ref(), &handlers, limits, GRACE))
 }

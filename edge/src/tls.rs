@@ -14,6 +14,7 @@ mod revocation;
 mod self_signed;
 mod server;
 mod trust;
+mod validity;
 mod verify;
 mod x509;
 
@@ -28,6 +29,7 @@ pub use identity::{AllowedCertificates, ReverseLookup};
 pub use protocol::{Protocol, Version};
 pub use self_signed::self_signed;
 pub use server::{Acceptor, ClientVerification, ServerOptions};
+pub use validity::CertificateValidity;
 
 /// The ALPN names of HTTP/2 and HTTP/1.1, which every port supports.
 pub const HTTP: [&str; 2] = ["h2", "http/1.1"];

@@ -1,10 +1,14 @@
 //! Judges the collected facts. This module does no I/O.
 
+mod certificates;
 mod clients;
 mod members;
 mod resources;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime},
+};
 
 use self::{
     clients::{load, mirror, policy, quotas},
@@ -102,6 +106,8 @@ pub(super) fn examine(facts: &Facts) -> Vec<Finding> {
         findings.push(load(facts));
         findings.push(versions(facts));
     }
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    findings.extend(certificates::expiry(facts, now.as_secs().cast_signed()));
     findings.push(backups(facts));
     findings.push(policy(facts));
     findings.extend(quotas(facts));

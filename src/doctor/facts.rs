@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use forebay_edge::tls::CertificateValidity;
 use forebay_proto::Error;
 use serde_json::{Value, json};
 
@@ -26,6 +27,8 @@ pub(super) struct Facts {
     pub(super) endpoints: Vec<Endpoint>,
     /// How the endpoints were reached. The suggested commands reach them in the same way.
     pub(super) access: Access,
+    /// The files with the certificates that this process shows to others.
+    pub(super) certificates: Vec<(PathBuf, CertificateValidity)>,
     pub(super) machine: Option<Machine>,
     pub(super) log: Option<LogSummary>,
     pub(super) data_dir: Option<DataDir>,
@@ -53,6 +56,8 @@ pub(super) struct Endpoint {
     pub(super) silent: Option<String>,
     /// Status and body of `/health`.
     pub(super) health: (u16, String),
+    /// The validity of the endpoint's certificate; `None` without TLS.
+    pub(super) certificate: Option<CertificateValidity>,
     /// Why the endpoint's API refused a request.
     pub(super) refused: Option<String>,
     pub(super) status: Option<Status>,
@@ -219,6 +224,7 @@ async fn ask_without_token(target: &Target, health: (u16, String)) -> Endpoint {
 }
 
 async fn api_and_metrics(target: &Target, user: &str, endpoint: &mut Endpoint, reads: usize) {
+    endpoint.certificate = target.certificate();
     if let Err(error) = api(target, user, endpoint, reads).await {
         endpoint.refused = Some(format!("{error:#}"));
     }
@@ -338,6 +344,12 @@ pub(super) fn is_here(host: &str) -> bool {
 /// Returns this machine's load, if one of the endpoints runs on it.
 pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
     targets.iter().any(|target| is_here(&target.host)).then(this_machine).flatten()
+}
+
+/// Reads the certificates in these files.
+pub(super) fn certificates(paths: &[PathBuf]) -> Vec<(PathBuf, CertificateValidity)> {
+    let read = |path: &PathBuf| Some((std::path::absolute(path).ok()?, CertificateValidity::of_file(path)?));
+    paths.iter().filter_map(read).collect()
 }
 
 /// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and

@@ -1,14 +1,18 @@
 //! A small HTTP client. It opens a connection for each request, because the doctor sends only a few small ones. A running
 //! process asks itself without a connection.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use anyhow::{Context as _, bail};
 use forebay_ctl::go::with_scheme;
 use forebay_edge::{
     Body,
     http::HttpHandler,
-    tls::{ClientOptions, Connector},
+    tls::{CertificateValidity, ClientOptions, Connector},
 };
 use forebay_gateway::{
     OwnCall,
@@ -36,6 +40,8 @@ pub(super) struct Target {
     pub(super) host: String,
     route: Route,
     timeout: Duration,
+    /// The certificate that the endpoint showed first.
+    certificate: OnceLock<Option<CertificateValidity>>,
 }
 
 /// The way to an endpoint.
@@ -71,12 +77,17 @@ impl Target {
         };
         let host = if address.socket.is_some() { "localhost" } else { address.authority.host() };
         let host = host.trim_matches(['[', ']']).to_owned();
-        Ok(Target { url, host, route: Route::Network { address, connector }, timeout })
+        Ok(Target { url, host, route: Route::Network { address, connector }, timeout, certificate: OnceLock::new() })
     }
 
     /// Creates a target for this process, which clients reach at `url`.
     pub(super) fn this_process(url: String, http: HttpHandler, timeout: Duration) -> Target {
-        Target { url, host: "localhost".to_owned(), route: Route::Process(http), timeout }
+        Target { url, host: "localhost".to_owned(), route: Route::Process(http), timeout, certificate: OnceLock::new() }
+    }
+
+    /// Returns the validity of the endpoint's certificate, once a request was sent with TLS.
+    pub(super) fn certificate(&self) -> Option<CertificateValidity> {
+        *self.certificate.get()?
     }
 
     /// Sends a GET.
@@ -118,7 +129,9 @@ impl Target {
                 (None, Some(port)) => lookup_host((self.host.as_str(), port)).await?.collect(),
                 _ => Vec::new(),
             };
-            exchange_over(connector.open(address, found).await?.io, &request).await
+            let opened = connector.open(address, found).await?;
+            self.certificate.get_or_init(|| opened.certificate);
+            exchange_over(opened.io, &request).await
         };
         timeout(self.timeout, exchange).await.with_context(|| format!("no answer within {:?}", self.timeout))?
     }

@@ -110,6 +110,18 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<(Option<Acceptor>,
     Ok((clients, peers))
 }
 
+/// Returns the files with the certificates that a member was given.
+pub(super) fn member_certificates(config: &ServerConfig) -> Vec<PathBuf> {
+    let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    [&clients.cert_file, &peers.cert_file, &peers.client_cert_file].into_iter().flatten().cloned().collect()
+}
+
+/// Returns the files with the certificates that a gateway was given.
+pub(super) fn gateway_certificates(config: &GatewayConfig) -> Vec<PathBuf> {
+    let upstream = config.tls.upstream.identity.iter().map(|(certificate, _)| certificate);
+    config.tls.clients.cert_file.iter().chain(upstream).cloned().collect()
+}
+
 /// TLS between members.
 pub(super) struct PeerTls {
     /// For incoming connections.

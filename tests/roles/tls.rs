@@ -1,13 +1,17 @@
-//! Tests the server's self-signed certificate: the gateway trusts it, and also uses it for its own clients.
+//! Tests the server's certificate: a gateway verifies it, and the doctor reports when it has expired.
 
 use std::{
     path::Path,
+    process::Command,
     time::{Duration, Instant},
 };
 
 use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
 
-use crate::role::{Role, free_port};
+use crate::{
+    pki::{Authority, CertificateSpec},
+    role::{Role, free_port, program},
+};
 
 /// Starts a server that creates a self-signed certificate in `data`.
 pub fn server(dir: &Path, data: &Path) -> Role {
@@ -16,8 +20,12 @@ pub fn server(dir: &Path, data: &Path) -> Role {
 
 /// Returns a connector that trusts only this certificate.
 pub fn trusting(certificate: &Path) -> Connector {
+    connector(ServerVerification::Authorities(certificate.to_owned()))
+}
+
+fn connector(verify: ServerVerification) -> Connector {
     let options = ClientOptions {
-        verify: ServerVerification::Authorities(certificate.to_owned()),
+        verify,
         identity: None,
         server_name: None,
         protocol: Protocol::default(),
@@ -102,4 +110,21 @@ async fn a_gateway_does_not_trust_an_endpoint_that_it_cannot_verify() {
     let tls = trusting(&made.join("cert.pem"));
     let answer = gateway.ask(&tls, "/v3/kv/range", r#"{"key":"Zm9v"}"#).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+}
+
+#[tokio::test]
+async fn the_doctor_and_the_member_itself_report_an_expired_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let spec = CertificateSpec { expired: true, ..CertificateSpec::good("member") };
+    let pair = Authority::new(dir.path(), "ca").sign("member", &spec);
+    let flags = [format!("--cert-file={}", pair.certificate.display()), format!("--key-file={}", pair.key.display())];
+    let server = Role::member(dir.path(), &dir.path().join("data"), "https", &[&flags[0], &flags[1]]);
+
+    let url = format!("https://127.0.0.1:{}", server.port);
+    let doctor = Command::new(program()).args(["doctor", "--insecure-skip-tls-verify", "--endpoints", &url]).output();
+    let page = String::from_utf8(doctor.unwrap().stdout).unwrap();
+    assert!(page.contains(&format!("WARN  tls         the certificate of {url} expired ")), "{page}");
+
+    let own = server.ask(&connector(ServerVerification::InsecureSkip), "/forebay/v1/doctor", "").await;
+    assert!(own.contains(&format!("the certificate in {} expired ", pair.certificate.display())), "{own}");
 }

@@ -55,7 +55,7 @@ impl Connector for MovingConnector {
             at if Some(at) == *self.unreachable.lock() => Err(io::ErrorKind::HostUnreachable.into()),
             at => self.members[usize::from(at)].accept(),
         };
-        Box::pin(ready(opened.map(|io| OpenedStream { io: Box::new(io), peer: Some(peer) })))
+        Box::pin(ready(opened.map(|io| OpenedStream::plain(io, Some(peer)))))
     }
 }
 

@@ -433,7 +433,7 @@ impl Connector for FakeConnector {
 
     fn open(&self, address: &Address, _: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
         let index = usize::from(address.authority.host().as_bytes()[0] - b'a');
-        let opened = self.0[index].accept().map(|io| OpenedStream { io: Box::new(io), peer: None });
+        let opened = self.0[index].accept().map(|io| OpenedStream::plain(io, None));
         Box::pin(std::future::ready(opened))
     }
 }
@@ -480,7 +480,7 @@ impl Connector for GoAwayConnector {
             #[expect(unreachable_code, reason = "gives the block its type")]
             io::Result::Ok(())
         });
-        Box::pin(std::future::ready(Ok(OpenedStream { io: Box::new(near), peer: None })))
+        Box::pin(std::future::ready(Ok(OpenedStream::plain(near, None))))
     }
 }
 

@@ -1,5 +1,6 @@
 use std::{path::PathBuf, time::SystemTime};
 
+use forebay_edge::tls::CertificateValidity;
 use serde_json::json;
 
 use super::*;
@@ -85,6 +86,23 @@ fn a_healthy_cluster_passes_all_checks_in_order() {
         "backups", "policy",
     ];
     assert_eq!(order, wanted);
+}
+
+#[test]
+fn a_certificate_is_reported_a_month_before_it_expires_and_a_short_lived_one_later() {
+    const DAY: i64 = 86_400;
+    let lasting = |days: i64| CertificateValidity { not_before: 0, not_after: days * DAY };
+    let mut facts = healthy_cluster();
+    assert_eq!(certificates::expiry(&facts, 0), None);
+    facts.endpoints[0].certificate = Some(lasting(730));
+    facts.endpoints[1].certificate = Some(lasting(365));
+    let on_day = |facts: &Facts, day: i64| certificates::expiry(facts, day * DAY).expect("a finding");
+    assert_eq!(on_day(&facts, 334), pass("tls", "the certificate of http://10.0.0.2:2379 expires in 31 days"));
+    assert_eq!(on_day(&facts, 336).verdict, CheckStatus::Warn);
+    facts.certificates.push(("/pki/a b.crt".into(), lasting(10)));
+    assert_eq!([7, 9].map(|day| on_day(&facts, day).verdict), [CheckStatus::Pass, CheckStatus::Warn]);
+    let next = "openssl x509 -noout -subject -dates -in '/pki/a b.crt'";
+    assert_eq!(on_day(&facts, 12), warn("tls", "the certificate in /pki/a b.crt expired 2 days ago; renew it", next));
 }
 
 #[test]

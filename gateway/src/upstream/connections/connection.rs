@@ -42,7 +42,7 @@ impl Connection {
     /// Starts HTTP/2 on an open byte stream.
     pub(crate) fn open(
         endpoint: Arc<Endpoint>,
-        OpenedStream { io, peer }: OpenedStream,
+        OpenedStream { io, peer, .. }: OpenedStream,
         config: &PoolConfig,
     ) -> (Arc<Connection>, ConnectionDriver) {
         let settings = ClientSettings {

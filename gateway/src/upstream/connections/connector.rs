@@ -23,6 +23,15 @@ pub struct OpenedStream {
     pub io: Box<dyn Io>,
     /// The one of the resolved addresses that has accepted it; `None` if the stream is not TCP.
     pub peer: Option<SocketAddr>,
+    /// The validity of the endpoint's certificate; `None` without TLS.
+    pub certificate: Option<tls::CertificateValidity>,
+}
+
+impl OpenedStream {
+    /// Wraps a stream without TLS.
+    pub fn plain(io: impl Io, peer: Option<SocketAddr>) -> OpenedStream {
+        OpenedStream { io: Box::new(io), peer, certificate: None }
+    }
 }
 
 /// Opens byte streams to endpoints.
@@ -69,14 +78,14 @@ pub struct TlsConnector(pub tls::Connector);
 /// was found. The stream's peer address may be another one, as 127.0.0.1 is for 0.0.0.0.
 async fn open_plain(endpoint: &Address, found: Vec<SocketAddr>) -> io::Result<OpenedStream> {
     if let Some(path) = &endpoint.socket {
-        return Ok(OpenedStream { io: Box::new(UnixStream::connect(path).await?), peer: None });
+        return Ok(OpenedStream::plain(UnixStream::connect(path).await?, None));
     }
     let mut last_error = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
     for address in found {
         match TcpStream::connect(address).await {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
-                return Ok(OpenedStream { io: Box::new(stream), peer: Some(address) });
+                return Ok(OpenedStream::plain(stream, Some(address)));
             }
             Err(error) => last_error = error,
         }
@@ -103,8 +112,9 @@ impl Connector for TlsConnector {
         }
         let (tls, address) = (self.0.clone(), address.clone());
         Box::pin(async move {
-            let OpenedStream { io, peer } = open_plain(&address, found).await?;
-            Ok(OpenedStream { io: Box::new(tls.connect(io, address.authority.host()).await?), peer })
+            let OpenedStream { io, peer, .. } = open_plain(&address, found).await?;
+            let io = tls.connect(io, address.authority.host()).await?;
+            Ok(OpenedStream { certificate: tls::CertificateValidity::of_server(&io), io: Box::new(io), peer })
         })
     }
 }
