@@ -35,6 +35,11 @@ impl Table {
     }
 
     pub(super) fn csv(&self) -> String {
+        self.head.join(",") + "\n" + &self.csv_rows()
+    }
+
+    /// Returns the CSV without its head, for output that is printed row by row.
+    pub(super) fn csv_rows(&self) -> String {
         let cell = |head: &str, cell: &str| {
             let cell = text_for_spreadsheets(cell, NAMES.contains(&head));
             if cell.contains([',', '"', '\n']) {
@@ -44,10 +49,9 @@ impl Table {
             }
         };
         let line = |cells: Vec<String>| cells.join(",") + "\n";
-        let head = line(self.head.iter().map(|name| cell("", name)).collect());
         let rows =
             self.rows.iter().map(|row| line(self.head.iter().zip(row).map(|(head, text)| cell(head, text)).collect()));
-        head + &rows.collect::<String>()
+        rows.collect()
     }
 }
 
@@ -57,7 +61,7 @@ pub(super) fn plain(cell: String) -> String {
 }
 
 /// Columns with names and keys from outside. A spreadsheet must not read them as numbers either.
-const NAMES: [&str; 4] = ["CLIENT", "PREFIX", "RULE", "LEVEL"];
+const NAMES: [&str; 5] = ["CLIENT", "KEY", "PREFIX", "RULE", "LEVEL"];
 
 /// Protects a cell from spreadsheets, which would run a text that looks like a formula. A leading apostrophe makes it
 /// text.

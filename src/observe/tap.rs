@@ -7,21 +7,33 @@ use serde_json::Value;
 use super::{
     arguments::{Arguments, OutputFormat},
     request::{self, parse_json},
-    table::{bytes, plain, print},
+    table::{Table, bytes, plain, print},
 };
 use crate::flags::Problem;
 
 /// `forebay tap`: prints a line for each request, until the gateway or the reader closes the connection.
 pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
     let arguments = Arguments::read(args)?;
-    for line in request::stream(&arguments.endpoint, "tap")?.lines() {
+    let events = request::stream(&arguments.endpoint, "tap")?;
+    if arguments.output == OutputFormat::Csv && print(&Table::new(&CSV_HEAD).csv()) != ExitCode::SUCCESS {
+        return Ok(ExitCode::SUCCESS);
+    }
+    for line in events.lines() {
         let line = line.map_err(|error| Problem::new(format!("lost the connection to the gateway: {error}")))?;
         let event: Value = parse_json(&line)?;
         if !arguments.wants(&event) {
             continue;
         }
-        let line = if arguments.output == OutputFormat::Json { line } else { format_event(&event) };
-        if print(&format!("{line}\n")) != ExitCode::SUCCESS {
+        let line = match arguments.output {
+            OutputFormat::Json => line + "\n",
+            OutputFormat::Table => format_event(&event) + "\n",
+            OutputFormat::Csv if event["missed"].is_u64() => {
+                eprintln!("tap: {} requests were left out", event["missed"]);
+                continue;
+            }
+            OutputFormat::Csv => csv_row(&event),
+        };
+        if print(&line) != ExitCode::SUCCESS {
             return Ok(ExitCode::SUCCESS);
         }
     }
@@ -31,6 +43,25 @@ pub fn tap(args: &[String]) -> Result<ExitCode, Problem> {
 
 fn unquoted(value: &Value) -> String {
     plain(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+}
+
+const CSV_HEAD: [&str; 9] = ["ms", "RPC", "CLIENT", "KEY", "BYTES", "CODE", "RULE", "REFUSED BY", "RETRY ms"];
+
+fn csv_row(event: &Value) -> String {
+    let cell = |value: &Value| if value.is_null() { String::new() } else { unquoted(value) };
+    let mut table = Table::new(&CSV_HEAD);
+    table.row([
+        format!("{:.3}", event["tookMicros"].as_f64().unwrap_or(0.0) / 1000.0),
+        cell(&event["rpc"]),
+        cell(&event["client"]),
+        cell(&event["key"]),
+        cell(&event["bytes"]),
+        cell(&event["code"]),
+        cell(&event["rule"]),
+        cell(&event["refused"]["by"]),
+        cell(&event["refused"]["retryAfterMillis"]),
+    ]);
+    table.csv_rows()
 }
 
 /// Formats a tap event as one line.
@@ -63,6 +94,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_key_stays_text_in_csv() {
+        let event =
+            json!({"client": "user=a,b", "rpc": "Put", "key": "-1", "tookMicros": 1500, "bytes": 9, "code": "Ok"});
+        assert_eq!(csv_row(&event), "1.500,Put,\"user=a,b\",'-1,9,Ok,,,\n");
+    }
 
     #[test]
     fn events_are_formatted_and_filtered() {
