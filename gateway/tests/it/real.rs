@@ -8,7 +8,7 @@ use std::{future::Future, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{
-    Api,
+    Api, Body,
     listener::{Drain, ListenerLimits, serve},
 };
 use forebay_gateway::Config;
@@ -151,6 +151,19 @@ async fn unary_calls_and_their_errors() {
         answers
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_without_a_message_fails_at_once() {
+    for release in RELEASES {
+        let Some(etcd) = Etcd::start(release).await else { continue };
+        let api = gateway(&etcd, Config::default()).await;
+        for method in ["KV/Put", "KV/Range", "KV/Txn", "Lease/LeaseLeases"] {
+            let empty = with_body(&format!("/etcdserverpb.{method}"), Body::empty());
+            let answer = timeout(Duration::from_secs(5), call(&api, empty)).await.expect("a response in time");
+            assert_ne!(answer.status().0, 0, "etcd {release}, {method}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

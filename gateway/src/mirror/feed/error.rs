@@ -55,9 +55,10 @@ const DENIALS: [Error; 5] =
 /// The text of [`Error::AuthOldRevision`] in etcd 3.5.1.
 const OLD_REVISION_IN_3_5_1: &str = "auth: revision in header is old";
 
-/// Returns the status for the reason of a cancelled watch, if the reason is a denied permission.
+/// Returns the status for the text of an error or of a cancelled watch, if it is a denied permission.
 pub(crate) fn denial(reason: &str) -> Option<Status> {
-    DENIALS.iter().find(|error| reason.ends_with(error.message())).map(|error| (*error).into())
+    let known = DENIALS.into_iter().find(|error| reason.ends_with(error.message()));
+    known.or(reason.ends_with(OLD_REVISION_IN_3_5_1).then_some(Error::AuthOldRevision)).map(Status::from)
 }
 
 impl FeedError {
@@ -84,11 +85,24 @@ impl FeedError {
 impl From<Status> for FeedError {
     /// Classifies the status of a failed call.
     fn from(status: Status) -> FeedError {
-        let is_auth = DENIALS.iter().any(|error| status.message() == error.message());
         match status.code() {
             Code::OutOfRange if status.message() == Error::Compacted.message() => FeedError::Compacted,
-            _ if is_auth || status.message() == OLD_REVISION_IN_3_5_1 => FeedError::Unauthorised(status),
+            _ if denial(status.message()).is_some() => FeedError::Unauthorised(status),
             _ => FeedError::Unreachable(status),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_denial_is_recognized_in_a_call_and_in_a_cancelled_watch() {
+        let texts = [(Error::PermissionDenied.message(), true), (OLD_REVISION_IN_3_5_1, true), ("no leader", false)];
+        for (text, is_denial) in texts {
+            assert_eq!(denial(&format!("rpc error: code = Unknown desc = {text}")).is_some(), is_denial, "{text}");
+            assert_eq!(matches!(Status::unknown(text).into(), FeedError::Unauthorised(_)), is_denial, "{text}");
         }
     }
 }

@@ -83,7 +83,7 @@ impl Upload {
                 Err(error) => return Poll::Ready(Some(Err(CallFailure::from_body(error)))),
             };
             // Trailers are dropped: gRPC requests have none, and etcd ignores them.
-            let Ok(piece) = frame.into_data() else { continue };
+            let Some(piece) = frame.into_data().ok().filter(|piece| !piece.is_empty()) else { continue };
             if let Err(status) = self.measure(&piece) {
                 return Poll::Ready(Some(Err(CallFailure::Refused(status))));
             }
@@ -93,10 +93,12 @@ impl Upload {
     }
 
     /// Returns the whole body, if it was read completely and is a single piece.
+    ///
+    /// An empty body is left out, so that a DATA frame ends it. etcd never answers a call that ends with its headers.
     pub(crate) fn take_whole(&mut self) -> Option<Bytes> {
-        let kept = self.kept.as_ref().filter(|kept| self.ended && self.replayed == 0 && kept.len() <= 1)?;
-        self.replayed = kept.len();
-        Some(kept.first().cloned().unwrap_or_default())
+        let [piece] = self.kept.as_deref().filter(|_| self.ended && self.replayed == 0)? else { return None };
+        self.replayed = 1;
+        Some(piece.clone())
     }
 
     /// Returns whether everything was handed out.
