@@ -25,10 +25,11 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
 /// Each file: name, content type, content.
-const FILES: [(&str, &str, &str); 4] = [
+const FILES: [(&str, &str, &str); 5] = [
     ("", "text/html; charset=utf-8", include_str!("console/index.html")),
     ("console.js", "text/javascript; charset=utf-8", include_str!("console/console.js")),
     ("editor.js", "text/javascript; charset=utf-8", include_str!("console/editor.js")),
+    ("values.js", "text/javascript; charset=utf-8", include_str!("console/values.js")),
     ("console.css", "text/css; charset=utf-8", include_str!("console/console.css")),
 ];
 
@@ -79,8 +80,8 @@ mod tests {
 
     #[test]
     fn the_console_loads_nothing_external_and_never_renders_data_as_markup() {
-        let [(_, _, page), (_, _, script), (_, _, editor), (_, _, style)] = FILES;
-        let script = &[script, editor].concat();
+        let [(_, _, page), (_, _, script), (_, _, editor), (_, _, values), (_, _, style)] = FILES;
+        let script = &[script, editor, values].concat();
         // The SVG namespace looks like an address, but nothing is loaded from it.
         let addresses = |text: &str| text.replace("http://www.w3.org/2000/svg", "").contains("://");
         assert!(!addresses(page) && !addresses(script) && !addresses(style));

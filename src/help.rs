@@ -165,7 +165,8 @@ asks a gateway, or reads a recording of `forebay tap -o json`. `apply --dry-run`
 starting point for your own.
 `schema` prints the JSON schema.
 
-Exit status: 0; 1 if a file is invalid, or `diff` found a difference; 2 if the command line is invalid.
+Exit status: 0; 1 if a file is invalid; 2 if the command line is invalid. `diff` exits with 1 if the files differ, and
+with 2 if one is invalid.
 ";
     page(usage, &policy_command::explain::flags(), policy_command::explain::ExplainSettings::default())
 }

@@ -79,8 +79,8 @@ pub(crate) struct AdmissionState {
     pub(crate) identities: Identities,
     logins: LoginLimiter,
     pub(crate) sizes: Mutex<SizeEstimates>,
-    /// The text of the policy file when it was last read.
-    pub(crate) policy_text: Mutex<Option<String>>,
+    /// The text of the policy file when it was last read, or why that failed.
+    pub(crate) policy_text: Mutex<Option<Result<String, String>>>,
     /// The watches that clients have open, whether the mirror or the upstream serves them.
     pub(crate) watch_counts: Mutex<WatchCounts>,
     pub(crate) memory: MemoryLimiter,

@@ -5,8 +5,8 @@
 //!
 //! - Writes and linearizable reads: their responses cannot be older, unless the upstream was restored to an older
 //!   state. Then everything known about the upstream is discarded.
-//! - Serializable reads: the read is sent again as a linearizable one, and fails without a quorum. RangeStream sends
-//!   its revision last, so it is sent as a linearizable read at once.
+//! - Serializable reads: the read is sent again as a linearizable one, and fails without a quorum. So is one for a
+//!   revision that the member lacks. RangeStream sends its revision last, so it is sent as a linearizable read at once.
 //! - Other unary calls that any member may answer: the header gets the highest known revision.
 //! - Calls about one member: the header keeps that member's own revision.
 //! - Renewals of leases: as those other unary calls.
@@ -40,6 +40,7 @@ use crate::{
         call::{Call, CallFailure, Handler, SkippableLayer},
     },
     response::{
+        self,
         header::{header, raise_revision, read_header, with_revision},
         message_filter::{MessageFilter, StreamPart},
     },
@@ -231,6 +232,8 @@ impl RevisionTracker {
         let (response_header, response) = read_header(inner.handle(Box::new(Call { request, ..*call })).await?).await?;
         match response_header {
             Some(response_header) if is_older(&response_header, &before) => {}
+            // The client may have the revision from another member. An error has no header that would show the lag.
+            None if response::status_text(response.headers()) == Error::FutureRev.message() => {}
             response_header => {
                 response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
                 return Ok(response);

@@ -14,6 +14,8 @@ pub struct RateLimit {
     pub rate: Rate,
     /// At least 1.
     pub burst: u64,
+    /// The rate in the policy. `rate` is less if several gateways divide it.
+    pub configured: Rate,
 }
 
 impl RateLimit {
@@ -28,40 +30,57 @@ impl RateLimit {
 pub struct Bucket {
     /// The time at which the bucket is full again, if nothing more is taken.
     full_at: Instant,
+    /// The rate in the policy when `full_at` was computed.
+    configured: Option<Rate>,
 }
 
 impl Bucket {
     /// Creates a full bucket.
     pub fn new(now: Instant) -> Bucket {
-        Bucket { full_at: now }
+        Bucket { full_at: now, configured: None }
+    }
+
+    /// The time until the bucket is full. If the policy has another rate now, what is missing comes back at that rate,
+    /// but a lower rate does not turn it into a debt.
+    fn missing(&self, now: Instant, pace: RateLimit) -> Duration {
+        let missing = self.full_at.saturating_duration_since(now);
+        let Some(old) = self.configured.filter(|old| *old != pace.configured) else { return missing };
+        let each = |rate: Rate| rate.period().as_secs_f64() / rate.amount() as f64;
+        let converted = Duration::try_from_secs_f64(missing.as_secs_f64() * each(pace.configured) / each(old));
+        converted.unwrap_or(Duration::MAX).min(missing.max(pace.rate.time_for(pace.burst)))
+    }
+
+    /// Returns the time at which the bucket is full, and continues at this rate.
+    fn full_at(&mut self, now: Instant, pace: RateLimit) -> Instant {
+        *self = Bucket { full_at: now + self.missing(now, pace), configured: Some(pace.configured) };
+        self.full_at
     }
 
     /// The time until `cost` may be taken; zero if it may be taken now. A cost above the burst needs a full bucket.
     pub fn wait(&self, now: Instant, pace: RateLimit, cost: u64) -> Duration {
         let needed = pace.rate.time_for(cost.min(pace.burst));
-        let missing = self.full_at.saturating_duration_since(now);
-        (missing + needed).saturating_sub(pace.rate.time_for(pace.burst))
+        (self.missing(now, pace) + needed).saturating_sub(pace.rate.time_for(pace.burst))
     }
 
     /// Takes `cost`, even if the bucket does not contain it yet. This is then a reservation: the caller must first wait
     /// for the time that [`Bucket::wait`] returned before.
     pub fn take(&mut self, now: Instant, pace: RateLimit, cost: u64) {
         let cost = pace.rate.time_for(pace.at_once(cost));
-        self.full_at = self.full_at.max(now) + cost;
+        self.full_at = self.full_at(now, pace) + cost;
     }
 
     /// Replaces the charge `predicted` by `actual`. The debt is limited to one burst below empty, so that one wrong
     /// prediction does not block a client for long.
     pub fn settle(&mut self, now: Instant, pace: RateLimit, predicted: u64, actual: u64) {
-        let taken = pace.at_once(predicted);
+        let (taken, full_at) = (pace.at_once(predicted), self.full_at(now, pace));
         if actual > taken {
             let deepest = now + pace.rate.time_for(pace.burst) * 2;
-            let charged = self.full_at.max(now) + pace.rate.time_for(pace.at_once(actual - taken));
+            let charged = full_at + pace.rate.time_for(pace.at_once(actual - taken));
             // Reservations may exceed the maximum debt, and they are kept.
-            self.full_at = charged.min(deepest.max(self.full_at));
+            self.full_at = charged.min(deepest.max(full_at));
         } else {
             let back = pace.rate.time_for(taken - actual);
-            self.full_at = self.full_at.checked_sub(back).unwrap_or(now).max(now);
+            self.full_at = full_at.checked_sub(back).unwrap_or(now).max(now);
         }
     }
 
@@ -73,7 +92,7 @@ impl Bucket {
     /// The amount that may be taken now; negative if the bucket is in debt.
     #[cfg(test)]
     pub(crate) fn level(&self, now: Instant, pace: RateLimit) -> i64 {
-        let missing = self.full_at.saturating_duration_since(now).as_nanos();
+        let missing = self.missing(now, pace).as_nanos();
         let missing = missing * u128::from(pace.rate.amount()) / pace.rate.period().as_nanos();
         let burst = i64::try_from(pace.burst).unwrap_or(i64::MAX);
         burst.saturating_sub(i64::try_from(missing).unwrap_or(i64::MAX))
@@ -88,7 +107,16 @@ mod tests {
     use crate::testing::start;
 
     fn pace(amount: u64, burst: u64) -> RateLimit {
-        RateLimit { rate: Rate::per_second(amount), burst }
+        RateLimit { rate: Rate::per_second(amount), burst, configured: Rate::per_second(amount) }
+    }
+
+    #[test]
+    fn another_rate_keeps_the_level_and_adds_no_debt() {
+        let start = start();
+        let mut bucket = Bucket::new(start);
+        bucket.take(start, pace(8, 100), 40);
+        assert_eq!([pace(1, 100), pace(64, 100)].map(|pace| bucket.level(start, pace)), [60, 60]);
+        assert_eq!(bucket.wait(start, pace(1, 10), 1), Duration::from_secs(1));
     }
 
     #[test]

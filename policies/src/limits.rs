@@ -420,7 +420,7 @@ fn rate_limit(rate: Option<Rate>, burst: Option<Quantity>, Share(millionths): Sh
     let rate = rate?;
     let burst = u128::from(burst.map_or(rate.amount_per_second(), |burst| burst.0));
     let burst = u64::try_from(burst * u128::from(millionths) / 1_000_000).unwrap_or(u64::MAX);
-    Some(RateLimit { rate: rate.part(millionths), burst: burst.max(1) })
+    Some(RateLimit { rate: rate.part(millionths), burst: burst.max(1), configured: rate })
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ impl SizeEstimates {
             objects = objects.saturating_add(count);
             bytes = bytes.saturating_add(count.saturating_mul(known?.object_bytes));
         }
-        (objects > 0).then(|| ExpectedObjects { objects, object_bytes: bytes / objects })
+        (!request.keys.is_empty()).then(|| ExpectedObjects { objects, object_bytes: bytes / objects.max(1) })
     }
 
     /// Learns from the response to a read of one range. `count` is the count in the response, which a limit does not
@@ -135,6 +135,14 @@ mod tests {
             Some(ExpectedObjects { objects: 1, object_bytes: 500 })
         );
         assert_eq!(sizes.expected(&read(&client, &[prefix::range(b"/r/")])), None);
+    }
+
+    #[test]
+    fn an_empty_prefix_is_known_to_be_empty() {
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
+        let locks = [prefix::range(b"/locks/")];
+        sizes.learn(&read(&client, &locks), ActualCost::default(), Some(0));
+        assert_eq!(sizes.expected(&read(&client, &locks)), Some(ExpectedObjects { objects: 0, object_bytes: 0 }));
     }
 
     #[test]

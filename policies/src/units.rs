@@ -110,7 +110,7 @@ impl Rate {
     }
 
     fn parse(text: &str) -> Result<Rate, String> {
-        let Some((amount, period)) = text.split_once('/') else {
+        let Some((number, period)) = text.split_once('/') else {
             return Err(format!("invalid rate {text:?}; write one like 5/s, 300/m or 50MiB/s"));
         };
         let period = match period {
@@ -119,7 +119,14 @@ impl Rate {
             "h" => 3600,
             other => return Err(format!("invalid rate {text:?}: the period must be s, m or h, not {other:?}")),
         };
-        match Quantity::parse(amount)?.0 {
+        let (mut amount, mut period) = (Quantity::parse(number)?.0, period);
+        // A fraction needs a longer period: 0.5/s is 30/m.
+        let mut exact = number.parse::<f64>().unwrap_or(0.0);
+        while period < 3600 && (exact - exact.round()).abs() > 1e-7 {
+            (exact, period) = (exact * 60.0, period * 60);
+            amount = exact.round() as u64;
+        }
+        match amount {
             0 => Err(format!("rate {text:?} must be above 0; to refuse requests, use mode and onLimit")),
             amount => Ok(Rate { amount, period: Duration::from_secs(period) }),
         }
@@ -325,5 +332,15 @@ mod tests {
         }
         assert_eq!(Percent::parse("80%"), Ok(Percent(80)));
         assert!(Percent::parse("101%").is_err() && Percent::parse("80").is_err());
+    }
+
+    #[test]
+    fn a_rate_keeps_its_fraction() {
+        for (text, same) in
+            [("1.9/s", "114/m"), ("0.5/s", "30/m"), ("0.01/s", "36/h"), ("2.0/s", "2/s"), ("1.5k/s", "1500/s")]
+        {
+            assert_eq!(Rate::parse(text), Ok(Rate::parse(same).expect("a rate")), "{text}");
+        }
+        assert!(Rate::parse("0.0001/s").is_err());
     }
 }

@@ -1,9 +1,14 @@
 // The console. All data comes from pages of the same port: /metrics, /health, /forebay/v1/ and the JSON API. Keys,
 // values and client names are untrusted, so they are added to the page only as text nodes, never as markup.
 import { policyEditor } from './editor.js';
+import { changeLines, decoder, kubernetes, valueLines } from './values.js';
 
 const EVERY_MS = 2000;
 const KEPT = 300;
+// A refresh that takes longer is reported, so that old figures do not pass for current ones.
+const LATE_MS = 8000;
+// All paths are relative, so that a proxy may serve the port under any path.
+const ROOT = '../';
 // Table cells with more characters may be broken into lines.
 const LONG = 28;
 // The overview names the refusals of this many seconds.
@@ -170,12 +175,12 @@ const shownTime = seconds => (Number.isNaN(seconds) ? 'none lately' : lasting(se
 let adminToken = null;
 
 function admin(path, options = {}) {
-  return fetch(`/forebay/v1/${path}`, adminToken ? { ...options, headers: { authorization: `Bearer ${adminToken}` } } : options);
+  return fetch(`${ROOT}forebay/v1/${path}`, adminToken ? { ...options, headers: { authorization: `Bearer ${adminToken}` } } : options);
 }
 
 async function get(path) {
-  const response = await fetch(path, { headers: { accept: 'application/json' } });
-  if (!response.ok) throw Object.assign(new Error(`${path}: ${response.status}`), { status: response.status });
+  const response = await fetch(ROOT + path, { headers: { accept: 'application/json' } });
+  if (!response.ok) throw Object.assign(new Error(`/${path}: ${response.status}`), { status: response.status });
   return response;
 }
 
@@ -188,15 +193,14 @@ async function adminPage(page) {
 async function refresh() {
   try {
     const [text, health, doctor] = await Promise.all([
-      get('/metrics').then(response => response.text()),
-      fetch('/health').then(async response => ({ ok: response.ok, ...(await response.json()) })).catch(() => null),
+      get('metrics').then(response => response.text()),
+      fetch(`${ROOT}health`).then(async response => ({ ok: response.ok, ...(await response.json()) })).catch(() => null),
       admin('doctor').then(response => (response.ok ? response.json() : null)).catch(() => null),
     ]);
     state.samples.push(new Sample(parseMetrics(text), Date.now()));
     if (state.samples.length > KEPT) state.samples.shift();
     state.health = health;
     state.doctor = doctor;
-    state.error = null;
     // Only a gateway has these admin pages.
     if (isGateway()) {
       [state.top, state.quota, state.policy, state.history, state.refusals] = await Promise.all(['top', 'quota', 'policy', 'history', 'refusals'].map(adminPage));
@@ -207,6 +211,7 @@ async function refresh() {
         state.budgets.set(name, seen.slice(-KEPT));
       }
     }
+    state.error = null;
   } catch (error) {
     state.error = error;
   }
@@ -270,7 +275,7 @@ const DETAILS = { mirror: 'watches', quotas: 'policy', policy: 'policy', load: '
 /** Lists current problems, the worst first, each with a link to its details and a command that helps. */
 function problems() {
   const doctor = state.doctor;
-  if (!doctor) return card('Current problems', '', el('p', { class: 'soft' }, 'not known: this port does not report them'));
+  if (!doctor) return card('Current problems', '', el('p', { class: 'soft' }, state.isForbidden ? 'not known without the admin token' : 'not known: this port does not report them'));
   const refused = recentRefusals();
   if (!doctor.findings.length && !refused.length) return el('section', { class: 'fine' }, el('span', { class: 'good' }, 'Everything is fine.'), ' ', el('span', { class: 'soft' }, 'No member is down, and space, quotas, mirror and backups raise no concern.'));
   const items = isFailure => doctor.findings.filter(finding => (finding.verdict === 'FAIL') === isFailure).map(finding => problem(finding, true));
@@ -407,8 +412,9 @@ function act(title, warning, doing) {
 
 function changeMode(rule) {
   const mode = rule.mode === 'Enforce' ? 'Shadow' : 'Enforce';
-  const effect = mode === 'Enforce' ? `${rule.name} holds requests to its limits from now on` : `${rule.name} only counts from now on, and limits no request`;
-  act(mode === 'Enforce' ? 'Enforce this rule' : 'Only count', `${effect}, on this gateway, until it loads its policy file again.`, async () => {
+  const effect = mode === 'Enforce' ? `${rule.name} holds requests to its limits from now on` : `${rule.name} only counts from now on`;
+  const instead = mode === 'Shadow' ? ' The next rule that matches a request then handles it, and its limits may be lower.' : '';
+  act(mode === 'Enforce' ? 'Enforce this rule' : 'Only count', `${effect}, on this gateway, until its policy file changes or it restarts.${instead}`, async () => {
     const response = await admin(`policy/mode?${new URLSearchParams({ rule: rule.name, mode })}`, { method: 'POST' });
     if (!response.ok) throw new Error(await response.text());
     return `${rule.name}: ${mode}`;
@@ -501,8 +507,9 @@ function policy() {
   const rules = (state.policy?.rules || []).toSorted((a, b) => a.builtIn - b.builtIn);
   const amount = (budget, value) => (/bytes/i.test(budget.resource) ? number(value, bytes(value)) : value);
   const unused = [...warn.keys()].filter(name => !state.quota.budgets.some(budget => budget.quota === name));
-  const quotas = table(['QUOTA', 'PREFIX', 'USED', 'HARD', 'RESOURCE', '', 'FULL'],
-    budgets.map(budget => [budget.quota, budget.prefix, amount(budget, budget.used), amount(budget, budget.hard), budget.resource, meter(budget.used / Math.max(budget.hard, 1), warn.get(budget.quota)), timeToFull(budget)]),
+  const modes = new Map((state.quota?.quotas || []).map(quota => [quota.quota, quota.mode]));
+  const quotas = table(['QUOTA', 'MODE', 'PREFIX', 'USED', 'HARD', 'RESOURCE', '', 'FULL'],
+    budgets.map(budget => [budget.quota, modes.get(budget.quota) ?? '', budget.prefix, amount(budget, budget.used), amount(budget, budget.hard), budget.resource, meter(budget.used / Math.max(budget.hard, 1), warn.get(budget.quota)), timeToFull(budget)]),
     state.quota ? 'the policy has no quotas' : needsGateway());
   return [
     card('Quotas', '', (budgets.length > 0 || !unused.length) && quotas, unused.length > 0 && el('p', { class: 'soft' }, `Nothing is counted yet for ${unused.join(', ')}.`)),
@@ -510,7 +517,7 @@ function policy() {
       table(['RULE', 'MODE', 'LEVEL', 'LET IN', 'REFUSED', 'WOULD REFUSE', ...(adminToken ? [''] : [])], rules.map(rule => [rule.builtIn ? `${rule.name} (built in)` : rule.name, rule.mode, rule.level, rule.admitted, alarming(rule.refused), rule.shadowRefused,
         ...(adminToken ? [rule.builtIn ? '' : el('button', { class: 'link', onclick: () => changeMode(rule) }, rule.mode === 'Enforce' ? 'only count' : 'enforce')] : [])]), needsGateway())),
     card('Priority levels', 'w4', table(['LEVEL', 'SEATS', 'NOMINAL', 'WAITING'], (state.policy?.levels || []).map(level => [level.name + (level.exempt && level.name !== 'exempt' ? ' (exempt)' : ''), level.seats, level.nominalSeats, level.waiting]), needsGateway())),
-    card('What would happen to a request?', '', dryRun()),
+    card('What would happen to a request?', '', isGateway() ? dryRun() : el('p', { class: 'soft' }, needsGateway())),
   ];
 }
 
@@ -531,12 +538,12 @@ function dryRun() {
 }
 
 // The editor is made once, so that its text stays while the operator looks at other views.
-let editorCards = null;
+let openEditor = null;
 
 function editor() {
   if (!state.policy) return [card('Policy editor', '', el('p', { class: 'soft' }, needsGateway()))];
-  editorCards ??= policyEditor({ el, card, table, lasting, admin });
-  return editorCards;
+  openEditor ??= policyEditor({ el, card, table, lasting, admin });
+  return openEditor();
 }
 
 function watches() {
@@ -610,7 +617,7 @@ function maintenance() {
 
 // --- keys ------------------------------------------------------------------------------------------------------------
 
-const encoder = new TextEncoder(), decoder = new TextDecoder('utf-8', { fatal: true });
+const encoder = new TextEncoder();
 const toBase64 = data => btoa(Array.from(data, byte => String.fromCharCode(byte)).join(''));
 const fromBase64 = text => Uint8Array.from(atob(text || ''), c => c.charCodeAt(0));
 
@@ -618,7 +625,7 @@ const fromBase64 = text => Uint8Array.from(atob(text || ''), c => c.charCodeAt(0
 function shown(data) {
   try {
     const text = decoder.decode(data);
-    if (!/[\x00-\x1f\x7f\\]/.test(text)) return text;
+    if (!/[\x00-\x1f\x7f\\\ufeff]/.test(text)) return text;
   } catch { /* no text */ }
   return Array.from(data, byte => (byte > 0x1f && byte < 0x7f && byte !== 0x5c ? String.fromCharCode(byte) : `\\x${byte.toString(16).padStart(2, '0')}`)).join('');
 }
@@ -641,7 +648,7 @@ let token = null;
 async function call(method, body) {
   const headers = { 'content-type': 'application/json' };
   if (token) headers.authorization = token;
-  const response = await fetch(`/v3/${method}`, { method: 'POST', headers, body: JSON.stringify(body) });
+  const response = await fetch(`${ROOT}v3/${method}`, { method: 'POST', headers, body: JSON.stringify(body) });
   const text = await response.text();
   if (response.status === 404) throw new Error('this port has no API: open the console on a client port');
   let answer;
@@ -653,26 +660,31 @@ async function call(method, body) {
 const FOLDERS = 200;
 const view = { prefix: '', key: null, versions: [], against: null };
 
-/** Returns a row for each folder under a prefix. It requests one key for each folder, and never lists all keys. */
-async function listing(prefix) {
+/**
+ * Returns a row for each folder under a prefix, from the key `from` on. It requests one key for each folder, and never
+ * lists all keys. `next` is the first key that has no row.
+ */
+async function listing(prefix, from) {
   const start = toBytes(prefix), end = prefix ? behind(start) : new Uint8Array([0]);
-  let cursor = start.length ? start : new Uint8Array([0]);
+  let cursor = from ?? (start.length ? start : new Uint8Array([0]));
   const rows = [];
-  let left = null;
-  while (rows.length < FOLDERS) {
+  let left = null, total = null;
+  for (;;) {
     const answer = await call('kv/range', { key: toBase64(cursor), range_end: toBase64(end), limit: '1', keys_only: true });
     const remaining = Number(answer.count || 0);
     if (left !== null) rows[rows.length - 1].count = left - remaining;
     left = remaining;
+    total ??= remaining;
     if (!answer.kvs?.length) break;
     const key = fromBase64(answer.kvs[0].key);
+    if (rows.length === FOLDERS) return { rows, total, next: key };
     const slash = key.indexOf(0x2f, Math.max(start.length, 1));
     const isFolder = slash >= 0 && slash < key.length - 1;
-    rows.push({ name: shown(isFolder ? key.slice(0, slash + 1) : key), isFolder, count: 1 });
+    rows.push({ name: shown(isFolder ? key.slice(0, slash + 1) : key), isFolder, count: remaining });
     cursor = isFolder ? behind(key.slice(0, slash + 1)) : Uint8Array.from([...key, 0]);
     if (cursor.length === 1 && cursor[0] === 0) break;
   }
-  return { rows, total: rows.reduce((all, row) => all + row.count, 0), isCut: rows.length >= FOLDERS };
+  return { rows, total };
 }
 
 /** Returns up to 20 versions of a key, newest first. It stops at compacted revisions. */
@@ -696,101 +708,6 @@ async function versionsOf(key) {
   return versions;
 }
 
-// A small decoder for protocol buffers, which yields the fields of a message.
-function* fields(data) {
-  let at = 0;
-  const varint = () => {
-    let value = 0n;
-    for (let shift = 0n; ; shift += 7n) {
-      if (at >= data.length || shift > 63n) throw new Error('cut');
-      const byte = data[at++];
-      value |= BigInt(byte & 0x7f) << shift;
-      if (byte < 0x80) return value;
-    }
-  };
-  while (at < data.length) {
-    const tag = Number(varint());
-    const [field, kind] = [tag >>> 3, tag & 7];
-    if (field === 0) throw new Error('no field');
-    if (kind === 0) yield [field, varint()];
-    else if (kind === 2) {
-      const length = Number(varint());
-      if (at + length > data.length) throw new Error('cut');
-      yield [field, data.subarray(at, at += length)];
-    } else if (kind === 1 || kind === 5) {
-      const length = kind === 1 ? 8 : 4;
-      if (at + length > data.length) throw new Error('cut');
-      yield [field, data.subarray(at, at += length)];
-    } else throw new Error('no kind');
-  }
-}
-
-function outline(data, depth = 0) {
-  const lines = [];
-  for (const [field, value] of fields(data)) {
-    const indent = '  '.repeat(depth);
-    if (typeof value === 'bigint') { lines.push(`${indent}${field}: ${value}`); continue; }
-    let text = null;
-    try { text = decoder.decode(value); } catch { /* no text */ }
-    const printable = text !== null && !/[\x00-\x08\x0e-\x1f]/.test(text);
-    if (!printable && depth < 12) {
-      try { lines.push(`${indent}${field}:`, ...outline(value, depth + 1)); continue; } catch { lines.splice(lines.length); }
-    }
-    lines.push(`${indent}${field}: ${printable ? JSON.stringify(text) : `${value.length} bytes`}`);
-  }
-  return lines;
-}
-
-const first = (data, wanted) => { for (const [field, value] of fields(data)) if (field === wanted) return value; };
-
-/** Decodes a Kubernetes object: `k8s\0`, its type, and the object with its metadata as first field. Otherwise null. */
-function kubernetes(data) {
-  if (data.length < 4 || data[0] !== 0x6b || data[1] !== 0x38 || data[2] !== 0x73 || data[3] !== 0) return null;
-  try {
-    const text = value => (value ? decoder.decode(value) : '');
-    const body = data.subarray(4), kind = first(body, 1), raw = first(body, 2);
-    const meta = first(raw, 1);
-    return { apiVersion: text(first(kind, 1)), kind: text(first(kind, 2)), name: text(first(meta, 1)), namespace: text(first(meta, 3)), lines: outline(raw) };
-  } catch { return null; }
-}
-
-/** Converts a value to lines of text that can be read and compared. */
-function readable(data) {
-  const object = kubernetes(data);
-  if (object) return [`${object.apiVersion} ${object.kind} ${object.namespace ? `${object.namespace}/` : ''}${object.name}`, ...object.lines];
-  try {
-    const text = decoder.decode(data);
-    try { return JSON.stringify(JSON.parse(text), null, 2).split('\n'); } catch { /* no JSON */ }
-    if (!/[\x00-\x08\x0e-\x1f]/.test(text)) return text.split('\n');
-  } catch { /* no text */ }
-  const lines = [];
-  for (let at = 0; at < Math.min(data.length, 4096); at += 16) {
-    const row = Array.from(data.slice(at, at + 16));
-    lines.push(`${at.toString(16).padStart(6, '0')}  ${row.map(byte => byte.toString(16).padStart(2, '0')).join(' ').padEnd(47)}  ${row.map(byte => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : '.')).join('')}`);
-  }
-  return lines;
-}
-
-/** Compares two texts by their longest common subsequence. Long texts are shown as completely replaced. */
-function difference(before, after) {
-  if (before.length * after.length > 4e6) return [...before.map(line => ['cut', line]), ...after.map(line => ['add', line])];
-  const width = after.length + 1;
-  const common = new Uint32Array((before.length + 1) * width);
-  for (let a = before.length - 1; a >= 0; a--) {
-    for (let b = after.length - 1; b >= 0; b--) {
-      common[a * width + b] = before[a] === after[b] ? common[(a + 1) * width + b + 1] + 1 : Math.max(common[(a + 1) * width + b], common[a * width + b + 1]);
-    }
-  }
-  const lines = [];
-  let [a, b] = [0, 0];
-  while (a < before.length || b < after.length) {
-    if (a < before.length && b < after.length && before[a] === after[b]) { lines.push(['', before[a++]]); b++; }
-    else if (b < after.length && (a === before.length || common[a * width + b + 1] >= common[(a + 1) * width + b])) lines.push(['add', after[b++]]);
-    else lines.push(['cut', before[a++]]);
-  }
-  return lines;
-}
-
 function keys() {
   const list = el('div', { id: 'listing' }, el('p', { class: 'soft' }, 'reading'));
   const detail = el('div', { id: 'detail' }, el('p', { class: 'soft' }, 'choose a key'));
@@ -803,41 +720,49 @@ function keys() {
     } }, el('label', {}, 'user', el('input', { name: 'name', autocomplete: 'username' })), el('label', {}, 'password', el('input', { name: 'password', type: 'password', autocomplete: 'current-password' })), el('button', {}, 'Sign in'));
     return form;
   };
-  const open = async prefix => {
+  // Answers may overtake each other. Only that to the last question is shown.
+  let listings = 0, reads = 0;
+  const open = async (prefix, from) => {
+    const own = ++listings;
     view.prefix = prefix;
     input.value = prefix;
+    list.replaceChildren(el('p', { class: 'soft' }, 'reading'));
     try {
-      const { rows, total, isCut } = await listing(prefix);
+      const { rows, total, next } = await listing(prefix, from);
+      if (own !== listings) return;
       const up = prefix.replace(/[^/]*\/?$/, '');
       list.replaceChildren(
-        el('p', { class: 'soft' }, `${count(total)}${isCut ? ' or more' : ''} keys under ${prefix || 'everything'}`),
+        el('p', { class: 'soft' }, `${count(total)} ${from ? 'more ' : ''}keys under ${prefix || 'everything'}`),
         prefix ? el('p', {}, el('button', { class: 'link', onclick: () => open(up === prefix ? '' : up) }, `.. (${up || 'everything'})`)) : '',
-        table(['KEY', 'KEYS'], rows.map(row => [el('button', { class: 'link', onclick: () => (row.isFolder ? open(row.name) : show(row.name)) }, row.name), row.isFolder ? row.count : '']), 'no keys'));
-    } catch (error) { fail(list, error); }
+        table(['KEY', 'KEYS'], rows.map(row => [el('button', { class: 'link', onclick: () => (row.isFolder ? open(row.name) : show(row.name)) }, row.name), row.isFolder ? row.count : '']), 'no keys'),
+        next ? el('p', {}, el('button', { onclick: () => open(prefix, next) }, 'Next page')) : '');
+    } catch (error) { if (own === listings) fail(list, error); }
   };
   const show = async key => {
+    const own = ++reads;
     try {
-      Object.assign(view, { key, versions: await versionsOf(key), against: null });
+      const versions = await versionsOf(key);
+      if (own !== reads) return;
+      Object.assign(view, { key, versions, against: null });
       draw();
       // The value may be above the screen or, on a phone, below a long list.
       detail.scrollIntoView({ block: 'nearest' });
-    } catch (error) { fail(detail, error); }
+    } catch (error) { if (own === reads) fail(detail, error); }
   };
   const draw = (at = 0) => {
     const kv = view.versions[at];
     if (!kv) return detail.replaceChildren(el('p', { class: 'soft' }, 'the key is gone'));
     const data = fromBase64(kv.value), object = kubernetes(data);
     const older = view.versions[at + 1];
-    const lines = older ? difference(readable(fromBase64(older.value)), readable(data)) : readable(data).map(line => ['', line]);
-    const text = view.against === at ? lines : readable(data).map(line => ['', line]);
+    const lines = view.against === at ? changeLines(fromBase64(older.value), data) : valueLines(data);
     detail.replaceChildren(
       el('h2', {}, view.key),
-      object ? el('p', {}, el('strong', {}, object.kind), ` ${object.apiVersion}, ${object.namespace ? `${object.namespace}/` : ''}${object.name}`) : '',
+      object ? el('p', {}, el('strong', {}, object.kind), ` ${object.apiVersion}, ${object.name}`) : '',
       el('p', { class: 'soft' }, `${bytes(data.length)}, version ${kv.version}, created at ${kv.create_revision}, changed at ${kv.mod_revision}${kv.lease && kv.lease !== '0' ? `, lease ${BigInt(kv.lease).toString(16)}` : ''}`),
       el('div', { class: 'row', role: 'group', 'aria-label': 'versions' },
         view.versions.map((version, index) => el('button', { 'aria-pressed': String(index === at), onclick: () => draw(index) }, `v${version.version}`)),
         older ? el('button', { onclick: () => { view.against = view.against === at ? null : at; draw(at); } }, view.against === at ? 'show value' : `changes since v${older.version}`) : ''),
-      el('pre', { tabindex: 0 }, text.slice(0, 5000).map(([kind, line]) => (kind ? el('span', { class: kind }, `${kind === 'add' ? '+' : '-'} ${line}`) : `${line}\n`))));
+      el('pre', { tabindex: 0 }, lines.map(([kind, line]) => (kind ? el('span', { class: kind }, `${kind === 'add' ? '+' : '-'} ${line}`) : `${line}\n`))));
   };
   const input = el('input', { id: 'filter', type: 'search', size: 30, value: view.prefix, autocomplete: 'off', 'aria-label': 'prefix' });
   const form = el('form', { class: 'row', onsubmit: event => { event.preventDefault(); open(input.value); } }, el('label', {}, 'prefix', input), el('button', {}, 'Open'));
@@ -882,7 +807,9 @@ function draw(all) {
   const isSelecting = !getSelection().isCollapsed && $('main').contains(getSelection().anchorNode);
   if (now() && (all || (!isSelecting && (isLive || (name !== 'keys' && name !== 'editor' && !isTyping))))) {
     const scrolled = [...document.querySelectorAll('main .scroll')].map(part => part.scrollLeft);
+    const focusable = () => [...$('main').querySelectorAll('a, button, [tabindex]')], focused = all ? -1 : focusable().indexOf(document.activeElement);
     $('main').replaceChildren(...problemsOf(name), ...make().flat());
+    focusable()[focused]?.focus({ preventScroll: true });
     document.querySelectorAll('main .scroll').forEach((part, at) => { part.scrollLeft = scrolled[at] || 0; });
   } else if (!now() && state.error) {
     $('main').replaceChildren(card('No answer', '', el('p', { class: 'bad' }, state.error.message)));
@@ -901,7 +828,9 @@ function operator() {
 
 async function live() {
   if (!state.paused && !document.hidden) {
+    const late = setTimeout(() => { state.error = new Error(`nothing came within ${LATE_MS / 1000} s`); draw(false); }, LATE_MS);
     await refresh();
+    clearTimeout(late);
     draw(state.samples.length === 1);
   }
   setTimeout(live, EVERY_MS);
@@ -913,13 +842,15 @@ addEventListener('keydown', event => {
   const view = VIEWS[Number(event.key) - 1];
   if (view) location.hash = view[0];
   else if (event.key === '/') { event.preventDefault(); $('filter')?.focus(); }
-  else if (event.key === 'a') operator();
+  else if (event.key === 'a') { event.preventDefault(); operator(); }
   else if (event.key === 'p') { state.paused = !state.paused; draw(false); }
   else if (event.key === '?') {
     dialog('Keys', table(['KEY', ''], [...VIEWS.map(([, title], at) => [String(at + 1), title]), ['/', 'filter or prefix'], ['p', 'pause'], ['a', 'act as operator'], ['Esc', 'close'], ['?', 'this']].map(([key, text]) => [el('kbd', {}, key), text])));
   }
 });
 $('operator').addEventListener('click', operator);
+// The link's own target would select another view.
+document.querySelector('.skip').addEventListener('click', event => { event.preventDefault(); $('main').focus(); });
 $('where').textContent = location.host;
 $('nav').append(...VIEWS.map(([name, title], at) => el('a', { href: `#${name}` }, el('kbd', {}, String(at + 1)), ` ${title}`)));
 live();

@@ -40,9 +40,9 @@ spec:
 `;
 
 /**
- * Makes the cards of the editor.
+ * Makes the editor.
  * @param {Console} ui
- * @returns {HTMLElement[]}
+ * @returns {() => HTMLElement[]} A function that opens the editor and returns its cards.
  */
 export function policyEditor(ui) {
   const { el, card } = ui;
@@ -51,7 +51,11 @@ export function policyEditor(ui) {
   const trial = el('div', { id: 'trial', 'aria-live': 'polite' });
   const done = el('span', { class: 'soft', role: 'status' });
   const tryButton = el('button', { class: 'primary', onclick: () => show(trial, tryText), disabled: true }, 'Try on the last hour');
+  const origin = el('p', { class: 'warn', role: 'status' });
   let timer = 0;
+  /** The text that the editor began with, and the last one that was saved or copied. */
+  let loaded = '', exported = '';
+  const isEdited = () => text.value !== loaded && text.value !== exported;
 
   /**
    * Calls the operator's API, with a POST if there is a body.
@@ -103,7 +107,26 @@ export function policyEditor(ui) {
     return comparisonTables(ui, await ask('policy/try', file));
   }
 
+  /** Reads the gateway's file. Its line breaks are those that a text field returns. */
+  async function readFile() {
+    /** @type {{text: string | null, error?: string}} */
+    const file = await ask('policy/file');
+    if (file.text === null && file.error) throw new Error(file.error);
+    return file.text?.replace(/\r\n?/g, '\n') ?? null;
+  }
+
+  /** Warns if the file has changed, because the editor's text would undo that change. */
+  async function compareWithFile() {
+    const file = await readFile().catch(() => null);
+    if (file === text.value) [loaded, origin.textContent] = [file, ''];
+    else if (file !== null && file !== loaded && file !== exported) {
+      origin.textContent = 'The policy file has changed since this text was loaded. Putting this text in its place would undo that.';
+    }
+  }
+
   function save() {
+    compareWithFile();
+    exported = text.value;
     const href = URL.createObjectURL(new Blob([text.value], { type: 'application/yaml' }));
     el('a', { href, download: 'policy.yaml' }).click();
     URL.revokeObjectURL(href);
@@ -111,6 +134,8 @@ export function policyEditor(ui) {
   }
 
   async function copy() {
+    compareWithFile();
+    exported = text.value;
     try {
       await navigator.clipboard.writeText(text.value);
       done.textContent = 'Copied.';
@@ -122,15 +147,23 @@ export function policyEditor(ui) {
   }
 
   async function load() {
-    text.value = (await ask('policy/file')).text ?? EXAMPLE;
+    const before = text.value, file = await readFile();
+    if (text.value !== before) return [];
+    text.value = loaded = file ?? EXAMPLE;
+    origin.textContent = file === null ? 'This gateway has no policy file. The text is an example.' : '';
     edited();
     return [];
   }
 
-  show(checks, load);
+  addEventListener('beforeunload', event => { if (isEdited()) event.preventDefault(); });
   const buttons = el('div', { class: 'row' }, tryButton, el('button', { onclick: save }, 'Save as policy.yaml'),
     el('button', { onclick: copy }, 'Copy'), el('button', { onclick: () => show(checks, load) }, 'Discard changes'), done);
-  return [card('Policy file', 'w8', text, buttons), card('Checks', 'w4', checks), card('Dry run', '', trial)];
+  const cards = [card('Policy file', 'w8', origin, text, buttons), card('Checks', 'w4', checks), card('Dry run', '', trial)];
+  return () => {
+    if (text.value === loaded) show(checks, load);
+    else compareWithFile().then(() => show(checks, checkText));
+    return cards;
+  };
 }
 
 /**

@@ -69,7 +69,7 @@ fn exchange(
     }
     let mut text = String::new();
     let _ = reader.read_to_string(&mut text);
-    Err(failed(endpoint, &format!("{} {}", status.trim(), text.trim())))
+    Err(with_hint(format!("{endpoint} answered {} {}", status.trim(), text.trim())))
 }
 
 /// Returns the header with the admin token, or nothing if `FOREBAY_ADMIN_TOKEN` is not set.
@@ -79,7 +79,11 @@ pub(crate) fn authorization() -> String {
 }
 
 fn failed(endpoint: &str, error: &str) -> Problem {
-    Problem::new(format!("no answer from {endpoint}: {error}")).hint(
+    with_hint(format!("no answer from {endpoint}: {error}"))
+}
+
+fn with_hint(text: String) -> Problem {
+    Problem::new(text).hint(
         "give the client or metrics port of a local gateway, without TLS: --endpoint=127.0.0.1:2379. For a \
              remote gateway, or one with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its admin token",
     )

@@ -18,6 +18,7 @@ use crate::harness::tests;
 tests! {
     Heavy every_view_renders_without_errors;
     Heavy changes_need_the_admin_token;
+    Heavy the_keys_view_shows_what_is_stored;
     OwnCore the_first_paint_is_fast_on_a_desktop_and_on_a_phone;
     Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
 }
@@ -93,6 +94,39 @@ async fn every_view_renders_without_errors() -> anyhow::Result<()> {
     // A member's console has a different storage view than a gateway's.
     let (page, complaints) = open(chromium, &format!("http://{}/console/#storage", target.member), "1280,800")?;
     ensure!(complaints.is_empty() && page.contains("WAL fsyncs"), "{complaints:#?}\n{page}");
+    Ok(())
+}
+
+async fn the_keys_view_shows_what_is_stored() -> anyhow::Result<()> {
+    let chromium = &require_chromium()?;
+    require(&[TargetKind::Server])?;
+    let target = Target::start(TargetKind::Server, &[]).await?;
+    let mut kv = KvClient::new(session::connect(&target).await?);
+    let long = (0..6000).map(|line| format!("line {line}\n")).collect::<String>();
+    let values = [
+        ("/json", r#"{"id":9007199254740993,"n":[1.10,{}]}"#.to_owned()),
+        ("/long", long.clone()),
+        ("/long", long.replace("line 5900", "edited")),
+        ("\u{feff}/json", String::new()),
+    ];
+    let values = values.into_iter().map(|(key, value)| (key.to_owned(), value));
+    for (key, value) in values.chain((0..205).map(|n| (format!("/many/{n:03}"), String::new()))) {
+        kv.put(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await?;
+    }
+    let mut page = Page::open(chromium, (1280, 800), false, &format!("http://{}/console/#keys", target.client)).await?;
+    shows(&mut page, r"\xef\xbb\xbf/").await?;
+    page.eval("location.hash = 'keys=/json'").await?;
+    shows(&mut page, "{\n  \"id\": 9007199254740993,\n  \"n\": [\n    1.10,\n    {}\n  ]\n}").await?;
+    page.eval("location.hash = 'keys=/long'").await?;
+    shows(&mut page, "1001 lines are not shown").await?;
+    page.eval(&press("changes since v1")).await?;
+    shows(&mut page, "+ edited").await?;
+    ensure!(page.eval("document.querySelectorAll('#detail .add, #detail .cut').length").await? == 2);
+    page.eval("location.hash = 'keys:/many/'").await?;
+    shows(&mut page, "205 keys under /many/").await?;
+    page.eval(&press("Next page")).await?;
+    shows(&mut page, "5 more keys under /many/").await?;
+    ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
     Ok(())
 }
 
@@ -259,6 +293,14 @@ async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refuse
     page.eval(&format!("location.hash = 'refusals'; setInterval(() => {list}.catch(() => {{}}), 1000)")).await?;
     shows(&mut page, "what now?").await?;
     shows(&mut page, "ip=127.0.0.1").await?;
+
+    // A colleague changes the file. The editor keeps the operator's text, and warns.
+    fs::write(&policy, POLICY)?;
+    let loaded =
+        "fetch('../forebay/v1/policy').then(page => page.json()).then(policy => window.policyName = policy.name)";
+    page.until(&format!("({loaded}, window.policyName === 'control-plane')")).await?;
+    page.eval("location.hash = 'editor'").await?;
+    shows(&mut page, "The policy file has changed").await?;
     ensure!(page.complaints.is_empty(), "{:#?}", page.complaints);
     Ok(())
 }

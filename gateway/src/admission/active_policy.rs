@@ -29,7 +29,8 @@ pub(crate) struct ActivePolicy {
 
 impl ActivePolicy {
     pub(crate) fn new(mut policy: Policy, metrics: &AdmissionMetrics, previous: Option<&ActivePolicy>) -> ActivePolicy {
-        policy.seed = rand::rng().random();
+        // The seed decides the flows. With a new one, each client would get a new account.
+        policy.seed = previous.map_or_else(|| rand::rng().random(), |previous| previous.policy.seed);
         let identity_rules = IdentityRules::new(&policy);
         let seats = |initial| Seats::new(&policy.levels, GradientConfig { initial, ..GradientConfig::default() });
         let admitted = policy.rules.iter().map(|rule| metrics.admitted.with_label_values(&[&rule.name])).collect();

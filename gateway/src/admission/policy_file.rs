@@ -18,8 +18,8 @@ pub struct PolicyFile {
     path: PathBuf,
     /// True if rules and quotas only count what they would refuse.
     shadow: bool,
-    /// The text at the last read, if it succeeded.
-    text: Option<String>,
+    /// The text at the last read, or why that failed.
+    text: Option<Result<String, String>>,
 }
 
 /// The reasons why a file gives no policy.
@@ -65,19 +65,23 @@ impl PolicyFile {
     pub async fn reload(&mut self) -> Option<Result<Policy, PolicyError>> {
         let path = self.path.clone();
         let text = tokio::task::spawn_blocking(move || read(&path)).await.ok()?;
-        (text.as_ref().ok() != self.text.as_ref()).then(|| self.parse(text))
+        (self.text.as_ref() != Some(&comparable(&text))).then(|| self.parse(text))
     }
 
     /// Keeps and checks a text of the file, and logs its warnings.
     fn parse(&mut self, text: Result<String, PolicyError>) -> Result<Policy, PolicyError> {
-        self.text = None;
-        let loaded = file::load(self.text.insert(text?));
+        self.text = Some(comparable(&text));
+        let loaded = file::load(&text?);
         let loaded = loaded.map_err(|problems| PolicyError::Invalid { path: self.path.clone(), problems })?;
         for warning in &loaded.warnings {
             tracing::warn!(policy = %self.path.display(), "{warning}");
         }
         Ok(if self.shadow { loaded.policy.shadowed() } else { loaded.policy })
     }
+}
+
+fn comparable(text: &Result<String, PolicyError>) -> Result<String, String> {
+    text.as_ref().cloned().map_err(ToString::to_string)
 }
 
 fn read(path: &Path) -> Result<String, PolicyError> {

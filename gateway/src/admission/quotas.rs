@@ -9,6 +9,7 @@
 mod budget;
 mod byte_counts;
 mod byte_quotas;
+mod counting;
 mod guard;
 mod object_quotas;
 mod stored_objects;

@@ -50,7 +50,7 @@ impl Admission {
     pub fn operator_routes(&self, more: Router) -> Router {
         let page = |page: fn(&Admission) -> Value| get(move |State(admission)| async move { json(&page(&admission)) });
         let unknown = async || {
-            let known = "top, history, refusals, policy, policy/file, policy/check, policy/try, policy/mode, quota, explain, draft and tap";
+            let known = "top, history, refusals, policy, policy/file, quota, explain, draft and tap, and for POST policy/check, policy/try and policy/mode";
             text(StatusCode::NOT_FOUND, format_args!("no such route; there are {known}"))
         };
         let log = |request: &Request, _: &tracing::Span| {
@@ -62,7 +62,7 @@ impl Admission {
             .route("/forebay/v1/history", page(|admission| admission.0.reporter.recent.lock().load_json()))
             .route("/forebay/v1/refusals", page(|admission| admission.0.reporter.recent.lock().refusals_json()))
             .route("/forebay/v1/policy", page(|admission| admission.0.policy_status()))
-            .route("/forebay/v1/policy/file", page(|admission| json!({"text": *admission.0.policy_text.lock()})))
+            .route("/forebay/v1/policy/file", page(policy_file))
             .route("/forebay/v1/policy/check", post(policy_check).layer(limit.clone()).get(unknown))
             .route("/forebay/v1/policy/try", post(policy_trial).layer(limit).get(unknown))
             .route("/forebay/v1/policy/mode", post(change_mode).get(unknown))
@@ -109,6 +109,14 @@ async fn limit_rate(State(limiter): State<Arc<DefaultDirectRateLimiter>>, reques
         return ([(RETRY_AFTER, "1")], refusal).into_response();
     }
     next.run(request).await
+}
+
+fn policy_file(admission: &Admission) -> Value {
+    match &*admission.0.policy_text.lock() {
+        Some(Ok(text)) => json!({"text": text}),
+        Some(Err(error)) => json!({"text": null, "error": error}),
+        None => json!({"text": null}),
+    }
 }
 
 async fn quota(State(admission): State<Admission>) -> Response {

@@ -472,6 +472,18 @@ async fn a_policy_file_is_followed_and_a_broken_one_changes_nothing() {
     assert!(setup.metric("forebay_admission_policy_reloads_total") >= 3.0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_new_policy_keeps_what_a_client_has_used_and_a_higher_rate_applies_at_once() {
+    let limited = |requests| policy(&FIVE_A_SECOND.replace("5/s, burst: 5", requests));
+    let setup = Setup::new(Store::default(), limited("1/h"));
+    let passes = async || setup.call(from("10.0.0.1", get("a"))).await.status().0 == 0;
+    assert!(passes().await);
+    setup.gateway.admission().set_policy(limited("1/h"));
+    assert!(!passes().await);
+    setup.gateway.admission().set_policy(limited("10/s"));
+    assert!(passes().await);
+}
+
 /// Sends a request to the operator's API.
 async fn operate(gateway: &Gateway, request: forebay_edge::Request) -> forebay_edge::Response {
     forebay_edge::http::serve(&gateway.admission().operator_routes(axum::Router::new()), request).await

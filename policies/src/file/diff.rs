@@ -42,6 +42,13 @@ fn compare(path: String, old: &Json, new: &Json, into: &mut Vec<Difference>) {
                 let (old, new) = (find(a, name).map(|at| &a[at]), find(b, name).map(|at| &b[at]));
                 either(format!("{path}[{name}]"), old, new, into);
             }
+            // The first namespace that matches a client applies, so their order counts.
+            let order = |list: &[Json], other: &[Json]| {
+                list.iter().filter_map(name).filter(|name| find(other, name).is_some()).collect::<Vec<_>>().join(", ")
+            };
+            if path == "spec.namespaces" && order(a, b) != order(b, a) {
+                into.push(Difference::Changed { path: format!("order of {path}"), from: order(a, b), to: order(b, a) });
+            }
         }
         _ => into.push(Difference::Changed { path, from: text(old), to: text(new) }),
     }
@@ -84,6 +91,22 @@ mod tests {
     fn lines(new: &str) -> Vec<String> {
         let document = |text| load(text).unwrap_or_else(|problems| panic!("{problems:?}")).document;
         diff(&document(FULL), &document(new)).iter().map(Difference::to_string).collect()
+    }
+
+    #[test]
+    fn another_order_of_namespaces_is_a_difference() {
+        let document = |[first, second]: [&str; 2]| {
+            let entry = |name| format!("{{name: {name}, subjects: ['CN={name}*'], prefix: /{name}/}}");
+            let spec = format!("{{namespaces: [{}, {}]}}", entry(first), entry(second));
+            load(&format!("apiVersion: forebay.dev/v1alpha1\nkind: TrafficPolicy\nspec: {spec}"))
+                .expect("valid")
+                .document
+        };
+        let differences = diff(&document(["a", "b"]), &document(["b", "a"]));
+        assert_eq!(
+            differences.iter().map(Difference::to_string).collect::<String>(),
+            "~ order of spec.namespaces: a, b -> b, a"
+        );
     }
 
     #[test]

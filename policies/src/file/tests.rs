@@ -375,6 +375,12 @@ fn likely_mistakes_cause_warnings() {
 }
 
 #[test]
+fn a_wildcard_or_typographic_quotes_in_a_prefix_cause_warnings() {
+    let found = warnings(&spec("  flowRules: [{name: a, matchingPrecedence: 5, match: {touching: [/a/*, “/b/”]}}]"));
+    assert!(found.len() == 2 && found[0].contains("no wildcard") && found[1].contains("typographic"), "{found:#?}");
+}
+
+#[test]
 fn subjects_and_limits_that_never_apply_cause_warnings() {
     let text = spec(
         "  admin: [CN=*.example.com, listener=admin]

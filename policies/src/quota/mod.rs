@@ -21,6 +21,7 @@ use std::{fmt, ops::ControlFlow};
 use forebay_proto::KeyRange;
 
 use crate::{Quota, prefix};
+pub use kubernetes_write::KubernetesWrite;
 pub use ledger::{Ledger, QuotaDenial, Usage};
 pub use writes::{Branch, Writes};
 

@@ -26,7 +26,10 @@ pub(crate) struct BudgetUsage {
     pub(crate) hard: u64,
 }
 
-/// The prefix of the guard keys. If auth is enabled, clients need permission to write them.
+/// How long a count is used. Writes that bypass the gateway are missing in it.
+pub(super) const COUNT_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// The prefix of the guard keys.
 const GUARDS: &[u8] = b"forebay/quota/";
 
 /// The state of one budget.
@@ -42,9 +45,9 @@ pub(super) struct ObjectBudget {
     pub(super) guard_state: tokio::sync::Mutex<GuardState>,
 }
 
-/// The last known state of the guard; `None` at first.
+/// The last known state of the guard, and when the upstream counted the objects; `None` at first.
 #[derive(Debug, Default)]
-pub(super) struct GuardState(pub(super) Option<GuardedCount>);
+pub(super) struct GuardState(Option<(GuardedCount, Instant)>);
 
 /// The state of a budget at one revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,16 +66,25 @@ pub(super) struct CountedBudget {
 }
 
 impl GuardState {
+    /// The state that the upstream has just reported.
+    pub(super) fn counted(count: GuardedCount) -> GuardState {
+        GuardState(Some((count, Instant::now())))
+    }
+
+    pub(super) fn mod_revision(&self) -> i64 {
+        self.0.map_or(0, |(count, _)| count.mod_revision)
+    }
+
     /// Returns true if this number of keys fits for certain.
     pub(super) fn has_room(&self, keys: usize, limit: u64) -> bool {
-        self.0.is_some_and(|guarded_count| guarded_count.objects + keys as u64 <= limit)
+        self.0.is_some_and(|(count, at)| count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX)
     }
 
     /// Records a guarded write of this number of keys. Returns the highest possible number of objects.
     pub(super) fn written(&mut self, revision: i64, keys: usize) -> u64 {
-        let objects = self.0.map_or(0, |guarded_count| guarded_count.objects) + keys as u64;
-        self.0 = Some(GuardedCount { mod_revision: revision, objects });
-        objects
+        let (count, _) = self.0.as_mut().expect("invariant: a guarded write follows a count");
+        *count = GuardedCount { mod_revision: revision, objects: count.objects + keys as u64 };
+        count.objects
     }
 }
 

@@ -31,12 +31,8 @@ const SUCCESS: u32 = 2;
 const PUT_OP: u32 = 2;
 const TXN_OP: u32 = 4;
 
-/// The framed request that counts the objects of a budget.
-pub(super) fn count(budget: &ObjectBudget) -> Bytes {
-    grpc::encode(&count_of(&budget.range()))
-}
-
-fn count_of(range: &KeyRange) -> RangeRequest {
+/// The request that counts the keys in a range.
+pub(super) fn count_of(range: &KeyRange) -> RangeRequest {
     let (key, range_end) = key_and_range_end(range);
     RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }
 }
@@ -53,27 +49,23 @@ pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
     (if *range == KeyRange::all() { Bytes::from_static(b"\0") } else { key }, range_end)
 }
 
-/// The count in the response to [`count`].
-pub(super) fn counted(message: &Bytes) -> Option<u64> {
-    u64::try_from(RangeResponse::decode(message.clone()).ok()?.count).ok()
+/// The txns that read the state of each budget, and which of its keys exist.
+pub(super) fn read_states(budgets: &[(&ObjectBudget, &[&Bytes])]) -> Vec<TxnRequest> {
+    in_txns(budgets.iter().flat_map(|(budget, keys)| read_guard_ops(budget).into_iter().chain(count_key_ops(keys))))
 }
 
-/// The framed requests that read the state of each budget, and which of its keys exist.
-pub(super) fn read_states(budgets: &[(&ObjectBudget, &[&Bytes])]) -> Vec<Bytes> {
-    let mut ops = Vec::new();
-    for (budget, keys) in budgets {
-        ops.extend(read_guard_ops(budget));
-        let existing = keys.iter().map(|key| count_of(&KeyRange::Key((*key).clone())));
-        ops.extend(existing.map(|range| RequestOp { request: Some(Request::RequestRange(range)) }));
-    }
-    ops.chunks(OPS_MAX)
-        .map(|ops| grpc::encode(&TxnRequest { success: ops.to_vec(), ..TxnRequest::default() }))
-        .collect()
+/// The txns that read which of these keys exist.
+pub(super) fn read_keys(keys: &[&Bytes]) -> Vec<TxnRequest> {
+    in_txns(count_key_ops(keys))
 }
 
-/// The ranges in the response to a txn that only reads.
-pub(super) fn ranges(message: &Bytes) -> Option<Vec<RangeResponse>> {
-    ranges_of(TxnResponse::decode(message.clone()).ok()?.responses)
+fn count_key_ops(keys: &[&Bytes]) -> impl Iterator<Item = RequestOp> {
+    keys.iter().map(|key| RequestOp { request: Some(Request::RequestRange(count_of(&KeyRange::Key((*key).clone())))) })
+}
+
+fn in_txns(ops: impl Iterator<Item = RequestOp>) -> Vec<TxnRequest> {
+    let ops: Vec<RequestOp> = ops.collect();
+    ops.chunks(OPS_MAX).map(|ops| TxnRequest { success: ops.to_vec(), ..TxnRequest::default() }).collect()
 }
 
 /// Reads the responses to [`read_states`]. `keys` is the number of keys for each budget.
@@ -87,8 +79,9 @@ pub(super) fn parse_states(ranges: Vec<RangeResponse>, keys: &[usize]) -> Option
     found.collect()
 }
 
-fn ranges_of(responses: Vec<ResponseOp>) -> Option<Vec<RangeResponse>> {
-    let ranges = responses.into_iter().map(|ResponseOp { response }| match response? {
+/// The ranges in the response to a txn that only reads.
+pub(super) fn ranges(response: TxnResponse) -> Option<Vec<RangeResponse>> {
+    let ranges = response.responses.into_iter().map(|ResponseOp { response }| match response? {
         Response::ResponseRange(range) => Some(range),
         _ => None,
     });
@@ -146,7 +139,7 @@ pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option
         _ => {}
     })?;
     if !succeeded {
-        let mut ranges = ranges(message)?.into_iter();
+        let mut ranges = ranges(TxnResponse::decode(message.clone()).ok()?)?.into_iter();
         return (0..budgets)
             .map(|_| next_guarded_count(&mut ranges))
             .collect::<Option<Vec<_>>>()

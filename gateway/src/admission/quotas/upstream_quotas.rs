@@ -85,6 +85,7 @@ impl Admission {
     /// Sends the quotas to the upstream for as long as the future is polled.
     pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient) {
         let mut last_sent: Option<String> = None;
+        let mut has_looked_for_stored = false;
         loop {
             let active_policy = self.0.active_policy.load_full();
             let json = quotas_to_json(&enforced(&active_policy.policy));
@@ -109,6 +110,18 @@ impl Admission {
                     Err(status) if status.code() != Code::Unavailable => self.0.upstream_quotas.clear(),
                     Err(_) => {}
                 }
+            } else if !has_looked_for_stored && !active_policy.policy.quotas.is_empty() {
+                let response = send_quotas(gateway_client, &active_policy.policy, Bytes::new()).await;
+                has_looked_for_stored = !response.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
+                if response
+                    .is_ok_and(|response| quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()))
+                {
+                    tracing::warn!(
+                        key = format!("forebay/quotas/{}", stored_name(&active_policy.policy)),
+                        "this gateway only counts its quotas, but the cluster still enforces stored ones; to lift them, \
+                         delete the key"
+                    );
+                }
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
@@ -118,7 +131,10 @@ impl Admission {
     }
 }
 
+fn stored_name(policy: &Policy) -> &str {
+    if policy.name.is_empty() { DEFAULT_POLICY_NAME } else { &policy.name }
+}
+
 async fn send_quotas(gateway_client: &GatewayClient, policy: &Policy, quotas: Bytes) -> Result<HoldResponse, Status> {
-    let name = if policy.name.is_empty() { DEFAULT_POLICY_NAME } else { &policy.name };
-    gateway_client.unary(HOLD, &HoldRequest { policy: name.to_owned(), quotas }, REQUEST_TIMEOUT).await
+    gateway_client.unary(HOLD, &HoldRequest { policy: stored_name(policy).to_owned(), quotas }, REQUEST_TIMEOUT).await
 }

@@ -7,7 +7,7 @@ use forebay_edge::{Request, Response, Service, grpc};
 use forebay_gateway::{AdmissionConfig, Config, Gateway};
 use forebay_policies::Policy;
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
         RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
@@ -37,6 +37,8 @@ struct Keys {
     revision: i64,
     keys: BTreeMap<Bytes, (i64, i64)>,
     versions: BTreeMap<Bytes, i64>,
+    /// The number of reads and writes that were denied.
+    denied: usize,
 }
 
 impl Keys {
@@ -135,7 +137,14 @@ impl Service for TxnStore {
         let store = self.clone();
         Box::pin(async move {
             let path = request.uri().path().to_owned();
+            let has_token = request.headers().contains_key("token");
             let message = Reader::new(request.into_body()).next().await.unwrap();
+            // A user may use single keys under the quota. It may neither count them all nor use the guard.
+            let names = |text: &[u8]| message.windows(text.len()).any(|part| part == text);
+            if has_token && (names(b"/q0") || names(b"forebay/")) {
+                store.0.lock().denied += 1;
+                return grpc::refuse(Error::PermissionDenied.into());
+            }
             time::sleep(Duration::from_millis(1)).await;
             let response = store.answer(&path, message);
             time::sleep(Duration::from_millis(1)).await;
@@ -200,6 +209,48 @@ async fn many_writers_through_many_gateways_meet_the_limit_exactly() {
     let created: usize = join_all(writers).await.into_iter().sum();
     assert_eq!(created, store.0.lock().counted());
     assert_eq!(created, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn updates_near_the_limit_do_not_wait_for_each_other() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(1000, ""));
+    let keys: Vec<String> = (0..100).map(|number| format!("/q/{number}")).collect();
+    for key in &keys {
+        assert_eq!(put(&gateway, key).await.status().0, 0);
+    }
+    let began = time::Instant::now();
+    assert!(join_all(keys.iter().map(|key| put(&gateway, key))).await.iter().all(|answer| answer.status().0 == 0));
+    assert!(began.elapsed() < Duration::from_millis(20), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn objects_that_were_created_past_the_gateway_count() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(2, ""));
+    assert_eq!(put(&gateway, "/q/a").await.status().0, 0);
+    store.answer(PUT, put_of("/q/b").encode_to_vec().into());
+    time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(put(&gateway, "/q/c").await.status().0, 8);
+    assert_eq!(kubernetes(&gateway, "/q/c", 1).await.status().0, 0, "an update of a missing key creates nothing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_needs_permissions_only_for_its_own_keys() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(3, ""));
+    let running = gateway.clone();
+    tokio::spawn(async move { running.run(None).await });
+    time::sleep(Duration::from_secs(1)).await;
+    let put_as_user = async |number| {
+        let mut request = request(PUT, put_of(&format!("/q/{number}")).encode_to_vec());
+        request.headers_mut().insert("token", "alice".parse().unwrap());
+        call(&gateway.api(), request).await.status().0
+    };
+    let mut codes = join_all((0..5).map(put_as_user)).await;
+    codes.sort_unstable();
+    assert_eq!(codes, [0, 0, 0, 8, 8]);
+    assert!(store.0.lock().denied > 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -108,8 +108,15 @@ fn matches(matches: &Match, position: &CheckPosition, findings: &mut Findings) {
         );
     }
     for (key, prefixes) in [("keys", &matches.keys), ("touching", &matches.touching)] {
-        for (at, _) in prefixes.iter().enumerate().filter(|(_, prefix)| prefix.is_empty()) {
-            findings.warn(&position.key(key).index(at), "an empty prefix matches every key");
+        for (at, prefix) in prefixes.iter().enumerate() {
+            let position = position.key(key).index(at);
+            if prefix.is_empty() {
+                findings.warn(&position, "an empty prefix matches every key");
+            } else if prefix.contains('*') {
+                findings.warn(&position, "* is no wildcard in a prefix").hint("end the prefix before it");
+            } else if prefix.starts_with(['“', '”', '„', '‘', '’']) {
+                findings.warn(&position, "the typographic quotes are part of the prefix").hint("use \" or '");
+            }
         }
         if !prefixes.is_empty() && !matches.rpcs.is_empty() && !matches.rpcs.iter().any(|rpc| rpc.names_keys()) {
             findings.error(&position.key(key), "none of the rule's methods has keys, so the rule matches nothing");

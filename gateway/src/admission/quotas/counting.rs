@@ -1,0 +1,120 @@
+//! Asks an etcd how many objects a budget has, and which keys exist.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use forebay_edge::{Body, Response, grpc};
+use forebay_proto::{
+    etcdserverpb::RangeResponse,
+    methods::{Method, RANGE},
+};
+use futures::FutureExt as _;
+use http::HeaderMap;
+use prost::Message;
+use tokio::time::Instant;
+use tonic::Code;
+
+use super::{
+    budget::{COUNT_AGE_MAX, CountedBudget, ObjectBudget},
+    guard,
+};
+use crate::{
+    own_calls::gateway_client::GatewayClient,
+    request::{
+        admitted::AdmittedRequest,
+        call::{Call, CallFailure, Handler},
+    },
+    response,
+};
+
+/// The time limit for a read as the gateway's own user. The write's own limit is usually shorter.
+const OWN_READ_MAX: Duration = Duration::from_secs(2);
+
+/// The reasons why a read has no result.
+pub(super) enum ReadFailure {
+    /// The upstream returned this status.
+    Status(HeaderMap),
+    Call(CallFailure),
+}
+
+impl From<CallFailure> for ReadFailure {
+    fn from(failure: CallFailure) -> ReadFailure {
+        ReadFailure::Call(failure)
+    }
+}
+
+pub(super) fn invalid_response() -> CallFailure {
+    CallFailure::Broken("the upstream sent an invalid response".into())
+}
+
+/// Sends calls on behalf of one write, with the credentials of its client.
+pub(super) struct QuotaCaller<'a, S> {
+    pub(super) inner: &'a S,
+    /// Counts for a client that may write some keys of a budget, but may not read all of them.
+    pub(super) gateway_client: Option<&'a GatewayClient>,
+    pub(super) headers: HeaderMap,
+    pub(super) admitted: Arc<AdmittedRequest>,
+    pub(super) deadline: Option<Instant>,
+}
+
+impl<S: Handler> QuotaCaller<'_, S> {
+    pub(super) async fn call(&self, path: &str, frame: Bytes) -> Result<Box<Response>, CallFailure> {
+        let mut request = http::Request::new(Body::full(frame));
+        *request.method_mut() = http::Method::POST;
+        *request.uri_mut() = path.parse().expect("a method's path is a URI");
+        *request.headers_mut() = self.headers.clone();
+        let call = Call::new(Method::find(path), self.deadline, Some(Arc::clone(&self.admitted)), request);
+        self.inner.handle(call).boxed().await
+    }
+
+    async fn read_as_client<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, ReadFailure> {
+        let response = self.call(path, grpc::encode(request)).await?;
+        let (message, _) = response::unary(response).await?.map_err(ReadFailure::Status)?;
+        Ok(M::decode(message).map_err(|_| invalid_response())?)
+    }
+
+    /// Reads as the client, and as the gateway's user if the client lacks the permission.
+    async fn read<M: Message + Default>(&self, path: &'static str, request: &impl Message) -> Result<M, ReadFailure> {
+        match (self.read_as_client(path, request).await, self.gateway_client) {
+            (Err(ReadFailure::Status(status)), Some(own)) if grpc::code(&status) == Some(Code::PermissionDenied) => {
+                own.unary(path, request, OWN_READ_MAX).await.map_err(|_| ReadFailure::Status(status))
+            }
+            (read, _) => read,
+        }
+    }
+
+    /// The number of objects in a budget, from a fresh count.
+    pub(super) async fn counted(&self, budget: &ObjectBudget) -> Result<u64, ReadFailure> {
+        if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
+            return Ok(objects);
+        }
+        let response: RangeResponse = self.read(RANGE, &guard::count_of(&budget.range())).await?;
+        Ok(budget.count(response.count.cast_unsigned()))
+    }
+
+    /// Returns true if all these keys exist. Only the client asks, so that no refusal tells it about keys that it may
+    /// not read.
+    pub(super) async fn all_exist(&self, keys: &[&Bytes]) -> Result<bool, ReadFailure> {
+        for txn in guard::read_keys(keys) {
+            let ranges = guard::ranges(self.read_as_client(guard::TXN, &txn).await?).ok_or_else(invalid_response)?;
+            if ranges.iter().any(|range| range.count == 0) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads the counts, the guards, and which of the keys exist. If this needs more than one txn, a write in between
+    /// changes the guard, so the guarded write fails and is tried again.
+    pub(super) async fn read_states(
+        &self,
+        budgets: &[(&ObjectBudget, &[&Bytes])],
+    ) -> Result<Vec<CountedBudget>, ReadFailure> {
+        let mut ranges = Vec::new();
+        for txn in guard::read_states(budgets) {
+            ranges.extend(guard::ranges(self.read(guard::TXN, &txn).await?).ok_or_else(invalid_response)?);
+        }
+        let keys: Vec<_> = budgets.iter().map(|(_, keys)| keys.len()).collect();
+        Ok(guard::parse_states(ranges, &keys).ok_or_else(invalid_response)?)
+    }
+}
