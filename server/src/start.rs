@@ -120,7 +120,8 @@ pub async fn start_on(
         log.catch_up_with_db(&state.applied, state.term, &state.membership)?;
         if task_config.force_new_cluster {
             let peer_urls = task_config.advertise_peer_urls.clone();
-            log.force_new_cluster(state.applied.index, &MemberRecord { peer_urls, ..MemberRecord::default() })?;
+            let own = MemberRecord { peer_urls, ..MemberRecord::default() };
+            log.force_new_cluster(state.applied.index, &own, &state.membership.members)?;
         }
         Ok((log, db, state, repairs))
     })
@@ -329,11 +330,16 @@ fn repair_members(
     state: &mut StoredState,
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
-    if !history::may_have_stale_members(state) {
+    let may_be_stale = history::may_have_stale_members(state);
+    if !may_be_stale && (state.applied.conf_state.is_some() || state.applied.index == 0) {
         return Ok(Vec::new());
     }
     let Some((base, entries)) = log.entries()? else { return Ok(Vec::new()) };
     let from_log = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
+    // A file that etcd 3.4 began has no conf state, even after an upgrade. Raft would then count the changes in the log
+    // that were refused.
+    let stored = state.membership.conf_state();
+    let from_log = from_log.filter(|from_log| may_be_stale || from_log.conf_state() == stored);
     Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)))
 }
 

@@ -83,10 +83,16 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
         Ok(RoleExit::Stopped) => ExitCode::SUCCESS,
         Ok(RoleExit::Signalled(stop)) => signals::end_by(stop),
         Err(error) => {
-            logger.write(Level::Fatal, &format!("{} failed", role.name), &[("error", format!("{error:#}"))]);
+            logger.write(Level::Fatal, &format!("{} failed", role.name), &[("error", with_causes(&error))]);
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns the text of an error, followed by those of its causes that it does not quote itself.
+fn with_causes(error: &anyhow::Error) -> String {
+    let texts = error.chain().map(ToString::to_string);
+    texts.reduce(|all, cause| if all.contains(&cause) { all } else { format!("{all}: {cause}") }).unwrap_or_default()
 }
 
 /// Reports why a role does not run, and returns the exit status.

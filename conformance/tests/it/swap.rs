@@ -12,9 +12,9 @@ use forebay_conformance::{
     target::{Target, TargetKind, require},
 };
 use forebay_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, PutRequest,
-    StatusRequest, auth_client::AuthClient, downgrade_request::DowngradeAction, kv_client::KvClient,
-    maintenance_client::MaintenanceClient,
+    AuthRoleAddRequest, AuthUserAddRequest, CompactionRequest, DowngradeRequest, HashRequest, MemberAddRequest,
+    MemberListRequest, PutRequest, StatusRequest, auth_client::AuthClient, cluster_client::ClusterClient,
+    downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 
 use crate::{
@@ -30,6 +30,8 @@ tests! {
     Light etcd_3_7_and_the_server_take_turns = within(move_directory(Release::V3_7, true));
     Light the_server_goes_on_from_a_snapshot_of_etcd_3_4;
     Light a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_back;
+    Light etcd_3_6_goes_on_after_the_server_has_downgraded;
+    Light a_member_that_etcd_3_4_refused_to_add_gets_no_vote;
     Light random_histories_of_etcd_3_4_23 = histories(Release::V3_4, 121);
     Medium a_loaded_cluster_of_etcd_3_4_23_moves_here_and_back = moves_under_load(Release::V3_4);
     Light random_histories_of_etcd_3_5_1 = histories(Release::V3_5, 1);
@@ -148,6 +150,45 @@ async fn a_directory_that_four_releases_wrote_and_one_downgraded_moves_here_and_
             target.restart_as(kind, args).await?;
             assert_state_kept(&target, before, &format!("{kind} after the downgrade")).await?;
             write(&target, &format!("by {kind} in term {}", progress(&target).await?.term)).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn etcd_3_6_goes_on_after_the_server_has_downgraded() -> anyhow::Result<()> {
+    within(async {
+        let etcd = TargetKind::Etcd(Release::V3_6_14);
+        require(&[etcd, TargetKind::Server])?;
+        let mut target = Target::start(TargetKind::Server, &[]).await?;
+        write(&target, "with 3.7").await?;
+        storage_becomes(&target, "3.7.0").await?;
+        let downgrade = DowngradeRequest { action: DowngradeAction::Enable as i32, version: "3.6.0".into() };
+        MaintenanceClient::new(session::connect(&target).await?).downgrade(downgrade).await?;
+        storage_becomes(&target, "3.6.0").await?;
+        let before = read_state(&target).await?;
+        target.stop().await?;
+        target.restart_as(etcd, &[]).await?;
+        assert_state_kept(&target, before, "after the downgrade").await
+    })
+    .await
+}
+
+async fn a_member_that_etcd_3_4_refused_to_add_gets_no_vote() -> anyhow::Result<()> {
+    within(async {
+        let etcd = TargetKind::Etcd(Release::V3_4);
+        require(&[etcd, TargetKind::Server])?;
+        let mut target = Target::start(etcd, &[]).await?;
+        let mut cluster = ClusterClient::new(session::connect(&target).await?);
+        let own = cluster.member_list(MemberListRequest::default()).await?.into_inner().members.remove(0);
+        let added = cluster.member_add(MemberAddRequest { peer_ur_ls: own.peer_ur_ls, is_learner: false }).await;
+        anyhow::ensure!(added.is_err(), "the URL is taken");
+        write(&target, "after the mistake").await?;
+        target.stop().await?;
+        for start in ["the first start", "the second start"] {
+            target.restart_as(TargetKind::Server, &[]).await?;
+            storage_becomes(&target, "3.7.0").await?;
+            write(&target, start).await?;
         }
         Ok(())
     })

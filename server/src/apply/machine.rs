@@ -51,6 +51,8 @@ pub struct ReplicatedState {
     downgrade: Option<String>,
     /// Changes for the db file that were not passed on yet.
     ops: Vec<BackendOp>,
+    /// The index of the last upgrade or downgrade of the cluster since the start, or 0.
+    pub(super) version_changed_at: u64,
 }
 
 /// The initial state, as restored from the db file.
@@ -94,6 +96,7 @@ impl ReplicatedState {
             quotas,
             downgrade,
             ops,
+            version_changed_at: 0,
         };
         machine.publish_cluster_state();
         machine
@@ -204,7 +207,7 @@ impl ReplicatedState {
             self.set_attributes(set);
             Ok(Outcome::Done)
         } else if let Some(set) = &request.cluster_version_set {
-            self.set_cluster_version(&set.ver);
+            self.set_cluster_version(&set.ver, index);
             Ok(Outcome::Done)
         } else if let Some(set) = &request.downgrade_info_set {
             let target = if set.enabled { &set.ver[..] } else { "" };
@@ -226,8 +229,11 @@ impl ReplicatedState {
 
     /// Sets the cluster version. The version of the db file's schema follows it since 3.6; before that, the schema had
     /// no version.
-    fn set_cluster_version(&mut self, version: &str) {
-        self.membership.cluster_version = Some(version.to_owned());
+    fn set_cluster_version(&mut self, version: &str, index: u64) {
+        let before = self.membership.cluster_version.replace(version.to_owned());
+        if before.is_some_and(|before| before != version && before != version::MIN_CLUSTER) {
+            self.version_changed_at = index;
+        }
         self.publish_cluster_state();
         self.ops.push(BackendOp::Put(schema::cluster_version(version)));
         self.ops.push(match version::storage(version) {

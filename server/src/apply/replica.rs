@@ -122,6 +122,11 @@ impl StateMachine for Replica {
         self.applying.map(|(index, term, kind)| format!("entry {index} of term {term}, {}", kind.name()))
     }
 
+    fn snapshot_needed_at(&self) -> u64 {
+        // etcd replays the log since the last snapshot, and stops at entries of a release that it does not support.
+        self.machine.version_changed_at
+    }
+
     fn accepts(&self, change: &ConfChange) -> bool {
         change::decide(self.machine.membership(), change, self.max_learners).is_ok()
     }

@@ -7,7 +7,7 @@ use forebay_edge::listener::Port;
 use forebay_storage::{identity, snap::MemberRecord};
 use futures::future;
 
-use super::history;
+use super::{history, peer_urls};
 use crate::{
     backend::state::StoredState,
     config::{Config, InitialState},
@@ -84,8 +84,9 @@ impl BootstrapPlan {
         let stored = &state.membership.members;
         let is_stored = |id: u64| stored.iter().any(|member| member.id == id);
         if is_stored(self.bootstrap.member_id) {
-            // The log had this member's votes and acknowledgements, on which other members rely.
-            return stored.len() == 1;
+            // The log had this member's votes and acknowledgements, on which other members rely, and its last writes.
+            // Up to 3.5, etcd restores a single member from a plain copy of its backup.
+            return stored.len() == 1 && history::may_have_stale_members(state);
         }
         if self.others.is_empty() {
             // As with etcd up to 3.5, a new cluster can start from a copy of a backup. The log replaces its members.
@@ -104,6 +105,10 @@ pub(crate) async fn plan(
 ) -> Result<BootstrapPlan, BootstrapError> {
     let listed = listed(config)?;
     let own = own(config, &listed)?.clone();
+    if !peer_urls::are_same(&own.peer_urls, &config.advertise_peer_urls).await {
+        let (listed, advertised) = (own.peer_urls.join(","), config.advertise_peer_urls.join(","));
+        return Err(BootstrapError::Advertised { name: own.name, listed, advertised });
+    }
     match config.initial_state {
         // Members that start together ask each other, and none can answer yet. Each closes such connections, so that the
         // others need not wait for a timeout.
@@ -147,17 +152,7 @@ fn listed(config: &Config) -> Result<Vec<MemberRecord>, BootstrapError> {
 
 fn own<'m>(config: &Config, listed: &'m [MemberRecord]) -> Result<&'m MemberRecord, BootstrapError> {
     let own = listed.iter().find(|member| member.name == config.name);
-    let own = own.ok_or_else(|| BootstrapError::NotListed(config.name.clone()))?;
-    let mut advertised = config.advertise_peer_urls.clone();
-    advertised.sort_unstable();
-    if advertised != own.peer_urls {
-        return Err(BootstrapError::Advertised {
-            name: own.name.clone(),
-            listed: own.peer_urls.join(","),
-            advertised: advertised.join(","),
-        });
-    }
-    Ok(own)
+    own.ok_or_else(|| BootstrapError::NotListed(config.name.clone()))
 }
 
 /// Starts a new cluster. Fails if the other members report that this member has already been started.
@@ -192,7 +187,13 @@ async fn join(
 ) -> Result<BootstrapPlan, BootstrapError> {
     let fetched = fetch_members(client, &listed, own.id, MEMBERS_LIMIT).await;
     let (cluster_id, members) = fetched.map_err(|error| BootstrapError::Unreachable { reason: error.to_string() })?;
-    let member_id = match_members(&listed, &members, &own)?;
+    let member_id = match_members(&listed, &members, &own).await?;
+    if members.iter().any(|member| member.id == member_id && !member.client_urls.is_empty()) {
+        tracing::warn!(
+            "this member has run before and has lost its log, with its votes and acknowledgements. The safe way back is \
+             `forebay utl heal --force`, which gives it a new ID"
+        );
+    }
     let others: Vec<MemberRecord> = members.into_iter().filter(|member| member.id != member_id).collect();
     check_versions(client, &others, config.request_timeout()).await?;
     Ok(BootstrapPlan { bootstrap: Bootstrap { member_id, cluster_id, members: Vec::new() }, others })
@@ -227,26 +228,40 @@ async fn fetch_members(
 /// Compares the operator's list with the members of the running cluster, and returns the ID of this member there.
 ///
 /// Members are compared by their peer URLs. A member that was never started has no name in the cluster yet.
-fn match_members(listed: &[MemberRecord], members: &[MemberRecord], own: &MemberRecord) -> Result<u64, BootstrapError> {
+async fn match_members(
+    listed: &[MemberRecord],
+    members: &[MemberRecord],
+    own: &MemberRecord,
+) -> Result<u64, BootstrapError> {
     if listed.len() != members.len() {
         let text = format!("the cluster has {} members, the flag lists {}", members.len(), listed.len());
         return Err(BootstrapError::MembersMismatch(text));
     }
-    let sorted = |member: &MemberRecord| {
-        let mut urls = member.peer_urls.clone();
-        urls.sort_unstable();
-        urls
-    };
+    let mut own_id = None;
     for member in members {
-        if !listed.iter().any(|listed| listed.peer_urls == sorted(member)) {
+        let Some(found) = find_by_urls(listed, &member.peer_urls).await else {
             let text = format!("member {} at {} is missing", id_text(member.id), member.peer_urls.join(","));
             return Err(BootstrapError::MembersMismatch(text));
+        };
+        own_id = own_id.or((found.id == own.id).then_some(member.id));
+    }
+    own_id.ok_or_else(|| BootstrapError::MembersMismatch(format!("{} is not a member of the cluster", own.name)))
+}
+
+/// Finds the listed member with these URLs. Names are resolved only if none has the same text, because the members of
+/// a cluster may share an address, or have none yet.
+async fn find_by_urls<'m>(listed: &'m [MemberRecord], urls: &[String]) -> Option<&'m MemberRecord> {
+    let mut sorted = urls.to_vec();
+    sorted.sort_unstable();
+    if let Some(found) = listed.iter().find(|member| member.peer_urls == sorted) {
+        return Some(found);
+    }
+    for member in listed {
+        if peer_urls::are_same(&member.peer_urls, urls).await {
+            return Some(member);
         }
     }
-    let found = members.iter().find(|member| sorted(member) == own.peer_urls);
-    found
-        .map(|member| member.id)
-        .ok_or_else(|| BootstrapError::MembersMismatch(format!("{} is not a member of the cluster", own.name)))
+    None
 }
 
 /// Checks the cluster version. At least one member must report a version, and this member must support every reported
@@ -267,6 +282,7 @@ async fn check_versions(client: &PeerClient, others: &[MemberRecord], limit: Dur
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peer::Timeouts;
 
     fn config(initial_cluster: &[(&str, &str)]) -> Config {
         let entry =
@@ -293,29 +309,47 @@ mod tests {
         assert!(own_of(&[("m2", "http://b:2380")]).unwrap_err().contains("couldn't find local name \"m1\""));
         let error = own_of(&[("m1", "http://a:2380"), ("m2", "http://a:2380")]).unwrap_err();
         assert!(error.contains("duplicate url http://a:2380"), "{error}");
-        let error = own_of(&[("m1", "http://c:2380"), ("m2", "http://a:2380")]).unwrap_err();
-        assert!(error.contains("m1=http://c:2380 but --initial-advertise-peer-urls=http://a:2380"), "{error}");
     }
 
-    #[test]
-    fn a_running_cluster_is_matched_by_urls() {
+    #[tokio::test]
+    async fn a_member_must_advertise_the_port_that_the_list_has_for_it() {
+        let planned = async |listed| {
+            let config =
+                Config { advertise_peer_urls: vec!["http://127.0.0.1:2380".into()], ..config(&[("m1", listed)]) };
+            let timeouts = Timeouts { read: MEMBERS_LIMIT, write: MEMBERS_LIMIT };
+            plan(&config, &PeerClient::new(None, timeouts, None), &[]).await.map_err(|error| error.to_string())
+        };
+        assert!(planned("http://localhost:2380").await.is_ok());
+        let error = planned("http://localhost:1").await.unwrap_err();
+        assert!(
+            error.contains("m1=http://localhost:1 but --initial-advertise-peer-urls=http://127.0.0.1:2380"),
+            "{error}"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_running_cluster_is_matched_by_urls() {
         let member = |id, urls: &[&str]| MemberRecord {
             id,
             peer_urls: urls.iter().map(|url| (*url).to_owned()).collect(),
             ..MemberRecord::default()
         };
-        let config = config(&[("m1", "http://a:2380"), ("m2", "http://b:1 http://b:2")]);
+        let config = config(&[("m1", "http://localhost:2380"), ("m2", "unix://b:1 unix://b:2")]);
         let listed = listed(&config).unwrap();
         let own = own(&config, &listed).unwrap();
-        let matched =
-            |members: &[MemberRecord]| match_members(&listed, members, own).map_err(|error| error.to_string());
-        assert_eq!(matched(&[member(7, &["http://b:2", "http://b:1"]), member(9, &["http://a:2380"])]), Ok(9));
+        let matched = async |members: &[MemberRecord]| {
+            match_members(&listed, members, own).await.map_err(|error| error.to_string())
+        };
+        for own_url in ["http://localhost:2380", "http://127.0.0.1:2380"] {
+            assert_eq!(matched(&[member(7, &["unix://b:2", "unix://b:1"]), member(9, &[own_url])]).await, Ok(9));
+        }
         assert!(
-            matched(&[member(9, &["http://a:2380"])])
+            matched(&[member(9, &["http://localhost:2380"])])
+                .await
                 .unwrap_err()
                 .contains("the cluster has 1 members, the flag lists 2")
         );
-        let error = matched(&[member(7, &["http://b:2"]), member(9, &["http://a:2380"])]).unwrap_err();
-        assert!(error.contains("member 7 at http://b:2 is missing"), "{error}");
+        let error = matched(&[member(7, &["unix://b:2"]), member(9, &["http://localhost:2380"])]).await.unwrap_err();
+        assert!(error.contains("member 7 at unix://b:2 is missing"), "{error}");
     }
 }

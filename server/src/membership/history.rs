@@ -17,7 +17,7 @@ use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::InternalRaftRequest,
     membershippb::ClusterMemberAttrSetRequest,
-    raftpb::{ConfChange, ConfState, Entry, EntryType, Snapshot},
+    raftpb::{ConfChange, Entry, EntryType, Snapshot},
 };
 use forebay_storage::{
     schema,
@@ -113,15 +113,8 @@ pub(crate) fn repair(state: &mut StoredState, from_log: &Membership) -> Vec<Back
             None => state.membership.members.push(repaired),
         }
     }
-    let ids = |is_learner: bool| {
-        let members = from_log.members.iter().filter(move |member| member.is_learner == is_learner);
-        members.map(|member| member.id).collect::<Vec<_>>()
-    };
-    let (mut voters, mut learners) = (ids(false), ids(true));
-    voters.sort_unstable();
-    learners.sort_unstable();
     if state.applied.index > 0 {
-        state.applied.conf_state = Some(ConfState { voters, learners, ..ConfState::default() });
+        state.applied.conf_state = Some(from_log.conf_state());
     }
     ops
 }

@@ -67,6 +67,7 @@ pub(crate) struct Driver<S, T> {
     pub(super) exit_at: Option<Instant>,
     /// Index and term of the membership change that is being applied.
     pub(super) applying_conf_change: Option<(u64, u64)>,
+    pub(super) has_reported_lost_log: bool,
     /// The members to which a db is being sent.
     pub(super) sending_to: BTreeSet<u64>,
     /// Notified when raft has processed the received snapshots.
@@ -97,7 +98,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             let missing = self.gathering.map_or(1, |(missing, _)| missing);
             self.shared.mailbox.take(&mut inbox, sleep_until, missing);
             if !self.run_once(&mut inbox)? {
-                return Ok(());
+                return self.finish_needed_snapshot();
             }
         }
     }
@@ -218,6 +219,11 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             Err(rejected) => {
                 self.metrics.messages_rejected.inc();
                 tracing::debug!(%rejected, "ignored a message from a peer");
+                if rejected == StepError::LostLog && !std::mem::replace(&mut self.has_reported_lost_log, true) {
+                    tracing::error!(
+                        "{rejected}; were its files wiped or put back? Stop it, and run `forebay utl heal --force`"
+                    );
+                }
             }
         }
     }

@@ -137,6 +137,11 @@ pub trait StateMachine: Send + 'static {
     /// The index up to which the db file has all changes, even after a crash.
     fn durable_index(&self) -> u64;
 
+    /// An applied index that a snapshot must cover soon, and at the latest when the thread stops.
+    fn snapshot_needed_at(&self) -> u64 {
+        0
+    }
+
     /// The current membership. It is written to the snapshot file, where older members read it.
     fn membership(&self) -> Membership;
 

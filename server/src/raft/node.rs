@@ -74,6 +74,9 @@ pub(super) enum StepError {
     /// No correct member sends this message, or its sender is not a member.
     #[error("message rejected: {0}")]
     Message(String),
+    /// The commit index of a heartbeat is beyond the end of this log.
+    #[error("the log of this member lacks entries that it has acknowledged to the leader")]
+    LostLog,
 }
 
 pub(super) struct Node {
@@ -195,6 +198,13 @@ impl Node {
     pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), StepError> {
         let message = message_to_library(message).map_err(|unknown| StepError::Message(unknown.to_string()))?;
         self.vet(&message).map_err(StepError::Message)?;
+        let raft = &self.raw.raft;
+        if message.msg_type == MessageType::MsgHeartbeat
+            && message.term >= raft.term
+            && message.commit > raft.raft_log.last_index()
+        {
+            return Err(StepError::LostLog);
+        }
         let is_proposal = message.msg_type == MessageType::MsgPropose;
         let result = self.raw.step(message);
         self.redraw_timeout();
@@ -231,9 +241,6 @@ impl Node {
             MsgReadIndex | MsgReadIndexResp => require(message.entries.len() == 1, "expected exactly one read context"),
             // A follower would pass the request on, and the library refuses to forward a message twice.
             MsgTransferLeader => require(raft.state == StateRole::Leader, "this member is not the leader"),
-            MsgHeartbeat => {
-                require(is_stale || message.commit <= last, "the commit index is beyond the end of this log")
-            }
             MsgAppend => {
                 require((message.log_term == 0) == (message.index == 0), "the previous entry is invalid")?;
                 let follows = message.entries.iter().zip(1..).all(|(entry, n)| entry.index == message.index + n);

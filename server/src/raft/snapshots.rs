@@ -1,6 +1,10 @@
 //! The driver's work on snapshots: it makes its own, and installs those of the leader.
 
-use std::sync::atomic::Ordering;
+use std::{
+    sync::atomic::Ordering,
+    thread,
+    time::{Duration, Instant},
+};
 
 use forebay_proto::{
     raftpb::{Snapshot, SnapshotMetadata},
@@ -22,7 +26,8 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 let (index, _) = self.node.applied_mark();
                 // A member that starts has all entries since the last snapshot in memory.
                 let is_large = self.bytes_since_snapshot >= self.config.catchup_bytes_max;
-                if index - self.snapshot_index >= self.config.snapshot_count || is_large {
+                let is_needed = self.snapshot_index < self.state_machine.snapshot_needed_at();
+                if index - self.snapshot_index >= self.config.snapshot_count || is_large || is_needed {
                     reach(Point::RaftSnapshot);
                     let snapshot = self.current_snapshot();
                     self.state_machine.flush();
@@ -54,6 +59,19 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 self.wal.release_to(metadata.index());
                 tracing::info!(index = metadata.index(), term = metadata.term(), "saved snapshot");
             }
+        }
+        Ok(())
+    }
+
+    /// Waits until a snapshot that the state machine needs is saved. It gives up if the db file cannot be written.
+    pub(super) fn finish_needed_snapshot(&mut self) -> Result<(), RaftError> {
+        let (needed_at, until) = (self.state_machine.snapshot_needed_at(), Instant::now() + Duration::from_secs(5));
+        while needed_at > 0
+            && (self.snapshot_index < needed_at || !matches!(self.snapshot, SnapshotWork::None))
+            && Instant::now() < until
+        {
+            thread::sleep(Duration::from_millis(1));
+            self.snapshot_step()?;
         }
         Ok(())
     }

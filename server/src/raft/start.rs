@@ -212,10 +212,7 @@ impl OpenedLog {
             "the log ends before the db file, so its last entries were lost; the member continues from the db file. \
              In a cluster, `forebay utl heal --force` replaces a member that may have lost a vote"
         );
-        let (voters, learners): (Vec<_>, Vec<_>) = members.members.iter().partition(|member| !member.is_learner);
-        let ids = |members: Vec<&MemberRecord>| members.iter().map(|member| member.id).collect();
-        let listed = || ConfState { voters: ids(voters), learners: ids(learners), ..ConfState::default() };
-        let conf_state = applied.conf_state.clone().unwrap_or_else(listed);
+        let conf_state = applied.conf_state.clone().unwrap_or_else(|| members.conf_state());
         let conf_state = ConfState { auto_leave: Some(false), ..conf_state };
         let (index, term) = (Some(applied.index), Some(term.max(recovered.hard_state.term())));
         // Write the file first. Older releases look for it as soon as the log has its record.
@@ -235,8 +232,13 @@ impl OpenedLog {
 
     /// Turns the log into that of a cluster with this member alone. Entries that are not known to be committed are
     /// dropped, and all other members are removed. `applied` is the index of the db. `own` is used to add this member
-    /// if it is not in the membership.
-    pub fn force_new_cluster(&mut self, applied: u64, own: &MemberRecord) -> Result<(), RaftError> {
+    /// if it is not among the `stored` members.
+    pub fn force_new_cluster(
+        &mut self,
+        applied: u64,
+        own: &MemberRecord,
+        stored: &[MemberRecord],
+    ) -> Result<(), RaftError> {
         let id = self.member_id();
         let recovered = &mut self.recovered;
         let commit = recovered.hard_state.commit().max(applied);
@@ -252,7 +254,16 @@ impl OpenedLog {
         let mut changes: Vec<_> =
             others.map(|other| change(ConfChangeType::ConfChangeRemoveNode, *other, None)).collect();
         if !conf_state.voters.contains(&id) {
-            let json = member_json(&MemberRecord { id, ..own.clone() });
+            let mut own = MemberRecord { id, ..own.clone() };
+            if stored
+                .iter()
+                .any(|other| other.id != id && other.peer_urls.iter().any(|url| own.peer_urls.contains(url)))
+            {
+                // The db file knows this machine by another ID. Its URLs are free only when that member is removed.
+                changes.push(change(ConfChangeType::ConfChangeUpdateNode, id, Some(member_json(&own))));
+                own.peer_urls.clear();
+            }
+            let json = member_json(&own);
             let context = match conf_state.learners.contains(&id) {
                 true => format!("{},\"isPromote\":true}}", json.trim_end_matches('}')),
                 false => json,
@@ -342,6 +353,7 @@ impl OpenedLog {
             bytes_since_snapshot: 0,
             exit_at: None,
             applying_conf_change: None,
+            has_reported_lost_log: false,
             sending_to: BTreeSet::new(),
             snapshots_done: Vec::new(),
         })

@@ -12,7 +12,8 @@ use crate::{auth::JwtError, membership::bootstrap::BootstrapError, raft, version
 pub enum StartError {
     /// A directory of the member cannot be created or used.
     #[error(
-        "cannot use the data directory {path}: {source}; set --data-dir to a directory that this user can write to"
+        "cannot use the data directory {path}: {source}; give it and its files to this user, or set \
+         --data-dir to a directory that this user can write to"
     )]
     Directory {
         /// The file or directory.
@@ -25,7 +26,7 @@ pub enum StartError {
         "{0}: another member or a tool is using this data directory. Nothing was changed. Stop it first, or give \
          this member a --data-dir of its own"
     )]
-    Locked(#[from] LockError),
+    Locked(LockError),
     /// The db file cannot be used.
     #[error("{}{}", .0, remedy(.0.is_damage()))]
     Db(#[from] db::Error),
@@ -108,6 +109,15 @@ pub enum StartError {
     /// The metrics cannot be registered, for example because two members in one process use the same registry.
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
+}
+
+impl From<LockError> for StartError {
+    fn from(error: LockError) -> StartError {
+        match error {
+            LockError::Io { path, source, .. } => StartError::Directory { path, source },
+            locked @ LockError::Locked { .. } => StartError::Locked(locked),
+        }
+    }
 }
 
 /// Advice for damaged files. A member never repairs damage by guessing, and never serves a damaged file.

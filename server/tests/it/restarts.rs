@@ -450,6 +450,30 @@ async fn the_log_of_another_cluster_is_refused_and_neither_is_changed() {
 }
 
 #[tokio::test]
+async fn a_single_member_without_its_log_starts_only_by_force_and_then_with_any_id() {
+    let dir = Arc::new(new_dir());
+    let start = async |force_new_cluster: bool, token: &str| {
+        let change = |config: &mut Config| {
+            (config.force_new_cluster, config.initial_cluster_token) = (force_new_cluster, token.into());
+        };
+        Node::try_on_disk(dir.clone(), Arc::new(OsDisk), change).await
+    };
+    let old = start(false, "old").await.unwrap();
+    old.put(put("a", "1")).await.unwrap();
+    old.member.stop().await;
+    std::fs::remove_dir_all(dir.path().join("member/wal")).unwrap();
+    let error = start(false, "old").await.err().expect("the log is missing").to_string();
+    assert!(error.contains("has no log"), "{error}");
+
+    let new = start(true, "new").await.unwrap();
+    let new = new.restart_with(|config| config.force_new_cluster = false).await;
+    assert_eq!(new.everything().await.len(), 1);
+    let members = new.member_list(Default::default()).await.unwrap().members;
+    let members: Vec<_> = members.into_iter().map(|member| (member.id, member.peer_ur_ls)).collect();
+    assert_eq!(members, [(new.member.id(), new.member.config().advertise_peer_urls.clone())]);
+}
+
+#[tokio::test]
 async fn a_new_cluster_starts_from_a_copied_db_file_of_3_5() {
     let old = Node::start().await;
     old.put(put("a", "1")).await.unwrap();

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use forebay_proto::raftpb::ConfState;
+
 use super::json::{attributes_fields, member_of_attributes, raft_attributes_fields, string};
 
 /// A member as it is stored in the files.
@@ -30,6 +32,17 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// Returns the voters and learners, in order.
+    pub fn conf_state(&self) -> ConfState {
+        let ids = |is_learner: bool| {
+            let members = self.members.iter().filter(|member| member.is_learner == is_learner);
+            let mut ids: Vec<u64> = members.map(|member| member.id).collect();
+            ids.sort_unstable();
+            ids
+        };
+        ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() }
+    }
+
     /// Reads the data of a snapshot. Returns `None` if etcd does not write such data.
     pub fn from_snapshot_data(data: &[u8]) -> Option<Membership> {
         let tree: Tree = serde_json::from_slice(data).ok()?;

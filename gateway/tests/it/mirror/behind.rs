@@ -102,6 +102,17 @@ async fn b45_revisions_never_decrease_between_calls() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b45_a_revision_that_a_client_has_written_is_not_in_the_future() {
+    let setup = Setup::new().await;
+    setup.etcd.set_mute(true);
+    let written = setup.put("k", "mine").await;
+    setup.etcd.lag_at(written - 1);
+    let at = |revision| pb::RangeRequest { serializable: true, revision, ..get("k") };
+    assert_eq!(value(&setup.range(&at(written), None).await.expect("a quorum has it")), "mine");
+    assert_eq!(setup.range(&at(written + 1), None).await.expect_err("nobody has it").0, 11);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b45_without_a_quorum_a_serializable_read_does_not_go_back() {
     let setup = Setup::new().await;
     let current = setup.put("k", "v3").await;

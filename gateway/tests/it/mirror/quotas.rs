@@ -50,6 +50,16 @@ async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
     assert_eq!(setup.put_object("/q/d", 10).await.0, 0, "as soon as somebody else has made room");
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_object_above_the_limit_for_its_size_may_shrink() {
+    let etcd = FakeEtcd::new();
+    etcd.put("/q/a", &"x".repeat(1000 - KEY));
+    let setup = limited(etcd, "objectBytes: 100").await;
+    for (key, bytes, code) in [("/q/a", 1001, 8), ("/q/a", 500, 0), ("/q/b", 500, 8)] {
+        assert_eq!(setup.put_object(key, bytes).await.0, code, "{key}, {bytes} bytes");
+    }
+}
+
 /// The gateway counts the objects of a quota by a range of its own, which must not include keys after the prefix.
 #[tokio::test]
 async fn keys_after_the_prefix_are_not_counted() {

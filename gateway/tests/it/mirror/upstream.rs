@@ -266,6 +266,9 @@ impl FakeEtcdState {
 
     fn range(&self, range: &pb::RangeRequest, token: Option<&str>) -> Result<eval::RangeResult, Error> {
         self.permit(token, &KeyRange::new(range.key.clone(), range.range_end.clone()))?;
+        if range.serializable && self.lagging_at.is_some_and(|at| at < range.revision) {
+            return Err(Error::FutureRev);
+        }
         let at = self.lagging_at.filter(|_| range.serializable && range.revision == 0);
         let asked = pb::RangeRequest { revision: at.unwrap_or(range.revision), ..range.clone() };
         let result = self.keyspace.reader().evaluate(|snapshot| eval::range(snapshot, &asked))?;

@@ -181,6 +181,7 @@ impl Cluster {
         let Some(member) = self.members.get_mut(&to) else { return };
         match member.node.step(message) {
             Ok(()) | Err(StepError::ProposalDropped) => {}
+            Err(StepError::LostLog) => panic!("member {to} has lost entries"),
             Err(StepError::Message(reason)) => {
                 // The library itself refuses responses from members that are no longer in the cluster.
                 assert!(reason.contains("peer not found") || reason.contains("is not the leader"), "{reason}");
