@@ -15,11 +15,16 @@ mod request;
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
+    os::fd::AsRawFd as _,
     sync::Arc,
     time::Duration,
 };
 
 use futures::{FutureExt as _, future::BoxFuture};
+use rustix::{
+    io::{Errno, fcntl_dupfd_cloexec},
+    process::{Resource, getrlimit},
+};
 use tokio::{
     net::{TcpListener, UnixListener},
     task::JoinSet,
@@ -107,6 +112,10 @@ impl Listener {
 const SLOW_CLIENT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before the next attempt to accept a connection when there is no room.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// The file descriptors that connections leave free, as in etcd.
+const DESCRIPTORS_RESERVED: u64 = 150;
+/// The connections of a port that may use that reserve, so that clients of another port lock out no peer or probe.
+const CONNECTIONS_ALWAYS_ALLOWED: usize = 24;
 
 /// Serves connections until `drain` starts. Then open requests may finish within `grace`.
 pub fn serve(
@@ -186,7 +195,19 @@ async fn accept(
         // Each attempt visits all connections. The caller begins a new one as soon as a connection ends.
         tokio::time::sleep(ACCEPT_PAUSE * (1 + limiter.capacity() / 1000) as u32).await;
     }
-    listener.accept(ping_batcher).await
+    let accepted = listener.accept(ping_batcher).await?;
+    if limiter.open_connections() >= CONNECTIONS_ALWAYS_ALLOWED && are_descriptors_scarce() {
+        return Err(Errno::MFILE.into());
+    }
+    Ok(accepted)
+}
+
+/// Returns true if only the file descriptors are left that a member needs for its log, its snapshots and its peers.
+fn are_descriptors_scarce() -> bool {
+    let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
+    // A new descriptor gets the lowest free number, so all below it are in use.
+    let lowest_free = fcntl_dupfd_cloexec(io::stderr(), 0).map(|probe| probe.as_raw_fd().unsigned_abs());
+    lowest_free.is_ok_and(|used| u64::from(used) + DESCRIPTORS_RESERVED >= limit)
 }
 
 fn is_connection_error(error: &io::Error) -> bool {

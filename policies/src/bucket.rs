@@ -14,8 +14,8 @@ pub struct RateLimit {
     pub rate: Rate,
     /// At least 1.
     pub burst: u64,
-    /// The rate in the policy. `rate` is less if several gateways divide it.
-    pub configured: Rate,
+    /// The rate and the burst in the policy. The two above are less if several gateways divide them.
+    pub configured: (Rate, u64),
 }
 
 impl RateLimit {
@@ -30,8 +30,8 @@ impl RateLimit {
 pub struct Bucket {
     /// The time at which the bucket is full again, if nothing more is taken.
     full_at: Instant,
-    /// The rate in the policy when `full_at` was computed.
-    configured: Option<Rate>,
+    /// The rate and the burst in the policy when `full_at` was computed.
+    configured: Option<(Rate, u64)>,
 }
 
 impl Bucket {
@@ -40,14 +40,14 @@ impl Bucket {
         Bucket { full_at: now, configured: None }
     }
 
-    /// The time until the bucket is full. If the policy has another rate now, what is missing comes back at that rate,
-    /// but a lower rate does not turn it into a debt.
+    /// The time until the bucket is full. If the policy has other limits now, what is missing comes back at the new
+    /// rate, and the bucket is at worst empty.
     fn missing(&self, now: Instant, pace: RateLimit) -> Duration {
         let missing = self.full_at.saturating_duration_since(now);
-        let Some(old) = self.configured.filter(|old| *old != pace.configured) else { return missing };
+        let Some((old, _)) = self.configured.filter(|old| *old != pace.configured) else { return missing };
         let each = |rate: Rate| rate.period().as_secs_f64() / rate.amount() as f64;
-        let converted = Duration::try_from_secs_f64(missing.as_secs_f64() * each(pace.configured) / each(old));
-        converted.unwrap_or(Duration::MAX).min(missing.max(pace.rate.time_for(pace.burst)))
+        let converted = Duration::try_from_secs_f64(missing.as_secs_f64() * each(pace.configured.0) / each(old));
+        converted.unwrap_or(Duration::MAX).min(pace.rate.time_for(pace.burst))
     }
 
     /// Returns the time at which the bucket is full, and continues at this rate.
@@ -107,7 +107,7 @@ mod tests {
     use crate::testing::start;
 
     fn pace(amount: u64, burst: u64) -> RateLimit {
-        RateLimit { rate: Rate::per_second(amount), burst, configured: Rate::per_second(amount) }
+        RateLimit { rate: Rate::per_second(amount), burst, configured: (Rate::per_second(amount), burst) }
     }
 
     #[test]
@@ -117,6 +117,7 @@ mod tests {
         bucket.take(start, pace(8, 100), 40);
         assert_eq!([pace(1, 100), pace(64, 100)].map(|pace| bucket.level(start, pace)), [60, 60]);
         assert_eq!(bucket.wait(start, pace(1, 10), 1), Duration::from_secs(1));
+        assert_eq!(bucket.wait(start, pace(8, 4), 1), Duration::from_millis(125));
     }
 
     #[test]

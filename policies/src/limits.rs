@@ -418,9 +418,9 @@ impl Limits {
 
 fn rate_limit(rate: Option<Rate>, burst: Option<Quantity>, Share(millionths): Share) -> Option<RateLimit> {
     let rate = rate?;
-    let burst = u128::from(burst.map_or(rate.amount_per_second(), |burst| burst.0));
-    let burst = u64::try_from(burst * u128::from(millionths) / 1_000_000).unwrap_or(u64::MAX);
-    Some(RateLimit { rate: rate.part(millionths), burst: burst.max(1), configured: rate })
+    let whole = burst.map_or(rate.amount_per_second(), |burst| burst.0);
+    let burst = u64::try_from(u128::from(whole) * u128::from(millionths) / 1_000_000).unwrap_or(u64::MAX);
+    Some(RateLimit { rate: rate.part(millionths), burst: burst.max(1), configured: (rate, whole) })
 }
 
 #[cfg(test)]

@@ -22,6 +22,8 @@ pub struct SizeEstimates {
 struct PrefixSize {
     /// `None` if only single objects were read so far.
     objects: Option<u64>,
+    /// The count of the last range that was only a part of the prefix, such as the last page of a list.
+    objects_in_part: Option<u64>,
     object_bytes: u64,
     used: u64,
 }
@@ -44,7 +46,8 @@ impl SizeEstimates {
             });
             let count = match keys {
                 KeyRange::Key(_) => 1,
-                _ => known?.objects?,
+                _ if prefix::of_range(keys).is_some() => known?.objects?,
+                _ => known?.objects_in_part.or(known?.objects)?,
             };
             objects = objects.saturating_add(count);
             bytes = bytes.saturating_add(count.saturating_mul(known?.object_bytes));
@@ -59,19 +62,27 @@ impl SizeEstimates {
         let Some(stored_under) = storage_prefix(keys) else { return };
         self.clock += 1;
         let mean = actual.bytes.checked_div(actual.objects).filter(|_| request.answer == RangeContent::Objects);
-        let complete = (request.limit == 0 && request.answer != RangeContent::Count).then_some(actual.objects);
+        // A count of 0 is left out of a response.
+        let is_complete = actual.objects == 0 || (request.limit == 0 && request.answer != RangeContent::Count);
+        let complete = is_complete.then_some(actual.objects);
         let objects = if matches!(keys, KeyRange::Key(_)) { None } else { count.or(complete) };
         if mean.is_none() && objects.is_none() {
             return;
         }
         if !self.prefixes.contains_key(stored_under) {
             self.make_room();
-            self.prefixes
-                .insert(stored_under.to_vec(), PrefixSize { objects: None, object_bytes: mean.unwrap_or(0), used: 0 });
+            self.prefixes.insert(
+                stored_under.to_vec(),
+                PrefixSize { objects: None, objects_in_part: None, object_bytes: mean.unwrap_or(0), used: 0 },
+            );
         }
         let known = self.prefixes.get_mut(stored_under).expect("invariant: it was inserted");
         known.used = self.clock;
-        known.objects = objects.or(known.objects);
+        match objects {
+            Some(_) if prefix::of_range(keys).is_some() => (known.objects, known.objects_in_part) = (objects, None),
+            Some(part) => (known.objects, known.objects_in_part) = (known.objects.map(|all| all.max(part)), objects),
+            None => {}
+        }
         if let Some(mean) = mean {
             // A list gives the exact mean. A single object is only one sample.
             let single = matches!(keys, KeyRange::Key(_)) && known.object_bytes > 0;
@@ -141,8 +152,21 @@ mod tests {
     fn an_empty_prefix_is_known_to_be_empty() {
         let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
         let locks = [prefix::range(b"/locks/")];
-        sizes.learn(&read(&client, &locks), ActualCost::default(), Some(0));
+        sizes.learn(&Request { limit: 500, ..read(&client, &locks) }, ActualCost::default(), None);
         assert_eq!(sizes.expected(&read(&client, &locks)), Some(ExpectedObjects { objects: 0, object_bytes: 0 }));
+    }
+
+    #[test]
+    fn the_last_page_of_a_list_does_not_make_the_whole_list_look_small() {
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
+        let pods = [prefix::range(b"/r/pods/")];
+        let rest = [KeyRange::Range(Bytes::from_static(b"/r/pods/y\0"), Bytes::from_static(b"/r/pods0"))];
+        let objects = |sizes: &mut SizeEstimates, keys| sizes.expected(&read(&client, keys)).map(|known| known.objects);
+        sizes.learn(&read(&client, &rest), ActualCost { objects: 2, bytes: 200 }, Some(2));
+        assert_eq!((objects(&mut sizes, &pods), objects(&mut sizes, &rest)), (None, Some(2)));
+        sizes.learn(&read(&client, &pods), ActualCost { objects: 5_000, bytes: 500_000 }, Some(5_000));
+        sizes.learn(&read(&client, &rest), ActualCost { objects: 2, bytes: 200 }, Some(2));
+        assert_eq!((objects(&mut sizes, &pods), objects(&mut sizes, &rest)), (Some(5_000), Some(2)));
     }
 
     #[test]

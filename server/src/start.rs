@@ -102,12 +102,12 @@ pub async fn start_on(
             if !config.force_new_cluster && !plan.can_use_db(&state) {
                 return Err(StartError::MissingLog { log: config.wal_path(), db: db.path().to_owned() });
             }
-            Some(plan)
+            Some(if config.force_new_cluster { plan.avoiding(&state.membership.removed) } else { plan })
         }
     };
     let (bootstrap, others) = plan.map(|plan| (plan.bootstrap, plan.others)).unzip();
     let (task_config, task_memory) = (config.clone(), memory.clone());
-    let (log, db, state, repairs) = blocking(move || {
+    let (log, db, state, repairs, version_changed_at) = blocking(move || {
         let mut log = match log {
             Some(log) => log,
             None => raft::OpenedLog::open(raft_config(&task_config, &task_memory), &dir, bootstrap.as_ref())?,
@@ -123,7 +123,13 @@ pub async fn start_on(
             let own = MemberRecord { peer_urls, ..MemberRecord::default() };
             log.force_new_cluster(state.applied.index, &own, &state.membership.members)?;
         }
-        Ok((log, db, state, repairs))
+        let version_changed_at = match log.entries() {
+            Ok(Some((base, entries))) if history::has_other_version(base.as_ref(), entries, &state) => {
+                state.applied.index
+            }
+            _ => 0,
+        };
+        Ok((log, db, state, repairs, version_changed_at))
     })
     .await?;
     let (member_id, cluster_id) = (log.member_id(), log.cluster_id());
@@ -201,6 +207,7 @@ pub async fn start_on(
         membership: state.membership,
         downgrade: state.downgrade,
         repairs,
+        version_changed_at,
     };
     let replica = Replica {
         machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),
@@ -331,13 +338,14 @@ fn repair_members(
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
     let may_be_stale = history::may_have_stale_members(state);
+    // A file that etcd 3.4 began has no conf state, even after an upgrade. Raft would then count the changes in the log
+    // that were refused.
     if !may_be_stale && (state.applied.conf_state.is_some() || state.applied.index == 0) {
         return Ok(Vec::new());
     }
     let Some((base, entries)) = log.entries()? else { return Ok(Vec::new()) };
     let from_log = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
-    // A file that etcd 3.4 began has no conf state, even after an upgrade. Raft would then count the changes in the log
-    // that were refused.
+    // In a newer file the members are right, so the log may only confirm them.
     let stored = state.membership.conf_state();
     let from_log = from_log.filter(|from_log| may_be_stale || from_log.conf_state() == stored);
     Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)))

@@ -117,9 +117,9 @@ export function policyEditor(ui) {
 
   /** Warns if the file has changed, because the editor's text would undo that change. */
   async function compareWithFile() {
-    const file = await readFile().catch(() => null);
-    if (file === text.value) [loaded, origin.textContent] = [file, ''];
-    else if (file !== null && file !== loaded && file !== exported) {
+    const exportedBefore = exported, file = await readFile().catch(() => null);
+    if (file === text.value || file === exportedBefore) [loaded, origin.textContent] = [file, ''];
+    else if (file !== null && file !== loaded) {
       origin.textContent = 'The policy file has changed since this text was loaded. Putting this text in its place would undo that.';
     }
   }
@@ -151,6 +151,7 @@ export function policyEditor(ui) {
     if (text.value !== before) return [];
     text.value = loaded = file ?? EXAMPLE;
     origin.textContent = file === null ? 'This gateway has no policy file. The text is an example.' : '';
+    if (text.value === before) return checkText(before);
     edited();
     return [];
   }

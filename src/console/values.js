@@ -53,6 +53,12 @@ function* fields(data) {
 }
 
 /**
+ * A short hash (FNV-1a), by which a comparison notices that binary data has changed.
+ * @param {Uint8Array} data
+ */
+const checksum = data => (data.reduce((hash, byte) => Math.imul(hash ^ byte, 0x01000193), 0x811c9dc5) >>> 0).toString(16);
+
+/**
  * Lists the fields of a protobuf message by their numbers.
  * @param {Uint8Array} data
  * @returns {string[]}
@@ -64,7 +70,7 @@ function outline(data, depth = 0) {
     const text = asText(value);
     if (text !== null) return `${name} ${JSON.stringify(text)}`;
     try { if (depth < DEPTH_MAX) return [name, ...outline(value, depth + 1)]; } catch { /* no message */ }
-    return `${name} ${value.length} bytes`;
+    return `${name} ${value.length} bytes, checksum ${checksum(value)}`;
   });
 }
 
@@ -98,11 +104,15 @@ export function kubernetes(data) {
  * @param {string} text
  */
 function indented(text) {
-  try { JSON.parse(text); } catch { return null; }
+  let tokens;
+  try {
+    JSON.parse(text);
+    tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g) ?? [];
+  } catch { return null; }
   const lines = [''];
   let depth = 0;
   const breakLine = () => lines.push('  '.repeat(Math.min(depth, 4 * DEPTH_MAX)));
-  for (const [token] of text.matchAll(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g)) {
+  for (const token of tokens) {
     if (token === '}' || token === ']') { depth--; breakLine(); }
     lines[lines.length - 1] += token === ':' ? ': ' : token;
     if (token === '{' || token === '[') depth++;
@@ -139,13 +149,18 @@ function readable(data) {
 const marked = (change, lines) => lines.map(line => [change, line]);
 
 /**
- * Compares two texts by their longest common subsequence. Long texts are shown as completely replaced.
+ * Compares two texts by their longest common subsequence. Long texts are compared line by line.
  * @param {string[]} before
  * @param {string[]} after
  * @returns {Line[]}
  */
 function difference(before, after) {
-  if (before.length * after.length > 4e6) return [...marked('cut', before), ...marked('add', after)];
+  if (before.length * after.length > 4e6) {
+    return Array.from({ length: Math.max(before.length, after.length) }, (_, at) => at).flatMap(at => {
+      const [old, current] = [before.slice(at, at + 1), after.slice(at, at + 1)];
+      return old[0] === current[0] ? marked('', current) : [...marked('cut', old), ...marked('add', current)];
+    });
+  }
   const width = after.length + 1;
   const common = new Uint32Array((before.length + 1) * width);
   for (let a = before.length - 1; a >= 0; a--) {

@@ -18,7 +18,9 @@ use crate::flags::{
 /// Returns the connection limits of a member.
 pub(super) fn member_limits(config: &ServerConfig) -> ListenerLimits {
     let limits = with_keepalive(limits(config.max_concurrent_streams), config.grpc_keepalive);
-    let limits = ListenerLimits { max_connections: connections_within_file_limit(limits.max_connections), ..limits };
+    if let Some(files) = getrlimit(Resource::Nofile).current.filter(|files| *files < limits.max_connections as u64) {
+        tracing::warn!(files, "the limit of open files allows only few connections; raise it with ulimit -n");
+    }
     match forebay_server::memory_limit(config.member.memory_limit) {
         0 => limits,
         memory => ListenerLimits {
@@ -27,18 +29,6 @@ pub(super) fn member_limits(config: &ServerConfig) -> ListenerLimits {
             ..limits
         },
     }
-}
-
-/// Lowers a limit of connections, so that clients cannot take the file descriptors that the log and peers need.
-fn connections_within_file_limit(wanted: usize) -> usize {
-    /// As many as etcd reserves.
-    const RESERVED: usize = 150;
-    let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
-    let connections = files.saturating_sub(RESERVED).max(files / 4).min(wanted);
-    if connections < wanted {
-        tracing::warn!(files, connections, "the limit of open files allows only few connections; raise it (ulimit -n)");
-    }
-    connections
 }
 
 fn with_keepalive(limits: ListenerLimits, keepalive: GrpcKeepalive) -> ListenerLimits {

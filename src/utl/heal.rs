@@ -64,7 +64,7 @@ pub fn flags() -> Vec<Flag<HealSettings>> {
         flag(GROUP, "wal-dir", Text(|s| &mut s.wal_dir), "Directory of its log, if it is not in the data directory."),
         flag(GROUP, "member", Text(|s| &mut s.member), "The member's ID, as `forebay ctl member list` shows it. Required if the log no longer contains it."),
         flag(GROUP, "initial-advertise-peer-urls", Urls(|s| &mut s.peer_urls), "URLs where other members reach it. Required if the cluster no longer lists the member."),
-        flag(GROUP, "force", Bool(|s| &mut s.force), "Continue although the files are undamaged, for a member whose keys differ (alarm CORRUPT)."),
+        flag(GROUP, "force", Bool(|s| &mut s.force), "Continue although the files are undamaged, for a member whose keys differ (alarm CORRUPT), or that has lost a part of its log."),
         flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ];
     flags.extend(live::flags());

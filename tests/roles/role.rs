@@ -9,7 +9,7 @@ use std::{
 
 use forebay_edge::tls::Connector;
 use forebay_loadtest::process::{cpu_of, free_address};
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Resource, Rlimit, Signal};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
@@ -101,6 +101,16 @@ impl Role {
     /// Returns the CPU time of the process.
     pub fn cpu_time(&self) -> Duration {
         cpu_of(self.child.id()).unwrap()
+    }
+
+    /// Lowers the limit of open files, as `ulimit -n` does.
+    pub fn limit_open_files(&self, files: u64) {
+        let limit = Rlimit { current: Some(files), maximum: Some(files) };
+        rustix::process::prlimit(Some(Pid::from_child(&self.child)), Resource::Nofile, limit).unwrap();
+    }
+
+    pub fn open_files(&self) -> usize {
+        fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().count()
     }
 
     pub fn signal(&self, signal: Signal) {

@@ -1,4 +1,4 @@
-//! Tests roles that use Unix sockets, with and without TLS, or on shared ports.
+//! Tests the sockets of roles: Unix sockets with and without TLS, shared ports, and the limit of open files.
 
 use std::{
     path::Path,
@@ -7,7 +7,10 @@ use std::{
 };
 
 use forebay_edge::tls::{ClientOptions, Connector, KeyPair, Protocol, ServerVerification};
-use tokio::net::{TcpSocket, UnixStream};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpSocket, TcpStream, UnixStream},
+};
 
 use crate::{
     pki::{Authority, CertificateSpec},
@@ -147,4 +150,20 @@ async fn a_member_shares_its_client_and_peer_ports_on_request() {
         socket.set_reuseport(true).unwrap();
         socket.bind(([127, 0, 0, 1], port).into()).unwrap_or_else(|error| panic!("port {port}: {error}"));
     }
+}
+
+#[tokio::test]
+async fn clients_leave_file_descriptors_for_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    server.limit_open_files(250);
+    let mut clients = Vec::new();
+    for _ in 0..130 {
+        let mut client = TcpStream::connect(("127.0.0.1", server.port)).await.unwrap();
+        // The response, or the end of the connection, shows that the member has accepted it.
+        let _ = client.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+        let _ = client.read(&mut [0; 1024]).await;
+        clients.push(client);
+    }
+    assert!((90..=105).contains(&server.open_files()), "{}", server.open_files());
 }

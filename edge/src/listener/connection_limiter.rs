@@ -99,6 +99,11 @@ impl ConnectionLimiter {
         self.limits.max_connections
     }
 
+    pub(super) fn open_connections(&self) -> usize {
+        let connections = self.connections.lock();
+        connections.opening.len() + connections.established.len()
+    }
+
     /// Returns true if one more connection can be accepted, possibly after closing another one.
     pub(super) fn has_room(&self) -> bool {
         let connections = self.connections.lock();

@@ -1,4 +1,4 @@
-//! Enforces quotas in front of any etcd: object quotas in [`object_quotas`], byte quotas in [`byte_quotas`].
+//! Enforces quotas in front of any etcd: [`object_quotas`], [`object_sizes`] and [`byte_quotas`].
 //!
 //! Deletes, lease revokes and updates do not count, so they also pass when a quota is used up.
 //!
@@ -12,18 +12,20 @@ mod byte_quotas;
 mod counting;
 mod guard;
 mod object_quotas;
+mod object_sizes;
 mod stored_objects;
 mod superseded;
 pub(super) mod upstream_quotas;
 mod usage;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use forebay_edge::Response;
 use forebay_policies::{Mode, Quota, quota::QuotaExceeded};
 use futures::FutureExt as _;
 use tokio::task::JoinSet;
 
+use self::counting::QuotaCaller;
 pub(crate) use self::{budget::BudgetUsage, stored_objects::StoredObject};
 pub(super) use self::{budget::ObjectBudgets, byte_counts::ByteCounts};
 use super::{
@@ -32,8 +34,14 @@ use super::{
 };
 use crate::{
     mirror::MirrorView,
-    request::call::{Call, CallFailure, Handler, SkippableLayer},
+    request::{
+        admitted::AdmittedRequest,
+        call::{Call, CallFailure, Handler, SkippableLayer},
+    },
 };
+
+/// How long a quota in Shadow mode may delay a write.
+const SHADOW_MAX: Duration = Duration::from_millis(100);
 
 /// Enforces the quotas of the active policy.
 pub(crate) struct QuotaLayer<S> {
@@ -53,6 +61,16 @@ impl<S> QuotaLayer<S> {
             _tasks.spawn(admission.clone().keep_counting_bytes());
         }
         QuotaLayer { inner, admission, mirror_view, _tasks }
+    }
+
+    fn caller(&self, admitted: &Arc<AdmittedRequest>, call: &Call) -> QuotaCaller<'_, S> {
+        QuotaCaller {
+            inner: &self.inner,
+            gateway_client: self.admission.0.gateway_client.get().map(|own| &**own),
+            headers: call.request.headers().clone(),
+            admitted: Arc::clone(admitted),
+            deadline: call.deadline,
+        }
     }
 
     /// Handles a write that exceeds a quota. Returns the refusal, or counts the write if the quota is in Shadow mode.
@@ -85,17 +103,22 @@ impl<S: Handler> SkippableLayer for QuotaLayer<S> {
 impl<S: Handler> Handler for QuotaLayer<S> {
     async fn handle(&self, call: Box<Call>) -> Result<Box<Response>, CallFailure> {
         let Some(admitted) = call.admitted.clone() else { return self.inner.handle(call).await };
-        let demands = match self.demands(&admitted) {
-            Ok(demands) => demands,
-            Err(refusal) => return Ok(refusal.response()),
-        };
+        let (oversized, demands) = (self.oversized_puts(&admitted), self.demands(&admitted));
+        if !oversized.is_empty()
+            && let Err(refusal) = self.refuse_growth(oversized, &self.caller(&admitted, &call)).boxed().await
+        {
+            return Ok(refusal.response());
+        }
         let pending_write = match self.reserve_bytes(&admitted, call.request.headers(), call.deadline).boxed().await {
             Ok(pending_write) => pending_write,
             Err(refusal) => return Ok(refusal.response()),
         };
         let answer = match demands.is_empty() {
             true => self.inner.handle(call).await,
-            false => self.send_within_budgets(&demands, &admitted, call).boxed().await,
+            false => {
+                let upstream = self.caller(&admitted, &call);
+                self.send_within_budgets(&demands, &upstream, call).boxed().await.or_else(|answer| answer)
+            }
         };
         match pending_write {
             Some(pending_write) => pending_write.answered(answer),

@@ -197,7 +197,8 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         let load = if self.forwarded { Cost::settle(&request, actual).load } else { 0 };
         let now = now();
         if !receipt.is_free() {
-            shared.accounts.lock().settle(now, &admitted.policy.policy, receipt, load);
+            // The account has the rates of the active policy, which may be newer than the call.
+            shared.accounts.lock().settle(now, &shared.active_policy.load().policy, receipt, load);
             shared.concurrency_waiters.wake();
         }
         shared.metrics.load.inc_by(load);

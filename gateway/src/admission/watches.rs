@@ -36,8 +36,8 @@ use tokio::{
 use tonic::Code;
 
 use super::{
-    Admission, active_policy::ActivePolicy, flowcontrol::seats::Seats, namespace::rewrite_response_body,
-    refusal::RefusalReport, settle::AdmittedCall,
+    Admission, flowcontrol::seats::Seats, namespace::rewrite_response_body, refusal::RefusalReport,
+    settle::AdmittedCall,
 };
 use crate::{
     clock::now,
@@ -175,28 +175,21 @@ enum CreateOutcome {
 struct OpenWatch {
     admission: Admission,
     keys: KeyRange,
-    policy: Arc<ActivePolicy>,
     receipt: Option<Receipt>,
     recorded: StreamId,
 }
 
 impl OpenWatch {
-    fn new(
-        admission: Admission,
-        keys: KeyRange,
-        policy: Arc<ActivePolicy>,
-        receipt: Receipt,
-        recorded: StreamId,
-    ) -> OpenWatch {
+    fn new(admission: Admission, keys: KeyRange, receipt: Receipt, recorded: StreamId) -> OpenWatch {
         admission.0.watch_counts.lock().open(&keys);
-        OpenWatch { admission, keys, policy, receipt: Some(receipt), recorded }
+        OpenWatch { admission, keys, receipt: Some(receipt), recorded }
     }
 }
 
 impl Drop for OpenWatch {
     fn drop(&mut self) {
         if let Some(receipt) = self.receipt.take() {
-            self.admission.0.accounts.lock().settle(now(), &self.policy.policy, receipt, 0);
+            self.admission.0.accounts.lock().settle(now(), &self.admission.0.active_policy.load().policy, receipt, 0);
         }
         self.admission.0.watch_counts.lock().close(&self.keys);
         self.admission.0.reporter.recorder.close(self.recorded, now(), ActualCost::default());
@@ -306,7 +299,7 @@ impl WatchSession {
                 },
             };
             let recorded = shared.reporter.recorder.open(&entry, began);
-            let open = OpenWatch::new(self.admission.clone(), keys.clone(), Arc::clone(&policy), receipt, recorded);
+            let open = OpenWatch::new(self.admission.clone(), keys.clone(), receipt, recorded);
             let flow = policy.policy.flow(class.rule, &request);
             let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };
             match take_seat(Arc::clone(&policy.reads), entry).await {

@@ -51,7 +51,7 @@ pub struct ReplicatedState {
     downgrade: Option<String>,
     /// Changes for the db file that were not passed on yet.
     ops: Vec<BackendOp>,
-    /// The index of the last upgrade or downgrade of the cluster since the start, or 0.
+    /// The index of the last upgrade or downgrade of the cluster that may need a snapshot, or 0.
     pub(super) version_changed_at: u64,
 }
 
@@ -72,6 +72,8 @@ pub struct RestoredState {
     pub downgrade: Option<String>,
     /// Repairs of the restored state that must be written to the db file.
     pub repairs: Vec<BackendOp>,
+    /// An index after a change of the cluster version that no snapshot covers yet, or 0.
+    pub version_changed_at: u64,
 }
 
 impl ReplicatedState {
@@ -83,7 +85,8 @@ impl ReplicatedState {
         metrics: ApplyMetrics,
         quotas: Arc<Quotas>,
     ) -> ReplicatedState {
-        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, repairs: ops } = restored;
+        let RestoredState { keyspace, lessor, auth, alarms, membership, downgrade, repairs: ops, version_changed_at } =
+            restored;
         let machine = ReplicatedState {
             keyspace,
             lessor,
@@ -96,7 +99,7 @@ impl ReplicatedState {
             quotas,
             downgrade,
             ops,
-            version_changed_at: 0,
+            version_changed_at,
         };
         machine.publish_cluster_state();
         machine

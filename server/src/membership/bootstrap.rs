@@ -12,7 +12,7 @@ use crate::{
     backend::state::StoredState,
     config::{Config, InitialState},
     peer::{ClientError, PeerClient, get_members, get_versions, id_text},
-    raft::Bootstrap,
+    raft::{Bootstrap, RaftError},
     version::{MIN_CLUSTER, Version},
 };
 
@@ -85,8 +85,7 @@ impl BootstrapPlan {
         let is_stored = |id: u64| stored.iter().any(|member| member.id == id);
         if is_stored(self.bootstrap.member_id) {
             // The log had this member's votes and acknowledgements, on which other members rely, and its last writes.
-            // Up to 3.5, etcd restores a single member from a plain copy of its backup.
-            return stored.len() == 1 && history::may_have_stale_members(state);
+            return false;
         }
         if self.others.is_empty() {
             // As with etcd up to 3.5, a new cluster can start from a copy of a backup. The log replaces its members.
@@ -94,6 +93,16 @@ impl BootstrapPlan {
         }
         // A new member can use the file of its predecessor, but not that of another cluster.
         stored.is_empty() || self.others.iter().any(|member| is_stored(member.id))
+    }
+
+    /// Gives the member of a new cluster another ID if the db file lists its ID as removed, as it does after `heal`.
+    pub(crate) fn avoiding(self, removed: &[u64]) -> BootstrapPlan {
+        let Bootstrap { member_id, members, .. } = &self.bootstrap;
+        let Some(own) = members.iter().find(|own| own.id == *member_id && removed.contains(&own.id)) else {
+            return self;
+        };
+        let id = identity::member_id(&own.peer_urls, &id_text(own.id));
+        new_cluster(vec![MemberRecord { id, ..own.clone() }], id).avoiding(removed)
     }
 }
 
@@ -190,8 +199,8 @@ async fn join(
     let member_id = match_members(&listed, &members, &own).await?;
     if members.iter().any(|member| member.id == member_id && !member.client_urls.is_empty()) {
         tracing::warn!(
-            "this member has run before and has lost its log, with its votes and acknowledgements. The safe way back is \
-             `forebay utl heal --force`, which gives it a new ID"
+            "this member has run before, and has lost its log with its votes and acknowledgements; {}",
+            RaftError::HEAL_ADVICE
         );
     }
     let others: Vec<MemberRecord> = members.into_iter().filter(|member| member.id != member_id).collect();

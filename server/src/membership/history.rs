@@ -77,6 +77,19 @@ fn announce(from_log: &mut Membership, data: Bytes) {
     }
 }
 
+/// Returns true if the applied part of the log, or the snapshot before it, has another cluster version than the db file.
+pub(crate) fn has_other_version(base: Option<&Snapshot>, entries: &[Entry], state: &StoredState) -> bool {
+    /// Longer entries set no version.
+    const VERSION_BYTES_MAX: usize = 128;
+    let in_base = base.and_then(|base| Membership::from_snapshot_data(base.data.as_deref()?)?.cluster_version);
+    let applied = entries.iter().take_while(|entry| entry.index() <= state.applied.index);
+    let short =
+        applied.filter(|entry| entry.r#type() == EntryType::EntryNormal && entry.data().len() <= VERSION_BYTES_MAX);
+    let in_entries = short.filter_map(|entry| Some(read_entry(entry.data.clone()?).ok()?.cluster_version_set?.ver));
+    let current = state.membership.cluster_version.as_ref();
+    in_base.into_iter().chain(in_entries).any(|earlier| Some(&earlier) != current && earlier != version::MIN_CLUSTER)
+}
+
 /// Returns true if the members in a db file may be wrong. Since 3.6, etcd itself reads them, so they are right.
 pub(crate) fn may_have_stale_members(state: &StoredState) -> bool {
     state.membership.cluster_version.as_deref().is_none_or(|version| version::storage(version).is_none())

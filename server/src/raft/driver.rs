@@ -67,7 +67,8 @@ pub(crate) struct Driver<S, T> {
     pub(super) exit_at: Option<Instant>,
     /// Index and term of the membership change that is being applied.
     pub(super) applying_conf_change: Option<(u64, u64)>,
-    pub(super) has_reported_lost_log: bool,
+    /// How many heartbeats in a row have shown that this member has lost a part of its log.
+    pub(super) heartbeats_beyond_log: usize,
     /// The members to which a db is being sent.
     pub(super) sending_to: BTreeSet<u64>,
     /// Notified when raft has processed the received snapshots.
@@ -213,17 +214,18 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     }
 
     fn step_message(&mut self, message: Message) {
-        match self.node.step(message) {
+        let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
+        let stepped = self.node.step(message);
+        if is_heartbeat {
+            let is_beyond_log = stepped == Err(StepError::LostLog);
+            self.heartbeats_beyond_log = if is_beyond_log { self.heartbeats_beyond_log + 1 } else { 0 };
+        }
+        match stepped {
             // A dropped proposal needs no action here. It times out on the member that forwarded it.
             Ok(()) | Err(StepError::ProposalDropped) => {}
             Err(rejected) => {
                 self.metrics.messages_rejected.inc();
                 tracing::debug!(%rejected, "ignored a message from a peer");
-                if rejected == StepError::LostLog && !std::mem::replace(&mut self.has_reported_lost_log, true) {
-                    tracing::error!(
-                        "{rejected}; were its files wiped or put back? Stop it, and run `forebay utl heal --force`"
-                    );
-                }
             }
         }
     }
@@ -269,6 +271,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         }
         if self.exit_at.is_some_and(|at| at <= self.clock.now()) {
             return Err(RaftError::Removed);
+        }
+        // Some leaders send the lost entries again after a write. Others never do, and repeat one message for ever.
+        if self.heartbeats_beyond_log > 5 * self.config.election_ticks {
+            return Err(RaftError::LostLog);
         }
         Ok(())
     }

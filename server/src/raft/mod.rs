@@ -232,6 +232,9 @@ pub enum RaftError {
     /// The library does not accept the state in the files.
     #[error("raft: {0}")]
     Library(String),
+    /// The leader insists on entries that this member had acknowledged and no longer has.
+    #[error("the log has lost entries that this member had acknowledged; {}", RaftError::HEAL_ADVICE)]
+    LostLog,
     /// This member was removed from the cluster.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
@@ -241,6 +244,10 @@ pub enum RaftError {
 }
 
 impl RaftError {
+    /// What to do with a member whose files were wiped or put back.
+    pub(crate) const HEAL_ADVICE: &str =
+        "stop it, and replace it: forebay utl heal --force --data-dir DIR --endpoints HOST:PORT of another member";
+
     /// The error for an entry that cannot be applied. It names the entry's position in the log.
     pub(crate) fn entry(entry: &Entry, why: &dyn std::fmt::Display) -> Self {
         let kind = entry.r#type.unwrap_or_default();

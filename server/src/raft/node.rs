@@ -74,8 +74,8 @@ pub(super) enum StepError {
     /// No correct member sends this message, or its sender is not a member.
     #[error("message rejected: {0}")]
     Message(String),
-    /// The commit index of a heartbeat is beyond the end of this log.
-    #[error("the log of this member lacks entries that it has acknowledged to the leader")]
+    /// A heartbeat shows that this member has lost entries that it had acknowledged.
+    #[error("the leader's commit index is beyond the end of this log, so this member has lost entries")]
     LostLog,
 }
 

@@ -232,7 +232,7 @@ impl OpenedLog {
 
     /// Turns the log into that of a cluster with this member alone. Entries that are not known to be committed are
     /// dropped, and all other members are removed. `applied` is the index of the db. `own` is used to add this member
-    /// if it is not among the `stored` members.
+    /// if it is no voter. `stored` are the members in the db.
     pub fn force_new_cluster(
         &mut self,
         applied: u64,
@@ -259,7 +259,7 @@ impl OpenedLog {
                 .iter()
                 .any(|other| other.id != id && other.peer_urls.iter().any(|url| own.peer_urls.contains(url)))
             {
-                // The db file knows this machine by another ID. Its URLs are free only when that member is removed.
+                // The db knows this machine by another ID. So add it without URLs, remove that ID, and then set the URLs.
                 changes.push(change(ConfChangeType::ConfChangeUpdateNode, id, Some(member_json(&own))));
                 own.peer_urls.clear();
             }
@@ -353,7 +353,7 @@ impl OpenedLog {
             bytes_since_snapshot: 0,
             exit_at: None,
             applying_conf_change: None,
-            has_reported_lost_log: false,
+            heartbeats_beyond_log: 0,
             sending_to: BTreeSet::new(),
             snapshots_done: Vec::new(),
         })

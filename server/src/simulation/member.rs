@@ -235,6 +235,7 @@ impl Machine {
             membership: state.membership,
             downgrade: state.downgrade,
             repairs: Vec::new(),
+            version_changed_at: 0,
         };
         let replica = Replica {
             machine: ReplicatedState::new(restored, cluster.clone(), compactor, metrics.apply.clone(), quotas.clone()),

@@ -12,8 +12,8 @@ use crate::{auth::JwtError, membership::bootstrap::BootstrapError, raft, version
 pub enum StartError {
     /// A directory of the member cannot be created or used.
     #[error(
-        "cannot use the data directory {path}: {source}; give it and its files to this user, or set \
-         --data-dir to a directory that this user can write to"
+        "cannot use {path} in the data directory: {source}; check --data-dir, and that this user may write to it and to \
+         all its files"
     )]
     Directory {
         /// The file or directory.

@@ -572,6 +572,26 @@ async fn a_member_that_has_lost_its_log_starts_only_as_a_new_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_member_that_the_leader_does_not_refill_stops_with_advice() {
+    let mut cluster = Cluster::start(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].put(put("a", "1")).await.unwrap();
+    cluster.agree().await;
+    let wiped = cluster.nodes.remove((leader + 1) % 3);
+    wiped.member.stop().await;
+    let (dir, config) = (new_dir(), wiped.member.config().clone());
+    let address = config.advertise_peer_urls[0].trim_start_matches("http://").to_owned();
+    eventually("the peer port to close", || async { TcpListener::bind(&address).is_ok() }).await;
+    let port = tokio::net::TcpListener::bind(&address).await.unwrap();
+    let config = Config { data_dir: dir.path().to_owned(), initial_state: InitialState::Existing, ..config };
+    let ports = forebay_server::PeerPorts { ports: vec![port.into()], connector: None };
+    let member = forebay_server::start(config, ports, &prometheus::Registry::new()).await.unwrap();
+    let end = format!("{:?}", tokio::time::timeout(LIMIT, member.ended()).await.expect("it stops"));
+    assert!(end.contains("has lost entries") && end.contains("utl heal --force"), "{end}");
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn force_new_cluster_turns_one_of_three_members_into_a_cluster() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.nodes[0].put(put("a", "1")).await.unwrap();

@@ -471,6 +471,11 @@ async fn a_single_member_without_its_log_starts_only_by_force_and_then_with_any_
     let members = new.member_list(Default::default()).await.unwrap().members;
     let members: Vec<_> = members.into_iter().map(|member| (member.id, member.peer_ur_ls)).collect();
     assert_eq!(members, [(new.member.id(), new.member.config().advertise_peer_urls.clone())]);
+
+    // The first ID is now that of a removed member.
+    new.member.stop().await;
+    std::fs::remove_dir_all(dir.path().join("member/wal")).unwrap();
+    assert_eq!(start(true, "old").await.unwrap().everything().await.len(), 1);
 }
 
 #[tokio::test]

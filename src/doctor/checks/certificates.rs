@@ -31,5 +31,9 @@ pub(super) fn expiry(facts: &Facts, now: i64) -> Option<Finding> {
         true => format!("the certificate {source} expires in {time}"),
         false => format!("the certificate {source} expired {time} ago"),
     };
-    Some(if now < overdue_at(validity) { pass("tls", evidence) } else { warn("tls", evidence + "; renew it", next) })
+    if now >= overdue_at(validity) {
+        return Some(warn("tls", evidence + "; renew it", next));
+    }
+    // An endpoint may not answer just because its certificate has expired.
+    facts.endpoints.iter().all(|endpoint| endpoint.silent.is_none()).then(|| pass("tls", evidence))
 }

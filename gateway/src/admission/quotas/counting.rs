@@ -1,11 +1,11 @@
-//! Asks an etcd how many objects a budget has, and which keys exist.
+//! Asks an etcd how many objects a budget has, which keys exist, and how large they are.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{Body, Response, grpc};
 use forebay_proto::{
-    etcdserverpb::RangeResponse,
+    etcdserverpb::{RangeRequest, RangeResponse},
     methods::{Method, RANGE},
 };
 use futures::FutureExt as _;
@@ -69,14 +69,21 @@ impl<S: Handler> QuotaCaller<'_, S> {
 
     async fn read_as_client<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, ReadFailure> {
         let response = self.call(path, grpc::encode(request)).await?;
-        let (message, _) = response::unary(response).await?.map_err(ReadFailure::Status)?;
+        let (message, _) = response::unary_of_any_length(response).await?.map_err(ReadFailure::Status)?;
         Ok(M::decode(message).map_err(|_| invalid_response())?)
     }
 
-    /// Reads as the client, and as the gateway's user if the client lacks the permission.
-    async fn read<M: Message + Default>(&self, path: &'static str, request: &impl Message) -> Result<M, ReadFailure> {
+    /// Reads as the client. If it lacks the permission, but may read `keys`, the gateway's user reads instead. So no
+    /// refusal tells a client whether a key exists that it may not read.
+    async fn read<M: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &impl Message,
+        keys: &[&Bytes],
+    ) -> Result<M, ReadFailure> {
         match (self.read_as_client(path, request).await, self.gateway_client) {
             (Err(ReadFailure::Status(status)), Some(own)) if grpc::code(&status) == Some(Code::PermissionDenied) => {
+                self.count_existing(keys).await?;
                 own.unary(path, request, OWN_READ_MAX).await.map_err(|_| ReadFailure::Status(status))
             }
             (read, _) => read,
@@ -88,20 +95,25 @@ impl<S: Handler> QuotaCaller<'_, S> {
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(objects);
         }
-        let response: RangeResponse = self.read(RANGE, &guard::count_of(&budget.range())).await?;
+        let response: RangeResponse = self.read(RANGE, &guard::count_of(&budget.range()), &[]).await?;
         Ok(budget.count(response.count.cast_unsigned()))
     }
 
-    /// Returns true if all these keys exist. Only the client asks, so that no refusal tells it about keys that it may
-    /// not read.
-    pub(super) async fn all_exist(&self, keys: &[&Bytes]) -> Result<bool, ReadFailure> {
+    /// Returns how many of these keys exist.
+    pub(super) async fn count_existing(&self, keys: &[&Bytes]) -> Result<i64, ReadFailure> {
+        let mut existing = 0;
         for txn in guard::read_keys(keys) {
             let ranges = guard::ranges(self.read_as_client(guard::TXN, &txn).await?).ok_or_else(invalid_response)?;
-            if ranges.iter().any(|range| range.count == 0) {
-                return Ok(false);
-            }
+            existing += ranges.iter().map(|range| range.count).sum::<i64>();
         }
-        Ok(true)
+        Ok(existing)
+    }
+
+    /// Returns the size of an object with its key; 0 if there is none.
+    pub(super) async fn stored_size(&self, key: &Bytes) -> Result<u64, ReadFailure> {
+        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let response: RangeResponse = self.read_as_client(RANGE, &request).await?;
+        Ok(response.kvs.first().map_or(0, |stored| (stored.key.len() + stored.value.len()) as u64))
     }
 
     /// Reads the counts, the guards, and which of the keys exist. If this needs more than one txn, a write in between
@@ -111,8 +123,9 @@ impl<S: Handler> QuotaCaller<'_, S> {
         budgets: &[(&ObjectBudget, &[&Bytes])],
     ) -> Result<Vec<CountedBudget>, ReadFailure> {
         let mut ranges = Vec::new();
+        let keys: Vec<&Bytes> = budgets.iter().flat_map(|(_, keys)| keys.iter().copied()).collect();
         for txn in guard::read_states(budgets) {
-            ranges.extend(guard::ranges(self.read(guard::TXN, &txn).await?).ok_or_else(invalid_response)?);
+            ranges.extend(guard::ranges(self.read(guard::TXN, &txn, &keys).await?).ok_or_else(invalid_response)?);
         }
         let keys: Vec<_> = budgets.iter().map(|(_, keys)| keys.len()).collect();
         Ok(guard::parse_states(ranges, &keys).ok_or_else(invalid_response)?)

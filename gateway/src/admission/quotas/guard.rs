@@ -96,10 +96,6 @@ fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Optio
 /// The framed txn around a Put or a Txn. `guard_revisions` has the budgets and the mod revisions that their guards must
 /// have. The client's message is copied unchanged, with any fields of later releases.
 pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&ObjectBudget, i64)]) -> Bytes {
-    let op = if method.path == TXN { TXN_OP } else { PUT_OP };
-    let mut inner = BytesMut::with_capacity(message.len() + 16);
-    encoding::bytes::encode(op, message, &mut inner);
-    let inner = inner.freeze();
     let mut guards = TxnRequest::default();
     for (budget, mod_revision) in guard_revisions {
         guards.compare.push(Compare {
@@ -113,10 +109,30 @@ pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&Object
         guards.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
         guards.failure.extend(read_guard_ops(budget));
     }
+    with_operation(&guards, method, message)
+}
+
+/// The framed txn around a Put that succeeds only if the key exists.
+pub(super) fn wrap_update(method: &Method, message: &Bytes, key: &Bytes) -> Bytes {
+    let exists = Compare {
+        result: CompareResult::Greater.into(),
+        target: CompareTarget::Mod.into(),
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(0)),
+        ..Compare::default()
+    };
+    with_operation(&TxnRequest { compare: vec![exists], ..TxnRequest::default() }, method, message)
+}
+
+fn with_operation(txn: &TxnRequest, method: &Method, message: &Bytes) -> Bytes {
+    let op = if method.path == TXN { TXN_OP } else { PUT_OP };
+    let mut inner = BytesMut::with_capacity(message.len() + 16);
+    encoding::bytes::encode(op, message, &mut inner);
+    let inner = inner.freeze();
     // The client's operation comes first, so its response is the first one too.
     let mut outer = BytesMut::with_capacity(inner.len() + 256);
     encoding::bytes::encode(SUCCESS, &inner, &mut outer);
-    guards.encode(&mut outer).expect("BytesMut grows as needed");
+    txn.encode(&mut outer).expect("BytesMut grows as needed");
     grpc::framed(&outer)
 }
 
@@ -129,7 +145,7 @@ pub(super) enum GuardedOutcome {
     Conflict(Vec<GuardedCount>),
 }
 
-/// Reads the response to [`wrap`]. `budgets` is the number of budgets.
+/// Reads the response to [`wrap`] or [`wrap_update`]. `budgets` is the number of budgets.
 pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option<GuardedOutcome> {
     let (mut header, mut succeeded, mut first) = (Bytes::new(), false, None);
     each(message, |tag, value| match (tag, value) {

@@ -4,14 +4,13 @@
 //! create an object is sent inside a txn with a guard ([`guard`]). A guard is a key of the gateway for one budget,
 //! which every such txn compares and writes. The upstream puts these txns in order, and each one knows the exact count
 //! before it. So writes through gateways meet the limit exactly. A crash leaves nothing to repair, because the count is
-//! the number of keys. A write whose keys exist is sent as it is. It exceeds the limit only if a key is deleted and
-//! another one created in the moment before it.
+//! the number of keys. A write that cannot create an object needs no guard.
 //!
 //! A budget is near its limit when less than half of the limit is free, or fewer than [`MARGIN`] objects. So a small
 //! budget is always near. Far from the limit, the gateways cannot create enough objects to reach it while a count is
 //! still used (`COUNT_AGE_MAX`). Writes that bypass the gateways are counted, but not limited.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_edge::{Body, Response, grpc};
@@ -19,7 +18,7 @@ use forebay_policies::{
     Mode, Quota, Rpc,
     quota::{KubernetesWrite, Resource},
 };
-use forebay_proto::{Error, KeyRange, etcdserverpb::TxnRequest};
+use forebay_proto::{Error, KeyRange, etcdserverpb::TxnRequest, methods::Method};
 use futures::FutureExt as _;
 use http::HeaderMap;
 use prost::Message as _;
@@ -30,14 +29,13 @@ use tokio::{
 use tonic::Code;
 
 use super::{
-    QuotaLayer,
+    QuotaLayer, SHADOW_MAX,
     budget::{CountedBudget, GuardState, ObjectBudget},
     counting::{QuotaCaller, ReadFailure, invalid_response},
     guard, undecided,
 };
 use crate::{
-    admission::{refusal::Refusal, wait_limit},
-    mirror::MirrorView,
+    admission::wait_limit,
     request::{
         admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},
@@ -50,15 +48,13 @@ const MARGIN: u64 = 5000;
 /// How often a write is tried again because another gateway wrote the guard first. Each time, one of the gateways has
 /// succeeded.
 const ATTEMPTS: usize = 64;
-/// How long a quota in Shadow mode may delay a write.
-const SHADOW_MAX: Duration = Duration::from_millis(100);
 
 /// The reasons why a quota could not be decided.
 const COUNT_TIMED_OUT: &str = "the upstream did not count its objects in time";
 const CONTENDED: &str = "timed out behind other writes near its limit";
 
 /// The answer to a write that does not get as far as its response from the upstream.
-type EarlyAnswer = Result<Box<Response>, CallFailure>;
+pub(super) type EarlyAnswer = Result<Box<Response>, CallFailure>;
 
 /// The effect of a write on one budget.
 pub(super) struct BudgetDemand<'a> {
@@ -77,21 +73,15 @@ impl BudgetDemand<'_> {
 }
 
 impl<S: Handler> QuotaLayer<S> {
-    /// The budgets that the write may use up. The error is the refusal of an object that is too large for a quota.
-    pub(super) fn demands<'a>(&self, admitted: &'a AdmittedRequest) -> Result<Vec<BudgetDemand<'a>>, Refusal> {
+    /// The budgets that the write may use up.
+    pub(super) fn demands<'a>(&self, admitted: &'a AdmittedRequest) -> Vec<BudgetDemand<'a>> {
         let mut demands: Vec<BudgetDemand<'a>> = Vec::new();
-        let Some(summary) = &admitted.summary else { return Ok(demands) };
+        let Some(summary) = &admitted.summary else { return demands };
         for quota in &admitted.policy.policy.quotas {
             for put in &summary.puts {
                 let KeyRange::Key(key) = &summary.keys[put.key] else { continue };
                 if !key.starts_with(&quota.prefix) || self.admission.0.upstream_quotas.holds(quota) {
                     continue;
-                }
-                let bytes = (key.len() + put.value_bytes) as u64;
-                if let Some(bytes_max) = quota.hard.object_bytes.filter(|bytes_max| bytes > *bytes_max)
-                    && !(quota.allow_updates && self.is_stored_with(key, bytes))
-                {
-                    self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))?;
                 }
                 let Some(limit) = quota.hard.objects else { continue };
                 let budget = self.admission.0.budgets.of(quota, key, limit);
@@ -102,34 +92,11 @@ impl<S: Handler> QuotaLayer<S> {
                 }
             }
         }
-        Ok(demands)
-    }
-
-    /// Returns true if the mirror shows that an object has at least this size already.
-    fn is_stored_with(&self, key: &[u8], bytes: u64) -> bool {
-        let Some(mirror) = self.mirror_view.as_ref().and_then(MirrorView::filled) else { return false };
-        let stored = mirror.reader().view().evaluate(|snapshot| Ok(snapshot.get(key, snapshot.revision())));
-        stored.ok().flatten().is_some_and(|stored| stored.size() >= bytes)
+        demands
     }
 
     /// Sends a write to the upstream if its budgets have room for it.
     pub(super) async fn send_within_budgets(
-        &self,
-        demands: &[BudgetDemand<'_>],
-        admitted: &Arc<AdmittedRequest>,
-        call: Box<Call>,
-    ) -> Result<Box<Response>, CallFailure> {
-        let upstream = QuotaCaller {
-            inner: &self.inner,
-            gateway_client: self.admission.0.gateway_client.get().map(|own| &**own),
-            headers: call.request.headers().clone(),
-            admitted: Arc::clone(admitted),
-            deadline: call.deadline,
-        };
-        self.send_if_room(demands, &upstream, call).await.or_else(|answer| answer)
-    }
-
-    async fn send_if_room(
         &self,
         demands: &[BudgetDemand<'_>],
         upstream: &QuotaCaller<'_, S>,
@@ -148,13 +115,16 @@ impl<S: Handler> QuotaLayer<S> {
                 near.push(demand);
             }
         }
-        let keys: Vec<&Bytes> = near.iter().flat_map(|demand| demand.keys.iter().copied()).collect();
-        // Updates need no guard, so they do not wait for each other.
-        if near.is_empty()
-            || is_kubernetes_update(&upstream.admitted)
-            || in_time(near[0].quota, until, upstream.all_exist(&keys)).await?
-        {
+        if near.is_empty() || is_kubernetes_update(&upstream.admitted) {
             return self.inner.handle(call).boxed().await.map_err(Err);
+        }
+        // An update need not wait behind other writes. The read keeps creates that will be refused out of etcd's log.
+        if call.method.rpc == Rpc::Put
+            && near.iter().any(|demand| demand.budget.guard_state.try_lock().is_err())
+            && in_time(near[0].quota, until, upstream.count_existing(&near[0].keys)).await? > 0
+            && let Some(response) = send_as_update(upstream, call.method, near[0].keys[0]).await.map_err(Err)?
+        {
+            return Ok(response);
         }
         self.send_with_guards(near, upstream, call, until).await
     }
@@ -248,6 +218,24 @@ impl<S: Handler> QuotaLayer<S> {
         if created > 0 && guarded_count.objects + created > limit {
             self.count_shadow(demand.quota);
         }
+    }
+}
+
+/// Sends a Put on the condition that its key exists. Returns `None` if nothing was written for that reason, or because
+/// of the txn around it.
+async fn send_as_update(
+    upstream: &QuotaCaller<'_, impl Handler>,
+    method: &Method,
+    key: &Bytes,
+) -> Result<Option<Box<Response>>, CallFailure> {
+    let response = upstream.call(guard::TXN, guard::wrap_update(method, &upstream.admitted.message, key)).await?;
+    match response::unary_of_any_length(response).await? {
+        Ok((message, _)) => match guard::unwrap(method, &message, 0).ok_or_else(invalid_response)? {
+            guard::GuardedOutcome::Written(answer, _) => Ok(Some(grpc::reply(grpc::framed(&answer)).into())),
+            guard::GuardedOutcome::Conflict(_) => Ok(None),
+        },
+        Err(status) if may_be_due_to_the_guard(&status) => Ok(None),
+        Err(status) => Ok(Some(status_response(status))),
     }
 }
 

@@ -63,6 +63,7 @@ impl Keys {
             match compare.result() {
                 CompareResult::Equal => actual == wanted,
                 CompareResult::Less => actual < wanted,
+                CompareResult::Greater => actual > wanted,
                 other => panic!("{other:?}"),
             }
         })
@@ -222,6 +223,26 @@ async fn updates_near_the_limit_do_not_wait_for_each_other() {
     let began = time::Instant::now();
     assert!(join_all(keys.iter().map(|key| put(&gateway, key))).await.iter().all(|answer| answer.status().0 == 0));
     assert!(began.elapsed() < Duration::from_millis(20), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_does_not_bring_back_a_key_whose_place_was_taken_meanwhile() {
+    for delay in 0..12 {
+        let store = TxnStore::default();
+        let [ours, other] = [(); 2].map(|()| gateway(&store, objects(5, "")));
+        let keys = ["/q/a", "/q/b", "/q/c", "/q/d"];
+        for key in keys {
+            assert_eq!(put(&ours, key).await.status().0, 0);
+        }
+        let replace = async {
+            time::sleep(Duration::from_millis(delay)).await;
+            store
+                .answer(DELETE, DeleteRangeRequest { key: "/q/d".into(), ..Default::default() }.encode_to_vec().into());
+            join_all(["/q/x", "/q/y"].map(|key| put(&other, key))).await
+        };
+        tokio::join!(join_all(keys.map(|key| put(&ours, key))), replace);
+        assert_eq!(store.0.lock().counted(), 5, "after {delay} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -101,7 +101,7 @@ fn refusals_name_what_is_wrong() {
     let (id, term) = (leader % 3 + 1, cluster.members[&leader].node.term());
     let base = Message { from: Some(leader), to: Some(id), term: Some(term), ..Message::default() };
     let mut refuse = |message: Message, expected: &str| {
-        let Err(StepError::Message(reason)) = cluster.member(id).node.step(message) else { panic!("not refused") };
+        let reason = cluster.member(id).node.step(message).expect_err("it is refused").to_string();
         assert!(reason.contains(expected), "{reason}");
     };
     let kind = |kind: MessageType| Some(kind as i32);

@@ -1,0 +1,55 @@
+//! The limit for the size of one object, in front of an etcd.
+
+use bytes::Bytes;
+use forebay_policies::{Mode, Quota, quota::Resource};
+use forebay_proto::KeyRange;
+use tokio::time::{self, Instant};
+
+use super::{QuotaLayer, SHADOW_MAX, counting::QuotaCaller};
+use crate::{
+    admission::{refusal::Refusal, wait_limit},
+    request::{admitted::AdmittedRequest, call::Handler},
+};
+
+/// An object that a write puts, although it is larger than a quota allows.
+pub(super) struct OversizedPut<'a> {
+    quota: &'a Quota,
+    key: &'a Bytes,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl<S: Handler> QuotaLayer<S> {
+    pub(super) fn oversized_puts<'a>(&self, admitted: &'a AdmittedRequest) -> Vec<OversizedPut<'a>> {
+        let Some(summary) = &admitted.summary else { return Vec::new() };
+        let quotas = admitted.policy.policy.quotas.iter();
+        let pairs = quotas.flat_map(|quota| summary.puts.iter().map(move |put| (quota, put)));
+        let oversized = pairs.filter_map(|(quota, put)| {
+            let KeyRange::Key(key) = &summary.keys[put.key] else { return None };
+            let (bytes, bytes_max) = ((key.len() + put.value_bytes) as u64, quota.hard.object_bytes?);
+            (bytes > bytes_max && key.starts_with(&quota.prefix) && !self.admission.0.upstream_quotas.holds(quota))
+                .then_some(OversizedPut { quota, key, bytes, bytes_max })
+        });
+        oversized.collect()
+    }
+
+    /// Refuses the write, unless it makes none of these objects larger than it is. Otherwise nobody could update an
+    /// object that is older than its quota.
+    pub(super) async fn refuse_growth(
+        &self,
+        oversized: Vec<OversizedPut<'_>>,
+        upstream: &QuotaCaller<'_, S>,
+    ) -> Result<(), Refusal> {
+        let now = Instant::now();
+        let wait_max = wait_limit(now, upstream.deadline);
+        for OversizedPut { quota, key, bytes, bytes_max } in oversized {
+            let until = now + if quota.mode == Mode::Shadow { wait_max.min(SHADOW_MAX) } else { wait_max };
+            let is_allowed = quota.allow_updates
+                && matches!(time::timeout_at(until, upstream.stored_size(key)).await, Ok(Ok(stored)) if stored >= bytes);
+            if !is_allowed {
+                self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))?;
+            }
+        }
+        Ok(())
+    }
+}
