@@ -15,6 +15,7 @@ pub(crate) mod active_policy;
 mod admit;
 mod charge;
 pub(crate) mod config;
+mod estimate;
 pub(crate) mod flowcontrol;
 mod housekeeping;
 pub(crate) mod identity;

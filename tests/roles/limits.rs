@@ -15,7 +15,7 @@ use forebay_proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use crate::role::Role;
+use crate::role::{Role, forebay};
 
 /// The limit in requests a second, and the burst. The burst makes up for a machine that stops for a second.
 const RATE: f64 = 20.0;
@@ -244,4 +244,18 @@ async fn g11_protocols_txns_leases_and_restarts_cannot_bypass_a_quota() {
     let setup = setup.restarted();
     assert_eq!(create_in_every_way(&setup, "later").await, 1);
     assert_eq!(count(&setup).await, OBJECTS);
+}
+
+#[tokio::test]
+async fn a_gateway_stores_its_quotas_again_when_they_are_deleted() {
+    let setup = Setup::new();
+    let ctl =
+        |words: &str| forebay(setup.dir.path(), &format!("ctl --endpoints=127.0.0.1:{} {words}", setup.server.port));
+    for _ in 0..2 {
+        let began = Instant::now();
+        while ctl("del forebay/quotas/policy").unwrap().trim() != "1" {
+            assert!(began.elapsed() < Duration::from_secs(60), "{}", setup.gateway.log_text());
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
 }

@@ -166,7 +166,7 @@ impl<S> AdmitLayer<S> {
         let summary = message.as_ref().and_then(|message| scan(rpc, message));
         let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
         let request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
-        let expected = rpc.answers_objects().then(|| shared.sizes.lock().expected(&request)).flatten();
+        let expected = rpc.answers_objects().then(|| shared.expected(&request, summary.as_ref())).flatten();
         let cost = Cost::predict(&request, expected);
         let class = policy.policy.classify(&request, &cost);
         let admitted = AdmittedRequest {

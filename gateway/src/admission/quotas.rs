@@ -53,13 +53,13 @@ pub(crate) struct QuotaLayer<S> {
 }
 
 impl<S> QuotaLayer<S> {
-    /// Creates the layer. With a mirror, it must be called in a tokio runtime.
+    /// Creates the layer. It must be called in a tokio runtime.
     pub(crate) fn new(inner: S, admission: Admission, mirror_view: Option<MirrorView>) -> QuotaLayer<S> {
         let mut _tasks = JoinSet::new();
         if let Some(mirror_view) = mirror_view.clone() {
             admission.0.byte_counts.watch(mirror_view);
-            _tasks.spawn(admission.clone().keep_counting_bytes());
         }
+        _tasks.spawn(admission.clone().keep_counting());
         QuotaLayer { inner, admission, mirror_view, _tasks }
     }
 
@@ -105,9 +105,9 @@ impl<S: Handler> Handler for QuotaLayer<S> {
         let Some(admitted) = call.admitted.clone() else { return self.inner.handle(call).await };
         let (oversized, demands) = (self.oversized_puts(&admitted), self.demands(&admitted));
         if !oversized.is_empty()
-            && let Err(refusal) = self.refuse_growth(oversized, &self.caller(&admitted, &call)).boxed().await
+            && let Err(answer) = self.refuse_growth(oversized, &self.caller(&admitted, &call)).boxed().await
         {
-            return Ok(refusal.response());
+            return answer;
         }
         let pending_write = match self.reserve_bytes(&admitted, call.request.headers(), call.deadline).boxed().await {
             Ok(pending_write) => pending_write,

@@ -273,14 +273,8 @@ impl WatchSession {
                 rule: &rule,
                 wait_max: RATE_WAIT_MAX,
             };
-            let receipt = match charge.verdict {
-                ChargeDecision::Pass(wait, receipt) => {
-                    if !wait.is_zero() {
-                        shared.metrics.rate_wait.observe(wait.as_secs_f64());
-                        time::sleep(wait).await;
-                    }
-                    receipt
-                }
+            let (wait, receipt) = match charge.verdict {
+                ChargeDecision::Pass(wait, receipt) => (wait, receipt),
                 ChargeDecision::Refuse(refusal) => match (refusal.limit, refusal.retry_after) {
                     (Limit::Requests | Limit::Load, Some(after)) => {
                         time::sleep(after).await;
@@ -300,6 +294,11 @@ impl WatchSession {
             };
             let recorded = shared.reporter.recorder.open(&entry, began);
             let open = OpenWatch::new(self.admission.clone(), keys.clone(), receipt, recorded);
+            // The client may leave meanwhile. Dropping `open` then frees its place among the watches.
+            if !wait.is_zero() {
+                shared.metrics.rate_wait.observe(wait.as_secs_f64());
+                time::sleep(wait).await;
+            }
             let flow = policy.policy.flow(class.rule, &request);
             let entry = SeatRequest { level: class.level, flow, seats: 1, wait_max: super::WAIT_MAX };
             match take_seat(Arc::clone(&policy.reads), entry).await {

@@ -1,4 +1,4 @@
-//! Client for the gateway's own keys, and for announcing quotas to a cluster of Forebay members.
+//! Client for the gateway's own keys, for counting objects, and for announcing quotas to a cluster of Forebay members.
 //!
 //! Client requests never use the gateway's user, and calls of this client never use a client's token.
 
@@ -37,6 +37,11 @@ impl GatewayClient {
     pub(crate) fn new(upstream: Upstream, user: Option<Credentials>) -> GatewayClient {
         let has_user = user.is_some();
         GatewayClient { caller: UpstreamCaller::new(upstream), own: Mutex::new(GatewayUser::new(user)), has_user }
+    }
+
+    /// Returns true if the operator has given the gateway a user, as an upstream with auth needs.
+    pub(crate) fn has_user(&self) -> bool {
+        self.has_user
     }
 
     /// Sends one request and waits for one response, each attempt at most for `timeout`. If the upstream rejects the

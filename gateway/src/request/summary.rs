@@ -30,6 +30,8 @@ pub(crate) struct RequestSummary {
     pub(crate) puts: SmallVec<[PutSummary; 1]>,
     /// The lease that the request attaches to a key, or 0.
     pub(crate) lease: i64,
+    /// True for the calls that release a lock or a leadership.
+    releases: bool,
     /// Details of a Range or RangeStream request.
     pub(crate) range: Option<RangeSummary>,
     /// User name of an Authenticate request.
@@ -73,10 +75,16 @@ impl RequestSummary {
         self.writes[0].max(self.writes[1])
     }
 
-    /// Returns whether a small request puts nothing but keys of a lock or an election. Such keys end with their lease
-    /// ID.
+    /// Returns whether a small request takes or releases a lock or a leadership. Their keys end with a lease ID.
     pub(crate) fn elects(&self) -> bool {
-        if self.lease == 0 || self.puts.is_empty() || self.ops > ELECTION_OPS_MAX || self.bytes > ELECTION_BYTES_MAX {
+        if self.ops > ELECTION_OPS_MAX || self.bytes > ELECTION_BYTES_MAX {
+            return false;
+        }
+        if self.puts.is_empty() {
+            // If a release were refused, the session would keep the key, and no other client would get the lock.
+            return self.releases || (self.writes_max() == 1 && self.keys.iter().all(ends_with_a_lease_id));
+        }
+        if self.lease == 0 {
             return false;
         }
         let suffix = format!("/{:x}", self.lease);
@@ -105,6 +113,13 @@ impl RequestSummary {
     }
 }
 
+/// Returns whether a single key ends with a slash and an ID as etcd gives it to a lease.
+fn ends_with_a_lease_id(keys: &KeyRange) -> bool {
+    let KeyRange::Key(key) = keys else { return false };
+    let digits = key.iter().rev().take(17).take_while(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')).count();
+    (13..=16).contains(&digits) && key[..key.len() - digits].ends_with(b"/")
+}
+
 /// Reads the message of a call. Returns `None` if the bytes are not a valid message.
 pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
     let mut summary = RequestSummary { bytes: message.len(), ..RequestSummary::default() };
@@ -131,6 +146,7 @@ pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
             summary.lease = lease;
             summary.write(KeyRange::Key(name), Branch::Success);
         }
+        Rpc::Unlock | Rpc::Resign => summary.releases = true,
         Rpc::Authenticate => {
             fields(message, |tag, value| {
                 if let (1, FieldValue::Bytes(bytes)) = (tag, value) {
@@ -358,6 +374,14 @@ mod tests {
         let mut more = lock(put("/my-lock/7b", 0x7b));
         more.success.push(op(Request::RequestPut(put("/elsewhere", 0x7b))));
         assert!(!elects(&more), "something else beside it");
+        let releases = |key: &'static str, range_end: &'static str| {
+            let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
+            scanned("/etcdserverpb.KV/DeleteRange", &delete).unwrap().elects()
+        };
+        assert!(releases("/my-lock/694d5765fc71500b", "") && scan(Rpc::Unlock, &Bytes::new()).unwrap().elects());
+        assert!(
+            !releases("/my-lock/694d5765fc71500b", "z") && !releases("/a/1", "") && !releases("/a694d5765fc71500b", "")
+        );
     }
 
     #[test]

@@ -89,14 +89,22 @@ impl Quota {
     }
 
     fn first_exceeded(&self, used: &Usage) -> Option<(Resource, u64, u64)> {
+        self.bounds(used).find(|(_, used, hard)| used > hard)
+    }
+
+    /// The part of its limit that the fullest resource uses.
+    pub fn share_used(&self, used: &Usage) -> f64 {
+        self.bounds(used).map(|(_, used, hard)| used as f64 / hard.max(1) as f64).fold(0.0, f64::max)
+    }
+
+    /// The limited resources, each with its usage and its limit.
+    fn bounds(&self, used: &Usage) -> impl Iterator<Item = (Resource, u64, u64)> {
         let bounds = [
             (Resource::Objects, used.objects, self.hard.objects),
             (Resource::Bytes, used.bytes, self.hard.bytes),
             (Resource::UncompactedBytes, used.uncompacted_bytes, self.hard.uncompacted_bytes),
         ];
-        bounds
-            .into_iter()
-            .find_map(|(resource, used, hard)| hard.filter(|hard| used > *hard).map(|hard| (resource, used, hard)))
+        bounds.into_iter().filter_map(|(resource, used, hard)| Some((resource, used, hard?)))
     }
 }
 

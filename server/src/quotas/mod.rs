@@ -205,11 +205,17 @@ impl Quotas {
         state.ledger.admit(id, &writes, &view)
     }
 
-    /// The usage of up to `most` budgets.
+    /// The usage of the `most` fullest budgets.
     fn usage(&self, most: usize) -> Vec<(String, Vec<u8>, Usage)> {
         let state = self.state.lock();
         let name = |id: &BudgetId| state.ledger.quotas()[id.quota].name.clone();
-        state.ledger.budgets().take(most).map(|(id, usage)| (name(id), id.prefix.clone(), *usage)).collect()
+        let mut budgets: Vec<_> = state.ledger.budgets().collect();
+        if budgets.len() > most {
+            let share = |(id, usage): &(&BudgetId, &Usage)| state.ledger.quotas()[id.quota].share_used(usage);
+            budgets.select_nth_unstable_by(most, |a, b| share(b).total_cmp(&share(a)));
+            budgets.truncate(most);
+        }
+        budgets.into_iter().map(|(id, usage)| (name(id), id.prefix.clone(), *usage)).collect()
     }
 
     fn any(&self) -> bool {

@@ -11,7 +11,8 @@ pub(super) async fn hold(member: &Member, request: Request) -> Result<Response, 
     let (parts, hold) = rights::unary::<HoldRequest>(member, request).await?;
     let deadline = member.deadline(&parts.headers)?;
     let is_enforced = member.enforces_quotas().await;
-    if is_enforced && !hold.quotas.is_empty() {
+    // A leader of ours enforces a stored record even beside etcd members, so that must stay current.
+    if !hold.quotas.is_empty() && (is_enforced || !member.stored_quotas(&hold.policy).is_empty()) {
         let caller = member.caller(&parts, deadline).await?;
         member.store_quotas_json(&caller, &hold.policy, hold.quotas, deadline).await?;
     }

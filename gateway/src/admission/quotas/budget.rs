@@ -80,10 +80,10 @@ impl GuardState {
         self.0.is_some_and(|(count, at)| count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX)
     }
 
-    /// Records a guarded write of this number of keys. Returns the highest possible number of objects.
-    pub(super) fn written(&mut self, revision: i64, keys: usize) -> u64 {
+    /// Records a guarded write that creates at most this many objects. Returns the highest possible number of objects.
+    pub(super) fn written(&mut self, revision: i64, created: u64) -> u64 {
         let (count, _) = self.0.as_mut().expect("invariant: a guarded write follows a count");
-        *count = GuardedCount { mod_revision: revision, objects: count.objects + keys as u64 };
+        *count = GuardedCount { mod_revision: revision, objects: count.objects + created };
         count.objects
     }
 }
@@ -179,6 +179,17 @@ impl ObjectBudgets {
             *budget = Arc::new(ObjectBudget::new(&quota.name, prefix, limit));
         }
         Arc::clone(budget)
+    }
+
+    /// Some budgets that are more than half full by a count that is older than `age`, the oldest first.
+    pub(super) fn stale(&self, age: Duration, at_most: usize) -> Vec<Arc<ObjectBudget>> {
+        let is_stale = |budget: &Arc<ObjectBudget>| {
+            let (objects, at) = (*budget.count.lock())?;
+            (2 * objects > budget.limit && at.elapsed() > age).then(|| (at, Arc::clone(budget)))
+        };
+        let mut stale: Vec<_> = self.0.lock().values().filter_map(is_stale).collect();
+        stale.sort_by_key(|(at, _)| *at);
+        stale.into_iter().take(at_most).map(|(_, budget)| budget).collect()
     }
 
     /// Sets the budgets of a quota to 0, except those in `counted`.

@@ -57,7 +57,7 @@ impl ByteCounts {
     }
 
     /// Returns the mirror if it is filled.
-    pub(super) fn mirror(&self) -> Option<FilledMirror> {
+    pub(in crate::admission) fn mirror(&self) -> Option<FilledMirror> {
         self.mirror_view.get().and_then(MirrorView::filled)
     }
 

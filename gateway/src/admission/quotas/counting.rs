@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{Body, Response, grpc};
+use forebay_policies::Quota;
 use forebay_proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
     methods::{Method, RANGE},
@@ -11,12 +12,12 @@ use forebay_proto::{
 use futures::FutureExt as _;
 use http::HeaderMap;
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{self, Instant};
 use tonic::Code;
 
 use super::{
     budget::{COUNT_AGE_MAX, CountedBudget, ObjectBudget},
-    guard,
+    guard, undecided,
 };
 use crate::{
     own_calls::gateway_client::GatewayClient,
@@ -130,4 +131,31 @@ impl<S: Handler> QuotaCaller<'_, S> {
         let keys: Vec<_> = budgets.iter().map(|(_, keys)| keys.len()).collect();
         Ok(guard::parse_states(ranges, &keys).ok_or_else(invalid_response)?)
     }
+}
+
+/// The answer to a write that does not get as far as its response from the upstream.
+pub(super) type EarlyAnswer = Result<Box<Response>, CallFailure>;
+
+/// Waits for a read that a quota needs. A client with an invalid token gets the upstream's status, so that it logs in
+/// again. If the upstream cannot count in time, the quota is undecided.
+pub(super) async fn in_time<T>(
+    quota: &Quota,
+    until: Instant,
+    read: impl Future<Output = Result<T, ReadFailure>>,
+) -> Result<T, EarlyAnswer> {
+    const BUSY: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Cancelled];
+    match time::timeout_at(until, read).await {
+        Ok(Ok(found)) => Ok(found),
+        Ok(Err(ReadFailure::Call(failure))) => Err(Err(failure)),
+        Ok(Err(ReadFailure::Status(status))) if !grpc::code(&status).is_some_and(|code| BUSY.contains(&code)) => {
+            Err(Ok(status_response(status)))
+        }
+        _ => Err(Ok(undecided(quota, "the upstream did not count its objects in time").response())),
+    }
+}
+
+pub(super) fn status_response(status: HeaderMap) -> Box<Response> {
+    let mut response = grpc::respond(Body::empty());
+    response.headers_mut().extend(status);
+    Box::new(response)
 }

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_edge::{Body, Response, grpc};
+use forebay_edge::{Response, grpc};
 use forebay_policies::{
     Mode, Quota, Rpc,
     quota::{KubernetesWrite, Resource},
@@ -26,12 +26,11 @@ use tokio::{
     sync::MutexGuard,
     time::{self, Instant},
 };
-use tonic::Code;
 
 use super::{
     QuotaLayer, SHADOW_MAX,
     budget::{CountedBudget, GuardState, ObjectBudget},
-    counting::{QuotaCaller, ReadFailure, invalid_response},
+    counting::{EarlyAnswer, QuotaCaller, in_time, invalid_response, status_response},
     guard, undecided,
 };
 use crate::{
@@ -49,12 +48,8 @@ const MARGIN: u64 = 5000;
 /// succeeded.
 const ATTEMPTS: usize = 64;
 
-/// The reasons why a quota could not be decided.
-const COUNT_TIMED_OUT: &str = "the upstream did not count its objects in time";
+/// The reason why a quota could not be decided.
 const CONTENDED: &str = "timed out behind other writes near its limit";
-
-/// The answer to a write that does not get as far as its response from the upstream.
-pub(super) type EarlyAnswer = Result<Box<Response>, CallFailure>;
 
 /// The effect of a write on one budget.
 pub(super) struct BudgetDemand<'a> {
@@ -146,10 +141,11 @@ impl<S: Handler> QuotaLayer<S> {
         }
         for _ in 0..ATTEMPTS {
             let has_room = locked.iter().all(|(demand, state)| state.has_room(demand.keys.len(), demand.budget.limit));
-            if !has_room && self.recount(&mut locked, upstream, until).await? == 0 {
-                drop(locked);
-                return self.inner.handle(call).boxed().await.map_err(Err);
-            }
+            // A write whose keys exist is guarded too, because they may be deleted before it arrives.
+            let created = match has_room {
+                true => locked.iter().map(|(demand, _)| demand.keys.len() as u64).collect(),
+                false => self.recount(&mut locked, upstream, until).await?,
+            };
             let guards: Vec<_> = locked.iter().map(|(demand, state)| (&*demand.budget, state.mod_revision())).collect();
             let guarded = guard::wrap(call.method, &upstream.admitted.message, &guards);
             let response = upstream.call(guard::TXN, guarded).await.map_err(Err)?;
@@ -164,8 +160,8 @@ impl<S: Handler> QuotaLayer<S> {
             };
             match guard::unwrap(call.method, &message, locked.len()).ok_or_else(|| Err(invalid_response()))? {
                 guard::GuardedOutcome::Written(answer, revision) => {
-                    for (demand, state) in &mut locked {
-                        demand.budget.count(state.written(revision, demand.keys.len()));
+                    for ((demand, state), created) in locked.iter_mut().zip(created) {
+                        demand.budget.count(state.written(revision, created));
                     }
                     return Ok(grpc::reply(grpc::framed(&answer)).into());
                 }
@@ -180,22 +176,22 @@ impl<S: Handler> QuotaLayer<S> {
         Ok(undecided(locked[0].0.quota, CONTENDED).response())
     }
 
-    /// Reads the state of each budget, and refuses a write that does not fit. Returns how many objects it creates.
+    /// Reads the state of each budget, and refuses a write that does not fit. Returns the new objects in each.
     async fn recount(
         &self,
         locked: &mut [(&BudgetDemand<'_>, MutexGuard<'_, GuardState>)],
         upstream: &QuotaCaller<'_, S>,
         until: Instant,
-    ) -> Result<u64, EarlyAnswer> {
+    ) -> Result<Vec<u64>, EarlyAnswer> {
         let budgets: Vec<_> = locked.iter().map(|(demand, _)| (&*demand.budget, &demand.keys[..])).collect();
         let found = in_time(locked[0].0.quota, until, upstream.read_states(&budgets)).await?;
-        let mut all_created = 0;
+        let mut all_created = Vec::new();
         for ((demand, state), CountedBudget { guarded_count, existing }) in locked.iter_mut().zip(found) {
             let (used, limit, created) =
                 (guarded_count.objects, demand.budget.limit, demand.keys.len() as u64 - existing);
             **state = GuardState::counted(guarded_count);
             demand.budget.count(used);
-            all_created += created;
+            all_created.push(created);
             if created > 0 && used + created > limit {
                 let exceeded = demand.quota.exceeded(Resource::Objects, demand.budget.prefix(), used, limit, created);
                 self.exceeded(demand.quota, &exceeded).map_err(|refusal| Ok(refusal.response()))?;
@@ -246,34 +242,10 @@ fn is_kubernetes_update(admitted: &AdmittedRequest) -> bool {
             .is_ok_and(|txn| matches!(KubernetesWrite::of(&txn), Some(KubernetesWrite::Update { .. })))
 }
 
-/// Waits for a read that a quota needs. A client with an invalid token gets the upstream's status, so that it logs in
-/// again. If the upstream cannot count in time, the quota is undecided.
-async fn in_time<T>(
-    quota: &Quota,
-    until: Instant,
-    read: impl Future<Output = Result<T, ReadFailure>>,
-) -> Result<T, EarlyAnswer> {
-    const BUSY: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Cancelled];
-    match time::timeout_at(until, read).await {
-        Ok(Ok(found)) => Ok(found),
-        Ok(Err(ReadFailure::Call(failure))) => Err(Err(failure)),
-        Ok(Err(ReadFailure::Status(status))) if !grpc::code(&status).is_some_and(|code| BUSY.contains(&code)) => {
-            Err(Ok(status_response(status)))
-        }
-        _ => Err(Ok(undecided(quota, COUNT_TIMED_OUT).response())),
-    }
-}
-
 /// Returns true if the upstream refused a guarded write before it did anything, and may accept the write alone. The
 /// guard makes it larger, may lie in a range that it deletes, and needs permissions of its own.
 fn may_be_due_to_the_guard(status: &HeaderMap) -> bool {
     let text = response::status_text(status);
     let errors = [Error::RequestTooLarge, Error::TooManyOps, Error::DuplicateKey, Error::PermissionDenied];
     errors.iter().any(|error| text == error.message())
-}
-
-fn status_response(status: HeaderMap) -> Box<Response> {
-    let mut response = grpc::respond(Body::empty());
-    response.headers_mut().extend(status);
-    Box::new(response)
 }

@@ -3,11 +3,14 @@
 use bytes::Bytes;
 use forebay_policies::{Mode, Quota, quota::Resource};
 use forebay_proto::KeyRange;
-use tokio::time::{self, Instant};
+use tokio::time::Instant;
 
-use super::{QuotaLayer, SHADOW_MAX, counting::QuotaCaller};
+use super::{
+    QuotaLayer, SHADOW_MAX,
+    counting::{EarlyAnswer, QuotaCaller, in_time},
+};
 use crate::{
-    admission::{refusal::Refusal, wait_limit},
+    admission::wait_limit,
     request::{admitted::AdmittedRequest, call::Handler},
 };
 
@@ -39,15 +42,20 @@ impl<S: Handler> QuotaLayer<S> {
         &self,
         oversized: Vec<OversizedPut<'_>>,
         upstream: &QuotaCaller<'_, S>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), EarlyAnswer> {
         let now = Instant::now();
         let wait_max = wait_limit(now, upstream.deadline);
         for OversizedPut { quota, key, bytes, bytes_max } in oversized {
-            let until = now + if quota.mode == Mode::Shadow { wait_max.min(SHADOW_MAX) } else { wait_max };
             let is_allowed = quota.allow_updates
-                && matches!(time::timeout_at(until, upstream.stored_size(key)).await, Ok(Ok(stored)) if stored >= bytes);
+                && match quota.mode {
+                    Mode::Enforce => in_time(quota, now + wait_max, upstream.stored_size(key)).await? >= bytes,
+                    Mode::Shadow => in_time(quota, now + wait_max.min(SHADOW_MAX), upstream.stored_size(key))
+                        .await
+                        .is_ok_and(|stored| stored >= bytes),
+                };
             if !is_allowed {
-                self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))?;
+                self.exceeded(quota, &quota.exceeded(Resource::ObjectBytes, &quota.prefix, 0, bytes_max, bytes))
+                    .map_err(|refusal| Ok(refusal.response()))?;
             }
         }
         Ok(())

@@ -3,15 +3,15 @@
 
 use std::collections::{HashMap, VecDeque};
 
-/// Revisions that are tracked together. Their bytes count until all of them are compacted.
-const SPAN_REVISIONS: i64 = 1_000;
-/// Spans that are tracked at most. Beyond this number, each two neighbours are merged.
+/// Spans that are tracked at most. Beyond this number, each two neighbours are merged, and new spans are twice as long.
 const SPANS_MAX: usize = 50;
 
 /// The bytes of superseded versions that the upstream has not compacted yet, by budget.
 #[derive(Debug, Default)]
 pub(super) struct SupersededBytes {
     spans: VecDeque<RevisionSpan>,
+    /// A new span has 2 to this power of revisions. Their bytes count until all of them are compacted.
+    span_bits: u32,
     compacted: i64,
     /// True if the next change may be added to the last span. A compaction ends that span, so that the next compaction
     /// can free it.
@@ -31,7 +31,7 @@ impl SupersededBytes {
         if bytes == 0 {
             return;
         }
-        if !self.is_open || self.spans.back().is_none_or(|span| revision - span.first >= SPAN_REVISIONS) {
+        if !self.is_open || self.spans.back().is_none_or(|span| (revision - span.first) >> self.span_bits > 0) {
             if self.spans.len() >= SPANS_MAX {
                 self.halve();
             }
@@ -52,10 +52,14 @@ impl SupersededBytes {
             (self.compacted, self.is_open) = (revision, false);
         }
         let gone = self.spans.partition_point(|span| span.last <= revision);
+        if gone > 0 && self.spans.len() < SPANS_MAX / 4 {
+            self.span_bits = self.span_bits.saturating_sub(1);
+        }
         self.spans.drain(..gone).flat_map(|span| span.bytes)
     }
 
     fn halve(&mut self) {
+        self.span_bits = (self.span_bits + 1).min(40);
         let mut spans = std::mem::take(&mut self.spans).into_iter();
         while let Some(mut span) = spans.next() {
             if let Some(next) = spans.next() {
@@ -80,18 +84,22 @@ mod tests {
     #[test]
     fn a_compaction_frees_only_compacted_revisions() {
         let mut superseded = SupersededBytes::default();
-        (1..=10 * SPAN_REVISIONS).for_each(|revision| superseded.add(revision, b"/a/", 2));
-        assert_eq!(sum(superseded.compact(SPAN_REVISIONS - 1)), 0, "a stretch goes as a whole");
-        assert_eq!(sum(superseded.compact(3 * SPAN_REVISIONS)), 6 * SPAN_REVISIONS as u64);
-        assert_eq!(sum(superseded.compact(i64::MAX)), 14 * SPAN_REVISIONS as u64);
+        for revisions in [100, 10_000] {
+            let start = superseded.compacted;
+            (1..=revisions).for_each(|revision| superseded.add(start + revision, b"/a/", 1));
+            let (compacted, all) = (revisions.cast_unsigned() * 95 / 100, revisions.cast_unsigned());
+            let freed = sum(superseded.compact(start + compacted.cast_signed()));
+            assert!((compacted - all / 20..=compacted).contains(&freed), "{freed} of {compacted}");
+            assert_eq!(freed + sum(superseded.compact(start + revisions)), all);
+        }
     }
 
     #[test]
     fn memory_is_bounded_without_compactions() {
         let mut superseded = SupersededBytes::default();
         let revisions = 3 * SPANS_MAX as i64;
-        (1..=revisions).for_each(|n| superseded.add(n * SPAN_REVISIONS, b"/a/", 1));
+        (1..=revisions).for_each(|n| superseded.add(n * 1000, b"/a/", 1));
         assert!(superseded.spans.len() <= SPANS_MAX);
-        assert_eq!(sum(superseded.compact(revisions * SPAN_REVISIONS)), revisions as u64);
+        assert_eq!(sum(superseded.compact(revisions * 1000)), revisions as u64);
     }
 }

@@ -85,7 +85,7 @@ impl Admission {
     /// Sends the quotas to the upstream for as long as the future is polled.
     pub(crate) async fn announce_quotas(&self, gateway_client: &GatewayClient) {
         let mut last_sent: Option<String> = None;
-        let mut has_looked_for_stored = false;
+        let (mut has_looked_for_stored, mut has_warned) = (false, false);
         loop {
             let active_policy = self.0.active_policy.load_full();
             let json = quotas_to_json(&enforced(&active_policy.policy));
@@ -101,16 +101,32 @@ impl Admission {
                 {
                     Ok(response) => {
                         self.0.upstream_quotas.record_response(&active_policy.policy, &response);
-                        if response.held {
+                        let is_stored =
+                            quotas_from_json(&response.quotas).ok() == Some(enforced(&active_policy.policy));
+                        if response.held && has_any && !is_new && !is_stored {
+                            tracing::warn!(
+                                "the cluster's copy of the quotas was changed, by a restore, a delete or a gateway with \
+                                 another policy of this name; storing this gateway's again"
+                            );
+                            last_sent = None;
+                        } else if response.held {
                             last_sent = Some(json);
                         }
                     }
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
-                    Err(status) if status.code() != Code::Unavailable => self.0.upstream_quotas.clear(),
+                    Err(status) if status.code() != Code::Unavailable => {
+                        self.0.upstream_quotas.clear();
+                        if status.code() != Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
+                            tracing::warn!(
+                                error = status.message(),
+                                "cannot store the quotas in the cluster, so any older ones there stay in force"
+                            );
+                        }
+                    }
                     Err(_) => {}
                 }
-            } else if !has_looked_for_stored && !active_policy.policy.quotas.is_empty() {
+            } else if !has_looked_for_stored && self.0.policy_text.lock().is_some() {
                 let response = send_quotas(gateway_client, &active_policy.policy, Bytes::new()).await;
                 has_looked_for_stored = !response.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
                 if response
@@ -118,7 +134,7 @@ impl Admission {
                 {
                     tracing::warn!(
                         key = format!("forebay/quotas/{}", stored_name(&active_policy.policy)),
-                        "this gateway only counts its quotas, but the cluster still enforces stored ones; to lift them, \
+                        "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift them, \
                          delete the key"
                     );
                 }

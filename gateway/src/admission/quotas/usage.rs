@@ -20,17 +20,31 @@ use crate::{
 
 /// The time between two updates from the mirror while no client writes. It keeps the ledgers from falling far behind.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How old the count of a well-filled budget may get while no client writes, and how many are renewed at each update.
+const GAUGE_AGE_MAX: Duration = Duration::from_secs(15);
+const RECOUNTS_MAX: usize = 2;
 /// How long the upstream may take to count.
 const COUNT_MAX: Duration = Duration::from_secs(2);
 /// Budgets of one quota that are counted at most.
 const BUDGETS_MAX: usize = 1_000;
 
 impl Admission {
-    /// Updates the byte counts from the mirror for as long as the future is polled.
-    pub(super) async fn keep_counting_bytes(self) {
+    /// Keeps the usage current for as long as the future is polled. Without that, it would change only with a put, and
+    /// an alert would not end after deletes.
+    pub(super) async fn keep_counting(self) {
         loop {
             time::sleep(REFRESH_INTERVAL).await;
             self.0.count_bytes();
+            let is_own = |quota: &Quota| quota.hard.objects.is_some() && !self.0.upstream_quotas.holds(quota);
+            let counts_objects = self.0.active_policy.load().policy.quotas.iter().any(is_own);
+            let Some(gateway_client) = self.0.gateway_client.get().filter(|_| counts_objects) else { continue };
+            for budget in self.0.budgets.stale(GAUGE_AGE_MAX, RECOUNTS_MAX) {
+                let request = guard::count_of(&budget.range());
+                // If the gateway may not count, the last count stays, and is tried again later.
+                let counted = gateway_client.unary::<RangeResponse>(RANGE, &request, COUNT_MAX).await;
+                budget
+                    .count(counted.map_or_else(|_| budget.known().unwrap_or(0), |answer| answer.count.cast_unsigned()));
+            }
         }
     }
 

@@ -48,7 +48,7 @@ const STRICT: &str = "
       limits: {concurrency: 1}
       onLimit: Reject
   quotas:
-    - {name: small, prefix: /b/, mode: Enforce, hard: {objectBytes: 2KiB}}
+    - {name: small, prefix: /b/, mode: Enforce, hard: {objectBytes: 2KiB}, allowWhenExceeded: [Delete, LeaseRevoke]}
 ";
 
 /// Sends a POST to the operator's API.

@@ -175,3 +175,17 @@ async fn a_write_needs_more_seats_with_more_watchers() {
     drop(stream);
     assert_eq!(seats().await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_leaves_while_its_watch_waits_for_the_rate_frees_its_place() {
+    let rule = "  flowRules: [{name: w, matchingPrecedence: 5, mode: Enforce, match: {keys: [/w/]}, \
+                limits: {requests: 1/s, watches: 2}}]\n";
+    let setup = Setup::new(Store::default(), policy(rule));
+    let mut leaving = WatchClient::open(&setup).await;
+    assert!(leaving.next().await.created);
+    assert!(time::timeout(Duration::from_millis(100), leaving.create()).await.is_err(), "it waits");
+    drop(leaving);
+    time::sleep(Duration::from_secs(5)).await;
+    let mut next = WatchClient::open(&setup).await;
+    assert!(!next.next().await.canceled && !next.create().await.canceled);
+}

@@ -124,3 +124,18 @@ async fn bytes_are_recounted_after_a_rollback() {
     assert_eq!(setup.put_object("/q/c", 90).await.0, 0);
     assert_eq!(setup.put_object("/q/d", 10).await.0, 8);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_mirror_knows_the_size_of_a_range_that_nobody_has_read() {
+    let rule = "  flowRules: [{name: few, matchingPrecedence: 5, mode: Enforce, match: {}, limits: {objects: 2}}]\n";
+    let admission = AdmissionConfig { policy: policy(rule), ..AdmissionConfig::default() };
+    let etcd = FakeEtcd::new();
+    for key in ["/q/a", "/q/b", "/q/c"] {
+        etcd.put(key, "v");
+    }
+    let setup =
+        Setup::configured(etcd, Config { mirror: Some(MirrorConfig::default()), admission, ..Config::default() }).await;
+    let until = |end: &'static str| pb::RangeRequest { range_end: end.into(), ..get("/q/") };
+    assert_eq!(setup.range(&until("/q/c"), None).await.expect("two objects").kvs.len(), 2);
+    assert_eq!(setup.range(&until("/q0"), None).await.expect_err("three objects").0, 8);
+}
