@@ -22,7 +22,7 @@ use std::{
 
 use futures::{FutureExt as _, future::BoxFuture};
 use rustix::{
-    io::{Errno, fcntl_dupfd_cloexec},
+    io::fcntl_dupfd_cloexec,
     process::{Resource, getrlimit},
 };
 use tokio::{
@@ -112,7 +112,7 @@ impl Listener {
 const SLOW_CLIENT_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before the next attempt to accept a connection when there is no room.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The file descriptors that connections leave free, as in etcd.
+/// The file descriptors that connections leave for a member's log, snapshots and peers, as in etcd.
 const DESCRIPTORS_RESERVED: u64 = 150;
 /// The connections of a port that may use that reserve, so that clients of another port lock out no peer or probe.
 const CONNECTIONS_ALWAYS_ALLOWED: usize = 24;
@@ -165,7 +165,12 @@ async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, dr
         };
         match accepted {
             Ok((stream, address)) => {
-                if let Some(permit) = limiter.take(address.ip()) {
+                let free =
+                    if limiter.open_connections() < CONNECTIONS_ALWAYS_ALLOWED { u64::MAX } else { free_descriptors() };
+                // In the reserve, a new connection only replaces another one, which may take a moment to close.
+                let has_descriptor =
+                    free > DESCRIPTORS_RESERVED || (limiter.make_room() && free > DESCRIPTORS_RESERVED / 2);
+                if has_descriptor && let Some(permit) = limiter.take(address.ip()) {
                     connections.spawn(Arc::clone(&server).serve_connection(stream, address, permit));
                 }
             }
@@ -195,19 +200,15 @@ async fn accept(
         // Each attempt visits all connections. The caller begins a new one as soon as a connection ends.
         tokio::time::sleep(ACCEPT_PAUSE * (1 + limiter.capacity() / 1000) as u32).await;
     }
-    let accepted = listener.accept(ping_batcher).await?;
-    if limiter.open_connections() >= CONNECTIONS_ALWAYS_ALLOWED && are_descriptors_scarce() {
-        return Err(Errno::MFILE.into());
-    }
-    Ok(accepted)
+    listener.accept(ping_batcher).await
 }
 
-/// Returns true if only the file descriptors are left that a member needs for its log, its snapshots and its peers.
-fn are_descriptors_scarce() -> bool {
-    let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
+/// Returns how many file descriptors the process has left, at most.
+fn free_descriptors() -> u64 {
+    let Some(limit) = getrlimit(Resource::Nofile).current else { return u64::MAX };
     // A new descriptor gets the lowest free number, so all below it are in use.
     let lowest_free = fcntl_dupfd_cloexec(io::stderr(), 0).map(|probe| probe.as_raw_fd().unsigned_abs());
-    lowest_free.is_ok_and(|used| u64::from(used) + DESCRIPTORS_RESERVED >= limit)
+    lowest_free.map_or(0, |used| limit.saturating_sub(used.into()))
 }
 
 fn is_connection_error(error: &io::Error) -> bool {

@@ -20,6 +20,7 @@ pub(crate) mod flowcontrol;
 mod housekeeping;
 pub(crate) mod identity;
 mod lists;
+mod lock_leases;
 mod logins;
 mod memory;
 pub(crate) mod metrics;
@@ -79,6 +80,7 @@ pub(crate) struct AdmissionState {
     pub(crate) accounts: Mutex<Accounts>,
     pub(crate) identities: Identities,
     logins: LoginLimiter,
+    lock_leases: lock_leases::LockLeases,
     pub(crate) sizes: Mutex<SizeEstimates>,
     /// The text of the policy file when it was last read, or why that failed.
     pub(crate) policy_text: Mutex<Option<Result<String, String>>>,
@@ -109,6 +111,7 @@ impl Admission {
             accounts: Mutex::new(Accounts::new()),
             identities: Identities::new(),
             logins: LoginLimiter::default(),
+            lock_leases: lock_leases::LockLeases::new(),
             policy_text: Mutex::default(),
             sizes: Mutex::new(SizeEstimates::new(SIZES)),
             watch_counts: Mutex::default(),

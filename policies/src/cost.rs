@@ -4,8 +4,6 @@
 //! comparable, with the weights of TiDB's request units. One unit is 8 reads, 64 KiB read, 1 write, 1 KiB written,
 //! 1,000 scanned keys, or 500 watches that receive a write.
 
-use forebay_proto::KeyRange;
-
 use crate::{RangeContent, Request, Rpc, Work};
 
 /// The cost of a request.
@@ -30,6 +28,12 @@ pub struct ExpectedObjects {
 }
 
 impl ExpectedObjects {
+    /// A known number of objects. Their size is the one that was learned, or else the largest possible one.
+    pub fn counted(objects: u64, learned: Option<ExpectedObjects>) -> ExpectedObjects {
+        let object_bytes = learned.map(|learned| learned.object_bytes).filter(|bytes| *bytes > 0);
+        ExpectedObjects { objects, object_bytes: object_bytes.unwrap_or(UNKNOWN.object_bytes) }
+    }
+
     /// Returns true if the response was as expected, with an object size within a sixteenth. Then there is nothing to
     /// learn. `count` is the count in the response, which a limit does not reduce.
     pub fn is_met(self, actual: ActualCost, count: Option<u64>) -> bool {
@@ -75,7 +79,7 @@ impl Cost {
     /// Predicts the cost of a request. `expected` describes its ranges. `None` means that nothing is known, and assumes
     /// the worst.
     pub fn predict(request: &Request<'_>, expected: Option<ExpectedObjects>) -> Cost {
-        let single = request.keys.iter().all(|keys| matches!(keys, KeyRange::Key(_)));
+        let single = request.has_only_single_keys();
         let found = match expected {
             Some(expected) => expected,
             None if single => {
@@ -132,6 +136,7 @@ impl Cost {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use forebay_proto::KeyRange;
 
     use super::*;
     use crate::{Client, prefix};

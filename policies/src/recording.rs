@@ -78,6 +78,8 @@ pub struct Recording {
     pub names: Vec<Arc<str>>,
     /// Requests of this time that are not in the recording.
     pub left_out: u64,
+    /// True if the gateway's mirror tells it how many objects a range has, before it is read.
+    pub knows_counts: bool,
 }
 
 impl Recording {

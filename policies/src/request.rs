@@ -51,6 +51,11 @@ impl<'a> Request<'a> {
         self.keys.first().map_or(&[], |range| range.start())
     }
 
+    /// Returns true if the request names no range of keys.
+    pub fn has_only_single_keys(&self) -> bool {
+        self.keys.iter().all(|keys| matches!(keys, KeyRange::Key(_)))
+    }
+
     /// Returns true if the request creates a watch. A request that opens a stream for watches has no keys.
     pub fn creates_watch(&self) -> bool {
         self.rpc == Rpc::Watch && !self.keys.is_empty()

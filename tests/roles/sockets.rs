@@ -158,12 +158,11 @@ async fn clients_leave_file_descriptors_for_the_log() {
     let server = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
     server.limit_open_files(250);
     let mut clients = Vec::new();
-    for _ in 0..130 {
+    for _ in 0..260 {
         let mut client = TcpStream::connect(("127.0.0.1", server.port)).await.unwrap();
-        // The response, or the end of the connection, shows that the member has accepted it.
-        let _ = client.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
-        let _ = client.read(&mut [0; 1024]).await;
+        client.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+        assert!(client.read(&mut [0; 1024]).await.unwrap() > 0, "a new client replaces an idle one");
         clients.push(client);
     }
-    assert!((90..=105).contains(&server.open_files()), "{}", server.open_files());
+    assert!(server.open_files() < 175, "{}", server.open_files());
 }

@@ -141,11 +141,9 @@ impl ConnectionLimiter {
         Some(ConnectionPermit(Arc::new(PermitInner { limiter: Arc::clone(self), id, activity })))
     }
 
-    /// Asks one connection to close, because the process has no room for more.
-    pub(super) fn make_room(&self) {
-        if let Some(activity) = self.connections.lock().next_to_close(|_| true) {
-            activity.request_close();
-        }
+    /// Asks one connection to close, because the process has no room for more. Returns false if all are busy.
+    pub(super) fn make_room(&self) -> bool {
+        self.connections.lock().next_to_close(|_| true).inspect(|activity| activity.request_close()).is_some()
     }
 }
 

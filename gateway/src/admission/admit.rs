@@ -163,7 +163,8 @@ impl<S> AdmitLayer<S> {
         if let Some(namespace) = &namespace {
             message = confine(namespace, rpc, message, &mut call.request, self.message_bytes_max)?;
         }
-        let summary = message.as_ref().and_then(|message| scan(rpc, message));
+        let mut summary = message.as_ref().and_then(|message| scan(rpc, message));
+        summary.iter_mut().for_each(|summary| shared.lock_leases.observe(summary));
         let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
         let request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
         let expected = rpc.answers_objects().then(|| shared.expected(&request, summary.as_ref())).flatten();

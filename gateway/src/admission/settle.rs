@@ -214,7 +214,8 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         shared.reporter.report_call(admitted, &request, end);
         if self.code == Code::Ok
             && admitted.reveals_sizes()
-            && !admitted.expected.is_some_and(|expected| expected.is_met(actual, counted.total))
+            && !(request.has_only_single_keys()
+                && admitted.expected.is_some_and(|expected| expected.is_met(actual, counted.total)))
         {
             shared.sizes.lock().learn(&request, actual, counted.total);
         }

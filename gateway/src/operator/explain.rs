@@ -32,7 +32,7 @@ impl AdmissionState {
         let watchers = if writes > 0 { self.watch_counts.lock().receivers(keys.iter()) } else { 0 };
         let request =
             Request { keys: &keys, bytes: REQUEST_BYTES, writes, watchers, ..Request::new(&summary.client, rpc) };
-        let known = KnownSizes { measured: self.sizes.lock().expected(&request), ..summary.sizes };
+        let known = KnownSizes { measured: self.expected(&request, None), ..summary.sizes };
         Ok(explain_with_sizes(&self.active_policy.load().policy, &request, known).to_string())
     }
 }

@@ -78,7 +78,8 @@ impl Admission {
             }
         }
         let prepared = task::spawn_blocking(move || {
-            let recording = admission.0.reporter.recorder.recording(began);
+            let mut recording = admission.0.reporter.recorder.recording(began);
+            recording.knows_counts = admission.0.mirror_for_estimates().is_some();
             let stored = ranges(&quotas);
             let mut quotas = ReplayedQuotas::new(&quotas, &recording);
             let mut unmirrored = Vec::new();

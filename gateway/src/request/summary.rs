@@ -30,8 +30,8 @@ pub(crate) struct RequestSummary {
     pub(crate) puts: SmallVec<[PutSummary; 1]>,
     /// The lease that the request attaches to a key, or 0.
     pub(crate) lease: i64,
-    /// True for the calls that release a lock or a leadership.
-    releases: bool,
+    /// True if the request is known to release a lock or a leadership.
+    pub(crate) releases: bool,
     /// Details of a Range or RangeStream request.
     pub(crate) range: Option<RangeSummary>,
     /// User name of an Authenticate request.
@@ -80,15 +80,19 @@ impl RequestSummary {
         if self.ops > ELECTION_OPS_MAX || self.bytes > ELECTION_BYTES_MAX {
             return false;
         }
-        if self.puts.is_empty() {
-            // If a release were refused, the session would keep the key, and no other client would get the lock.
-            return self.releases || (self.writes_max() == 1 && self.keys.iter().all(ends_with_a_lease_id));
-        }
-        if self.lease == 0 {
-            return false;
+        if self.lease == 0 || self.puts.is_empty() {
+            return self.releases;
         }
         let suffix = format!("/{:x}", self.lease);
         self.puts.iter().all(|put| self.keys[put.key].start().ends_with(suffix.as_bytes()))
+    }
+
+    /// If the request deletes one key and names no other, returns the number in hex with which that key ends.
+    pub(crate) fn lease_in_deleted_key(&self) -> Option<i64> {
+        let first = self.keys.first().filter(|_| self.puts.is_empty() && self.writes_max() == 1)?;
+        let KeyRange::Key(key) = first else { return None };
+        let digits = key.rsplit(|byte| *byte == b'/').next().filter(|_| self.keys.iter().all(|keys| keys == first))?;
+        i64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
     }
 
     /// Returns how many watches receive events from the request's writes.
@@ -111,13 +115,6 @@ impl RequestSummary {
         self.writes[branch as usize] += 1;
         self.keys.push(keys);
     }
-}
-
-/// Returns whether a single key ends with a slash and an ID as etcd gives it to a lease.
-fn ends_with_a_lease_id(keys: &KeyRange) -> bool {
-    let KeyRange::Key(key) = keys else { return false };
-    let digits = key.iter().rev().take(17).take_while(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')).count();
-    (13..=16).contains(&digits) && key[..key.len() - digits].ends_with(b"/")
 }
 
 /// Reads the message of a call. Returns `None` if the bytes are not a valid message.
@@ -374,14 +371,6 @@ mod tests {
         let mut more = lock(put("/my-lock/7b", 0x7b));
         more.success.push(op(Request::RequestPut(put("/elsewhere", 0x7b))));
         assert!(!elects(&more), "something else beside it");
-        let releases = |key: &'static str, range_end: &'static str| {
-            let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
-            scanned("/etcdserverpb.KV/DeleteRange", &delete).unwrap().elects()
-        };
-        assert!(releases("/my-lock/694d5765fc71500b", "") && scan(Rpc::Unlock, &Bytes::new()).unwrap().elects());
-        assert!(
-            !releases("/my-lock/694d5765fc71500b", "z") && !releases("/a/1", "") && !releases("/a694d5765fc71500b", "")
-        );
     }
 
     #[test]

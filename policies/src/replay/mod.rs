@@ -26,8 +26,8 @@ pub use comparison::{PolicyComparison, RefusalComparison, TrafficComparison};
 pub use quotas::ReplayedQuotas;
 
 use crate::{
-    Accounts, Charge, ChargeDecision, Cost, Limit, LimitRefusal, OnLimit, Policy, Receipt, Recording, Request,
-    RequestClass, RuleId, SizeEstimates, Work,
+    Accounts, Charge, ChargeDecision, Cost, ExpectedObjects, Limit, LimitRefusal, OnLimit, Policy, Receipt, Recording,
+    Request, RequestClass, RuleId, SizeEstimates, Work,
     quota::Resource,
     recording::{RecordedOutcome, RecordedRequest},
 };
@@ -189,7 +189,15 @@ impl<'r> Replay<'r> {
     /// Classifies a request, as the gateway does when it arrives.
     fn arrive(&mut self, index: usize) {
         let (recorded, request) = self.recorded(index);
-        let expected = request.rpc.answers_objects().then(|| self.sizes.expected(&request)).flatten();
+        let learned = request.rpc.answers_objects().then(|| self.sizes.expected(&request)).flatten();
+        let expected = match recorded.outcome {
+            RecordedOutcome::Answered { succeeded: true, actual, count }
+                if self.recording.knows_counts && request.rpc.lists() && !request.has_only_single_keys() =>
+            {
+                Some(ExpectedObjects::counted(count.unwrap_or(actual.objects), learned))
+            }
+            _ => learned,
+        };
         let cost = Cost::predict(&request, expected);
         let class = self.policy.classify(&request, &cost);
         let max_wait = self.policy.level(class.level).max_wait;

@@ -67,8 +67,8 @@ pub(crate) struct Driver<S, T> {
     pub(super) exit_at: Option<Instant>,
     /// Index and term of the membership change that is being applied.
     pub(super) applying_conf_change: Option<(u64, u64)>,
-    /// How many heartbeats in a row have shown that this member has lost a part of its log.
-    pub(super) heartbeats_beyond_log: usize,
+    /// The times of the first and the last heartbeat in a row that showed that this member has lost a part of its log.
+    pub(super) lost_log_heartbeats: Option<(Instant, Instant)>,
     /// The members to which a db is being sent.
     pub(super) sending_to: BTreeSet<u64>,
     /// Notified when raft has processed the received snapshots.
@@ -217,8 +217,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let is_heartbeat = message.r#type() == MessageType::MsgHeartbeat;
         let stepped = self.node.step(message);
         if is_heartbeat {
-            let is_beyond_log = stepped == Err(StepError::LostLog);
-            self.heartbeats_beyond_log = if is_beyond_log { self.heartbeats_beyond_log + 1 } else { 0 };
+            self.lost_log_heartbeats = (stepped == Err(StepError::LostLog)).then(|| {
+                let now = self.clock.now();
+                (self.lost_log_heartbeats.map_or(now, |(first, _)| first), now)
+            });
         }
         match stepped {
             // A dropped proposal needs no action here. It times out on the member that forwarded it.
@@ -273,7 +275,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             return Err(RaftError::Removed);
         }
         // Some leaders send the lost entries again after a write. Others never do, and repeat one message for ever.
-        if self.heartbeats_beyond_log > 5 * self.config.election_ticks {
+        if let Some((first, last)) = self.lost_log_heartbeats
+            && last - first > 5 * self.config.tick * self.config.election_ticks as u32
+        {
             return Err(RaftError::LostLog);
         }
         Ok(())

@@ -353,7 +353,7 @@ impl OpenedLog {
             bytes_since_snapshot: 0,
             exit_at: None,
             applying_conf_change: None,
-            heartbeats_beyond_log: 0,
+            lost_log_heartbeats: None,
             sending_to: BTreeSet::new(),
             snapshots_done: Vec::new(),
         })

@@ -112,16 +112,16 @@ pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&Object
     with_operation(&guards, method, message)
 }
 
-/// The framed txn around a Put that succeeds only if the key exists.
-pub(super) fn wrap_update(method: &Method, message: &Bytes, key: &Bytes) -> Bytes {
-    let exists = Compare {
+/// The framed txn around a Put or a Txn that succeeds only if these keys exist.
+pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> Bytes {
+    let exists = |key: &&Bytes| Compare {
         result: CompareResult::Greater.into(),
         target: CompareTarget::Mod.into(),
-        key: key.clone(),
+        key: (*key).clone(),
         target_union: Some(TargetUnion::ModRevision(0)),
         ..Compare::default()
     };
-    with_operation(&TxnRequest { compare: vec![exists], ..TxnRequest::default() }, method, message)
+    with_operation(&TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() }, method, message)
 }
 
 fn with_operation(txn: &TxnRequest, method: &Method, message: &Bytes) -> Bytes {

@@ -114,10 +114,10 @@ impl<S: Handler> QuotaLayer<S> {
             return self.inner.handle(call).boxed().await.map_err(Err);
         }
         // An update need not wait behind other writes. The read keeps creates that will be refused out of etcd's log.
-        if call.method.rpc == Rpc::Put
-            && near.iter().any(|demand| demand.budget.guard_state.try_lock().is_err())
-            && in_time(near[0].quota, until, upstream.count_existing(&near[0].keys)).await? > 0
-            && let Some(response) = send_as_update(upstream, call.method, near[0].keys[0]).await.map_err(Err)?
+        let keys: Vec<&Bytes> = near.iter().flat_map(|demand| demand.keys.iter().copied()).collect();
+        if near.iter().any(|demand| demand.budget.guard_state.try_lock().is_err())
+            && in_time(near[0].quota, until, upstream.count_existing(&keys)).await? == keys.len() as i64
+            && let Some(response) = send_as_update(upstream, call.method, &keys).await.map_err(Err)?
         {
             return Ok(response);
         }
@@ -217,14 +217,14 @@ impl<S: Handler> QuotaLayer<S> {
     }
 }
 
-/// Sends a Put on the condition that its key exists. Returns `None` if nothing was written for that reason, or because
+/// Sends a write on the condition that its keys exist. Returns `None` if nothing was written for that reason, or because
 /// of the txn around it.
 async fn send_as_update(
     upstream: &QuotaCaller<'_, impl Handler>,
     method: &Method,
-    key: &Bytes,
+    keys: &[&Bytes],
 ) -> Result<Option<Box<Response>>, CallFailure> {
-    let response = upstream.call(guard::TXN, guard::wrap_update(method, &upstream.admitted.message, key)).await?;
+    let response = upstream.call(guard::TXN, guard::wrap_update(method, &upstream.admitted.message, keys)).await?;
     match response::unary_of_any_length(response).await? {
         Ok((message, _)) => match guard::unwrap(method, &message, 0).ok_or_else(invalid_response)? {
             guard::GuardedOutcome::Written(answer, _) => Ok(Some(grpc::reply(grpc::framed(&answer)).into())),
