@@ -17,8 +17,8 @@ pub struct CertificateValidity {
 }
 
 impl CertificateValidity {
-    /// Reads the first certificate in a file. Returns `None` if there is none, or if the file is a pipe, which cannot be
-    /// read again.
+    /// Reads the first certificate in a file. Returns `None` if there is none, or if the file is a pipe, which cannot
+    /// be read again.
     pub fn of_file(path: &Path) -> Option<CertificateValidity> {
         path.is_file().then(|| Self::of_chain(&certificates(path).ok()?))?
     }

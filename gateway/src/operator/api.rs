@@ -50,7 +50,8 @@ impl Admission {
     pub fn operator_routes(&self, more: Router) -> Router {
         let page = |page: fn(&Admission) -> Value| get(move |State(admission)| async move { json(&page(&admission)) });
         let unknown = async || {
-            let known = "top, history, refusals, policy, policy/file, quota, explain, draft and tap, and for POST policy/check, policy/try and policy/mode";
+            let known = "top, history, refusals, policy, policy/file, quota, explain, draft and tap, and \
+                         for POST policy/check, policy/try and policy/mode";
             text(StatusCode::NOT_FOUND, format_args!("no such route; there are {known}"))
         };
         let log = |request: &Request, _: &tracing::Span| {

@@ -77,7 +77,7 @@ fn announce(from_log: &mut Membership, data: Bytes) {
     }
 }
 
-/// Returns true if the applied part of the log, or the snapshot before it, has another cluster version than the db file.
+/// Returns true if the applied entries, or the snapshot before them, have another cluster version than the db file.
 pub(crate) fn has_other_version(base: Option<&Snapshot>, entries: &[Entry], state: &StoredState) -> bool {
     /// Longer entries set no version.
     const VERSION_BYTES_MAX: usize = 128;

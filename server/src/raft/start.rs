@@ -259,7 +259,7 @@ impl OpenedLog {
                 .iter()
                 .any(|other| other.id != id && other.peer_urls.iter().any(|url| own.peer_urls.contains(url)))
             {
-                // The db knows this machine by another ID. So add it without URLs, remove that ID, and then set the URLs.
+                // The db knows this machine by another ID. So add it without URLs, remove that ID, then set the URLs.
                 changes.push(change(ConfChangeType::ConfChangeUpdateNode, id, Some(member_json(&own))));
                 own.peer_urls.clear();
             }

@@ -217,8 +217,8 @@ impl<S: Handler> QuotaLayer<S> {
     }
 }
 
-/// Sends a write on the condition that its keys exist. Returns `None` if nothing was written for that reason, or because
-/// of the txn around it.
+/// Sends a write on the condition that its keys exist. Returns `None` if nothing was written for that reason, or
+/// because of the txn around it.
 async fn send_as_update(
     upstream: &QuotaCaller<'_, impl Handler>,
     method: &Method,
