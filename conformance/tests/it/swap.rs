@@ -183,12 +183,14 @@ async fn a_member_that_etcd_3_4_refused_to_add_gets_no_vote() -> anyhow::Result<
         let own = cluster.member_list(MemberListRequest::default()).await?.into_inner().members.remove(0);
         let added = cluster.member_add(MemberAddRequest { peer_ur_ls: own.peer_ur_ls, is_learner: false }).await;
         anyhow::ensure!(added.is_err(), "the URL is taken");
-        write(&target, "after the mistake").await?;
+        // No membership change may follow, because it would store the voters in the db file.
+        let put = PutRequest { key: "after the mistake".into(), ..Default::default() };
+        KvClient::new(session::connect(&target).await?).put(put.clone()).await?;
         target.stop().await?;
         for start in ["the first start", "the second start"] {
             target.restart_as(TargetKind::Server, &[]).await?;
             storage_becomes(&target, "3.7.0").await?;
-            write(&target, start).await?;
+            KvClient::new(session::connect(&target).await?).put(put.clone()).await.context(start)?;
         }
         Ok(())
     })
