@@ -9,7 +9,11 @@ mod settings;
 mod sockets;
 mod tls;
 
-use std::{path::Path, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use forebay_edge::{

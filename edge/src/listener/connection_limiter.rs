@@ -40,6 +40,10 @@ struct OpenConnections {
 }
 
 impl OpenConnections {
+    fn count(&self) -> usize {
+        self.opening.len() + self.established.len()
+    }
+
     fn all(&self) -> impl Iterator<Item = &Arc<ConnectionActivity>> {
         self.opening.values().chain(self.established.values())
     }
@@ -100,15 +104,13 @@ impl ConnectionLimiter {
     }
 
     pub(super) fn open_connections(&self) -> usize {
-        let connections = self.connections.lock();
-        connections.opening.len() + connections.established.len()
+        self.connections.lock().count()
     }
 
     /// Returns true if one more connection can be accepted, possibly after closing another one.
     pub(super) fn has_room(&self) -> bool {
         let connections = self.connections.lock();
-        connections.opening.len() + connections.established.len() < self.limits.max_connections
-            || connections.next_to_close(|_| true).is_some()
+        connections.count() < self.limits.max_connections || connections.next_to_close(|_| true).is_some()
     }
 
     /// Registers a new connection. Returns `None` if its source has too many connections that cannot be closed.
@@ -121,7 +123,7 @@ impl ConnectionLimiter {
         {
             connections.next_to_close(|activity| activity.source == source)?.request_close();
         }
-        let full = connections.opening.len() + connections.established.len() >= self.limits.max_connections;
+        let full = connections.count() >= self.limits.max_connections;
         if (full || connections.opening.len() >= self.limits.max_opening)
             && let Some(activity) = connections.next_to_close(|_| true)
         {

@@ -244,7 +244,7 @@ pub enum RaftError {
 }
 
 impl RaftError {
-    /// What to do with a member whose files were wiped or put back.
+    /// The advice for a member whose files were wiped or put back.
     pub(crate) const HEAL_ADVICE: &str =
         "stop it, and replace it: forebay utl heal --force --data-dir DIR --endpoints HOST:PORT of another member";
 

@@ -88,8 +88,8 @@ impl Admission {
         let (mut has_looked_for_stored, mut has_warned) = (false, false);
         loop {
             let active_policy = self.0.active_policy.load_full();
-            let json = quotas_to_json(&enforced(&active_policy.policy));
-            let has_any = active_policy.policy.quotas.iter().any(|quota| quota.mode == Mode::Enforce);
+            let quotas = enforced(&active_policy.policy);
+            let (json, has_any) = (quotas_to_json(&quotas), !quotas.is_empty());
             if has_any || last_sent.is_some() {
                 let is_new = last_sent.as_ref() != Some(&json);
                 match send_quotas(
@@ -101,8 +101,7 @@ impl Admission {
                 {
                     Ok(response) => {
                         self.0.upstream_quotas.record_response(&active_policy.policy, &response);
-                        let is_stored =
-                            quotas_from_json(&response.quotas).ok() == Some(enforced(&active_policy.policy));
+                        let is_stored = quotas_from_json(&response.quotas).is_ok_and(|stored| stored == quotas);
                         if response.held && has_any && !is_new && !is_stored {
                             tracing::warn!(
                                 "the cluster's copy of the quotas was changed, by a restore, a delete or a gateway with \
@@ -127,17 +126,7 @@ impl Admission {
                     Err(_) => {}
                 }
             } else if !has_looked_for_stored && self.0.policy_text.lock().is_some() {
-                let response = send_quotas(gateway_client, &active_policy.policy, Bytes::new()).await;
-                has_looked_for_stored = !response.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
-                if response
-                    .is_ok_and(|response| quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()))
-                {
-                    tracing::warn!(
-                        key = format!("forebay/quotas/{}", stored_name(&active_policy.policy)),
-                        "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift them, \
-                         delete the key"
-                    );
-                }
+                has_looked_for_stored = warn_about_stored_quotas(gateway_client, &active_policy.policy).await;
             }
             tokio::select! {
                 () = self.0.policy_changed.notified() => {}
@@ -145,6 +134,23 @@ impl Admission {
             }
         }
     }
+}
+
+/// Warns if the cluster enforces quotas under the name of a policy that enforces none. Returns false if the upstream
+/// is unavailable.
+async fn warn_about_stored_quotas(gateway_client: &GatewayClient, policy: &Policy) -> bool {
+    let response = match send_quotas(gateway_client, policy, Bytes::new()).await {
+        Ok(response) => response,
+        Err(status) => return status.code() != Code::Unavailable,
+    };
+    if quotas_from_json(&response.quotas).is_ok_and(|stored| !stored.is_empty()) {
+        tracing::warn!(
+            key = format!("forebay/quotas/{}", stored_name(policy)),
+            "this gateway's policy enforces no quota, but the cluster still enforces stored ones; to lift them, delete \
+             the key"
+        );
+    }
+    true
 }
 
 fn stored_name(policy: &Policy) -> &str {
