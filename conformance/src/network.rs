@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 /// A set of network namespaces. They are deleted when the value is dropped. Processes in them must end before that.
 #[derive(Debug)]
@@ -26,6 +27,15 @@ pub fn check_available() -> Result<(), String> {
         Ok(_) => Ok(()),
         Err(error) => Err(format!("network namespaces cannot be made (root and iproute2 are needed): {error:#}")),
     }
+}
+
+/// Moves this thread into a new namespace that has only loopback. Threads and processes that it starts later follow.
+/// Without root this does nothing, and no other test can change the machine's network either.
+pub fn isolate_this_thread() -> anyhow::Result<()> {
+    #[expect(unsafe_code, reason = "the standard library cannot create a namespace")]
+    // SAFETY: Only the flag for file descriptors can break assumptions of other threads, and it is not set.
+    let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNET) };
+    if unshared.is_ok() { ip(&["link", "set", "lo", "up"]) } else { Ok(()) }
 }
 
 impl Network {

@@ -5,6 +5,7 @@ use std::{fs, path::PathBuf, process::Command};
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     browser::{Page, chromium, flags},
+    network,
     peers::{self, Missing},
     session,
     target::{Target, TargetKind, require},
@@ -16,11 +17,22 @@ use tempfile::TempDir;
 use crate::harness::tests;
 
 tests! {
-    Heavy every_view_renders_without_errors;
-    Heavy changes_need_the_admin_token;
-    Heavy the_keys_view_shows_what_is_stored;
-    OwnCore the_first_paint_is_fast_on_a_desktop_and_on_a_phone;
-    Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client;
+    Heavy every_view_renders_without_errors = isolated(render_every_view());
+    Heavy changes_need_the_admin_token = isolated(change_with_and_without_the_token());
+    Heavy the_keys_view_shows_what_is_stored = isolated(browse_keys());
+    OwnCore the_first_paint_is_fast_on_a_desktop_and_on_a_phone = isolated(time_the_first_paint());
+    Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client =
+        isolated(follow_the_manual());
+}
+
+/// Runs a test in its own network namespace. Chromium fails all open requests when any address of the machine changes,
+/// and other tests add and remove addresses.
+fn isolated(test: impl Future<Output = anyhow::Result<()>>) -> impl Future<Output = anyhow::Result<()>> {
+    let isolation = network::isolate_this_thread();
+    async {
+        isolation?;
+        test.await
+    }
 }
 
 fn require_chromium() -> Result<PathBuf, Missing> {
@@ -56,7 +68,7 @@ fn service() -> Vec<u8> {
     [b"k8s\0".to_vec(), field(1, &kind), field(2, &field(1, &metadata))].concat()
 }
 
-async fn every_view_renders_without_errors() -> anyhow::Result<()> {
+async fn render_every_view() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::GatewayOverServer])?;
     let target = Target::start(TargetKind::GatewayOverServer, &[]).await?;
@@ -97,7 +109,7 @@ async fn every_view_renders_without_errors() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn the_keys_view_shows_what_is_stored() -> anyhow::Result<()> {
+async fn browse_keys() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::Server])?;
     let target = Target::start(TargetKind::Server, &[]).await?;
@@ -163,7 +175,7 @@ async fn enter_token(page: &mut Page, token: &str) -> anyhow::Result<()> {
     page.eval(&press("Use it")).await.map(drop)
 }
 
-async fn changes_need_the_admin_token() -> anyhow::Result<()> {
+async fn change_with_and_without_the_token() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::Server])?;
     let scratch = tempfile::tempdir()?;
@@ -212,7 +224,7 @@ async fn changes_need_the_admin_token() -> anyhow::Result<()> {
 /// The limit for the fastest of several loads. It is twice the promised time, because the machine may be busy.
 const PAINT_MS: f64 = 2000.0;
 
-async fn the_first_paint_is_fast_on_a_desktop_and_on_a_phone() -> anyhow::Result<()> {
+async fn time_the_first_paint() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::Server])?;
     let target = Target::start(TargetKind::Server, &[]).await?;
@@ -249,7 +261,7 @@ async fn edit(page: &mut Page, from: &str, to: &str) -> anyhow::Result<()> {
     page.eval(&format!("{{ const text = document.querySelector('textarea'); {typed} }}")).await.map(drop)
 }
 
-async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client() -> anyhow::Result<()> {
+async fn follow_the_manual() -> anyhow::Result<()> {
     let chromium = &require_chromium()?;
     require(&[TargetKind::Server])?;
     let (scratch, program) = (tempfile::tempdir()?, peers::forebay()?);
@@ -289,8 +301,7 @@ async fn a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refuse
     ensure!(page.eval("document.documentElement.scrollWidth").await? == 390, "the page is wider than a phone");
 
     fs::write(&policy, page.eval("document.querySelector('textarea').value").await?.as_str().context("a text")?)?;
-    // These requests are only load, so one that fails is no error of the console.
-    page.eval(&format!("location.hash = 'refusals'; setInterval(() => {list}.catch(() => {{}}), 1000)")).await?;
+    page.eval(&format!("location.hash = 'refusals'; setInterval(() => {list}, 1000)")).await?;
     shows(&mut page, "what now?").await?;
     shows(&mut page, "ip=127.0.0.1").await?;
 

@@ -56,7 +56,9 @@ impl Slots {
                 // On Linux this applies to the calling thread, and to the threads and processes that it starts.
                 rustix::process::nice(HEAVY_NICENESS)?;
             }
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?.block_on((test.body)())
+            // The body comes first, because it may move this thread into a namespace that the runtime must inherit.
+            let body = (test.body)();
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?.block_on(body)
         };
         // A new thread, because only root can undo a nice value. Its name appears in the message of a panic.
         let result = thread::scope(|scope| {
