@@ -150,7 +150,7 @@ where
                 }
             };
             match frame.transpose().map_err(io::Error::other)? {
-                Some(frame) => answering.output.frame(frame).await?,
+                Some(frame) => answering.output.frame(frame, body.size_hint().lower()).await?,
                 None => answering.output.end()?,
             }
         }

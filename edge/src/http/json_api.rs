@@ -27,9 +27,6 @@ use crate::{
 /// field names need the rest.
 const JSON_PER_MESSAGE: usize = 4;
 
-/// Lines are sent together until they have this many bytes, if enough messages are ready.
-const LINES_BYTES: usize = 32 << 10;
-
 /// Returns true if a form asks to be treated as another method than `POST`. The API has no such methods.
 fn is_overridden(headers: &HeaderMap) -> bool {
     let is_form = headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/x-www-form-urlencoded");
@@ -124,13 +121,12 @@ impl HttpState {
             }
             first => first?,
         };
-        let mut lines = JsonLinesBody::new(route, shape, replies, deadline);
         let mut response = match first {
             Err(status) if status.code() == Code::Ok => return Ok(Response::new(Body::empty())),
             Err(status) => return Ok(shape.stream(&status)),
             Ok(message) => {
-                lines.push(message);
-                with_lines(lines)
+                let deadline = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
+                with_lines(JsonLinesBody { route, shape, replies: Some(replies), deadline, first: Some(message) })
             }
         };
         forward_headers(&headers, response.headers_mut());
@@ -375,43 +371,17 @@ struct JsonLinesBody {
     /// `None` after the stream has ended.
     replies: Option<ResponseMessages>,
     deadline: Option<Pin<Box<Sleep>>>,
-    /// Lines that are ready to be sent.
-    ready: Vec<u8>,
-    /// The messages of these lines. Their memory permits also cover the lines.
-    messages: Vec<Bytes>,
+    /// The message of the first line, which was read to choose the response's status.
+    first: Option<Bytes>,
 }
 
 impl JsonLinesBody {
-    fn new(
-        route: &'static Route,
-        shape: ErrorShape,
-        replies: ResponseMessages,
-        deadline: Option<Instant>,
-    ) -> JsonLinesBody {
-        let deadline = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
-        JsonLinesBody { route, shape, replies: Some(replies), deadline, ready: Vec::new(), messages: Vec::new() }
-    }
-
-    fn push(&mut self, message: Bytes) {
-        let start = self.ready.len();
-        self.ready.extend_from_slice(b"{\"result\":");
-        match self.route.response(&message, &mut self.ready) {
-            Ok(()) => {
-                self.ready.extend_from_slice(b"}\n");
-                self.messages.push(message);
-            }
-            Err(error) => {
-                self.ready.truncate(start);
-                self.end(&Status::internal(error.to_string()));
-            }
-        }
-    }
-
-    fn end(&mut self, status: &Status) {
-        self.replies = None;
-        if status.code() != Code::Ok {
-            self.ready.extend(self.shape.line(status));
-        }
+    /// Returns the line of a message. The message's memory permit also covers the line.
+    fn line(&self, message: Bytes) -> Result<Bytes, Status> {
+        let mut line = b"{\"result\":".to_vec();
+        self.route.response(&message, &mut line).map_err(|error| Status::internal(error.to_string()))?;
+        line.extend_from_slice(b"}\n");
+        Ok(if line.len() > SHORT { with_guard(line, message) } else { line.into() })
     }
 }
 
@@ -419,24 +389,24 @@ impl http_body::Body for JsonLinesBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
-            self.deadline = None;
-            if self.replies.is_some() {
-                self.end(&deadline_exceeded());
+    /// Returns one line at a time. Clients such as etcd3gw take each chunk of HTTP/1.1 for one message.
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let this = self.get_mut();
+        let Some(replies) = &mut this.replies else { return Poll::Ready(None) };
+        let message = match this.first.take() {
+            Some(first) => Ok(first),
+            None if this.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) => {
+                Err(deadline_exceeded())
             }
-        }
-        while self.ready.len() < LINES_BYTES {
-            let Some(replies) = &mut self.replies else { break };
-            match replies.poll_next(cx) {
-                Poll::Ready(Ok(message)) => self.push(message),
-                Poll::Ready(Err(status)) => self.end(&status),
-                Poll::Pending if self.ready.is_empty() => return Poll::Pending,
-                Poll::Pending => break,
+            None => ready!(replies.poll_next(cx)),
+        };
+        let line = match message.and_then(|message| this.line(message)) {
+            Ok(line) => Some(line),
+            Err(status) => {
+                this.replies = None;
+                (status.code() != Code::Ok).then(|| this.shape.line(&status).into())
             }
-        }
-        let (lines, messages) = (std::mem::take(&mut self.ready), std::mem::take(&mut self.messages));
-        let lines = if lines.len() > SHORT { with_guard(lines, messages) } else { Bytes::from(lines) };
-        Poll::Ready((!lines.is_empty()).then(|| Ok(Frame::data(lines))))
+        };
+        Poll::Ready(line.map(|line| Ok(Frame::data(line))))
     }
 }

@@ -30,6 +30,8 @@ pub(super) struct Output<S> {
     /// True if another request may follow on this connection.
     pub(super) is_lasting: bool,
     rest: BodyFraming,
+    /// The bytes that the current chunk still lacks.
+    chunk_rest: u64,
 }
 
 /// The part of a body that was not written yet.
@@ -52,6 +54,7 @@ impl<S: AsyncWrite> Output<S> {
             takes_trailers: false,
             is_lasting: false,
             rest: BodyFraming::Nothing,
+            chunk_rest: 0,
         }
     }
 
@@ -123,7 +126,7 @@ impl<S: AsyncWrite> Output<S> {
         let (head, mut body) = crate::http::plain_response::refused_request(status, reason).into_parts();
         self.head(&head, &body);
         while let Some(Ok(frame)) = body.frame().await {
-            self.frame(frame).await?;
+            self.frame(frame, 0).await?;
         }
         self.shutdown().await
     }
@@ -133,11 +136,12 @@ impl<S: AsyncWrite> Output<S> {
         self.rest != BodyFraming::Nothing
     }
 
-    /// Writes the next frame of the body.
-    pub(super) async fn frame(&mut self, frame: Frame<Bytes>) -> io::Result<()> {
+    /// Writes the next frame of the body. A chunk also covers the `following` bytes, which the body has promised and
+    /// with which one of its frames ends. So a message that comes in pieces is still one chunk.
+    pub(super) async fn frame(&mut self, frame: Frame<Bytes>, following: u64) -> io::Result<()> {
         match frame.into_data() {
             Ok(data) if data.is_empty() => Ok(()),
-            Ok(data) => self.data(data).await,
+            Ok(data) => self.data(data, following).await,
             Err(frame) => {
                 if self.rest == BodyFraming::Chunks {
                     self.line(format_args!("0"));
@@ -152,9 +156,16 @@ impl<S: AsyncWrite> Output<S> {
         }
     }
 
-    async fn data(&mut self, data: Bytes) -> io::Result<()> {
+    async fn data(&mut self, data: Bytes, following: u64) -> io::Result<()> {
         match &mut self.rest {
-            BodyFraming::Chunks => self.line(format_args!("{:x}", data.len())),
+            BodyFraming::Chunks if self.chunk_rest == 0 => {
+                self.line(format_args!("{:x}", data.len() as u64 + following));
+                self.chunk_rest = following;
+            }
+            BodyFraming::Chunks => {
+                let too_long = || io::Error::other("a frame of the response body crosses the end of its chunk");
+                self.chunk_rest = self.chunk_rest.checked_sub(data.len() as u64).ok_or_else(too_long)?;
+            }
             BodyFraming::Bytes(left) => {
                 let too_long = || io::Error::other("the response body is longer than its Content-Length");
                 *left = left.checked_sub(data.len() as u64).ok_or_else(too_long)?;
@@ -169,7 +180,7 @@ impl<S: AsyncWrite> Output<S> {
         } else {
             self.stream.write_all_buf(&mut std::mem::take(&mut self.buffer).as_slice().chain(data)).await?;
         }
-        if self.rest == BodyFraming::Chunks {
+        if self.rest == BodyFraming::Chunks && self.chunk_rest == 0 {
             self.line(format_args!(""));
         }
         if self.buffer.len() >= FULL { self.flush().await } else { Ok(()) }

@@ -152,9 +152,12 @@ impl http_body::Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
+        let mut hint = SizeHint::new();
         match self.body.size_hint().exact() {
-            Some(exact) => SizeHint::with_exact(self.rest.len() as u64 + exact),
-            None => SizeHint::default(),
+            Some(exact) => hint.set_exact(self.rest.len() as u64 + exact),
+            // From this, HTTP/1.1 knows which pieces belong into one chunk.
+            None => hint.set_lower(self.rest.len() as u64),
         }
+        hint
     }
 }
