@@ -84,6 +84,8 @@ spec:
             - --key-file=/tls/tls.key
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --policy=/policy/policy.yaml
+            # As in the etcd of a control plane. With rare notifications, API servers list again after a restart.
+            - --watch-progress-notify-interval=5s
             - --mirror-max-bytes=1GiB
             - --memory-limit=512MiB
           ports:

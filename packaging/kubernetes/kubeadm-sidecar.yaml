@@ -1,4 +1,5 @@
 # Forebay beside the etcd of a control plane that kubeadm set up, as a static pod. On each control plane node:
+#   forebay policy default --for kubernetes > /etc/kubernetes/forebay-policy.yaml
 #   cp kubeadm-sidecar.yaml /etc/kubernetes/manifests/forebay.yaml
 #   curl -s http://127.0.0.1:23811/readyz
 # and then in /etc/kubernetes/manifests/kube-apiserver.yaml: --etcd-servers=https://127.0.0.1:23790
@@ -22,6 +23,9 @@ spec:
         - gateway
         # Endpoints and certificates are what the API server's own manifest says.
         - --from-kubeadm=/etc/kubernetes
+        - --policy=/etc/kubernetes/forebay-policy.yaml
+        # Only counts what the policy would refuse. Remove this line to enforce it.
+        - --shadow
       startupProbe:
         httpGet: {host: 127.0.0.1, path: /readyz, port: 23811}
         periodSeconds: 1

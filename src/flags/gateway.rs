@@ -45,15 +45,18 @@ const SOURCES: Sources<'static> = Sources {
 /// Reads the configuration. `args` are the arguments without the program and the command.
 pub fn load(args: &[String], env: &Environment) -> Result<Invocation<GatewayConfig>, Box<Failure>> {
     let flags = flags();
-    let LayeredSettings { mut settings, mut origins, given, notices } = layered::load(&flags, &SOURCES, args, env)?;
+    let LayeredSettings { mut settings, mut origins, given, mut notices } = layered::load(&flags, &SOURCES, args, env)?;
     if given.help {
         return Ok(Invocation::Help);
     }
     if !settings.from_kubeadm.is_empty() {
         let dir = settings.from_kubeadm.clone();
-        if let Err(error) = kubeadm::complete(&dir, &flags, &mut settings, &mut origins) {
-            let problems = vec![Problem::new(error)];
-            return Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid }));
+        match kubeadm::complete(&dir, &flags, &mut settings, &mut origins) {
+            Ok(warning) => notices.extend(warning),
+            Err(error) => {
+                let problems = vec![Problem::new(error)];
+                return Err(Box::new(Failure { problems, notices, kind: FailureKind::Invalid }));
+            }
         }
     }
     finish(settings, &flags, &origins, notices)

@@ -6,47 +6,73 @@
 use std::{fs, path::Path};
 
 use super::settings::GatewaySettings;
-use crate::flags::{layered::Origin, table::Flag, url::Url};
+use crate::{
+    flags::{Notice, layered::Origin, table::Flag, url::Url},
+    logging::Level,
+};
 
 /// The gateway's address, which the API server can use as its etcd.
 const LISTEN: &str = "https://127.0.0.1:23790";
 const LISTEN_METRICS: &str = "http://127.0.0.1:23811";
-/// The address of kubeadm's etcd.
+/// The address and the progress interval of kubeadm's etcd.
 const ETCD: &str = "https://127.0.0.1:2379";
+const PROGRESS_INTERVAL: &str = "5s";
 
-/// Sets all flags that still have their default. `dir` is usually `/etc/kubernetes`.
+/// The manifest of a static pod. It is empty if the file cannot be read.
+struct Manifest(String);
+
+impl Manifest {
+    fn read(dir: &Path, name: &str) -> Manifest {
+        Manifest(fs::read_to_string(dir.join(format!("manifests/{name}.yaml"))).unwrap_or_default())
+    }
+
+    fn argument(&self, name: &str) -> Option<&str> {
+        let mut items = self.0.lines().filter_map(|line| line.trim().strip_prefix("- "));
+        items.find_map(|item| item.trim_matches(['"', '\'']).strip_prefix(name)?.strip_prefix('='))
+    }
+}
+
+/// Sets all flags that still have their default. `dir` is usually `/etc/kubernetes`. Returns a warning if the
+/// next start may not find the endpoints.
 pub(super) fn complete(
     dir: &str,
     flags: &[Flag<GatewaySettings>],
     settings: &mut GatewaySettings,
     origins: &mut [Origin],
-) -> Result<(), String> {
+) -> Result<Option<Notice>, String> {
     let index_of = |name| flags.iter().position(|flag| flag.name == name).expect("invariant: the flag is in the table");
     let own: Vec<String> = match origins[index_of("listen-client-urls")] {
         Origin::Default => vec![LISTEN.to_owned()],
         _ => Url::strings(&settings.listen_client_urls),
     };
-    for (name, value) in read_settings(Path::new(dir), &own) {
+    let finds_endpoints = origins[index_of("endpoints")] == Origin::Default;
+    let etcd = Manifest::read(Path::new(dir), "etcd");
+    for (name, value) in read_settings(Path::new(dir), &etcd, &own) {
         let index = index_of(name);
         if origins[index] == Origin::Default {
             flags[index].slot.set(settings, &value).map_err(|error| format!("{dir}: --{name} {value}: {error}"))?;
             origins[index] = Origin::File(dir.to_owned());
         }
     }
-    Ok(())
+    let local = local_etcd(&etcd);
+    let message = "once the API server's manifest names this gateway, a restarted gateway finds only the local etcd; \
+                   set --endpoints";
+    let warning =
+        Notice::new(Level::Warn, message).with("endpoints", settings.endpoints.join(",")).with("local", &local);
+    Ok((finds_endpoints && settings.endpoints != [local]).then_some(warning))
+}
+
+/// Returns the client URL of the etcd on this node.
+fn local_etcd(etcd: &Manifest) -> String {
+    let first = etcd.argument("--listen-client-urls").and_then(|urls| urls.split(',').next());
+    first.unwrap_or(ETCD).replace("//0.0.0.0:", "//127.0.0.1:")
 }
 
 /// Returns a value for each flag, read from the directory. If the API server already uses the gateway, its manifest
 /// contains one of the gateway's addresses `own`. Those are not used as upstream.
-fn read_settings(dir: &Path, own: &[String]) -> Vec<(&'static str, String)> {
-    let manifest = fs::read_to_string(dir.join("manifests/kube-apiserver.yaml")).unwrap_or_default();
-    let argument = |name: &str| {
-        let lines = manifest.lines().filter_map(|line| line.trim().strip_prefix("- "));
-        lines
-            .filter_map(|line| line.trim_matches(['"', '\'']).strip_prefix(name)?.strip_prefix('='))
-            .next()
-            .map(str::to_owned)
-    };
+fn read_settings(dir: &Path, etcd: &Manifest, own: &[String]) -> Vec<(&'static str, String)> {
+    let api_server = Manifest::read(dir, "kube-apiserver");
+    let argument = |name: &str| api_server.argument(name).map(str::to_owned);
     let servers = argument("--etcd-servers").unwrap_or_default();
     let is_other = |server: &&str| !server.is_empty() && !own.iter().any(|own| own == server.trim_end_matches('/'));
     let upstreams: Vec<&str> = servers.split(',').map(str::trim).filter(is_other).collect();
@@ -54,8 +80,13 @@ fn read_settings(dir: &Path, own: &[String]) -> Vec<(&'static str, String)> {
     // Certificates would turn TLS on for a Unix socket.
     let has_socket = upstreams.iter().any(|server| server.starts_with("unix:"));
     let file = |flag, default| argument(flag).unwrap_or_else(|| if has_socket { String::new() } else { pki(default) });
+    // With rare notifications, the watches of quiet resources resume at compacted revisions, and the API server lists
+    // those resources again.
+    let progress_flags = ["--watch-progress-notify-interval", "--experimental-watch-progress-notify-interval"];
+    let progress_interval = progress_flags.into_iter().find_map(|flag| etcd.argument(flag));
     vec![
-        ("endpoints", if upstreams.is_empty() { ETCD.to_owned() } else { upstreams.join(",") }),
+        ("endpoints", if upstreams.is_empty() { local_etcd(etcd) } else { upstreams.join(",") }),
+        ("watch-progress-notify-interval", progress_interval.unwrap_or(PROGRESS_INTERVAL).to_owned()),
         ("cacert", file("--etcd-cafile", "etcd/ca.crt")),
         ("cert", file("--etcd-certfile", "apiserver-etcd-client.crt")),
         ("key", file("--etcd-keyfile", "apiserver-etcd-client.key")),
@@ -119,5 +150,39 @@ mod tests {
         assert_eq!(endpoints("unix:///run/etcd.sock", &[]), ["unix:///run/etcd.sock"]);
         let elsewhere = "https://127.0.0.1:4000";
         assert_eq!(endpoints(elsewhere, &["--listen-client-urls", elsewhere]), [ETCD]);
+        let etcd = "    - etcd\n    - --listen-client-urls=https://0.0.0.0:4001,https://10.0.0.1:2379\n";
+        fs::write(dir.path().join("manifests/etcd.yaml"), etcd).expect("written");
+        assert_eq!(endpoints(LISTEN, &[]), ["https://127.0.0.1:4001"]);
+    }
+
+    /// Returns the settings for these manifests, and whether there is a warning.
+    fn completed(api_server: &str, etcd: &str) -> (GatewaySettings, bool) {
+        let dir = tempfile::tempdir().expect("a folder");
+        fs::create_dir(dir.path().join("manifests")).expect("made");
+        for (name, argument) in [("kube-apiserver", api_server), ("etcd", etcd)] {
+            fs::write(dir.path().join(format!("manifests/{name}.yaml")), format!("- {argument}\n")).expect("written");
+        }
+        let (flags, mut settings) = (crate::flags::gateway::flags(), GatewaySettings::default());
+        let mut origins = vec![Origin::Default; flags.len()];
+        let warning = complete(&dir.path().display().to_string(), &flags, &mut settings, &mut origins);
+        (settings, warning.expect("valid").is_some())
+    }
+
+    #[test]
+    fn endpoints_that_the_next_start_would_not_find_get_a_warning() {
+        for (servers, warns) in [(ETCD, false), (LISTEN, false), ("https://10.0.0.1:2379", true)] {
+            assert_eq!(completed(&format!("--etcd-servers={servers}"), "etcd").1, warns, "{servers}");
+        }
+    }
+
+    #[test]
+    fn progress_notifications_come_as_often_as_those_of_etcd() {
+        for (argument, seconds) in [
+            ("etcd", 5),
+            ("--watch-progress-notify-interval=7s", 7),
+            ("--experimental-watch-progress-notify-interval=9s", 9),
+        ] {
+            assert_eq!(completed("", argument).0.watch_progress_notify_interval.to_std().as_secs(), seconds);
+        }
     }
 }

@@ -24,7 +24,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
         flag(UPSTREAM, "endpoints-auto-sync-interval", Text(|s| &mut s.auto_sync), "How often the gateway takes its endpoints from the member list, so that it uses new members; 0 for never. With auto, every 5s if the endpoints are advertised URLs of members."),
         flag(UPSTREAM, "namespace", Text(|s| &mut s.namespace), "Prefix that every client's keys have in the upstream. Clients do not see it. For single clients, use namespaces in a policy file."),
         flag(UPSTREAM, "connections", Uint(|s| &mut s.connections), "Connections to each endpoint for short calls. Watches, locks and other long calls open more."),
-        flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "Time limit for opening a connection."),
+        flag(UPSTREAM, "dial-timeout", Slot::Duration(|s| &mut s.dial_timeout), "Time limit for opening a connection, and then for its first health check (2s at least)."),
         flag(UPSTREAM, "keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often a connection is pinged; 6s at least, or etcd drops it."),
         flag(UPSTREAM, "keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long a ping may go unanswered."),
         flag(CLIENTS, "listen-client-urls", Urls(|s| &mut s.listen_client_urls), "URLs where clients connect, for gRPC and JSON."),
