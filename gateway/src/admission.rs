@@ -19,6 +19,7 @@ mod estimate;
 pub(crate) mod flowcontrol;
 mod housekeeping;
 pub(crate) mod identity;
+mod jwt_users;
 mod lists;
 mod lock_leases;
 mod logins;

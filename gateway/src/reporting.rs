@@ -161,6 +161,13 @@ impl Reporter {
         response
     }
 
+    /// Reports a refused create request in a Watch stream.
+    pub(crate) fn report_refused_watcher(&self, policy: &Policy, request: &Request<'_>, report: &RefusalReport) {
+        let sums = RequestSums { requests: 1, bytes: request.bytes, refused: 1, ..RequestSums::default() };
+        self.count(policy, request, sums, None);
+        self.report_refusal(request.client.name(&policy.identity), request.rpc, request.key(), report);
+    }
+
     /// Counts and logs a refusal. This is called once for every refusal that a client receives.
     pub(crate) fn report_refusal(&self, client: ClientName<'_>, rpc: Rpc, key: &[u8], report: &RefusalReport) {
         self.metrics.refused.with_label_values(&[&*report.rule, &*report.reason]).inc();

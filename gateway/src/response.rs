@@ -7,7 +7,7 @@ pub(crate) mod header;
 pub(crate) mod message_filter;
 pub(crate) mod watch_scanner;
 
-use std::pin::Pin;
+use std::{pin::Pin, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
@@ -17,6 +17,7 @@ use forebay_edge::{
 use forebay_proto::Error;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
+use tokio::time;
 use tonic::Status;
 
 use crate::request::call::CallFailure;
@@ -65,6 +66,23 @@ impl ResponseReader {
             }
             self.read_on().await?;
         }
+    }
+
+    /// Like [`ResponseReader::next`], but fails if no byte arrives for `stall_max`. A message may take any time.
+    pub(crate) async fn next_unless_stalled(&mut self, stall_max: Duration) -> Result<ResponsePart, CallFailure> {
+        loop {
+            let before = self.buffered();
+            match time::timeout(stall_max, self.next()).await {
+                Ok(next) => return next,
+                Err(_) if self.buffered() == before => return Err(CallFailure::DeadlineExceeded),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns the number of bytes that have arrived of further messages.
+    pub(crate) fn buffered(&self) -> usize {
+        self.buffer.len()
     }
 
     /// Returns the length of the next message as soon as its prefix is there, or 0 at the end. This future may be

@@ -60,7 +60,7 @@ pub(crate) fn build(
         // Ends a call at its deadline, so that `ErrorMappingLayer` can choose the status of an interrupted write.
         .layer(layer_fn(DeadlineLayer::new))
         // Finds out who asks for what, applies limits, and settles the cost when the response has passed.
-        .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), config.max_message_bytes)))
+        .layer(layer_fn(|inner| AdmitLayer::new(inner, admission.clone(), upstream.clone(), config.max_message_bytes)))
         // Keeps each prefix within its quota.
         .layer(layer_fn(|inner| {
             only_if(may_exceed_quota, QuotaLayer::new(inner, admission.clone(), mirror_view.clone()))
@@ -78,7 +78,7 @@ pub(crate) fn build(
         // Gives requests that keep the upstream busy a seat, in fair order.
         .layer(layer_fn(|inner| SeatLayer::new(inner, admission.clone())))
         // Chooses an endpoint, and forwards bytes in both directions. Retries only if that cannot repeat a write.
-        .service(upstream);
+        .service(upstream.clone());
     Api::new(Stack(stack))
 }
 

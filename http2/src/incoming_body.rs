@@ -78,6 +78,15 @@ impl IncomingBody {
         }
     }
 
+    /// Lets the peer send this many more bytes before they are read.
+    pub fn widen_window(&self, by: usize) {
+        if let BodyKind::Streaming(inbox) = &self.0 {
+            let mut state = inbox.state.lock();
+            state.widened += by;
+            state.stream.as_ref().inspect(|stream| stream.wake_by_ref());
+        }
+    }
+
     /// The used part of the stream's window: bytes that were not read, and bytes that were read since the window was
     /// last opened.
     pub fn window_used(&self) -> usize {
@@ -166,6 +175,8 @@ struct InboxState {
     end: Option<Result<(), Error>>,
     /// Number of bytes read on this stream since its window was last opened.
     read: usize,
+    /// Number of bytes by which the window has grown since it was last opened.
+    widened: usize,
     is_reader_gone: bool,
     reader: Option<Waker>,
     /// Wakes the stream's slot in its connection.
@@ -257,7 +268,8 @@ impl Inbox {
     /// The number of bytes by which the stream's window must be opened, if it is due.
     pub(crate) fn take_window_increment(&self) -> Option<usize> {
         let mut state = self.state.lock();
-        (state.read >= self.stream_step).then(|| std::mem::take(&mut state.read))
+        let is_due = state.read >= self.stream_step || state.widened > 0;
+        is_due.then(|| std::mem::take(&mut state.read) + std::mem::take(&mut state.widened))
     }
 
     /// Changes the state and wakes the reader.

@@ -75,7 +75,8 @@ export function policyEditor(ui) {
    */
   async function show(place, make) {
     const file = text.value;
-    const shown = await make(file).catch(error => [el('p', { class: 'bad' }, error.message)]);
+    const again = el('button', { onclick: () => show(place, make) }, 'Try again');
+    const shown = await make(file).catch(error => [el('p', { class: 'bad' }, error.message), again]);
     if (file === text.value) place.replaceChildren(...shown);
   }
 

@@ -46,6 +46,34 @@ async fn no_token_of_a_user_reads_outside_its_namespace() {
 }
 
 #[tokio::test]
+async fn a_jwt_from_elsewhere_has_its_user_and_a_forged_one_has_none() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path();
+    std::fs::write(dir.join("secret"), "the key that signs tokens").unwrap();
+    let tokens = format!("--auth-token=jwt,priv-key={},sign-method=HS256", dir.join("secret").display());
+    let member = Role::member(dir, &dir.join("data"), "http", &["--bcrypt-cost=4", &tokens]);
+    let ctl = |words: &str| forebay(dir, &format!("ctl --endpoints=127.0.0.1:{} {words}", member.port)).expect(words);
+    for words in ["put key outside", "put team/key inside", "user add root:secret", "auth enable"] {
+        ctl(words);
+    }
+    std::fs::write(dir.join("policy.yaml"), POLICY).unwrap();
+    let args = [&format!("--endpoints=127.0.0.1:{}", member.port), "--policy=policy.yaml", "--mirror=off"];
+    let gateway = Role::start_plain(dir, "gateway", &args.map(str::to_owned));
+    let read =
+        async |token: &str| gateway.ask_with("/v3/kv/range", &[("Authorization", token)], r#"{"key":"a2V5"}"#).await;
+
+    let token = log_in(&member).await;
+    let answer = read(&token).await;
+    assert!(answer.contains("aW5zaWRl"), "the value is `inside`: {answer}");
+    let (unsigned, _) = token.rsplit_once('.').unwrap();
+    let answer = read(&format!("{unsigned}.Zm9yZ2Vk")).await;
+    assert!(answer.contains("etcdserver: invalid auth token"), "{answer}");
+    ctl("--user=root:secret --dial-timeout=60s auth disable");
+    let answer = read(&format!("{unsigned}.dW5jaGVja2Vk")).await;
+    assert!(answer.contains("etcdserver: invalid auth token"), "without auth, no signature is checked: {answer}");
+}
+
+#[tokio::test]
 async fn a_certificate_or_an_agent_confines_a_json_client() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();

@@ -4,29 +4,37 @@ use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use forebay_edge::{Response, grpc::PREFIX};
-use forebay_policies::{Charge, ChargeDecision, Cost, Request, Rpc};
+use forebay_policies::{Charge, ChargeDecision, Client, Cost, Request, Rpc};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
 use tokio::time::{self, Instant};
 
 use super::{
-    Admission, AdmissionState, memory,
+    ActivePolicy, Admission, AdmissionState,
+    identity::TokenId,
+    jwt_users::JwtUsers,
+    memory,
     namespace::{ClientNamespace, confine, is_shared},
     receive::{ReceiveError, receive},
     refusal::{Refusal, RefusalReport},
     settle::AdmittedCall,
     watches,
 };
-use crate::request::{
-    admitted::{AdmittedRequest, WaitTimes, attributes},
-    call::{Call, CallFailure, Handler},
-    summary::scan,
+use crate::{
+    own_calls::identity::CallerIdentity,
+    request::{
+        admitted::{AdmittedRequest, WaitTimes, attributes},
+        call::{Call, CallFailure, Handler},
+        summary::scan,
+    },
+    upstream::Upstream,
 };
 
 /// Admits a request, passes it on, and settles its cost afterwards.
 pub(crate) struct AdmitLayer<S> {
     inner: Arc<S>,
     admission: Admission,
+    jwt_users: JwtUsers,
     /// The size of the largest message.
     message_bytes_max: usize,
 }
@@ -45,8 +53,8 @@ impl From<CallFailure> for AdmissionError {
 }
 
 impl<S> AdmitLayer<S> {
-    pub(crate) fn new(inner: S, admission: Admission, message_bytes_max: usize) -> AdmitLayer<S> {
-        AdmitLayer { inner: Arc::new(inner), admission, message_bytes_max }
+    pub(crate) fn new(inner: S, admission: Admission, upstream: Upstream, message_bytes_max: usize) -> AdmitLayer<S> {
+        AdmitLayer { inner: Arc::new(inner), admission, jwt_users: JwtUsers::new(upstream), message_bytes_max }
     }
 }
 
@@ -72,7 +80,7 @@ impl<S: Handler> Handler for AdmitLayer<S> {
     }
 }
 
-impl<S> AdmitLayer<S> {
+impl<S: Handler> AdmitLayer<S> {
     /// Reads the call, and waits until its rule admits it.
     async fn admit(&self, call: &mut Call) -> Result<AdmittedCall<&AdmissionState>, AdmissionError> {
         let shared = &self.admission.0;
@@ -88,8 +96,15 @@ impl<S> AdmitLayer<S> {
                 }
             },
         };
-        let (admitted, namespace) = self.classify_call(call, message)?;
+        let policy = shared.active_policy.load_full();
+        let (mut client, token) =
+            shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let mut began = call.arrived_at;
+        if let Some(token) = token.filter(|_| client.user.is_none() && !is_shared(call.method.rpc)) {
+            self.find_user(call, &policy, &mut client, token).boxed().await?;
+            began = Instant::now();
+        }
+        let (admitted, namespace) = self.classify_call(call, message, policy, client, token)?;
         let login_permit = match admitted.login() {
             Some((address, user)) => {
                 let login_permit = shared.logins.acquire(address, user).boxed().await;
@@ -138,24 +153,45 @@ impl<S> AdmitLayer<S> {
         Ok(admitted_call)
     }
 
-    /// Finds the client of the call and predicts the cost. If the client is confined to a namespace, the request is
+    /// Looks for the user of a token that was not issued through this gateway. Fails if the call needs one.
+    async fn find_user(
+        &self,
+        call: &mut Call,
+        policy: &ActivePolicy,
+        client: &mut Client,
+        token: TokenId,
+    ) -> Result<(), CallFailure> {
+        let identity = CallerIdentity::of(call.request.headers());
+        let found = self.jwt_users.user(token, &identity, super::wait_limit(call.arrived_at, call.deadline)).await;
+        match found {
+            Ok(Some(user)) => {
+                self.admission.0.identities.remember(token, Arc::clone(client.user.insert(user.into())));
+                Ok(())
+            }
+            _ if !policy.policy.namespace_depends_on_user(client) => Ok(()),
+            Err(status) => Err(CallFailure::Refused(status)),
+            // The upstream may know the token, and would serve its user outside the namespace. After this error, clients
+            // log in again.
+            Ok(None) if call.method.rpc == Rpc::Watch => {
+                call.request.extensions_mut().insert(watches::UnknownToken);
+                Ok(())
+            }
+            Ok(None) => Err(CallFailure::Refused(Error::InvalidAuthToken.into())),
+        }
+    }
+
+    /// Predicts the cost of the call and finds its rule. If the client is confined to a namespace, the request is
     /// rewritten for the upstream.
     fn classify_call(
         &self,
         call: &mut Call,
         mut message: Option<Bytes>,
+        policy: Arc<ActivePolicy>,
+        client: Client,
+        token: Option<TokenId>,
     ) -> Result<(Arc<AdmittedRequest>, Option<ClientNamespace>), CallFailure> {
         let shared = &self.admission.0;
-        let policy = shared.active_policy.load_full();
-        let (client, token) =
-            shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let rpc = call.method.rpc;
-        let has_unknown_token = token.is_some() && client.user.is_none();
-        if has_unknown_token && !is_shared(rpc) && policy.policy.namespace_depends_on_user(&client) {
-            // The upstream may know the token, and would serve its user outside the namespace. After this error, clients
-            // log in again.
-            return Err(CallFailure::Refused(Error::InvalidAuthToken.into()));
-        }
         let namespace = policy
             .policy
             .namespace(&client)

@@ -38,8 +38,7 @@ const AGENT_BYTES_MAX: usize = 128;
 /// Finds the clients of calls. Remembers the users of the tokens that the upstream issued through this gateway.
 ///
 /// Only a keyed hash of each token is kept, so the gateway's memory does not contain usable tokens. A token that was
-/// issued elsewhere has no user here. The name inside a JWT is not used, because the gateway does not verify the
-/// signature.
+/// issued elsewhere has no user here, until `jwt_users` has found it.
 pub(crate) struct Identities {
     hasher: RandomState,
     users: Cache<TokenId, Arc<str>>,
@@ -138,8 +137,12 @@ impl Identities {
 
     /// Remembers that the upstream issued this token to `user`.
     pub(crate) fn logged_in(&self, user: &str, token: &str) {
-        let id = self.token_id(token.as_bytes());
-        self.users.insert(id, Arc::from(user));
+        self.remember(self.token_id(token.as_bytes()), Arc::from(user));
+    }
+
+    /// Remembers the user of a token.
+    pub(crate) fn remember(&self, token: TokenId, user: Arc<str>) {
+        self.users.insert(token, user);
     }
 
     /// Forgets a token that the upstream refused.

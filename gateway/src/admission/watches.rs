@@ -55,9 +55,18 @@ const RATE_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The pause after a refusal by the seat queues, before the create request tries again.
 const SEAT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
+/// The pause before the first refusal on a stream without watchers. If the client has reconnected, its old stream ends
+/// meanwhile. And clients that open a new stream after each refusal cannot do so in a tight loop.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
+
 /// How long a create request holds its seat at most. The gateway sees the response only when the client reads it, but
 /// the upstream has sent it long before that.
 const SEAT_HOLD_MAX: Duration = Duration::from_millis(500);
+
+/// Marks a stream whose namespace cannot be told from its token. Like etcd, the gateway refuses the watchers of an
+/// invalid token and not the stream, because only then do all clients log in again.
+#[derive(Clone, Copy)]
+pub(super) struct UnknownToken;
 
 /// Passes an admitted Watch stream on to `inner`.
 pub(super) async fn open_stream(
@@ -67,7 +76,8 @@ pub(super) async fn open_stream(
     mut call: Box<Call>,
     mut admitted_call: Box<AdmittedCall>,
 ) -> Result<Box<Response>, CallFailure> {
-    let session = WatchSession::new(admission.clone(), admitted_call.request().client.clone());
+    let has_unknown_token = call.request.extensions().get::<UnknownToken>().is_some();
+    let session = WatchSession::new(admission.clone(), admitted_call.request().client.clone(), has_unknown_token);
     call.request = session.requests(mem::take(&mut call.request), message_bytes_max);
     call.request.extensions_mut().insert(history_limiter(admission, admitted_call.request()));
     let inner = Arc::clone(inner);
@@ -143,6 +153,7 @@ async fn take_seat(seats: Arc<Seats>, entry: SeatRequest) -> Result<(Duration, o
 struct WatchSession {
     admission: Admission,
     client: Client,
+    has_unknown_token: bool,
     state: Mutex<SessionState>,
     /// The task that reads the responses. It is woken when the gateway has a response of its own.
     reader: AtomicWaker,
@@ -162,13 +173,15 @@ struct SessionState {
     open: HashMap<i64, Box<OpenWatch>>,
     /// The header of the upstream's last response to a create request.
     header: Bytes,
+    /// True once the stream has waited for [`REFUSAL_PAUSE`].
+    has_paused: bool,
 }
 
 enum CreateOutcome {
     /// The upstream responds to it.
     Forwarded(Box<OpenWatch>),
-    /// The gateway responds to it.
-    Refused,
+    /// The gateway responds to it, with this reason.
+    Refused(String),
 }
 
 /// A watcher that counts as open until this is dropped.
@@ -197,10 +210,11 @@ impl Drop for OpenWatch {
 }
 
 impl WatchSession {
-    fn new(admission: Admission, client: Client) -> Arc<WatchSession> {
+    fn new(admission: Admission, client: Client, has_unknown_token: bool) -> Arc<WatchSession> {
         Arc::new(WatchSession {
             admission,
             client,
+            has_unknown_token,
             state: Mutex::default(),
             reader: AtomicWaker::new(),
             refused: Notify::new(),
@@ -236,7 +250,7 @@ impl WatchSession {
                     self.answered.notified().await;
                 }
                 let create = self.admit(keys, message.len()).await;
-                let is_refused = matches!(create, CreateOutcome::Refused);
+                let is_refused = matches!(create, CreateOutcome::Refused(_));
                 self.state.lock().create = Some(create);
                 if is_refused {
                     self.refused.notify_one();
@@ -250,6 +264,9 @@ impl WatchSession {
 
     /// Waits until a create request is admitted or refused for good.
     async fn admit(&self, keys: KeyRange, bytes: usize) -> CreateOutcome {
+        if self.has_unknown_token {
+            return CreateOutcome::Refused(watch_scanner::cancel_reason(&Error::InvalidAuthToken.into()));
+        }
         let shared = &self.admission.0;
         let began = now();
         loop {
@@ -280,15 +297,18 @@ impl WatchSession {
                         time::sleep(after).await;
                         continue;
                     }
+                    _ if self.should_pause() => {
+                        time::sleep(REFUSAL_PAUSE).await;
+                        continue;
+                    }
                     _ => {
                         let text = Error::TooManyRequests.message().into();
                         let reason = refusal.limit.name().into();
                         let report = RefusalReport { rule: rule.as_str().into(), reason, retry_after: None, text };
                         let outcome = TrafficOutcome::Refused { by: &report.rule, reason: &report.reason };
                         shared.reporter.recorder.add(&entry, began, Duration::ZERO, outcome);
-                        let client = self.client.name(&policy.policy.identity);
-                        shared.reporter.report_refusal(client, Rpc::Watch, keys.start(), &report);
-                        return CreateOutcome::Refused;
+                        shared.reporter.report_refused_watcher(&policy.policy, &request, &report);
+                        return CreateOutcome::Refused(Error::TooManyRequests.message().to_owned());
                     }
                 },
             };
@@ -312,6 +332,12 @@ impl WatchSession {
         }
     }
 
+    /// Returns true once, if the stream has no watchers.
+    fn should_pause(&self) -> bool {
+        let mut state = self.state.lock();
+        state.open.is_empty() && !mem::replace(&mut state.has_paused, true)
+    }
+
     /// Waits until a create request is refused.
     async fn refused(&self) {
         self.refused.notified().await;
@@ -332,15 +358,16 @@ impl WatchSession {
 
     /// Returns true if the gateway must respond to the current create request.
     fn has_own_response(&self) -> bool {
-        matches!(self.state.lock().create, Some(CreateOutcome::Refused))
+        matches!(self.state.lock().create, Some(CreateOutcome::Refused(_)))
     }
 
     /// Takes the gateway's own response, if there is one to send.
     fn take_own_response(&self) -> Option<Bytes> {
         let mut state = self.state.lock();
-        state.create.take_if(|create| matches!(create, CreateOutcome::Refused))?;
+        let refused = state.create.take_if(|create| matches!(create, CreateOutcome::Refused(_)));
+        let Some(CreateOutcome::Refused(reason)) = refused else { return None };
         self.answered.notify_one();
-        Some(watch_scanner::refused(&state.header))
+        Some(watch_scanner::refused(&state.header, reason))
     }
 
     /// Records a response of the upstream.

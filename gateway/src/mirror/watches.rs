@@ -27,7 +27,7 @@ use super::{
     start::ActiveMirror,
     state::{MirrorState, ServingMirror},
 };
-use crate::own_calls::identity::CallerIdentity;
+use crate::{own_calls::identity::CallerIdentity, response::watch_scanner::cancel_reason};
 
 /// How long a progress request waits for a mirror that lags. After that, it gets no response.
 const LAG_MAX: Duration = Duration::from_secs(1);
@@ -206,15 +206,13 @@ impl PendingWatcher {
     }
 
     /// Asks again in a round of its own, because the refusal may be about another caller in the same round.
-    ///
-    /// The reason of the cancelled watch is a printed status, as in etcd.
     async fn denied(&self, identity: &CallerIdentity, read_check: &ReadCheck, status: Status) -> CreateDecision {
         let alone = self.state.quorum_reads.alone(identity, true, read_check).await;
         match alone {
             Ok(_) => self.granted(),
             Err(own) => {
                 let status = if own.code() == Code::Unavailable { status } else { own };
-                CreateDecision::Refuse(format!("rpc error: code = {:?} desc = {}", status.code(), status.message()))
+                CreateDecision::Refuse(cancel_reason(&status))
             }
         }
     }

@@ -38,9 +38,17 @@ impl CallerIdentity {
     /// The revision of users and roles that the token claims, if it is a JWT. The upstream accepts such a token only
     /// while that revision is current. The signature is not checked here.
     pub(crate) fn auth_revision(&self) -> Option<u64> {
-        let claims = self.0.as_ref()?.1.to_str().ok()?.split('.').nth(1)?;
-        let claims: serde_json::Value = serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
-        claims["revision"].as_u64()
+        self.claims()?["revision"].as_u64()
+    }
+
+    /// The user that the token claims, if it is a JWT. The signature is not checked here.
+    pub(crate) fn claimed_user(&self) -> Option<String> {
+        self.claims()?["username"].as_str().map(str::to_owned)
+    }
+
+    fn claims(&self) -> Option<serde_json::Value> {
+        let (claims, _signature) = self.0.as_ref()?.1.to_str().ok()?.split_once('.')?.1.split_once('.')?;
+        serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
     }
 
     /// Adds the token to the metadata of a request.

@@ -11,7 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use forebay_policies::{Client, Cost, ExpectedObjects, RangeContent, Request, RequestClass, Rpc};
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, etcdserverpb::TxnRequest};
+use prost::Message as _;
 
 use super::summary::{RangeSummary, RequestSummary};
 use crate::admission::{active_policy::ActivePolicy, identity::TokenId};
@@ -56,6 +57,11 @@ impl AdmittedRequest {
     pub(crate) fn login(&self) -> Option<(IpAddr, &[u8])> {
         let user = self.summary.as_ref()?.user.as_deref()?;
         Some((self.client.peer.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), user))
+    }
+
+    /// Decodes the request, if it is a txn.
+    pub(crate) fn txn(&self) -> Option<TxnRequest> {
+        (self.rpc == Rpc::Txn).then(|| TxnRequest::decode(self.message.clone()).ok())?
     }
 
     /// Returns the length of the message, or 0 if it could not be read.

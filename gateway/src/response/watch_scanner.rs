@@ -5,11 +5,9 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::grpc::{self, PREFIX};
-use forebay_proto::{
-    Error,
-    etcdserverpb::{ResponseHeader, WatchResponse},
-};
+use forebay_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use prost::Message as _;
+use tonic::Status;
 
 use crate::protobuf::{FieldValue, next_field};
 
@@ -90,15 +88,20 @@ pub(crate) fn scan_head(head: &Bytes) -> ScannedMessage {
 }
 
 /// The response to a create request that is refused for good. It has the form that etcd's server uses.
-pub(crate) fn refused(header: &Bytes) -> Bytes {
+pub(crate) fn refused(header: &Bytes, reason: String) -> Bytes {
     grpc::encode(&WatchResponse {
         header: Some(ResponseHeader::decode(header.clone()).unwrap_or_default()),
         watch_id: -1,
         created: true,
         canceled: true,
-        cancel_reason: Error::TooManyRequests.message().to_owned(),
+        cancel_reason: reason,
         ..WatchResponse::default()
     })
+}
+
+/// Returns a status as etcd prints it in the reason of a refused watcher.
+pub(crate) fn cancel_reason(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
 #[cfg(test)]
@@ -157,7 +160,7 @@ mod tests {
     #[test]
     fn a_refused_create_is_answered_as_etcd_answers_one() {
         let header = ResponseHeader { cluster_id: 5, revision: 9, ..Default::default() };
-        let refused = refused(&header.encode_to_vec().into());
+        let refused = refused(&header.encode_to_vec().into(), "etcdserver: too many requests".to_owned());
         let refused = WatchResponse::decode(refused.slice(PREFIX..)).unwrap();
         assert_eq!((refused.watch_id, refused.created, refused.canceled), (-1, true, true));
         assert_eq!(refused.cancel_reason, "etcdserver: too many requests");

@@ -43,6 +43,6 @@ impl Default for PoolConfig {
     }
 }
 
-/// Receive window of one stream. This is the most that the gateway holds for each stream of a slow client. A list of
-/// five hundred objects fits; a longer response is limited to one window per round trip to the upstream.
+/// Receive window of a new stream. This is the most that the gateway holds for a client that does not read. A list of
+/// five hundred objects fits. `forward::receive_window` widens it for long responses of distant members.
 pub(super) const STREAM_WINDOW: u32 = 256 << 10;

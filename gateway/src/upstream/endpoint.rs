@@ -14,7 +14,8 @@ use super::{
     },
     forward::unread_responses::UnreadResponses,
     health::{
-        EndpointHealth, EndpointRank, cluster_check::ClusterCheck, liveness::MemberLiveness, state_log::LoggedStates,
+        EndpointHealth, EndpointRank, cluster_check::ClusterCheck, liveness::MemberLiveness, round_trip::RoundTrip,
+        state_log::LoggedStates,
     },
 };
 use crate::metrics::EndpointMetrics;
@@ -28,6 +29,7 @@ pub(super) struct Endpoint {
     pub(super) address: Address,
     pub(super) metrics: EndpointMetrics,
     pub(super) liveness: MemberLiveness,
+    pub(super) round_trip: RoundTrip,
     pub(super) hosts: UpstreamHosts,
     pub(super) connections: ConnectionSet,
     health: ArcSwap<EndpointHealth>,
@@ -64,6 +66,7 @@ impl Endpoint {
             connections: ConnectionSet::new(metrics.connections.clone()),
             metrics,
             liveness: MemberLiveness::default(),
+            round_trip: RoundTrip::default(),
             hosts: UpstreamHosts::default(),
             health: ArcSwap::from_pointee(EndpointHealth::of(EndpointRank::Doubtful)),
             connect_error: ArcSwapOption::empty(),

@@ -11,6 +11,7 @@
 //! - `hedging` sends a slow read to a second member.
 //! - `removal` moves calls and the leadership away from a member before it is removed.
 //! - `direct_call` sends a call to one particular member.
+//! - `receive_window` lets a distant member send a long response faster.
 //! - `unread_responses` gives up responses that no client reads.
 
 mod balancer;
@@ -18,6 +19,7 @@ mod crash_guard;
 pub(super) mod direct_call;
 pub(super) mod exchange;
 mod hedging;
+mod receive_window;
 pub(super) mod removal;
 mod request_head;
 pub(super) mod retry_budget;

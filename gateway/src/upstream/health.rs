@@ -9,6 +9,7 @@ pub(super) mod cluster_check;
 pub(super) mod leader_check;
 pub(super) mod liveness;
 pub(super) mod probe;
+pub(super) mod round_trip;
 pub(super) mod state_log;
 pub(super) mod stream_watchdog;
 

@@ -157,6 +157,20 @@ async fn calls_are_answered_soon_though_two_of_three_members_are_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_write_goes_to_a_frozen_member_when_the_others_are_late_too() {
+    let setup = Setup::new(3).await;
+    let api = setup.gateway.api();
+    setup.fakes[0].freeze();
+    for delay in [Duration::ZERO, Duration::from_secs(1)] {
+        setup.fakes.iter().for_each(|fake| fake.set_check_delay(delay));
+        sleep(Duration::from_millis(500)).await;
+        let writes = (0..6).map(|_| call(&api, request(PUT, "x")));
+        let answers = timeout(Duration::from_secs(1), futures::future::join_all(writes)).await.expect("none is lost");
+        assert!(answers.iter().all(|answer| answer.status().0 == 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_read_at_a_frozen_member_is_hedged() {
     let setup = Setup::new(2).await;
     for _ in 0..2 {

@@ -3,6 +3,7 @@
 mod address_changes;
 mod admission;
 mod client;
+mod distance;
 mod endpoint_sync;
 mod etcd;
 mod failures;

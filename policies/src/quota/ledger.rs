@@ -17,7 +17,7 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use super::{BudgetId, Objects, QuotaExceeded, Resource, Writes};
-use crate::{Quota, prefix};
+use crate::{Quota, policy::HardLimits, prefix};
 
 /// The usage of a budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -164,7 +164,7 @@ impl Ledger {
         let mut least = requested.clone();
         for (key, size) in &puts {
             let stored = objects.object(key);
-            self.check_object(key, *size, stored)?;
+            self.check_object(key, *size, stored, writes.is_termination)?;
             let before = self.keys.get(*key).cloned().unwrap_or(PendingKey { stored, ..PendingKey::default() });
             if before.owned {
                 return Err(QuotaDenial::Wait);
@@ -189,7 +189,8 @@ impl Ledger {
         let mut room: BTreeMap<Vec<u8>, Room> = BTreeMap::new();
         for (id, requested) in &requested {
             let budget = self.budgets.get(id).copied().unwrap_or_default();
-            let mut lacks = Shortfall::of(&self.quotas[id.quota], budget.stored, budget.pending, *requested);
+            let hard = self.quotas[id.quota].hard.for_write(writes.is_termination);
+            let mut lacks = Shortfall::of(hard, budget.stored, budget.pending, *requested);
             if !lacks.is_none() && !lacks.uncompacted {
                 self.make_room(id, writes, objects, &mut lacks, &mut room);
             }
@@ -197,7 +198,7 @@ impl Ledger {
                 continue;
             }
             let quota = &self.quotas[id.quota];
-            let alone = Shortfall::of(quota, budget.stored, UsageDelta::default(), least[id]);
+            let alone = Shortfall::of(hard, budget.stored, UsageDelta::default(), least[id]);
             let waiting = !self.requests.is_empty();
             // If other requests no longer write the same keys, the room that this request makes may be enough.
             let helps = alone.is_none() || writes.gives_up();
@@ -267,14 +268,21 @@ impl Ledger {
     }
 
     /// Refuses an object above the limit for its size, and updates that a quota does not allow while it is exceeded.
-    fn check_object(&self, key: &[u8], size: u64, stored: Option<u64>) -> Result<(), QuotaDenial> {
+    fn check_object(
+        &self,
+        key: &[u8],
+        size: u64,
+        stored: Option<u64>,
+        is_termination: bool,
+    ) -> Result<(), QuotaDenial> {
         let grown = stored.is_none_or(|stored| size > stored);
         for (index, quota) in self.quotas.iter().enumerate() {
             let Some(prefix) = quota.budget(key) else { continue };
-            if !grown && quota.allow_updates {
+            if !grown && (quota.allow_updates || is_termination) {
                 continue;
             }
-            if let Some(hard) = quota.hard.object_bytes.filter(|hard| size > *hard) {
+            let is_too_large = quota.hard.for_write(is_termination).object_bytes.is_some_and(|hard| size > hard);
+            if let Some(hard) = quota.hard.object_bytes.filter(|_| is_too_large) {
                 let used = stored.unwrap_or(0);
                 return Err(QuotaDenial::Refused(quota.exceeded(Resource::ObjectBytes, prefix, used, hard, size)));
             }
@@ -414,7 +422,7 @@ struct Shortfall {
 }
 
 impl Shortfall {
-    fn of(quota: &Quota, stored: Usage, pending: UsageDelta, requested: UsageDelta) -> Shortfall {
+    fn of(hard: HardLimits, stored: Usage, pending: UsageDelta, requested: UsageDelta) -> Shortfall {
         let over = |hard: Option<u64>, used: u64, pending: i64, requested: i64| match hard {
             // Only growth is refused. An existing excess is not the fault of this request.
             Some(hard) if requested > 0 => {
@@ -423,14 +431,14 @@ impl Shortfall {
             _ => 0,
         };
         let uncompacted = over(
-            quota.hard.uncompacted_bytes,
+            hard.uncompacted_bytes,
             stored.uncompacted_bytes,
             pending.uncompacted_bytes,
             requested.uncompacted_bytes,
         );
         Shortfall {
-            objects: over(quota.hard.objects, stored.objects, pending.objects, requested.objects),
-            bytes: over(quota.hard.bytes, stored.bytes, pending.bytes, requested.bytes),
+            objects: over(hard.objects, stored.objects, pending.objects, requested.objects),
+            bytes: over(hard.bytes, stored.bytes, pending.bytes, requested.bytes),
             uncompacted: uncompacted > 0,
         }
     }

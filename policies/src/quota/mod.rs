@@ -10,10 +10,12 @@
 //! | update that makes its object smaller | passes |
 //! | update with the same size | passes, except for `uncompactedBytes`, because every revision adds to it |
 //! | update that makes its object larger | refused if the limit for bytes is reached |
+//! | update of an object that Kubernetes is deleting | passes up to twice the limits for bytes |
 //! | txn that puts and deletes | passes if it deletes as much as it adds |
 
 mod kubernetes_write;
 mod ledger;
+mod termination;
 mod writes;
 
 use std::{fmt, ops::ControlFlow};
@@ -23,6 +25,7 @@ use forebay_proto::KeyRange;
 use crate::{Quota, prefix};
 pub use kubernetes_write::KubernetesWrite;
 pub use ledger::{Ledger, QuotaDenial, Usage};
+pub use termination::is_termination;
 pub use writes::{Branch, Writes};
 
 /// A limited resource.

@@ -135,6 +135,36 @@ fn kubernetes(key: &'static str, mod_revision: i64) -> TxnRequest {
 }
 
 #[test]
+fn an_object_that_kubernetes_deletes_may_grow_to_twice_the_limits() {
+    let field = |number: u8, content: &[u8]| [&[number << 3 | 2, content.len() as u8], content].concat();
+    let protobuf = |metadata: &[u8]| [b"k8s\0".to_vec(), field(2, &field(1, metadata))].concat();
+    let (name, timestamp) = (field(1, b"web-0"), field(9, &[8, 1]));
+    let terminating =
+        [protobuf(&[name.clone(), timestamp].concat()), br#"{"metadata":{"deletionTimestamp":"2026"}}"#.to_vec()];
+    let others = [protobuf(&name), br#"{"metadata":{"deletionTimestamp":null}}"#.to_vec(), b"k8s:enc:aescbc".to_vec()];
+    let limits = [
+        |hard| HardLimits { bytes: Some(hard), ..HardLimits::default() },
+        |hard| HardLimits { object_bytes: Some(hard), ..HardLimits::default() },
+        |hard| HardLimits { uncompacted_bytes: Some(hard + 3), ..HardLimits::default() },
+    ];
+    for limit in limits {
+        let passes = |value: &[u8], mod_revision, hard| {
+            let mut store = Store::new([quota("/q/", None, limit(hard))]);
+            store.put(b"/q/a", 5);
+            let put = PutRequest { key: "/q/a".into(), value: value.to_vec().into(), ..PutRequest::default() };
+            let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+            store.begin(&TxnRequest { success, ..kubernetes("/q/a", mod_revision) }).is_ok()
+        };
+        let half = |value: &[u8]| (4 + value.len() as u64).div_ceil(2);
+        for value in &terminating {
+            assert!(passes(value, 7, half(value)) && !passes(value, 7, half(value) - 2), "{value:?}");
+            assert!(!passes(value, 0, half(value)), "a create: {value:?}");
+        }
+        assert!(others.iter().all(|value| !passes(value, 7, half(value))));
+    }
+}
+
+#[test]
 fn only_growth_is_refused() {
     let mut store = Store::new([quota("/e/", None, HardLimits { bytes: Some(100), ..objects(2) })]);
     assert_eq!(store.write(vec![put("/e/a", 50), put("/e/b", 50)]), None);

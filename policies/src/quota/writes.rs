@@ -7,7 +7,7 @@ use forebay_proto::{
     etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request},
 };
 
-use super::{Objects, kubernetes_write::KubernetesWrite};
+use super::{Objects, is_termination, kubernetes_write::KubernetesWrite};
 
 /// The branch that a txn takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,8 @@ pub struct Writes<'r> {
     deletes: Vec<KeyRange>,
     /// True if the branches of all txns are known. Then either all of these writes happen or none.
     certain: bool,
+    /// True if the request updates an object that Kubernetes is deleting.
+    pub is_termination: bool,
 }
 
 impl Branch {
@@ -65,7 +67,7 @@ impl<'r> Writes<'r> {
     /// The writes of a txn. `taken` returns the branch of this txn and of each nested one. If a branch is unknown, the
     /// puts of both branches count, and deletes are ignored.
     pub fn of_txn(txn: &'r TxnRequest, taken: &mut impl FnMut(&TxnRequest) -> Branch) -> Writes<'r> {
-        let mut writes = Writes::default();
+        let mut writes = Writes { is_termination: is_termination(txn), ..Writes::default() };
         writes.certain = writes.txn(txn, taken);
         if writes.certain {
             writes.deletes = disjoint(writes.deletes);

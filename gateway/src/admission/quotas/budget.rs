@@ -41,6 +41,8 @@ pub(super) struct ObjectBudget {
     count: Mutex<Option<(u64, Instant)>>,
     /// Objects of writes that were sent without a guard and have no response yet.
     pending: AtomicU64,
+    /// Locked while the upstream counts, so that writes which arrive together share one count.
+    pub(super) counting: tokio::sync::Mutex<()>,
     /// The guard's state. Near the limit, a write locks it while it is under way.
     pub(super) guard_state: tokio::sync::Mutex<GuardState>,
 }
@@ -112,6 +114,7 @@ impl ObjectBudget {
             limit,
             count: Mutex::default(),
             pending: AtomicU64::new(0),
+            counting: tokio::sync::Mutex::default(),
             guard_state: tokio::sync::Mutex::default(),
         }
     }

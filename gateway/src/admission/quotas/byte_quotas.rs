@@ -15,7 +15,7 @@ use bytes::Bytes;
 use forebay_edge::{Meter, Response, grpc};
 use forebay_policies::{
     Mode, Quota, prefix,
-    quota::{QuotaDenial, QuotaExceeded, Writes},
+    quota::{QuotaDenial, QuotaExceeded, Writes, is_termination},
 };
 use forebay_proto::KeyRange;
 use governor::{DefaultDirectRateLimiter, RateLimiter};
@@ -79,7 +79,8 @@ impl<S> QuotaLayer<S> {
         if concerned.all(|quota| shared.upstream_quotas.holds(quota)) {
             return Ok(None);
         }
-        let writes = Writes::of_puts(puts.clone());
+        let mut writes = Writes::of_puts(puts.clone());
+        writes.is_termination = admitted.txn().is_some_and(|txn| is_termination(&txn));
         let shadowed = own_byte_quotas(shared, &active_policy, Mode::Shadow);
         if let Some(mirror) = self.mirror_view.as_ref().and_then(MirrorView::filled)
             && shadowed.clone().any(|quota| concerns(&quota))

@@ -96,6 +96,10 @@ impl<S: Handler> QuotaCaller<'_, S> {
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(objects);
         }
+        let _counting = budget.counting.lock().await;
+        if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
+            return Ok(objects);
+        }
         let response: RangeResponse = self.read(RANGE, &guard::count_of(&budget.range()), &[]).await?;
         Ok(budget.count(response.count.cast_unsigned()))
     }

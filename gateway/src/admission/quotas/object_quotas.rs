@@ -6,7 +6,7 @@
 //! before it. So writes through gateways meet the limit exactly. A crash leaves nothing to repair, because the count is
 //! the number of keys. A write that cannot create an object needs no guard.
 //!
-//! A budget is near its limit when less than half of the limit is free, or fewer than [`MARGIN`] objects. So a small
+//! A budget is near its limit when less than a tenth of the limit is free, or fewer than [`MARGIN`] objects. So a small
 //! budget is always near. Far from the limit, the gateways cannot create enough objects to reach it while a count is
 //! still used (`COUNT_AGE_MAX`). Writes that bypass the gateways are counted, but not limited.
 
@@ -15,13 +15,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_edge::{Response, grpc};
 use forebay_policies::{
-    Mode, Quota, Rpc,
+    Mode, Quota,
     quota::{KubernetesWrite, Resource},
 };
-use forebay_proto::{Error, KeyRange, etcdserverpb::TxnRequest, methods::Method};
+use forebay_proto::{Error, KeyRange, methods::Method};
 use futures::FutureExt as _;
 use http::HeaderMap;
-use prost::Message as _;
 use tokio::{
     sync::MutexGuard,
     time::{self, Instant},
@@ -63,7 +62,7 @@ impl BudgetDemand<'_> {
     /// Returns true if the write fits even if other clients write at the same time.
     fn is_far_from_limit(&self, objects: u64) -> bool {
         let limit = self.budget.limit;
-        objects + self.keys.len() as u64 + MARGIN.max(limit / 2) <= limit
+        objects + self.keys.len() as u64 + MARGIN.max(limit / 10) <= limit
     }
 }
 
@@ -110,12 +109,15 @@ impl<S: Handler> QuotaLayer<S> {
                 near.push(demand);
             }
         }
-        if near.is_empty() || is_kubernetes_update(&upstream.admitted) {
+        let txn = if near.is_empty() { None } else { upstream.admitted.txn() };
+        let kubernetes_write = txn.as_ref().and_then(KubernetesWrite::of);
+        if near.is_empty() || matches!(kubernetes_write, Some(KubernetesWrite::Update { .. })) {
             return self.inner.handle(call).boxed().await.map_err(Err);
         }
         // An update need not wait behind other writes. The read keeps creates that will be refused out of etcd's log.
         let keys: Vec<&Bytes> = near.iter().flat_map(|demand| demand.keys.iter().copied()).collect();
-        if near.iter().any(|demand| demand.budget.guard_state.try_lock().is_err())
+        if kubernetes_write.is_none()
+            && near.iter().any(|demand| demand.budget.guard_state.try_lock().is_err())
             && in_time(near[0].quota, until, upstream.count_existing(&keys)).await? == keys.len() as i64
             && let Some(response) = send_as_update(upstream, call.method, &keys).await.map_err(Err)?
         {
@@ -237,9 +239,7 @@ async fn send_as_update(
 
 /// Returns true for a txn that puts its key only if that exists.
 fn is_kubernetes_update(admitted: &AdmittedRequest) -> bool {
-    admitted.rpc == Rpc::Txn
-        && TxnRequest::decode(admitted.message.clone())
-            .is_ok_and(|txn| matches!(KubernetesWrite::of(&txn), Some(KubernetesWrite::Update { .. })))
+    admitted.txn().is_some_and(|txn| matches!(KubernetesWrite::of(&txn), Some(KubernetesWrite::Update { .. })))
 }
 
 /// Returns true if the upstream refused a guarded write before it did anything, and may accept the write alone. The

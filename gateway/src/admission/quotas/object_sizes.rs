@@ -1,7 +1,10 @@
 //! The limit for the size of one object, in front of an etcd.
 
 use bytes::Bytes;
-use forebay_policies::{Mode, Quota, quota::Resource};
+use forebay_policies::{
+    Mode, Quota,
+    quota::{Resource, is_termination},
+};
 use forebay_proto::KeyRange;
 use tokio::time::Instant;
 
@@ -45,8 +48,12 @@ impl<S: Handler> QuotaLayer<S> {
     ) -> Result<(), EarlyAnswer> {
         let now = Instant::now();
         let wait_max = wait_limit(now, upstream.deadline);
+        let is_termination = !oversized.is_empty() && upstream.admitted.txn().is_some_and(|txn| is_termination(&txn));
         for OversizedPut { quota, key, bytes, bytes_max } in oversized {
-            let is_allowed = quota.allow_updates
+            if quota.hard.for_write(is_termination).object_bytes >= Some(bytes) {
+                continue;
+            }
+            let is_allowed = (quota.allow_updates || is_termination)
                 && match quota.mode {
                     Mode::Enforce => in_time(quota, now + wait_max, upstream.stored_size(key)).await? >= bytes,
                     Mode::Shadow => in_time(quota, now + wait_max.min(SHADOW_MAX), upstream.stored_size(key))

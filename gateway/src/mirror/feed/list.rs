@@ -17,7 +17,8 @@ use tonic::{Code, Status};
 use super::{error::FeedError, file::MirrorFile};
 use crate::{
     own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
-    response::{self, ResponsePart},
+    request::call::CallFailure,
+    response::{self, ResponsePart, ResponseReader},
 };
 
 /// Intended size of a page, which needs this much memory here and at the upstream.
@@ -25,10 +26,10 @@ const PAGE_BYTES: u64 = 2 << 20;
 /// Number of keys in the first page, and the most keys in any page.
 const PAGE_KEYS: i64 = 500;
 const PAGE_KEYS_MAX: i64 = 10_000;
-/// How long a page may take.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long each message of a stream may take. The first messages are small.
-const STALL_MAX: Duration = Duration::from_secs(5);
+/// How long the upstream may send nothing of a page. It reads the whole page first.
+const PAGE_STALL_MAX: Duration = Duration::from_secs(30);
+/// How long the upstream may send nothing of a stream. The first messages are small.
+const STREAM_STALL_MAX: Duration = Duration::from_secs(5);
 
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
@@ -75,13 +76,9 @@ impl Lister<'_> {
     async fn stream(&mut self, range: &KeyRange) -> Result<bool, FeedError> {
         let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, revision: self.load.revision(), ..Default::default() };
-        let body = Body::full(grpc::encode(&request));
-        let late = |_| Status::unavailable("timed out listing the upstream's keys");
-        let opened = time::timeout(STALL_MAX, self.caller.stream(RANGE_STREAM, body, self.identity)).await;
-        let mut replies = opened.map_err(late)??;
+        let mut replies = self.send(RANGE_STREAM, &request, STREAM_STALL_MAX).await?;
         loop {
-            let reply = time::timeout(STALL_MAX, replies.next()).await.map_err(late)?;
-            match reply.map_err(|failure| Status::unavailable(failure.to_string()))? {
+            match replies.next_unless_stalled(STREAM_STALL_MAX).await.map_err(interrupted)? {
                 ResponsePart::Message(message) => {
                     let chunk = RangeStreamResponse::decode(message).map_err(unreadable)?;
                     self.add(&chunk.range_response.unwrap_or_default().kvs).await?;
@@ -104,7 +101,13 @@ impl Lister<'_> {
         loop {
             let revision = self.load.revision();
             let request = RangeRequest { key, range_end: range_end.clone(), revision, limit, ..Default::default() };
-            let page: RangeResponse = self.caller.unary(RANGE, &request, self.identity, TIMEOUT).await?;
+            let mut reply = self.send(RANGE, &request, PAGE_STALL_MAX).await?;
+            let page = match reply.next_unless_stalled(PAGE_STALL_MAX).await.map_err(interrupted)? {
+                ResponsePart::Message(message) => RangeResponse::decode(message).map_err(unreadable)?,
+                ResponsePart::End(trailers) => return Err(response::status(&trailers).into()),
+            };
+            // Without its end, dropping the response would reset the stream.
+            reply.next_unless_stalled(PAGE_STALL_MAX).await.map_err(interrupted)?;
             self.add(&page.kvs).await?;
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
             key = [&last.key[..], b"\0"].concat().into();
@@ -112,6 +115,17 @@ impl Lister<'_> {
             let each = bytes.div_ceil(page.kvs.len() as u64).max(1);
             limit = i64::try_from(PAGE_BYTES / each).unwrap_or(i64::MAX).clamp(1, PAGE_KEYS_MAX);
         }
+    }
+
+    /// Sends a request without a deadline, because a long response takes long on a slow network.
+    async fn send(
+        &self,
+        path: &'static str,
+        request: &RangeRequest,
+        wait_max: Duration,
+    ) -> Result<ResponseReader, Status> {
+        let opening = self.caller.stream(path, Body::full(grpc::encode(request)), self.identity);
+        time::timeout(wait_max, opening).await.map_err(|_| interrupted(CallFailure::DeadlineExceeded))?
     }
 
     async fn add(&mut self, kvs: &[KeyValue]) -> Result<(), FeedError> {
@@ -125,6 +139,10 @@ impl Lister<'_> {
     }
 }
 
+fn interrupted(failure: CallFailure) -> Status {
+    Status::unavailable(format!("cannot list the upstream's keys: {failure}"))
+}
+
 fn unreadable(error: prost::DecodeError) -> Status {
-    Status::internal(format!("cannot decode the upstream's RangeStream response: {error}"))
+    Status::internal(format!("cannot decode the upstream's list: {error}"))
 }

@@ -182,6 +182,7 @@ impl WatchTail<'_> {
         let opened = Instant::now();
         self.last_event_at = opened;
         let mut progress_requested = false;
+        let mut buffered = 0;
         loop {
             let wants_progress = protocol.is_parking() || self.behind.is_some();
             if wants_progress && !progress_requested && !self.ranges.is_all() {
@@ -227,7 +228,12 @@ impl WatchTail<'_> {
                     progress_requested = request_progress(&requests);
                     Ok(())
                 }
-                () = time::sleep_until(stalled_at), if self.behind.is_some() => Err(StreamEnd::Reopen(STALLED)),
+                () = time::sleep_until(stalled_at), if self.behind.is_some() => {
+                    // On a slow network, one large event takes long.
+                    let before = std::mem::replace(&mut buffered, replies.buffered());
+                    self.last_event_at = Instant::now();
+                    if buffered > 0 && buffered != before { Ok(()) } else { Err(StreamEnd::Reopen(STALLED)) }
+                }
                 () = time::sleep_until(late_at), if self.due.is_some() => Err(FeedError::Late.into()),
                 () = time::sleep_until(relist_at), if self.due.is_none() && self.behind.is_some() => {
                     Err(FeedError::Behind.into())

@@ -61,7 +61,7 @@ struct AddressFollower<'a> {
 impl AddressFollower<'_> {
     /// Returns when a silent host has responded or was left.
     async fn examine(&self, silence: HostSilence) {
-        sleep(USUAL_LATENCY_MAX).await;
+        sleep(self.endpoint.round_trip.extend(USUAL_LATENCY_MAX)).await;
         if !silence.continues() {
             return;
         }

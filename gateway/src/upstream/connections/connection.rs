@@ -16,8 +16,7 @@ use crate::upstream::{
 };
 
 /// Receive window of the connection. It is as large as possible, so that streams of slow clients cannot use it up and
-/// stop the others. Both windows are fixed, because measuring the best size takes pings, and etcd closes connections
-/// that ping often.
+/// stop the others. Measuring the best size would take pings, and etcd closes connections that ping often.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Maximum size of a response's header fields.
 const HEADER_BYTES_MAX: u32 = 64 << 10;

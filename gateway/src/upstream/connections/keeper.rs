@@ -75,7 +75,7 @@ pub(crate) async fn keep_connected(
         regular: config.connections.max(1),
         additional_max: ConnectionSet::ADDITIONAL_MAX,
         connect_timeout: config.connect_timeout,
-        handshake_timeout: config.probe_timeout,
+        handshake_timeout: config.probe_timeout.max(config.connect_timeout),
     };
     let _clearing = EndpointCleanup(Arc::clone(&endpoint));
     let (reports, mut reported) = mpsc::unbounded_channel();
@@ -253,6 +253,7 @@ impl ConnectionTask {
                 _ = probing.tick() => {}
             }
             if self.endpoint.connections.is_regular(connection) {
+                let probe_timeout = self.endpoint.round_trip.extend(probe_timeout);
                 let health = time::timeout(probe_timeout, probe(connection, &self.via)).await.ok();
                 if !connection.sender.is_closed() {
                     self.report(ConnectionReport::Answers(health.is_some()));

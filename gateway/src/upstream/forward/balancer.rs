@@ -16,7 +16,10 @@ use crate::upstream::{
     EndpointRank,
     connections::{StreamUnavailable, connection::ConnectionSlot},
     endpoint::Endpoint,
-    health::{leader_check::leader_report, liveness::LeaderReport},
+    health::{
+        leader_check::{leader_report, may_send_unchecked},
+        liveness::LeaderReport,
+    },
     pool::{Pool, PoolState},
 };
 
@@ -31,6 +34,16 @@ impl TriedEndpoints {
 
     fn has(self, endpoint: &Endpoint) -> bool {
         self.0 & (1 << endpoint.index) != 0
+    }
+
+    /// Adds all endpoints but the one that answered last. If all members seem silent, the gateway or its network has
+    /// probably paused, and that must not send calls to a member which has been gone for long.
+    fn with_all_but_the_last_heard(mut self, endpoints: &[Arc<Endpoint>]) -> TriedEndpoints {
+        let left = endpoints.iter().filter(|endpoint| !self.has(endpoint) && endpoint.is_connected());
+        if let Some(best) = left.min_by_key(|endpoint| (endpoint.rank(), endpoint.liveness.since_response())) {
+            endpoints.iter().filter(|other| other.index != best.index).for_each(|other| self.add(other));
+        }
+        self
     }
 }
 
@@ -63,8 +76,7 @@ impl PoolState {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns `tried` plus the endpoints that a call should avoid because they are of no use now. If no endpoint is
-    /// usable, returns only `tried`, and the call is sent as usual.
+    /// Returns `tried` plus the endpoints that a call should avoid because they are of no use now.
     pub(super) async fn with_unusable(
         &self,
         scope: Scope,
@@ -72,11 +84,15 @@ impl PoolState {
         tried: TriedEndpoints,
     ) -> TriedEndpoints {
         let endpoints = Arc::clone(&self.endpoints.load());
-        let is_usable = |endpoint: &Arc<Endpoint>| endpoints.len() == 1 || endpoint.liveness.has_recent_leader();
+        let is_usable = |endpoint: &Arc<Endpoint>| endpoints.len() == 1 || may_send_unchecked(endpoint);
         if self.candidate(&endpoints, scope, start_index, tried).is_none_or(is_usable) {
             return tried;
         }
-        self.best_member(&endpoints, scope, start_index, tried).boxed().await.map_or(tried, |(_, _, unusable)| unusable)
+        match self.best_member(&endpoints, scope, start_index, tried).boxed().await {
+            Some((_, _, unusable)) => unusable,
+            None if scope == Scope::Cluster => tried.with_all_but_the_last_heard(&endpoints),
+            None => tried,
+        }
     }
 
     /// Selects an endpoint outside `tried` and a connection to it. The search begins at `start_index`.

@@ -20,7 +20,7 @@ use http_body::Frame;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
+use super::{receive_window::ReceiveWindow, request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
 use crate::{
     request::call::{CallFailure, OwnStream},
     response,
@@ -131,7 +131,8 @@ pub(crate) async fn exchange(
         Ok((data, trailers)) => Body::with_trailers(data, trailers),
         Err(download) => {
             let response = connection.endpoint.unread.add(download);
-            Body::new(UpstreamResponseBody { upload, pump, response, move_signal, _permit: permit })
+            let window = ReceiveWindow::new(connection.endpoint.round_trip.get());
+            Body::new(UpstreamResponseBody { upload, pump, response, window, move_signal, _permit: permit })
         }
     };
     Ok(Response::from_parts(head, body).into())
@@ -227,6 +228,7 @@ struct UpstreamResponseBody {
     upload: Upload,
     pump: UploadPump,
     response: Arc<UnreadResponse>,
+    window: ReceiveWindow,
     /// Resolves when the stream has to be opened elsewhere.
     move_signal: Option<BoxFuture<'static, ()>>,
     _permit: Option<StreamPermit>,
@@ -244,7 +246,15 @@ impl http_body::Body for UpstreamResponseBody {
         if has_to_move(&mut this.move_signal, cx) {
             return Poll::Ready(Some(Err(CallFailure::Broken(MOVED.into()))));
         }
-        let more = this.response.read_with(|stream| Pin::new(stream).poll_frame(cx));
+        let more = this.response.read_with(|stream| {
+            let more = Pin::new(&mut *stream).poll_frame(cx);
+            match &more {
+                Poll::Ready(Some(Ok(frame))) => this.window.record_read(frame.data_ref().map_or(0, Bytes::len)),
+                Poll::Pending if let Some(by) = this.window.record_wait() => stream.widen_window(by),
+                _ => {}
+            }
+            more
+        });
         more.map(|more| more.map_err(|error| CallFailure::Broken(error.into()))).unwrap_or_else(|| {
             let text = "the response was dropped because the client did not read it";
             Poll::Ready(Some(Err(CallFailure::Broken(text.into()))))

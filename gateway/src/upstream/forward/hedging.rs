@@ -112,7 +112,7 @@ impl PoolState {
         read: HedgedRead<'_>,
         tried: TriedEndpoints,
     ) -> ConnectionSlot {
-        let (began, mut pause) = (Instant::now(), CHECK_INTERVAL);
+        let (began, mut pause) = (Instant::now(), first_endpoint.round_trip.extend(CHECK_INTERVAL));
         loop {
             time::sleep(pause).await;
             let endpoints = Arc::clone(&self.endpoints.load());
@@ -124,7 +124,7 @@ impl PoolState {
                 // The other member has answered before the first one counted as silent.
                 first_endpoint.liveness.leave_for(other_report);
             }
-            let is_late = began.elapsed() >= LATE;
+            let is_late = began.elapsed() >= first_endpoint.round_trip.extend(LATE);
             if let Some((other_report, other, _)) = other
                 && (other_report > report
                     || (is_late

@@ -4,10 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use forebay_edge::{Body, Response, grpc};
 use forebay_proto::{Error, methods::HEALTH_CHECK};
-use tokio::time;
+use tokio::time::{self, Instant};
 use tonic::Code;
 
-use super::liveness::{LeaderReport, SILENCE_MAX};
+use super::{
+    EndpointRank,
+    liveness::{LeaderReport, SILENCE_MAX},
+};
 use crate::{
     request::call::{Call, CallFailure},
     response,
@@ -21,6 +24,8 @@ use crate::{
 /// How long a leader check stays open. A late response still shows that the member was only busy. Without it, the
 /// member would count as silent until its next probe.
 const LEADER_CHECK_MAX: Duration = Duration::from_secs(5);
+/// The round-trip time from which a member is distant.
+const DISTANT: Duration = Duration::from_millis(50);
 
 /// Returns a member's report about its leader. The member is not asked again if it has just confirmed its leader.
 pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
@@ -39,7 +44,7 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
         // Callers do not wait for a silent member. It counts as silent until it answers any call.
         return LeaderReport::Unknown;
     }
-    if time::timeout(SILENCE_MAX, answered.changed()).await.is_ok() {
+    if time::timeout(endpoint.round_trip.extend(SILENCE_MAX), answered.changed()).await.is_ok() {
         return *answered.borrow();
     }
     let report = liveness.record_late_check();
@@ -49,9 +54,29 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
     report
 }
 
+/// Returns true if a call that cannot be repeated may be sent to a member without waiting for a leader check.
+///
+/// With a distant member, waiting would double the time of the call. So the check runs beside it, for later calls.
+pub(crate) fn may_send_unchecked(endpoint: &Arc<Endpoint>) -> bool {
+    if endpoint.liveness.has_recent_leader() {
+        return true;
+    }
+    let is_trusted = endpoint.round_trip.get() >= DISTANT && endpoint.present_rank() == EndpointRank::Good;
+    if is_trusted && !endpoint.liveness.is_checking() {
+        let endpoint = Arc::clone(endpoint);
+        tokio::spawn(async move { leader_report(&endpoint).await });
+    }
+    is_trusted
+}
+
 async fn check_leader(endpoint: Arc<Endpoint>) {
+    let began = Instant::now();
     let check = async { read_report(send_to(&endpoint, *leader_check()).await).await };
-    endpoint.liveness.end_check(time::timeout(LEADER_CHECK_MAX, check).await.unwrap_or(LeaderReport::Unknown));
+    let report = time::timeout(LEADER_CHECK_MAX, check).await.unwrap_or(LeaderReport::Unknown);
+    if report != LeaderReport::Unknown {
+        endpoint.round_trip.record(began.elapsed());
+    }
+    endpoint.liveness.end_check(report);
 }
 
 /// Returns what the result of a leader check says about the member's leader.

@@ -16,7 +16,7 @@ use super::{EndpointHealth, EndpointRank};
 
 /// How long a member's confirmation that it has a leader stays valid.
 const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
-/// How long a member may take to answer a leader check, the smallest call there is.
+/// How long a near member may take to answer a leader check, the smallest call there is.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 /// A member's report about its leader.
@@ -78,6 +78,11 @@ impl MemberLiveness {
         if self.is_silent() {
             self.silent_since_ms.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Returns the time since the member last answered a call.
+    pub(crate) fn since_response(&self) -> Duration {
+        Duration::from_millis(self.now_ms().saturating_sub(self.last_response_ms.load(Ordering::Relaxed)))
     }
 
     /// Records the result of a probe.
@@ -169,6 +174,10 @@ impl MemberLiveness {
     /// Returns a receiver for the reports of leader checks that end from now on.
     pub(crate) fn reports(&self) -> watch::Receiver<LeaderReport> {
         self.answered.subscribe()
+    }
+
+    pub(crate) fn is_checking(&self) -> bool {
+        self.is_checking.load(Ordering::Relaxed)
     }
 
     /// Records the start of a leader check. Returns false if one is already under way.

@@ -16,7 +16,7 @@ use forebay_proto::{
     methods::{HEALTH_CHECK, Method, RANGE, STATUS, WATCH},
 };
 use prost::Message;
-use tokio::time;
+use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
 use super::{EndpointHealth, EndpointRank};
@@ -47,7 +47,18 @@ const READ_MAX: Duration = Duration::from_secs(1);
 /// Returns the health that the endpoint reports, or [`EndpointRank::Doubtful`] if it reports none. The caller limits
 /// the time.
 pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointHealth {
-    let serving = match call_unary::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest {}, via).await {
+    let check = async {
+        let began = Instant::now();
+        let checked = call_unary::<HealthCheckResponse>(connection, HEALTH_CHECK, &HealthCheckRequest {}, via).await;
+        if !checked.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
+            connection.endpoint.round_trip.record(began.elapsed());
+        }
+        checked
+    };
+    // Calls are sent together, because a distant member would not answer one after the other in time.
+    let (checked, status) =
+        tokio::join!(check, call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via));
+    let serving = match checked {
         Ok(response) => response.status == SERVING,
         Err(status) if is_loop(&status) => return EndpointHealth::of(EndpointRank::Ourselves),
         // Not every etcd-compatible server has the service.
@@ -56,7 +67,7 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
     if !serving {
         return EndpointHealth::of(EndpointRank::Doubtful);
     }
-    match call_unary::<StatusResponse>(connection, STATUS, &StatusRequest {}, via).await {
+    match status {
         Ok(status) => {
             let rank = match (status.is_learner, status.leader) {
                 (true, _) => EndpointRank::Doubtful,
@@ -70,8 +81,9 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::of(EndpointRank::Doubtful),
         // With auth enabled, a member returns its status only to authenticated users.
         Err(status) if status.message() == Error::UserEmpty.message() => {
-            let cluster_id = cluster_by_refusal(connection, via).await.unwrap_or(0);
-            EndpointHealth { rank: rank_by_refusal(connection, via).await, status: None, cluster_id }
+            let (cluster_id, rank) =
+                tokio::join!(cluster_by_refusal(connection, via), rank_by_refusal(connection, via));
+            EndpointHealth { rank, status: None, cluster_id: cluster_id.unwrap_or(0) }
         }
         // The member responds. Its refusal to return a status is no reason to avoid it.
         Err(_) => EndpointHealth::of(EndpointRank::Good),
@@ -82,7 +94,8 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
 /// leader or is a learner.
 async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> EndpointRank {
     let read = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
-    let Ok(answered) = time::timeout(READ_MAX, call_unary::<RangeResponse>(connection, RANGE, &read, via)).await else {
+    let read_max = connection.endpoint.round_trip.extend(READ_MAX);
+    let Ok(answered) = time::timeout(read_max, call_unary::<RangeResponse>(connection, RANGE, &read, via)).await else {
         return EndpointRank::Leaderless;
     };
     let refused = answered.err();

@@ -1,11 +1,12 @@
 //! Requests of clients that have a namespace.
 
 use forebay_gateway::MAX_MESSAGE_BYTES;
+use forebay_proto::etcdserverpb::WatchCreateRequest;
 use http_body::Frame;
 use http_body_util::StreamBody;
 
 use super::*;
-use crate::client::with_body;
+use crate::client::{Writer, with_body};
 
 const POLICY: &str = "
   namespaces:
@@ -29,4 +30,18 @@ async fn an_oversized_message_is_refused_before_it_is_buffered() {
         .await;
     let keys = setup.store.received(PUT).into_iter().map(|call| PutRequest::decode(call.message).unwrap().key);
     assert_eq!(keys.collect::<Vec<_>>(), ["team/k"], "the client has a namespace");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_with_an_unknown_token_is_refused_as_in_etcd() {
+    let setup = Setup::new(Store::default(), policy(&POLICY.replace("ip=10.0.0.1", "user=alice")));
+    let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "k".into(), ..Default::default() });
+    let (requests, body) = Writer::new();
+    requests.send(WatchRequest { request_union: Some(create) }.encode_to_vec()).await;
+    let mut watch = with_body(WATCH, body);
+    watch.headers_mut().insert("token", "simple.7".parse().unwrap());
+    let mut responses = Reader::new(setup.gateway.api().call(watch).await.into_body());
+    let refusal = WatchResponse::decode(responses.next().await.expect("a response")).unwrap();
+    assert_eq!((refusal.watch_id, refusal.created, refusal.canceled), (-1, true, true));
+    assert_eq!(refusal.cancel_reason, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
 }

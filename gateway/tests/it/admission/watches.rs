@@ -93,6 +93,23 @@ async fn a_watch_over_the_limit_is_refused_as_in_etcd_and_the_others_continue() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_stream_waits_a_second_for_its_predecessor_to_end() {
+    let setup = Setup::new(Store::default(), watches("watches: 1"));
+    let mut old = WatchClient::open(&setup).await;
+    assert_eq!(old.next().await.watch_id, 0);
+    let began = Instant::now();
+    let mut refused = WatchClient::open(&setup).await;
+    assert_eq!((refused.next().await.watch_id, refused.create().await.watch_id), (-1, -1));
+    assert_eq!(began.elapsed().as_secs(), 1, "only the first refusal waits");
+    let end_old = async {
+        time::sleep(Duration::from_millis(500)).await;
+        drop(old);
+    };
+    let (mut new, ()) = tokio::join!(WatchClient::open(&setup), end_old);
+    assert_eq!(new.next().await.watch_id, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn creates_over_a_rate_wait_and_do_not_fail() {
     let setup = Setup::new(Store::default(), watches("requests: 2/s, burst: 1"));
     let began = Instant::now();

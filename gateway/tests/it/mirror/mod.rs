@@ -9,6 +9,7 @@ mod identity;
 mod quota_states;
 mod quotas;
 mod reads;
+mod slow_network;
 mod upstream;
 mod watches;
 

@@ -51,6 +51,28 @@ async fn a_full_budget_of_bytes_refuses_growth_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_full_budget_lets_kubernetes_mark_an_object_for_deletion() {
+    for hard in ["bytes: 40", "objectBytes: 40"] {
+        let etcd = FakeEtcd::new();
+        let revision = etcd.put("/q/a", &"v".repeat(40 - KEY));
+        let setup = limited(etcd, hard).await;
+        for (field, code) in [("creationTimestamp", 8), ("deletionTimestamp", 0)] {
+            let value = format!(r#"{{"metadata":{{"{field}":"2026-01-01"}}}}"#).into();
+            let put = pb::PutRequest { key: "/q/a".into(), value, ..Default::default() };
+            let compare = pb::Compare {
+                target: pb::compare::CompareTarget::Mod.into(),
+                key: "/q/a".into(),
+                target_union: Some(pb::compare::TargetUnion::ModRevision(revision)),
+                ..Default::default()
+            };
+            let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }];
+            let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+            assert_eq!(setup.call("KV/Txn", txn.encode_to_vec(), None).await.status().0, code, "{hard}, {field}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_object_above_the_limit_for_its_size_may_shrink() {
     let etcd = FakeEtcd::new();
     etcd.put("/q/a", &"x".repeat(1000 - KEY));

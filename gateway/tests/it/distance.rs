@@ -1,0 +1,125 @@
+//! Members that are healthy, but far away.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use forebay_gateway::{
+    Config,
+    upstream::{Address, Connector, OpenedStream},
+};
+use forebay_proto::methods::RANGE;
+use futures::future::BoxFuture;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::mpsc,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    client::{PUT, call, request},
+    fake::{FakeAction, FakeConnector, FakeMember, Setup},
+    gateways::remote_gateway,
+};
+
+const ROUND_TRIP: Duration = Duration::from_millis(600);
+
+/// Connects to fake members over a network with a delay of [`ROUND_TRIP`].
+struct DistantConnector(FakeConnector);
+
+impl Connector for DistantConnector {
+    fn resolve(&self, address: &Address) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        self.0.resolve(address)
+    }
+
+    fn open(&self, address: &Address, found: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
+        let opening = self.0.open(address, found);
+        Box::pin(async move {
+            let (from_member, to_member) = tokio::io::split(opening.await?.io);
+            let (near, far) = tokio::io::duplex(1 << 20);
+            let (from_gateway, to_gateway) = tokio::io::split(far);
+            tokio::spawn(copy_late(from_member, to_gateway));
+            tokio::spawn(copy_late(from_gateway, to_member));
+            Ok(OpenedStream::plain(near, None))
+        })
+    }
+}
+
+/// Passes each byte on half a round trip after it has arrived.
+async fn copy_late(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<((), ())> {
+    let (sender, mut under_way) = mpsc::unbounded_channel();
+    let receive = async move {
+        let mut data = BytesMut::with_capacity(1 << 20);
+        while from.read_buf(&mut data).await? > 0 {
+            let _ = sender.send((Instant::now() + ROUND_TRIP / 2, data.split()));
+            data.reserve(64 << 10);
+        }
+        Ok(())
+    };
+    let deliver = async {
+        while let Some((due, data)) = under_way.recv().await {
+            sleep_until(due).await;
+            to.write_all(&data).await?;
+        }
+        to.shutdown().await
+    };
+    tokio::try_join!(receive, deliver)
+}
+
+async fn distant(fakes: Vec<FakeMember>) -> Setup {
+    let connector = Arc::new(DistantConnector(FakeConnector(fakes.clone())));
+    let (gateway, pool, registry) =
+        remote_gateway(&Config::default(), &["a", "b", "c"][..fakes.len()].join(","), 1, connector);
+    let setup = Setup { gateway, pool, fakes, registry };
+    setup.all_connected().await;
+    setup
+}
+
+/// Returns how long a call takes. It must succeed.
+async fn time_of(setup: &Setup, path: &str) -> Duration {
+    let began = Instant::now();
+    assert_eq!(call(&setup.gateway.api(), request(path, "x")).await.status().0, 0);
+    began.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_member_with_auth_is_used() {
+    let member = FakeMember::new(1);
+    member.enable_auth();
+    let setup = distant(vec![member]).await;
+    sleep(Duration::from_secs(3)).await;
+    let connections = setup.fakes[0].connections();
+    sleep(Duration::from_secs(30)).await;
+    assert_eq!((setup.pool.fault(), setup.fakes[0].connections()), (None, connections), "no probe has failed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_to_distant_members_takes_one_round_trip_and_is_sent_once() {
+    let setup = distant((1..=3).map(FakeMember::new).collect()).await;
+    for path in [PUT, RANGE].repeat(10) {
+        sleep(Duration::from_secs(1)).await;
+        let took = time_of(&setup, path).await;
+        assert!(took < ROUND_TRIP * 11 / 10, "{path}: {took:?}");
+    }
+    assert_eq!(setup.calls_received(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_member_that_freezes_is_left() {
+    let setup = distant((1..=3).map(FakeMember::new).collect()).await;
+    setup.fakes[0].freeze();
+    for _ in 0..3 {
+        assert!(time_of(&setup, RANGE).await < 7 * ROUND_TRIP);
+    }
+    for _ in 0..6 {
+        assert!(time_of(&setup, PUT).await < ROUND_TRIP * 11 / 10);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_response_of_a_distant_member_takes_few_round_trips() {
+    let setup = distant(vec![FakeMember::new(1)]).await;
+    setup.fakes[0].then(FakeAction::Answer("v".repeat(20 << 20).leak()));
+    let took = time_of(&setup, "/etcdserverpb.Maintenance/Snapshot").await;
+    // With a fixed window, it takes 80.
+    assert!(took < 12 * ROUND_TRIP, "{took:?}");
+}
