@@ -8,6 +8,7 @@ mod quotas;
 mod settings;
 mod sockets;
 mod tls;
+mod upstream_version;
 
 use std::{
     path::{Path, PathBuf},
@@ -199,7 +200,8 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     let gateway = Gateway::new(&gateway_config, upstream, metrics);
     let running = gateway.clone();
     tokio::spawn(async move { running.run(file).await });
-    let probes = GatewayProbes::new(&gateway, registry.clone()).expect("the upstream is a pool");
+    let probes = Arc::new(GatewayProbes::new(&gateway, registry.clone()).expect("the upstream is a pool"));
+    tokio::spawn(upstream_version::follow(Arc::clone(&probes), upstream_tls.clone()));
     let limits = settings::gateway_limits(&config);
     let tls = tls::gateway_clients(&config)?;
     let traces = Traces::start(config.tracing.as_ref())?;
@@ -211,7 +213,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
         upstream_tls,
         certificates: tls::gateway_certificates(&config),
     };
-    let mut ports = serve(bound, tls, served, Arc::new(probes), &registry, settings::gateway_http(&config), &limits)?;
+    let mut ports = serve(bound, tls, served, probes, &registry, settings::gateway_http(&config), &limits)?;
     ports.open_to_clients();
     announce::ready(&config.listen_client_urls);
     if config.serves_as_proxy {

@@ -48,8 +48,6 @@ use crate::{Api, Body, Request, Response};
 pub struct HttpOptions {
     /// Serves `/v3/` (`--enable-grpc-gateway`).
     pub json: bool,
-    /// The format of errors, which changed with etcd 3.6.
-    pub error_shape: ErrorShape,
     /// The largest API message in bytes: `--max-request-bytes` plus half a MiB. A JSON body may be four times as large,
     /// because base64 makes it longer. A larger body is refused before it is buffered.
     pub max_message_bytes: usize,
@@ -75,7 +73,6 @@ impl Default for HttpOptions {
     fn default() -> HttpOptions {
         HttpOptions {
             json: true,
-            error_shape: ErrorShape::default(),
             max_message_bytes: 2 << 20,
             origins: Origins::Any,
             hosts: Vec::new(),

@@ -3,10 +3,11 @@
 
 use forebay_edge::{
     Api, Body, grpc,
-    http::{Probes, Versions},
+    http::{ErrorShape, Probes, Versions},
 };
 use forebay_proto::etcdserverpb::{AlarmType, RangeRequest};
 use futures::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
 use prometheus::{Registry, proto::MetricFamily};
 use tonic::{Code, Status};
 
@@ -14,7 +15,7 @@ use crate::{
     Gateway, Upstream,
     admission::OwnCall,
     response,
-    upstream::{EndpointRank, Pool},
+    upstream::{Address, EndpointRank, Pool},
 };
 
 /// The pages of a gateway in front of a remote cluster.
@@ -22,6 +23,8 @@ pub struct GatewayProbes {
     api: Api,
     pool: Pool,
     registry: Registry,
+    /// The version to report while no member tells its status.
+    fallback_version: Mutex<Option<String>>,
 }
 
 impl GatewayProbes {
@@ -29,8 +32,27 @@ impl GatewayProbes {
     /// own pages show more.
     pub fn new(gateway: &Gateway, registry: Registry) -> Option<GatewayProbes> {
         match gateway.upstream() {
-            Upstream::Remote(pool) => Some(GatewayProbes { api: gateway.api(), pool: pool.clone(), registry }),
+            Upstream::Remote(pool) => Some(GatewayProbes {
+                api: gateway.api(),
+                pool: pool.clone(),
+                registry,
+                fallback_version: Mutex::default(),
+            }),
             Upstream::Local(_) => None,
+        }
+    }
+
+    /// Waits for a connection. Returns the connected endpoints if none of them tells its status.
+    pub async fn endpoints_without_version(&self) -> Vec<Address> {
+        self.pool.ready().await;
+        let connected = self.pool.health().into_iter().filter_map(|(address, health)| health.map(|_| address));
+        if self.pool.statuses().is_empty() { connected.collect() } else { Vec::new() }
+    }
+
+    /// Records versions that were found in another way. If there are none, the last ones stay.
+    pub fn set_fallback_versions(&self, versions: Vec<String>) {
+        if let Some(lowest) = versions.into_iter().min_by_key(|version| numbers(version)) {
+            *self.fallback_version.lock() = Some(lowest);
         }
     }
 }
@@ -93,12 +115,21 @@ impl Probes for GatewayProbes {
         // Report the lowest version. Clients use it to decide which features they may use, and any member may answer
         // them.
         let lowest = self.pool.statuses().into_iter().min_by_key(|status| numbers(&status.version));
-        let Some(status) = lowest else {
+        let storage =
+            lowest.as_ref().map(|status| status.storage_version.clone()).filter(|version| !version.is_empty());
+        let Some(server) = lowest.map(|status| status.version.clone()).or_else(|| self.fallback_version.lock().clone())
+        else {
             return Versions { server: "unknown".into(), cluster: None, storage: None };
         };
-        let minor: Vec<&str> = status.version.splitn(3, '.').take(2).collect();
-        let storage = Some(status.storage_version.clone()).filter(|version| !version.is_empty());
-        Versions { server: status.version.clone(), cluster: Some(format!("{}.0", minor.join("."))), storage }
+        let minor: Vec<&str> = server.splitn(3, '.').take(2).collect();
+        Versions { cluster: Some(format!("{}.0", minor.join("."))), server, storage }
+    }
+
+    fn error_shape(&self) -> ErrorShape {
+        match numbers(&self.versions().server)[..] {
+            [3, 0..6, ..] => ErrorShape::Legacy,
+            _ => ErrorShape::Current,
+        }
     }
 
     fn debug_vars(&self) -> Option<Vec<(&'static str, serde_json::Value)>> {

@@ -23,6 +23,31 @@ pub(crate) fn fields<'a>(
     Some(())
 }
 
+/// Returns whether the last field ends where the message ends, whatever the fields contain.
+pub(crate) fn is_whole(mut message: &[u8]) -> bool {
+    while !message.is_empty() {
+        let skipped = match lenient_varint(&mut message).map(|tag| tag & 7) {
+            Some(0) => lenient_varint(&mut message).map(|_| 0),
+            Some(1) => Some(8),
+            Some(2) => lenient_varint(&mut message),
+            // Start and end of a group.
+            Some(3 | 4) => Some(0),
+            Some(5) => Some(4),
+            _ => None,
+        };
+        let rest = skipped.and_then(|skipped| message.get(usize::try_from(skipped).ok()?..));
+        let Some(rest) = rest else { return false };
+        message = rest;
+    }
+    true
+}
+
+/// Reads a varint as etcd up to 3.6 does, which drops the bits beyond 64.
+fn lenient_varint(message: &mut &[u8]) -> Option<u64> {
+    let len = message.iter().take(10).position(|byte| *byte < 0x80)? + 1;
+    Some(message.split_off(..len)?.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))
+}
+
 /// Reads one field and advances `message` past it.
 pub(crate) fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, FieldValue<'a>)> {
     let (tag, wire_type) = encoding::decode_key(message).ok()?;

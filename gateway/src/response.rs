@@ -80,6 +80,21 @@ impl ResponseReader {
         }
     }
 
+    /// Lowers the limit for a message.
+    pub(crate) fn limit_messages(&mut self, message_bytes_max: usize) {
+        self.message_bytes_max = self.message_bytes_max.min(message_bytes_max);
+    }
+
+    /// Returns true if the next message is above the limit, so that reading it fails.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.announced_len().is_some_and(|len| len > self.message_bytes_max)
+    }
+
+    fn announced_len(&self) -> Option<usize> {
+        let [_, a, b, c, d] = *self.buffer.first_chunk::<PREFIX>()?;
+        Some(u32::from_be_bytes([a, b, c, d]) as usize)
+    }
+
     /// Returns the number of bytes that have arrived of further messages.
     pub(crate) fn buffered(&self) -> usize {
         self.buffer.len()
@@ -89,8 +104,8 @@ impl ResponseReader {
     /// dropped at any time without losing data.
     pub(crate) async fn next_len(&mut self) -> Result<usize, CallFailure> {
         loop {
-            if let Some([_, a, b, c, d]) = self.buffer.first_chunk::<PREFIX>() {
-                return Ok(u32::from_be_bytes([*a, *b, *c, *d]) as usize);
+            if let Some(len) = self.announced_len() {
+                return Ok(len);
             }
             if self.trailers.is_some() {
                 return Ok(0);
@@ -127,10 +142,8 @@ impl ResponseReader {
     }
 
     fn take_message(&mut self) -> Result<Option<Bytes>, CallFailure> {
-        let Some(prefix) = self.buffer.first_chunk::<PREFIX>() else { return Ok(None) };
-        let [flag, a, b, c, d] = *prefix;
-        let len = u32::from_be_bytes([a, b, c, d]) as usize;
-        if flag != 0 || len > self.message_bytes_max {
+        let Some(len) = self.announced_len() else { return Ok(None) };
+        if self.buffer[0] != 0 || self.is_oversized() {
             return Err(CallFailure::Broken("the upstream sent a compressed or oversized message".into()));
         }
         if self.buffer.len() < PREFIX + len {

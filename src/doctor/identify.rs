@@ -18,12 +18,20 @@ pub struct Identity {
     pub version: String,
 }
 
-/// Asks an endpoint for its version. Returns `None` if it does not say.
+/// Returns the release of etcd that an endpoint reports.
+pub async fn version(endpoint: &str, tls: Option<&ClientOptions>) -> Option<String> {
+    version_of(&Target::parse(endpoint, false, tls, TIMEOUT).ok()?).await
+}
+
+async fn version_of(target: &Target) -> Option<String> {
+    let (_, page) = target.get("/version").await.ok()?;
+    Some(serde_json::from_str::<Value>(&page).ok()?["etcdserver"].as_str()?.to_owned())
+}
+
+/// Asks an endpoint for its program and version. Returns `None` if it does not say.
 pub async fn identify(endpoint: &str, tls: &ClientOptions) -> Option<Identity> {
     let target = Target::parse(endpoint, false, Some(tls), TIMEOUT).ok()?;
-    let (_, page) = target.get("/version").await.ok()?;
-    let version: Value = serde_json::from_str(&page).ok()?;
-    let version = version["etcdserver"].as_str()?;
+    let version = version_of(&target).await?;
     let is_forebay = matches!(target.get(live::PATH).await, Ok((200, _)));
     let metrics = target.get("/metrics").await.map(|(_, page)| page).unwrap_or_default();
     let is_gateway = is_forebay && metrics.contains("forebay_gateway_upstream_connections{");

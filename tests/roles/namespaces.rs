@@ -66,11 +66,15 @@ async fn a_jwt_from_elsewhere_has_its_user_and_a_forged_one_has_none() {
     let answer = read(&token).await;
     assert!(answer.contains("aW5zaWRl"), "the value is `inside`: {answer}");
     let (unsigned, _) = token.rsplit_once('.').unwrap();
-    let answer = read(&format!("{unsigned}.Zm9yZ2Vk")).await;
+    let forged = format!("{unsigned}.Zm9yZ2Vk");
+    let answer = read(&forged).await;
     assert!(answer.contains("etcdserver: invalid auth token"), "{answer}");
     ctl("--user=root:secret --dial-timeout=60s auth disable");
-    let answer = read(&format!("{unsigned}.dW5jaGVja2Vk")).await;
-    assert!(answer.contains("etcdserver: invalid auth token"), "without auth, no signature is checked: {answer}");
+    // Without auth, the member accepts any token, so only the gateway can refuse these.
+    for token in [forged, format!("{unsigned}.dW5jaGVja2Vk")] {
+        let answer = read(&token).await;
+        assert!(answer.contains("etcdserver: invalid auth token"), "{answer}");
+    }
 }
 
 #[tokio::test]

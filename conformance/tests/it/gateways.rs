@@ -30,7 +30,7 @@ use tokio::{
 };
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use crate::{harness::tests, settings::setting, within};
+use crate::{for_each_installed, harness::tests, settings::setting, within};
 
 tests! {
     Light g1_watchers_outlive_a_killed_gateway_over_etcd = within(watchers_survive_a_kill(ETCD));
@@ -40,6 +40,7 @@ tests! {
     Light g6_permissions_revoked_at_the_server_end_at_the_gateway =
         within(revoke_rights(TargetKind::Server));
     Light a_gateway_is_as_healthy_with_auth_as_without;
+    Light json_errors_have_the_format_of_the_release_behind_the_gateway;
     Light g7_a_lease_ends_with_the_client_that_kept_it_through_a_gateway;
     OwnCore g13_gateways_are_restarted_one_by_one_and_etcds_own_client_sees_no_call_fail;
     Light g14_a_cluster_of_both_kinds_is_mirrored_as_one;
@@ -362,6 +363,26 @@ async fn a_gateway_is_as_healthy_with_auth_as_without() -> anyhow::Result<()> {
             ensure!(asked.elapsed() < LIMIT, "the version is not known any more");
             sleep(Duration::from_millis(100)).await;
         }
+        // So does one without, from the member's page. Patroni does not start without it.
+        while !page(&without_user, "/version").await?.contains(r#""etcdserver":"3.7."#) {
+            ensure!(asked.elapsed() < LIMIT, "the version is not known without a user");
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn json_errors_have_the_format_of_the_release_behind_the_gateway() -> anyhow::Result<()> {
+    for_each_installed([Release::V3_5_33, Release::V3_7].map(TargetKind::Etcd), async |kind| {
+        require(&[TargetKind::Server, kind])?;
+        let target = Target::start(kind, &[]).await?;
+        let gateway = Gateway::start(&[target.url()], &[]).await?;
+        let error = async |at| {
+            let answer = Call::post("/v3/lease/revoke", r#"{"ID":7}"#).send(at).await?;
+            anyhow::Ok((answer.status, serde_json::from_slice::<serde_json::Value>(&answer.body)?))
+        };
+        assert_eq!(error(gateway.client).await?, error(target.client).await?, "{kind}");
         Ok(())
     })
     .await

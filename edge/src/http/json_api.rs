@@ -42,7 +42,7 @@ impl HttpState {
 
     /// Handles a request under `/v3/`.
     pub(super) async fn json(&self, path: &str, request: Request) -> Response {
-        let shape = self.options.error_shape;
+        let shape = self.probes.error_shape();
         match Route::find(path) {
             None => shape.unknown_route(),
             Some(_) if request.method() != Method::POST || is_overridden(request.headers()) => shape.wrong_method(),
@@ -99,7 +99,7 @@ impl HttpState {
     /// Makes a streaming call. The HTTP status depends on the first message, so the response's head waits for that
     /// message.
     async fn stream(&self, route: &'static Route, request: Request) -> Result<Response, Status> {
-        let shape = self.options.error_shape;
+        let shape = self.probes.error_shape();
         let Metadata { headers, timeout } = Metadata::of(&request)?;
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let memory = RequestMemory::of(request.extensions()).for_json();

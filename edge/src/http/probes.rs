@@ -5,6 +5,8 @@ use futures::future::BoxFuture;
 use prometheus::proto::MetricFamily;
 use tonic::Status;
 
+use super::plain_response::ErrorShape;
+
 /// The state of a member, or of the cluster behind a gateway, as its endpoints report it.
 pub trait Probes: Send + Sync + 'static {
     /// The active alarms.
@@ -30,6 +32,11 @@ pub trait Probes: Send + Sync + 'static {
 
     /// The versions for `/version`.
     fn versions(&self) -> Versions;
+
+    /// The format of errors in the JSON API. Clients expect that of the release in `/version`.
+    fn error_shape(&self) -> ErrorShape {
+        ErrorShape::Current
+    }
 
     /// The metrics for `/metrics`.
     fn metrics(&self) -> Vec<MetricFamily>;

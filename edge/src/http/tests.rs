@@ -130,6 +130,7 @@ pub(super) struct FakeProbes {
     leader: bool,
     learner: bool,
     auth: bool,
+    error_shape: ErrorShape,
     linearizable: Result<(), Status>,
     registry: Registry,
 }
@@ -156,6 +157,10 @@ impl Probes for FakeProbes {
         std::future::ready(answer).boxed()
     }
 
+    fn error_shape(&self) -> ErrorShape {
+        self.error_shape
+    }
+
     fn versions(&self) -> Versions {
         Versions { server: "3.7.1".to_owned(), cluster: self.leader.then(|| "3.7.0".to_owned()), storage: None }
     }
@@ -176,6 +181,7 @@ impl Default for FakeProbes {
             leader: true,
             learner: false,
             auth: false,
+            error_shape: ErrorShape::Current,
             linearizable: Ok(()),
             registry: Registry::new(),
         }

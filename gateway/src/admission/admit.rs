@@ -25,7 +25,7 @@ use crate::{
     request::{
         admitted::{AdmittedRequest, WaitTimes, attributes},
         call::{Call, CallFailure, Handler},
-        summary::scan,
+        summary::{refuse_unreadable, scan},
     },
     upstream::Upstream,
 };
@@ -200,7 +200,11 @@ impl<S: Handler> AdmitLayer<S> {
             message = confine(namespace, rpc, message, &mut call.request, self.message_bytes_max)?;
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message));
-        summary.iter_mut().for_each(|summary| shared.lock_leases.observe(summary));
+        match (&mut summary, &message) {
+            (Some(summary), _) => shared.lock_leases.observe(summary),
+            (None, Some(message)) => refuse_unreadable(message)?,
+            (None, None) => {}
+        }
         let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
         let request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
         let expected = rpc.answers_objects().then(|| shared.expected(&request, summary.as_ref())).flatten();

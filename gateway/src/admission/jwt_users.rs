@@ -18,7 +18,10 @@ use tonic::Status;
 
 use super::identity::TokenId;
 use crate::{
-    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
+    own_calls::{
+        caller::UpstreamCaller,
+        identity::{CallerIdentity, denial},
+    },
     upstream::Upstream,
 };
 
@@ -57,6 +60,8 @@ impl JwtUsers {
         let checked = time::timeout(wait_max, result.get_or_try_init(|| self.is_genuine(token, wait_max))).await;
         match checked {
             Ok(Ok(is_genuine)) => Ok(is_genuine.then_some(user)),
+            // During a flood of tokens, clients get further by logging in again.
+            Ok(Err(status)) if status.message() == Error::TooManyRequests.message() => Ok(None),
             _ => Err(Status::unavailable("forebay: the upstream has not confirmed the token's user yet")),
         }
     }
@@ -80,7 +85,8 @@ impl JwtUsers {
         let Err(status) = self.caller.unary::<RangeResponse>(RANGE, &read, token, timeout).await else {
             return Ok(TokenVerdict::Allowed);
         };
-        let is = |error: Error| status.message() == error.message();
+        let denial = denial(status.message());
+        let is = |error: Error| denial.as_ref().is_some_and(|denial| denial.message() == error.message());
         if is(Error::InvalidAuthToken) {
             Ok(TokenVerdict::Invalid)
         } else if is(Error::PermissionDenied) || is(Error::AuthOldRevision) {

@@ -27,7 +27,7 @@ use forebay_proto::{Error, KeyRange, etcdserverpb::WatchRequest};
 use forebay_services::watch::HistoryLimiter;
 use futures::{FutureExt as _, future::BoxFuture, stream, task::AtomicWaker};
 use http_body::Frame;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt as _, StreamBody};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, oneshot},
@@ -45,7 +45,7 @@ use crate::{
     request::{
         admitted::AdmittedRequest,
         call::{Call, CallFailure, Handler},
-        summary::{WatchRequestSummary, scan_watch},
+        summary::{WatchRequestSummary, refuse_unreadable, scan_watch},
     },
     response::watch_scanner::{self, ScannedMessage, WatchResponseScanner},
 };
@@ -55,9 +55,9 @@ const RATE_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The pause after a refusal by the seat queues, before the create request tries again.
 const SEAT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The pause before the first refusal on a stream without watchers. If the client has reconnected, its old stream ends
+/// A younger stream waits for room instead of refusing a watcher. If the client has reconnected, its old stream ends
 /// meanwhile. And clients that open a new stream after each refusal cannot do so in a tight loop.
-const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
+const REFUSAL_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// How long a create request holds its seat at most. The gateway sees the response only when the client reads it, but
 /// the upstream has sent it long before that.
@@ -81,7 +81,10 @@ pub(super) async fn open_stream(
     call.request = session.requests(mem::take(&mut call.request), message_bytes_max);
     call.request.extensions_mut().insert(history_limiter(admission, admitted_call.request()));
     let inner = Arc::clone(inner);
-    let mut opening = async move { inner.handle(call).await }.boxed();
+    let mut opening = match has_unknown_token {
+        true => discard(mem::take(&mut call.request)).boxed(),
+        false => async move { inner.handle(call).await }.boxed(),
+    };
     tokio::select! {
         response = &mut opening => {
             let response = response?;
@@ -105,6 +108,13 @@ pub(super) async fn open_stream(
             Ok(grpc::respond(rewrite_response_body(namespace, Rpc::Watch, body)).into())
         }
     }
+}
+
+/// Takes the upstream's place for a stream that must not reach it. Reads the requests, and never responds.
+async fn discard(request: HttpRequest) -> Result<Box<Response>, CallFailure> {
+    let mut body = request.into_body();
+    while body.frame().await.transpose().map_err(CallFailure::from_body)?.is_some() {}
+    std::future::pending().await
 }
 
 /// The limiter that charges the client for the history that its watches read.
@@ -154,6 +164,7 @@ struct WatchSession {
     admission: Admission,
     client: Client,
     has_unknown_token: bool,
+    opened_at: time::Instant,
     state: Mutex<SessionState>,
     /// The task that reads the responses. It is woken when the gateway has a response of its own.
     reader: AtomicWaker,
@@ -173,8 +184,6 @@ struct SessionState {
     open: HashMap<i64, Box<OpenWatch>>,
     /// The header of the upstream's last response to a create request.
     header: Bytes,
-    /// True once the stream has waited for [`REFUSAL_PAUSE`].
-    has_paused: bool,
 }
 
 enum CreateOutcome {
@@ -215,6 +224,7 @@ impl WatchSession {
             admission,
             client,
             has_unknown_token,
+            opened_at: time::Instant::now(),
             state: Mutex::default(),
             reader: AtomicWaker::new(),
             refused: Notify::new(),
@@ -245,7 +255,11 @@ impl WatchSession {
                 _ => CallFailure::Refused(status),
             })?;
             let Some(message) = next else { return Ok(None) };
-            if let Some(WatchRequestSummary::Create { keys, .. }) = scan_watch(&message) {
+            let summary = scan_watch(&message);
+            if summary.is_none() {
+                refuse_unreadable(&message)?;
+            }
+            if let Some(WatchRequestSummary::Create { keys, .. }) = summary {
                 while self.state.lock().create.is_some() {
                     self.answered.notified().await;
                 }
@@ -297,8 +311,8 @@ impl WatchSession {
                         time::sleep(after).await;
                         continue;
                     }
-                    _ if self.should_pause() => {
-                        time::sleep(REFUSAL_PAUSE).await;
+                    _ if self.opened_at.elapsed() < REFUSAL_AGE_MIN => {
+                        time::sleep_until(self.opened_at + REFUSAL_AGE_MIN).await;
                         continue;
                     }
                     _ => {
@@ -330,12 +344,6 @@ impl WatchSession {
                 Err(_) => time::sleep(SEAT_RETRY_PAUSE).await,
             }
         }
-    }
-
-    /// Returns true once, if the stream has no watchers.
-    fn should_pause(&self) -> bool {
-        let mut state = self.state.lock();
-        state.open.is_empty() && !mem::replace(&mut state.has_paused, true)
     }
 
     /// Waits until a create request is refused.

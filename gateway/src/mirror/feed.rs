@@ -165,6 +165,8 @@ impl MirrorFeed {
                 FeedError::TooLarge => {
                     self.drop_mirror();
                     self.state.set_unavailable();
+                    // The keys may have been deleted since the past revision that was listed.
+                    self.config.past_revisions = 0;
                     time::sleep(PAUSE_TOO_LARGE).await;
                     // The disk may have room again.
                     self.file_failures = self.file_failures.saturating_sub(1);

@@ -26,6 +26,11 @@ use crate::{
 /// How long opening a stream may take.
 pub(super) const OPEN_MAX: Duration = Duration::from_secs(3);
 
+/// The longest response that is taken in one piece. Only for longer ones does the gateway ask for fragments: to make a
+/// fragment, etcd needs time that grows with the square of its number of events. One large delete would keep it busy
+/// for minutes.
+pub(super) const UNFRAGMENTED_MAX: usize = 64 << 20;
+
 /// Sends requests on an open watch stream.
 pub(super) type WatchRequestSender = mpsc::Sender<Result<Frame<Bytes>, BoxError>>;
 
@@ -76,7 +81,7 @@ pub(super) async fn compacted_revision(
 /// Returns the request for a watcher of this range.
 pub(super) fn watcher(range: &KeyRange, start_revision: i64) -> WatchCreateRequest {
     let (key, range_end) = range.key_and_range_end();
-    WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() }
+    WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
 }
 
 fn framed(request: RequestUnion) -> Frame<Bytes> {

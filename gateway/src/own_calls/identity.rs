@@ -1,10 +1,25 @@
 //! The identity of a call, as the upstream sees it.
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use forebay_proto::Error;
 use http::{HeaderMap, HeaderName, HeaderValue, header::AUTHORIZATION};
+use tonic::Status;
 
 /// The metadata key of a token.
 pub(crate) const TOKEN: HeaderName = HeaderName::from_static("token");
+
+/// Errors with which an upstream denies access.
+const DENIALS: [Error; 5] =
+    [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision, Error::PermissionDenied, Error::AuthFailed];
+
+/// The text of [`Error::AuthOldRevision`] in etcd 3.5.1.
+const OLD_REVISION_IN_3_5_1: &str = "auth: revision in header is old";
+
+/// Returns the status for the text of an error or of a cancelled watch, if it is a denied permission.
+pub(crate) fn denial(reason: &str) -> Option<Status> {
+    let known = DENIALS.into_iter().find(|error| reason.ends_with(error.message()));
+    known.or(reason.ends_with(OLD_REVISION_IN_3_5_1).then_some(Error::AuthOldRevision)).map(Status::from)
+}
 
 /// Returns the field from which etcd reads the token: the first `token`, otherwise the first `authorization`.
 pub(crate) fn token_field(metadata: &HeaderMap) -> Option<(HeaderName, &HeaderValue)> {

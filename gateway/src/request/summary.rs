@@ -8,12 +8,14 @@
 //! that admission does not see and the upstream carries out.
 
 use bytes::Bytes;
+use forebay_edge::grpc;
 use forebay_policies::{Rpc, WatchCounts};
 use forebay_proto::KeyRange;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
+use tonic::Status;
 
-use crate::protobuf::{FieldValue, fields};
+use crate::protobuf::{FieldValue, fields, is_whole};
 
 /// Facts about one request.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -169,12 +171,18 @@ pub(crate) enum WatchRequestSummary {
     Other,
 }
 
+/// Refuses a message that the gateway cannot read, if a more lenient decoder might. It would pass all limits. For other
+/// messages, the upstream has its own error.
+pub(crate) fn refuse_unreadable(message: &[u8]) -> Result<(), Status> {
+    if is_whole(message) { Err(grpc::malformed("invalid protobuf")) } else { Ok(()) }
+}
+
 /// Reads a message of a Watch stream.
 pub(crate) fn scan_watch(message: &Bytes) -> Option<WatchRequestSummary> {
     let mut create = None;
     fields(message, |tag, value| {
-        if let FieldValue::Bytes(bytes) = value {
-            // If the field occurs several times, the last one counts.
+        if let (1..=3, FieldValue::Bytes(bytes)) = (tag, value) {
+            // If there are several requests, the last one counts.
             create = (tag == 1).then_some(bytes);
         }
         Some(())
@@ -407,6 +415,11 @@ mod tests {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let summary = scan_watch(&create.encode_to_vec().into());
         assert_eq!(summary, Some(WatchRequestSummary::Create { keys: key("a"), start_revision: 9 }));
+        assert_eq!(
+            scan_watch(&[create.encode_to_vec(), b"\x4a\0".to_vec()].concat().into()),
+            summary,
+            "an unknown field"
+        );
         let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
         assert_eq!(scan_watch(&progress.encode_to_vec().into()), Some(WatchRequestSummary::Other));
     }

@@ -19,7 +19,7 @@ mod crash_guard;
 pub(super) mod direct_call;
 pub(super) mod exchange;
 mod hedging;
-mod receive_window;
+pub(super) mod receive_window;
 pub(super) mod removal;
 mod request_head;
 pub(super) mod retry_budget;

@@ -171,7 +171,7 @@ async fn a_call_at_a_former_address_without_a_free_stream_ends_only_if_the_addre
             host.list(&[0]);
             *host.unreachable.lock() = unreachable;
         };
-        let (answer, ()) = tokio::join!(call(&api, request("/v3lockpb.Lock/Lock", "l")), moving);
+        let (answer, ()) = tokio::join!(call(&api, request("/v3lockpb.Lock/Lock", "")), moving);
         assert_eq!((answer.status().0, host.members[1].received().len()), (code, 1));
     }
 }

@@ -208,7 +208,7 @@ fn from(address: &str, mut request: Request) -> Request {
 }
 
 /// Fetches a page for operators, as a request from the same machine.
-async fn page(gateway: &Gateway, name: &str) -> Body {
+pub(crate) async fn page(gateway: &Gateway, name: &str) -> Body {
     let request = http::Request::get(format!("/forebay/v1/{name}")).header("host", "127.0.0.1:2379");
     let response = operate(gateway, from("127.0.0.1", request.body(Body::empty()).unwrap())).await;
     assert_eq!(response.status(), 200);
@@ -302,6 +302,18 @@ async fn an_oversized_request_is_refused_and_a_malformed_one_is_forwarded() {
     let unreadable = setup.call(request(RANGE, "\x0a\x7fabc")).await;
     assert_eq!(unreadable.status().0, 13);
     assert!(unreadable.status().1.starts_with("unmarshalling"), "the upstream's own words");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_only_an_old_etcd_can_read_is_not_forwarded() {
+    // The field's tag has more than 64 bits. etcd 3.5 keeps the lower ones, and reads field 1.
+    let message = b"\x8a\x80\x80\x80\x80\x80\x80\x80\x80\x02\x01k".as_slice();
+    let setup = Setup::new(Store::default(), policy(FIVE_A_SECOND));
+    for (path, code) in [(PUT, 13), (AUTHENTICATE, 13), (WATCH, 14)] {
+        let status = setup.call(request(path, message)).await.status();
+        assert_eq!(status, (code, "grpc: error unmarshalling request: invalid protobuf".into()), "{path}");
+        assert!(setup.store.received(path).is_empty());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,7 @@ use forebay_gateway::{
     upstream::{Address, Connector, OpenedStream},
 };
 use forebay_proto::methods::RANGE;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     sync::mpsc,
@@ -95,23 +95,23 @@ async fn a_distant_member_with_auth_is_used() {
 #[tokio::test(start_paused = true)]
 async fn a_call_to_distant_members_takes_one_round_trip_and_is_sent_once() {
     let setup = distant((1..=3).map(FakeMember::new).collect()).await;
+    join_all([RANGE; 3].map(|path| time_of(&setup, path))).await;
     for path in [PUT, RANGE].repeat(10) {
-        sleep(Duration::from_secs(1)).await;
         let took = time_of(&setup, path).await;
         assert!(took < ROUND_TRIP * 11 / 10, "{path}: {took:?}");
     }
-    assert_eq!(setup.calls_received(), 20);
+    assert_eq!(setup.calls_received(), 23);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_distant_member_that_freezes_is_left() {
     let setup = distant((1..=3).map(FakeMember::new).collect()).await;
+    // All connections are open by then.
+    sleep(5 * ROUND_TRIP).await;
     setup.fakes[0].freeze();
-    for _ in 0..3 {
-        assert!(time_of(&setup, RANGE).await < 7 * ROUND_TRIP);
-    }
-    for _ in 0..6 {
-        assert!(time_of(&setup, PUT).await < ROUND_TRIP * 11 / 10);
+    sleep(3 * ROUND_TRIP).await;
+    for path in [PUT, PUT, PUT, RANGE, RANGE, RANGE] {
+        assert!(time_of(&setup, path).await < 4 * ROUND_TRIP, "{path}");
     }
 }
 

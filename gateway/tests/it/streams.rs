@@ -69,7 +69,7 @@ async fn locks_and_elections_that_wait_leave_room_for_all_else() {
         for path in [LOCK, CAMPAIGN, OBSERVE].into_iter().cycle().take(count) {
             setup.fakes[0].then(FakeAction::Stall);
             let api = setup.gateway.api();
-            waiting.spawn(async move { call(&api, request(path, "l")).await });
+            waiting.spawn(async move { call(&api, request(path, "")).await });
         }
         sleep(Duration::from_secs(1)).await;
         assert_eq!(setup.fakes[0].received().len(), count, "all of them have left");
@@ -91,7 +91,7 @@ async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
     for _ in 0..100 {
         watches.push(open(&setup, WATCH).await);
     }
-    let lock = call(&setup.gateway.api(), request(LOCK, "l")).await;
+    let lock = call(&setup.gateway.api(), request(LOCK, "")).await;
     assert_eq!(lock.status(), (8, NO_STREAM.into()));
     let (_writer, body) = Writer::new();
     let watch = call(&setup.gateway.api(), with_body(WATCH, body)).await;
@@ -106,7 +106,7 @@ async fn at_the_stream_limit_long_calls_are_refused_except_keep_alives() {
     // A waiting call continues as soon as another one has ended.
     let api = setup.gateway.api();
     setup.fakes[0].then(FakeAction::Answer("locked"));
-    let lock = tokio::spawn(async move { call(&api, request(LOCK, "l")).await });
+    let lock = tokio::spawn(async move { call(&api, request(LOCK, "")).await });
     sleep(Duration::from_millis(200)).await;
     watches.pop();
     let locked = timeout(Duration::from_millis(100), lock).await.expect("it goes on").unwrap();

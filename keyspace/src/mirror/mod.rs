@@ -119,8 +119,12 @@ impl Mirror {
     /// count.
     pub fn bytes(&self) -> u64 {
         // The last batch stays whatever its size is. With a file, the values that it replaced can leave memory.
-        let window_max = if self.journal.is_some() { self.trim.limits().bytes } else { u64::MAX };
-        self.live_bytes + self.trim.bytes().min(window_max)
+        if self.journal.is_some() { self.lasting_bytes() } else { self.live_bytes + self.trim.bytes() }
+    }
+
+    /// Like [`Mirror::bytes`], without what the last batch adds above the window's limit. The next batch frees that.
+    pub fn lasting_bytes(&self) -> u64 {
+        self.live_bytes + self.trim.bytes().min(self.trim.limits().bytes)
     }
 
     /// The contradiction that stopped the mirror, if any.

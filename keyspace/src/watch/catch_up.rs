@@ -13,12 +13,13 @@ use crate::batch::Batch;
 /// Maximum number of revisions in one response, as in etcd.
 pub(super) const SLICE_REVISIONS_MAX: usize = 1000;
 
-/// Maximum size of the events in one response, not counting its last revision. etcd has no such limit. So a client gets
-/// more responses than from etcd only if a thousand revisions are larger than this.
+/// Maximum size of the past events in one response, not counting its last revision. etcd has no such limit. So a client
+/// gets more responses than from etcd only if a thousand revisions are larger than this.
 const SLICE_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of bytes that all lagging watchers of a stream write in one round, not counting the last revision of
-/// each. With a slow client, it limits how long the watchers wait for each other.
+/// each. With a slow client, it limits how long the watchers wait for each other. It also applies to a single watcher
+/// that has fallen behind new events: etcd sends those one by one, and many clients accept only 4 MiB.
 const ROUND_BYTES_MAX: usize = 1 << 20;
 
 /// The same limit for [`super::HistoryAccess::Paced`]. A small slice blocks the thread for other calls only briefly.
@@ -60,10 +61,11 @@ impl HistorySlice {
 }
 
 /// Maximum number of bytes that each of `readers` watchers of a stream reads at once, not counting the last revision.
-pub(super) fn bytes_max(readers: usize, is_paced: bool) -> usize {
+/// `is_past` is true for events from before the watcher was created.
+pub(super) fn bytes_max(readers: usize, is_past: bool, is_paced: bool) -> usize {
     match readers {
-        _ if is_paced => (PACED_BYTES_MAX / readers).max(1),
-        1 => SLICE_BYTES_MAX,
+        _ if is_past && is_paced => (PACED_BYTES_MAX / readers).max(1),
+        1 if is_past => SLICE_BYTES_MAX,
         _ => (ROUND_BYTES_MAX / readers).max(1),
     }
 }

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use forebay_proto::etcdserverpb::{TxnRequest, request_op::Request};
 use prost::Message;
+use serde::Deserialize;
 
 use super::KubernetesWrite;
 use crate::policy::HardLimits;
@@ -33,6 +34,17 @@ struct ObjectMeta {
     deletion_timestamp: Option<Bytes>,
 }
 
+#[derive(Deserialize)]
+struct JsonObject {
+    metadata: JsonObjectMeta,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct JsonObjectMeta {
+    deletion_timestamp: Option<String>,
+}
+
 /// Returns true if a txn updates an object that has a `deletionTimestamp`. Encrypted objects do not show it.
 pub fn is_termination(txn: &TxnRequest) -> bool {
     let (Some(KubernetesWrite::Update { .. }), Some(Request::RequestPut(put))) =
@@ -44,8 +56,12 @@ pub fn is_termination(txn: &TxnRequest) -> bool {
         Some(envelope) => {
             Envelope::decode(envelope).ok().and_then(|envelope| envelope.object?.metadata?.deletion_timestamp).is_some()
         }
-        // Custom resources are JSON without spaces.
-        None => put.value.starts_with(b"{") && memchr::memmem::find(&put.value, br#""deletionTimestamp":""#).is_some(),
+        // Custom resources are JSON. Few contain the word, so few are parsed.
+        None => {
+            memchr::memmem::find(&put.value, b"deletionTimestamp").is_some()
+                && serde_json::from_slice::<JsonObject>(&put.value)
+                    .is_ok_and(|object| object.metadata.deletion_timestamp.is_some())
+        }
     }
 }
 

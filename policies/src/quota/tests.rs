@@ -141,7 +141,11 @@ fn an_object_that_kubernetes_deletes_may_grow_to_twice_the_limits() {
     let (name, timestamp) = (field(1, b"web-0"), field(9, &[8, 1]));
     let terminating =
         [protobuf(&[name.clone(), timestamp].concat()), br#"{"metadata":{"deletionTimestamp":"2026"}}"#.to_vec()];
-    let others = [protobuf(&name), br#"{"metadata":{"deletionTimestamp":null}}"#.to_vec(), b"k8s:enc:aescbc".to_vec()];
+    let others = [
+        protobuf(&name),
+        br#"{"metadata":{"labels":{"deletionTimestamp":"2026"}}}"#.to_vec(),
+        b"k8s:enc:aescbc".to_vec(),
+    ];
     let limits = [
         |hard| HardLimits { bytes: Some(hard), ..HardLimits::default() },
         |hard| HardLimits { object_bytes: Some(hard), ..HardLimits::default() },

@@ -70,8 +70,8 @@ fn encoded(text: &str) -> String {
 
 #[tokio::test]
 async fn errors_take_the_shape_of_older_releases_on_request() {
-    let options = HttpOptions { error_shape: ErrorShape::Legacy, ..HttpOptions::default() };
-    let (front, _) = front_with(options, FakeProbes::default());
+    let probes = FakeProbes { error_shape: ErrorShape::Legacy, ..FakeProbes::default() };
+    let (front, _) = front_with(HttpOptions::default(), probes);
     let key = "etcdserver: key is not provided";
     let answer = ask(&front, post("/v3/kv/range", "{}")).await;
     assert_eq!(answer.body, format!(r#"{{"error":"{key}","code":3,"message":"{key}"}}"#));

@@ -41,6 +41,8 @@ pub(super) struct ObjectBudget {
     count: Mutex<Option<(u64, Instant)>>,
     /// Objects of writes that were sent without a guard and have no response yet.
     pending: AtomicU64,
+    /// Objects of such writes that the last count may lack.
+    uncounted: AtomicU64,
     /// Locked while the upstream counts, so that writes which arrive together share one count.
     pub(super) counting: tokio::sync::Mutex<()>,
     /// The guard's state. Near the limit, a write locks it while it is under way.
@@ -114,6 +116,7 @@ impl ObjectBudget {
             limit,
             count: Mutex::default(),
             pending: AtomicU64::new(0),
+            uncounted: AtomicU64::new(0),
             counting: tokio::sync::Mutex::default(),
             guard_state: tokio::sync::Mutex::default(),
         }
@@ -143,13 +146,26 @@ impl ObjectBudget {
     /// Records a count, and returns it with the objects that are under way.
     pub(super) fn count(&self, objects: u64) -> u64 {
         *self.count.lock() = Some((objects, Instant::now()));
-        objects + self.pending.load(Ordering::Relaxed)
+        let pending = self.pending.load(Ordering::Relaxed);
+        self.uncounted.store(pending, Ordering::Relaxed);
+        objects + pending
+    }
+
+    /// Records a count that is good enough to show, but not to decide about a write.
+    pub(super) fn estimate(&self, objects: u64) {
+        *self.count.lock() = Instant::now().checked_sub(COUNT_AGE_MAX).map(|not_fresh| (objects, not_fresh));
+    }
+
+    /// The objects that this gateway has sent without a guard, and that others may not have counted yet.
+    pub(super) fn uncounted(&self) -> u64 {
+        self.uncounted.load(Ordering::Relaxed)
     }
 
     /// Records keys that are being sent. Until the next count, they are considered to be created.
     pub(super) fn add_pending(self: &Arc<ObjectBudget>, keys: usize) -> PendingObjects {
         let keys = keys as u64;
         self.pending.fetch_add(keys, Ordering::Relaxed);
+        self.uncounted.fetch_add(keys, Ordering::Relaxed);
         if let Some((objects, _)) = &mut *self.count.lock() {
             *objects += keys;
         }
@@ -199,7 +215,7 @@ impl ObjectBudgets {
     pub(super) fn empty_all_but(&self, quota: &Quota, counted: &HashSet<Bytes>) {
         for ((name, prefix), budget) in &*self.0.lock() {
             if **name == quota.name && !counted.contains(prefix) {
-                budget.count(0);
+                budget.estimate(0);
             }
         }
     }

@@ -96,7 +96,8 @@ impl<S: Handler> QuotaCaller<'_, S> {
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(objects);
         }
-        let _counting = budget.counting.lock().await;
+        // The other count may hang, because etcd waits for a simple token that names a future raft index.
+        let _counting = time::timeout(COUNT_AGE_MAX, budget.counting.lock()).await;
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(objects);
         }

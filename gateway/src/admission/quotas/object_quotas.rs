@@ -7,8 +7,8 @@
 //! the number of keys. A write that cannot create an object needs no guard.
 //!
 //! A budget is near its limit when less than a tenth of the limit is free, or fewer than [`MARGIN`] objects. So a small
-//! budget is always near. Far from the limit, the gateways cannot create enough objects to reach it while a count is
-//! still used (`COUNT_AGE_MAX`). Writes that bypass the gateways are counted, but not limited.
+//! budget is always near. Far from the limit, each gateway uses only a part of the room between two counts, so
+//! [`GATEWAYS_MAX`] of them cannot exceed it together. Writes that bypass the gateways are counted, but not limited.
 
 use std::sync::Arc;
 
@@ -41,8 +41,10 @@ use crate::{
     response,
 };
 
-/// Objects that all gateways together cannot create while a count is fresh and writes are under way.
+/// The room that is left to writes with a guard.
 const MARGIN: u64 = 5000;
+/// The number of gateways that may send writes without a guard to one budget at the same time.
+const GATEWAYS_MAX: u64 = 8;
 /// How often a write is tried again because another gateway wrote the guard first. Each time, one of the gateways has
 /// succeeded.
 const ATTEMPTS: usize = 64;
@@ -61,8 +63,9 @@ pub(super) struct BudgetDemand<'a> {
 impl BudgetDemand<'_> {
     /// Returns true if the write fits even if other clients write at the same time.
     fn is_far_from_limit(&self, objects: u64) -> bool {
-        let limit = self.budget.limit;
-        objects + self.keys.len() as u64 + MARGIN.max(limit / 10) <= limit
+        let (limit, keys) = (self.budget.limit, self.keys.len() as u64);
+        let by_all_gateways = GATEWAYS_MAX * (self.budget.uncounted() + keys);
+        objects + (keys + MARGIN.max(limit / 10)).max(by_all_gateways) <= limit
     }
 }
 

@@ -1,14 +1,16 @@
 //! Counts the usage of quotas while no client writes: in the background, and when the operator asks.
 
-use std::{collections::HashSet, time::Duration};
+use std::{cmp::Reverse, collections::HashSet, ops::ControlFlow, time::Duration};
 
 use bytes::Bytes;
+use forebay_keyspace::Snapshot;
 use forebay_policies::{Mode, Policy, Quota, prefix};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
     methods::RANGE,
 };
+use futures::future::join_all;
 use tokio::time;
 use tonic::Status;
 
@@ -27,6 +29,8 @@ const RECOUNTS_MAX: usize = 2;
 const COUNT_MAX: Duration = Duration::from_secs(2);
 /// Budgets of one quota that are counted at most.
 const BUDGETS_MAX: usize = 1_000;
+/// With more budgets, a quota is counted in the mirror. For each one, the upstream would count all keys after it.
+const UPSTREAM_BUDGETS_MAX: usize = 20;
 
 impl Admission {
     /// Keeps the usage current for as long as the future is polled. Without that, it would change only with a put, and
@@ -54,13 +58,10 @@ impl Admission {
         let shared = &*self.0;
         let active_policy = shared.active_policy.load_full();
         if let Some(gateway_client) = shared.gateway_client.get() {
-            let counting = async {
-                for quota in active_policy.policy.quotas.iter().filter(|quota| !shared.upstream_quotas.holds(quota)) {
-                    // If the gateway may not read the quota's keys, the last known count is shown.
-                    let _ = shared.count_objects(gateway_client, quota).await;
-                }
-            };
-            let _ = time::timeout(COUNT_MAX, counting).await;
+            let own = active_policy.policy.quotas.iter().filter(|quota| !shared.upstream_quotas.holds(quota));
+            // If the gateway may not read a quota's keys, the last known count is shown.
+            let counts = own.map(|quota| shared.count_objects(gateway_client, quota));
+            let _ = time::timeout(COUNT_MAX, join_all(counts)).await;
         }
         shared.count_bytes();
         shared.known_usage(&active_policy.policy)
@@ -87,12 +88,31 @@ impl AdmissionState {
         }
     }
 
+    /// Returns the folders of a quota with their numbers of objects, if the mirror has them.
+    fn mirrored_folders(&self, quota: &Quota) -> Option<Vec<(Bytes, u64)>> {
+        let whole = prefix::range(&quota.prefix);
+        let mirror = self.byte_counts.mirror().filter(|mirror| mirror.reader().ranges().covers(&whole));
+        quota.per.and(mirror)?.reader().view().evaluate(|snapshot| Ok(folders(snapshot, quota))).ok()
+    }
+
+    fn record_fullest(&self, quota: &Quota, limit: u64, mut folders: Vec<(Bytes, u64)>) {
+        folders.sort_by_key(|(_, objects)| Reverse(*objects));
+        for (folder, objects) in folders.iter().take(BUDGETS_MAX) {
+            self.budgets.of(quota, folder, limit).estimate(*objects);
+        }
+        self.budgets.empty_all_but(quota, &folders.into_iter().map(|(folder, _)| folder).collect());
+    }
+
     /// Counts the objects in each budget of a quota.
     ///
     /// The count in a range response covers all keys from the start of the range. So the difference between the counts
     /// of two ranges is the number of keys between their starts. Each range returns only its first key.
     async fn count_objects(&self, gateway_client: &GatewayClient, quota: &Quota) -> Result<(), Status> {
         let Some(limit) = quota.hard.objects else { return Ok(()) };
+        if let Some(folders) = self.mirrored_folders(quota).filter(|folders| folders.len() > UPSTREAM_BUDGETS_MAX) {
+            self.record_fullest(quota, limit, folders);
+            return Ok(());
+        }
         let (mut key, range_end) = guard::key_and_range_end(&prefix::range(&quota.prefix));
         let (mut revision, mut budget) = (0, None);
         let mut counted = HashSet::new();
@@ -129,5 +149,26 @@ impl AdmissionState {
             };
         }
         Ok(())
+    }
+}
+
+/// Counts the objects in each folder of a quota, with one search for each.
+fn folders(snapshot: &Snapshot<'_>, quota: &Quota) -> Vec<(Bytes, u64)> {
+    let (mut key, range_end) = guard::key_and_range_end(&prefix::range(&quota.prefix));
+    let mut folders = Vec::new();
+    loop {
+        let mut next = None;
+        snapshot.scan(&KeyRange::new(key, range_end.clone()), snapshot.revision(), &mut |version| {
+            next = quota
+                .budget(version.key())
+                .filter(|folder| folder.len() > quota.prefix.len())
+                .map(Bytes::copy_from_slice);
+            if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        let Some(folder) = next else { return folders };
+        let range = prefix::range(&folder);
+        folders.push((folder, snapshot.count(&range, snapshot.revision()) as u64));
+        let KeyRange::Range(_, end) = range else { return folders };
+        key = end;
     }
 }

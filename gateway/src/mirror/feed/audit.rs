@@ -3,7 +3,7 @@
 //! The feed already checks that each event fits the known state. The audit finds errors that the feed cannot see: a
 //! list that lacked a key, a lost event for a key that did not change again, or a flipped bit in memory.
 
-use std::time::Duration;
+use std::{ops::ControlFlow, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::{
@@ -23,8 +23,10 @@ use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
 
 /// How often a page is compared.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
-/// Number of keys in a page. It is small, so that the audit does not slow down other requests.
+/// A page ends with this number of keys, or once it has this size. It is small, so that the audit does not slow down
+/// other requests.
 const PAGE_KEYS: i64 = 500;
+const PAGE_BYTES: u64 = 1 << 20;
 /// How long the upstream may take to return the page.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,7 +62,8 @@ pub(super) async fn audit(
 ) -> (AuditResult, AuditCursor) {
     let Some(range) = rest(reader, cursor.as_ref()) else { return (AuditResult::Skipped, None) };
     let (key, range_end) = range.key_and_range_end();
-    let request = RangeRequest { key, range_end, limit: PAGE_KEYS, revision: reader.revision(), ..Default::default() };
+    let limit = page_keys(reader, &range);
+    let request = RangeRequest { key, range_end, limit, revision: reader.revision(), ..Default::default() };
     let (outcome, upstream_page) = match compare(caller, identity, reader, &request).await {
         Ok((AuditResult::Skipped, _)) | Err(_) => return (AuditResult::Skipped, cursor),
         Ok(compared) => compared,
@@ -72,6 +75,20 @@ pub(super) async fn audit(
         _ => next_range_start(reader, &range),
     };
     (outcome, next)
+}
+
+/// Returns how many of the first keys in a range make a page.
+fn page_keys(reader: &MirrorReader, range: &KeyRange) -> i64 {
+    let counted = reader.view().evaluate(|snapshot| {
+        let (mut keys, mut bytes) = (0, 0);
+        snapshot.scan(range, snapshot.revision(), &mut |version| {
+            (keys, bytes) = (keys + 1, bytes + version.size());
+            if keys < PAGE_KEYS && bytes < PAGE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        Ok(keys)
+    });
+    // A limit of 0 would mean all keys.
+    counted.unwrap_or(0).max(1)
 }
 
 /// Compares the responses of mirror and upstream to one request. Also returns that of the upstream.

@@ -5,7 +5,7 @@ use forebay_proto::Error;
 use tonic::{Code, Status};
 
 use super::{file::FileError, watch_protocol::ProtocolViolation};
-use crate::monotonic_reads::rollback_detector::Rollback;
+use crate::{monotonic_reads::rollback_detector::Rollback, own_calls::identity::denial};
 
 /// Reason why there is no mirror at the moment.
 #[derive(Debug, thiserror::Error)]
@@ -48,19 +48,6 @@ pub(crate) enum FeedError {
     Rollback(Rollback),
 }
 
-/// Errors with which an upstream denies access.
-const DENIALS: [Error; 5] =
-    [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision, Error::PermissionDenied, Error::AuthFailed];
-
-/// The text of [`Error::AuthOldRevision`] in etcd 3.5.1.
-const OLD_REVISION_IN_3_5_1: &str = "auth: revision in header is old";
-
-/// Returns the status for the text of an error or of a cancelled watch, if it is a denied permission.
-pub(crate) fn denial(reason: &str) -> Option<Status> {
-    let known = DENIALS.into_iter().find(|error| reason.ends_with(error.message()));
-    known.or(reason.ends_with(OLD_REVISION_IN_3_5_1).then_some(Error::AuthOldRevision)).map(Status::from)
-}
-
 impl FeedError {
     /// Label for metrics.
     pub(super) fn reason(&self) -> &'static str {
@@ -99,7 +86,11 @@ mod tests {
 
     #[test]
     fn a_denial_is_recognized_in_a_call_and_in_a_cancelled_watch() {
-        let texts = [(Error::PermissionDenied.message(), true), (OLD_REVISION_IN_3_5_1, true), ("no leader", false)];
+        let texts = [
+            (Error::PermissionDenied.message(), true),
+            ("auth: revision in header is old", true),
+            ("no leader", false),
+        ];
         for (text, is_denial) in texts {
             assert_eq!(denial(&format!("rpc error: code = Unknown desc = {text}")).is_some(), is_denial, "{text}");
             assert_eq!(matches!(Status::unknown(text).into(), FeedError::Unauthorised(_)), is_denial, "{text}");

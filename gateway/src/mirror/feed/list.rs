@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use forebay_edge::{Body, grpc};
 use forebay_keyspace::mirror::{MirrorLoader, Ranges};
 use forebay_proto::{
@@ -23,8 +24,11 @@ use crate::{
 
 /// Intended size of a page, which needs this much memory here and at the upstream.
 const PAGE_BYTES: u64 = 2 << 20;
-/// Number of keys in the first page, and the most keys in any page.
-const PAGE_KEYS: i64 = 500;
+/// A longer page or message of a stream is not received. Its keys are listed again in smaller pages.
+const MESSAGE_BYTES_MAX: usize = 32 << 20;
+/// Number of keys in the first page, the factor by which pages may grow, and the most keys in any page.
+const PAGE_KEYS: i64 = 16;
+const PAGE_GROWTH: i64 = 8;
 const PAGE_KEYS_MAX: i64 = 10_000;
 /// How long the upstream may send nothing of a page. It reads the whole page first.
 const PAGE_STALL_MAX: Duration = Duration::from_secs(30);
@@ -50,11 +54,11 @@ pub(super) async fn list(
     let mut lister = Lister { caller, identity, load, max_bytes, file };
     let mut can_stream = caller.upstream().can_stream_ranges();
     for range in &wanted {
-        if can_stream && !lister.stream(range).await? {
+        let (key, range_end) = range.key_and_range_end();
+        let rest = if can_stream { lister.stream(key, range_end.clone()).await? } else { Some(key) };
+        if let Some(key) = rest {
             can_stream = false;
-        }
-        if !can_stream {
-            lister.pages(range).await?;
+            lister.pages(key, range_end).await?;
         }
     }
     if let Some(file) = file {
@@ -72,49 +76,69 @@ struct Lister<'a> {
 }
 
 impl Lister<'_> {
-    /// Lists a whole range with one RangeStream call. Returns false if the upstream does not support it.
-    async fn stream(&mut self, range: &KeyRange) -> Result<bool, FeedError> {
-        let (key, range_end) = range.key_and_range_end();
-        let request = RangeRequest { key, range_end, revision: self.load.revision(), ..Default::default() };
+    /// Lists a range with one RangeStream call. Returns the first key of the rest that must be listed in pages, if the
+    /// upstream does not support the call or its messages are too long.
+    async fn stream(&mut self, mut key: Bytes, range_end: Bytes) -> Result<Option<Bytes>, FeedError> {
+        let request =
+            RangeRequest { key: key.clone(), range_end, revision: self.load.revision(), ..Default::default() };
         let mut replies = self.send(RANGE_STREAM, &request, STREAM_STALL_MAX).await?;
+        replies.limit_messages(MESSAGE_BYTES_MAX);
         loop {
-            match replies.next_unless_stalled(STREAM_STALL_MAX).await.map_err(interrupted)? {
-                ResponsePart::Message(message) => {
+            match replies.next_unless_stalled(STREAM_STALL_MAX).await {
+                Ok(ResponsePart::Message(message)) => {
                     let chunk = RangeStreamResponse::decode(message).map_err(unreadable)?;
-                    self.add(&chunk.range_response.unwrap_or_default().kvs).await?;
+                    let kvs = chunk.range_response.unwrap_or_default().kvs;
+                    self.add(&kvs).await?;
+                    key = kvs.last().map_or(key, key_after);
                 }
-                ResponsePart::End(trailers) => {
+                Ok(ResponsePart::End(trailers)) => {
                     let status = response::status(&trailers);
                     return match status.code() {
-                        Code::Ok => Ok(true),
-                        Code::Unimplemented if self.load.is_empty() => Ok(false),
+                        Code::Ok => Ok(None),
+                        Code::Unimplemented => Ok(Some(key)),
                         _ => Err(status.into()),
                     };
                 }
+                Err(_) if replies.is_oversized() => return Ok(Some(key)),
+                Err(failure) => return Err(interrupted(failure).into()),
             }
         }
     }
 
-    async fn pages(&mut self, range: &KeyRange) -> Result<(), FeedError> {
-        let (mut key, range_end) = range.key_and_range_end();
+    async fn pages(&mut self, mut key: Bytes, range_end: Bytes) -> Result<(), FeedError> {
         let mut limit = PAGE_KEYS;
         loop {
-            let revision = self.load.revision();
-            let request = RangeRequest { key, range_end: range_end.clone(), revision, limit, ..Default::default() };
-            let mut reply = self.send(RANGE, &request, PAGE_STALL_MAX).await?;
-            let page = match reply.next_unless_stalled(PAGE_STALL_MAX).await.map_err(interrupted)? {
-                ResponsePart::Message(message) => RangeResponse::decode(message).map_err(unreadable)?,
-                ResponsePart::End(trailers) => return Err(response::status(&trailers).into()),
+            let (range_end, revision) = (range_end.clone(), self.load.revision());
+            let request = RangeRequest { key: key.clone(), range_end, revision, limit, ..Default::default() };
+            let Some(page) = self.page(&request).await? else {
+                limit = (limit / PAGE_GROWTH).max(1);
+                continue;
             };
-            // Without its end, dropping the response would reset the stream.
-            reply.next_unless_stalled(PAGE_STALL_MAX).await.map_err(interrupted)?;
             self.add(&page.kvs).await?;
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
-            key = [&last.key[..], b"\0"].concat().into();
+            key = key_after(last);
             let bytes: u64 = page.kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum();
             let each = bytes.div_ceil(page.kvs.len() as u64).max(1);
-            limit = i64::try_from(PAGE_BYTES / each).unwrap_or(i64::MAX).clamp(1, PAGE_KEYS_MAX);
+            let fitting = i64::try_from(PAGE_BYTES / each).unwrap_or(i64::MAX);
+            limit = fitting.clamp(1, PAGE_KEYS_MAX.min(limit * PAGE_GROWTH));
         }
+    }
+
+    /// Reads a page. Returns `None` if it has several keys and is too long.
+    async fn page(&self, request: &RangeRequest) -> Result<Option<RangeResponse>, Status> {
+        let mut reply = self.send(RANGE, request, PAGE_STALL_MAX).await?;
+        if request.limit > 1 {
+            reply.limit_messages(MESSAGE_BYTES_MAX);
+        }
+        let message = match reply.next_unless_stalled(PAGE_STALL_MAX).await {
+            Ok(ResponsePart::Message(message)) => message,
+            Ok(ResponsePart::End(trailers)) => return Err(response::status(&trailers)),
+            Err(_) if request.limit > 1 && reply.is_oversized() => return Ok(None),
+            Err(failure) => return Err(interrupted(failure)),
+        };
+        // Without its end, dropping the response would reset the stream.
+        reply.next_unless_stalled(PAGE_STALL_MAX).await.map_err(interrupted)?;
+        RangeResponse::decode(message).map(Some).map_err(unreadable)
     }
 
     /// Sends a request without a deadline, because a long response takes long on a slow network.
@@ -137,6 +161,10 @@ impl Lister<'_> {
         }
         if self.load.bytes() > self.max_bytes { Err(FeedError::TooLarge) } else { Ok(()) }
     }
+}
+
+fn key_after(kv: &KeyValue) -> Bytes {
+    [&kv.key[..], b"\0"].concat().into()
 }
 
 fn interrupted(failure: CallFailure) -> Status {

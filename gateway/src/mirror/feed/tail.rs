@@ -9,7 +9,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_keyspace::mirror::{Mirror, Ranges};
-use forebay_proto::{KeyRange, etcdserverpb::WatchResponse, mvccpb::Event};
+use forebay_proto::{
+    KeyRange,
+    etcdserverpb::{WatchCreateRequest, WatchResponse},
+    mvccpb::Event,
+};
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tokio::{
@@ -20,7 +24,7 @@ use tonic::{Code, Status};
 
 use super::{
     audit::{self, AuditCursor, AuditResult, audit},
-    error::{FeedError, denial},
+    error::FeedError,
     file::MirrorFile,
     resume::has_same_history,
     watch_protocol::{MirrorChange, ProtocolViolation, WatchError, WatchProtocol},
@@ -30,10 +34,13 @@ use crate::{
         config::MirrorConfig,
         reads::quorum_read_request::ReadCheck,
         state::{MirrorState, ServingMirror},
-        upstream_watch::{OPEN_MAX, compacted_revision, open, request_progress, watcher},
+        upstream_watch::{OPEN_MAX, UNFRAGMENTED_MAX, compacted_revision, open, request_progress, watcher},
     },
     monotonic_reads::rollback_detector::Rollback,
-    own_calls::{credentials::GatewayUser, identity::CallerIdentity},
+    own_calls::{
+        credentials::GatewayUser,
+        identity::{CallerIdentity, denial},
+    },
     response::{self, ResponsePart},
 };
 
@@ -53,6 +60,9 @@ const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Most bytes in several revisions that are applied together. Watchers get them in one response, and many clients
+/// accept only 4 MiB.
+const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
 /// Label in metrics for a stream that the gateway's token did not allow.
@@ -104,6 +114,7 @@ pub(super) async fn follow(
         last_event_at: Instant::now(),
         stall_timeout: STALL_MAX,
         denied: false,
+        wants_fragments: false,
         cursor: None,
     };
     tail.serve_if_due();
@@ -153,6 +164,8 @@ struct WatchTail<'a> {
     stall_timeout: Duration,
     /// True if the last heartbeat or watch was refused because of the gateway's permissions.
     denied: bool,
+    /// True from a response that was too long until the mirror has caught up.
+    wants_fragments: bool,
     /// Where the next page of the audit begins.
     cursor: AuditCursor,
 }
@@ -162,12 +175,16 @@ impl WatchTail<'_> {
     async fn stream(&mut self) -> StreamEnd {
         let watched: Vec<KeyRange> = self.ranges.iter().collect();
         let next = self.mirror.revision() + 1;
-        let creates = watched.iter().map(|range| watcher(range, next)).collect();
+        let create = |range| WatchCreateRequest { fragment: self.wants_fragments, ..watcher(range, next) };
+        let creates = watched.iter().map(create).collect();
         let opening = open(&self.state.caller, self.gateway_user.identity(), creates);
         let (requests, mut replies) = match time::timeout(OPEN_MAX, opening).await {
             Ok(Ok(opened)) => opened,
             Ok(Err(_)) | Err(_) => return StreamEnd::Reopen("unreachable"),
         };
+        if !self.wants_fragments {
+            replies.limit_messages(UNFRAGMENTED_MAX);
+        }
         let _open = self.state.metrics.upstream_watches(watched.len());
         let cluster_id = self.state.rollback_detector.position().cluster_id;
         let mut protocol = WatchProtocol::new(cluster_id, watched.len(), self.ranges.is_all(), next);
@@ -200,7 +217,10 @@ impl WatchTail<'_> {
                         tracing::debug!(status = %response::status(&trailers), "the upstream ended the watch");
                         Err(StreamEnd::Reopen("ended"))
                     }
-                    Err(_) => Err(StreamEnd::Reopen("broken")),
+                    Err(_) => {
+                        self.wants_fragments |= replies.is_oversized();
+                        Err(StreamEnd::Reopen("broken"))
+                    }
                 },
                 result = async { beat.as_mut().expect("checked by the guard").await }, if beat.is_some() => {
                     beat = None;
@@ -296,6 +316,8 @@ impl WatchTail<'_> {
             Ok(steps) => steps,
             Err(WatchError::Canceled(reason)) => {
                 tracing::debug!(reason, "the upstream cancelled the watch");
+                // A member of ours does that if it has no memory for a response.
+                self.wants_fragments |= denial(&reason).is_none();
                 return Err(denial(&reason).map_or(StreamEnd::Reopen("cancelled"), StreamEnd::Denied));
             }
             Err(WatchError::Compacted(revision)) => {
@@ -307,14 +329,21 @@ impl WatchTail<'_> {
             }
             Err(WatchError::Fault(fault)) => return Err(FeedError::Fault(fault).into()),
         };
-        let mut events: Vec<Event> = Vec::new();
+        let mut batches: Vec<(Vec<Event>, usize)> = Vec::new();
         let mut quiet_until = None;
         let mut last = 0;
         for step in steps {
             match step {
                 MirrorChange::Apply(revision, changes) => {
                     last = revision;
-                    events.extend(changes);
+                    let bytes: usize = changes.iter().map(Event::encoded_len).sum();
+                    match batches.last_mut().filter(|(_, size)| size + bytes <= BATCH_BYTES_MAX) {
+                        Some((events, size)) => {
+                            events.extend(changes);
+                            *size += bytes;
+                        }
+                        None => batches.push((changes, bytes)),
+                    }
                 }
                 MirrorChange::Advance(revision) => {
                     last = revision;
@@ -324,7 +353,7 @@ impl WatchTail<'_> {
         }
         // Do this before readers can see the revision. A round that begins afterwards must not return an older one.
         self.state.rollback_detector.watched(last);
-        if !events.is_empty() {
+        for (events, _) in batches {
             self.mirror.apply(&events).map_err(FeedError::Desync)?;
         }
         if let Some(revision) = quiet_until {
@@ -336,7 +365,7 @@ impl WatchTail<'_> {
         if self.behind.is_some_and(|(wanted, _)| wanted <= revision) {
             (self.behind, self.stall_timeout) = (None, STALL_MAX);
         }
-        if self.mirror.bytes() > self.config.max_bytes {
+        if self.mirror.lasting_bytes() > self.config.max_bytes {
             return Err(FeedError::TooLarge.into());
         }
         Ok(())
@@ -379,6 +408,10 @@ impl WatchTail<'_> {
                     .lag(revision - self.mirror.revision(), self.behind.map(|(_, since)| since.elapsed()));
                 if revision > self.mirror.revision() && self.behind.is_none() {
                     self.behind = Some((revision, Instant::now()));
+                }
+                if self.wants_fragments && self.behind.is_none() {
+                    self.wants_fragments = false;
+                    return Err(StreamEnd::Reopen("ended"));
                 }
                 return Ok(());
             }

@@ -23,6 +23,8 @@ use forebay_proto::{
 
 /// Most ranges in one request. This is etcd's default `--max-txn-ops`.
 pub(super) const RANGES_MAX: usize = 128;
+/// Most bytes in the keys of several ranges. Every etcd accepts a request of this size.
+const BYTES_MAX: usize = 256 << 10;
 
 /// Checks that the upstream must make for one read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub(crate) struct ReadCheck {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadChecks {
     ranges: HashSet<KeyRange>,
+    /// The size of their keys.
+    bytes: usize,
     /// The lowest revision that must not be compacted, or 0.
     revision: i64,
 }
@@ -59,9 +63,12 @@ impl ReadChecks {
         if let Some(range) = &read_check.range
             && !self.ranges.contains(range)
         {
-            if self.ranges.len() >= ranges_max {
+            let (key, range_end) = range.key_and_range_end();
+            let bytes = self.bytes + key.len() + range_end.len();
+            if self.ranges.len() >= ranges_max || (bytes > BYTES_MAX && !self.ranges.is_empty()) {
                 return false;
             }
+            self.bytes = bytes;
             self.ranges.insert(range.clone());
         }
         if read_check.revision > 0 && (self.revision == 0 || read_check.revision < self.revision) {

@@ -34,7 +34,7 @@ use crate::{
         feed::watch_protocol::{has_reliable_progress, split_unfinished},
         metrics::OpenWatches,
         state::MirrorState,
-        upstream_watch::{WatchRequestSender, open, request_progress},
+        upstream_watch::{UNFRAGMENTED_MAX, WatchRequestSender, open, request_progress},
     },
     own_calls::identity::CallerIdentity,
     response::{ResponsePart, ResponseReader},
@@ -54,6 +54,8 @@ const QUIET_MAX: Duration = Duration::from_secs(1);
 const UNREAD_MAX: Duration = Duration::from_millis(250);
 /// Memory for each byte of a message: one for its events, and one for the response to the client.
 const MEMORY_FACTOR: usize = 2;
+/// The size of a fragment at etcd's default settings.
+const FRAGMENT_BYTES: usize = 2 << 20;
 /// How long opening a stream may take.
 const OPEN_MAX: Duration = Duration::from_secs(5);
 
@@ -71,7 +73,7 @@ pub(super) fn catch_up(
         identity,
         memory,
         prepaid: None,
-        request: WatchCreateRequest { fragment: true, watch_id: 0, ..wanted.request },
+        request: WatchCreateRequest { fragment: false, watch_id: 0, ..wanted.request },
         open: None,
         attempts: 0,
     };
@@ -239,8 +241,16 @@ impl PrivateWatch {
             };
             let Ok(len) = len else { break };
             if open.incoming_permit.is_none() {
-                match reserve_memory(&mut self.prepaid, &self.memory, len) {
+                let reserved = match self.request.fragment || len <= UNFRAGMENTED_MAX {
+                    true => reserve_memory(&mut self.prepaid, &self.memory, len),
+                    false => Err(MemoryExhausted),
+                };
+                match reserved {
                     Ok(memory_permit) => open.incoming_permit = Some(memory_permit),
+                    Err(MemoryExhausted) if !self.request.fragment && len > FRAGMENT_BYTES => {
+                        self.request.fragment = true;
+                        return ReceiveOutcome::Full(FRAGMENT_BYTES);
+                    }
                     // The next watch receives this revision from its beginning. Add as much again, because many more
                     // fragments may follow.
                     Err(MemoryExhausted) => return ReceiveOutcome::Full(2 * open.bytes + len),
@@ -264,6 +274,10 @@ impl PrivateWatch {
         if response.canceled {
             // Only a compaction is delivered. The client gets any other reason from the upstream when it reconnects.
             let is_compacted = response.compact_revision > 0;
+            if !is_compacted && !response.created && !std::mem::replace(&mut self.request.fragment, true) {
+                // A member of ours cancels a watcher if it has no memory for a response.
+                return Some(ReceiveOutcome::Broken);
+            }
             let fed = is_compacted.then_some(ReceiveOutcome::Fed(
                 FeedItem::Compacted(response.compact_revision),
                 MemoryPermit::default(),

@@ -16,10 +16,11 @@ use forebay_proto::{
     methods::{Method, RANGE},
 };
 use http::Uri;
-use prost::{Message as _, encoding::decode_varint};
+use prost::Message as _;
 use tonic::Status;
 
 use crate::{
+    protobuf::is_whole,
     request::{
         buffered_request::{self, BufferedRequest},
         call::{Call, CallFailure},
@@ -103,25 +104,6 @@ fn check_message(path: &str, message: Bytes) -> Result<(), Status> {
         TXN => decode_txn(message.clone()).map_or_else(|error| undecoded(&error), |request| txn(&request)),
         _ => Ok(()),
     }
-}
-
-/// Returns whether the last field ends where the message ends, whatever the fields contain.
-fn is_whole(mut message: &[u8]) -> bool {
-    while !message.is_empty() {
-        let skipped = match decode_varint(&mut message).map(|tag| tag & 7) {
-            Ok(0) => decode_varint(&mut message).is_ok().then_some(0),
-            Ok(1) => Some(8),
-            Ok(2) => decode_varint(&mut message).ok(),
-            // Start and end of a group.
-            Ok(3 | 4) => Some(0),
-            Ok(5) => Some(4),
-            Ok(_) | Err(_) => None,
-        };
-        let rest = skipped.and_then(|skipped| message.get(usize::try_from(skipped).ok()?..));
-        let Some(rest) = rest else { return false };
-        message = rest;
-    }
-    true
 }
 
 /// An unknown action crashes etcd 3.4 to 3.7. Activating an unknown type of alarm crashes etcd 3.5.

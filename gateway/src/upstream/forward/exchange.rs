@@ -73,7 +73,9 @@ pub(crate) async fn exchange(
             (Some(pieces), body)
         }
     };
-    let mut move_signal = move_signal(connection, method, head.extensions().get());
+    let own = head.extensions().get();
+    let is_client_stream = own.is_none() && method.effect == Effect::Stream;
+    let mut move_signal = move_signal(connection, method, own);
     connection.host.record_request();
     let mut response = match connection.sender.send(head.map(|()| body)) {
         Ok(response) => response,
@@ -131,7 +133,8 @@ pub(crate) async fn exchange(
         Ok((data, trailers)) => Body::with_trailers(data, trailers),
         Err(download) => {
             let response = connection.endpoint.unread.add(download);
-            let window = ReceiveWindow::new(connection.endpoint.round_trip.get());
+            let endpoint = &connection.endpoint;
+            let window = ReceiveWindow::new(endpoint.round_trip.get(), &endpoint.widened, is_client_stream);
             Body::new(UpstreamResponseBody { upload, pump, response, window, move_signal, _permit: permit })
         }
     };

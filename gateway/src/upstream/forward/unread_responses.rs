@@ -25,7 +25,7 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(8);
 /// A window counts as full from this size on, because the upstream sends whole frames.
 const FULL: usize = STREAM_WINDOW as usize / 4 * 3;
 /// Maximum size of all unread responses together. Responses that have been unread for less than [`GRACE_PERIOD`] may
-/// exceed it, each with the size of a new stream's window.
+/// exceed it.
 const UNREAD_MAX: usize = 128 << 20;
 /// A client that leaves a response unread for no longer than this counts as reading.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -76,8 +76,7 @@ impl UnreadResponses {
         unread.sort_by_key(|(unread_data, _)| unread_data.since);
         let mut total: usize = unread.iter().map(|(unread_data, _)| unread_data.len).sum();
         for (UnreadData { since, len, blocks }, response) in unread {
-            let has_grace = now - since <= GRACE_PERIOD && len <= STREAM_WINDOW as usize;
-            if blocks && now - since > UNREAD_TIMEOUT || total > unread_max && !has_grace {
+            if blocks && now - since > UNREAD_TIMEOUT || total > unread_max && now - since > GRACE_PERIOD {
                 total -= len;
                 response.give_up(since);
             }

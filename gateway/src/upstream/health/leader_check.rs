@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::{
     EndpointRank,
-    liveness::{LeaderReport, SILENCE_MAX},
+    liveness::{LEADER_VALID_FOR, LeaderReport, SILENCE_MAX},
 };
 use crate::{
     request::call::{Call, CallFailure},
@@ -56,12 +56,15 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
 
 /// Returns true if a call that cannot be repeated may be sent to a member without waiting for a leader check.
 ///
-/// With a distant member, waiting would double the time of the call. So the check runs beside it, for later calls.
+/// A distant member's confirmation is old when it arrives. If the member has just answered a call, the check runs beside
+/// this one, so that the calls of a busy gateway do not take twice as long.
 pub(crate) fn may_send_unchecked(endpoint: &Arc<Endpoint>) -> bool {
     if endpoint.liveness.has_recent_leader() {
         return true;
     }
-    let is_trusted = endpoint.round_trip.get() >= DISTANT && endpoint.present_rank() == EndpointRank::Good;
+    let is_trusted = endpoint.round_trip.get() >= DISTANT
+        && endpoint.present_rank() == EndpointRank::Good
+        && endpoint.liveness.since_response() <= endpoint.round_trip.extend(LEADER_VALID_FOR);
     if is_trusted && !endpoint.liveness.is_checking() {
         let endpoint = Arc::clone(endpoint);
         tokio::spawn(async move { leader_report(&endpoint).await });

@@ -15,7 +15,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{EndpointHealth, EndpointRank};
 
 /// How long a member's confirmation that it has a leader stays valid.
-const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
+pub(crate) const LEADER_VALID_FOR: Duration = Duration::from_millis(100);
 /// How long a near member may take to answer a leader check, the smallest call there is.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_millis(200);
 

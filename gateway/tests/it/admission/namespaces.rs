@@ -1,7 +1,7 @@
 //! Requests of clients that have a namespace.
 
 use forebay_gateway::MAX_MESSAGE_BYTES;
-use forebay_proto::etcdserverpb::WatchCreateRequest;
+use forebay_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest};
 use http_body::Frame;
 use http_body_util::StreamBody;
 
@@ -44,4 +44,8 @@ async fn a_watcher_with_an_unknown_token_is_refused_as_in_etcd() {
     let refusal = WatchResponse::decode(responses.next().await.expect("a response")).unwrap();
     assert_eq!((refusal.watch_id, refusal.created, refusal.canceled), (-1, true, true));
     assert_eq!(refusal.cancel_reason, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
+    // The upstream would answer this.
+    let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    requests.send(WatchRequest { request_union: Some(progress) }.encode_to_vec()).await;
+    assert!(time::timeout(Duration::from_secs(5), responses.next()).await.is_err(), "no request is forwarded");
 }

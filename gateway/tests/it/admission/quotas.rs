@@ -28,6 +28,9 @@ use crate::{
     gateways::local_gateway,
 };
 
+/// A token for which the store never responds.
+const HANGS: &str = "hangs";
+
 /// Keys with their create and mod revisions. Each call takes a while, so other calls run in between.
 #[derive(Clone, Default)]
 pub(super) struct TxnStore(Arc<Mutex<Keys>>);
@@ -138,6 +141,9 @@ impl Service for TxnStore {
         let store = self.clone();
         Box::pin(async move {
             let path = request.uri().path().to_owned();
+            if request.headers().get("token").is_some_and(|token| token == HANGS) {
+                std::future::pending::<()>().await;
+            }
             let has_token = request.headers().contains_key("token");
             let message = Reader::new(request.into_body()).next().await.unwrap();
             // A user may use single keys under the quota. It may neither count them all nor use the guard.
@@ -210,6 +216,35 @@ async fn many_writers_through_many_gateways_meet_the_limit_exactly() {
     let created: usize = join_all(writers).await.into_iter().sum();
     assert_eq!(created, store.0.lock().counted());
     assert_eq!(created, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateways_that_see_the_same_room_do_not_each_use_it_up() {
+    let store = TxnStore::default();
+    let gateways: Vec<_> = (0..4).map(|_| gateway(&store, objects(8000, ""))).collect();
+    let writes = (0..120).map(|write| {
+        let put =
+            |key| RequestOp { request: Some(request_op::Request::RequestPut(put_of(&format!("/q/{write}/{key}")))) };
+        let txn = TxnRequest { success: (0..100).map(put).collect(), ..TxnRequest::default() };
+        let api = gateways[write % 4].api();
+        async move { call(&api, request(TXN, txn.encode_to_vec())).await }
+    });
+    join_all(writes).await;
+    assert_eq!(store.0.lock().counted(), 8000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_count_that_hangs_does_not_hold_up_other_writes() {
+    let gateway = gateway(&TxnStore::default(), objects(100_000, ""));
+    let mut hanging = request(PUT, put_of("/q/a").encode_to_vec());
+    hanging.headers_mut().insert("token", HANGS.parse().unwrap());
+    let other = async {
+        time::sleep(Duration::from_millis(1)).await;
+        time::timeout(Duration::from_millis(200), put(&gateway, "/q/b")).await.expect("it counts on its own")
+    };
+    let api = gateway.api();
+    let (hanging, other) = tokio::join!(call(&api, hanging), other);
+    assert_eq!((hanging.status().0, other.status().0), (8, 0));
 }
 
 #[tokio::test(start_paused = true)]

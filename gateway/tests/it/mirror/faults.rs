@@ -105,6 +105,16 @@ async fn b32_the_audit_finds_a_difference_that_no_event_shows() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_audit_reads_large_values_a_few_at_a_time() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..10).map(|number| format!("k{number}")), &"v".repeat(600 << 10));
+    let setup = Setup::over(etcd, MirrorConfig::default()).await;
+    let listed = setup.etcd.keys_read();
+    setup.until("pages are compared", || setup.metric("forebay_mirror_audits_total", "same") == 3.0).await;
+    assert_eq!(setup.etcd.keys_read() - listed, 3 * 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
     for cluster_id in [7, 8] {
         let setup = Setup::new().await;

@@ -11,7 +11,7 @@ fn key(key: &'static str) -> KeyRange {
 
 /// Enables auth after the mirror was filled: `alice` may read `a`, `bob` may read `b`, and the gateway may read
 /// everything.
-async fn with_auth() -> Setup {
+pub(super) async fn with_auth() -> Setup {
     let etcd = FakeEtcd::new();
     etcd.put("a", "alice's");
     etcd.put("b", "bob's");

@@ -6,6 +6,7 @@ mod behind;
 mod faults;
 mod file;
 mod identity;
+mod large_data;
 mod quota_states;
 mod quotas;
 mod reads;

@@ -67,6 +67,9 @@ struct FakeEtcdState {
     /// While true, new calls never get a response.
     is_down: bool,
     calls: HashMap<String, usize>,
+    keys_read: usize,
+    /// For each watcher so far, whether it asked for fragments.
+    fragments: Vec<bool>,
 }
 
 impl FakeEtcd {
@@ -87,6 +90,8 @@ impl FakeEtcd {
             max_txn_ops: 128,
             is_down: false,
             calls: HashMap::new(),
+            keys_read: 0,
+            fragments: Vec::new(),
         };
         let (held, lists_held, broken, leaderless) = Default::default();
         FakeEtcd(Arc::new(Inner { state: Mutex::new(state), held, lists_held, broken, leaderless }))
@@ -194,6 +199,16 @@ impl FakeEtcd {
     /// Sets the auth revision. Logins then return JWTs, which are valid until it changes.
     pub(crate) fn set_jwt_revision(&self, revision: u64) {
         self.0.state.lock().jwt_revision = Some(revision);
+    }
+
+    /// The number of keys in all responses to Range calls.
+    pub(crate) fn keys_read(&self) -> usize {
+        self.0.state.lock().keys_read
+    }
+
+    /// For each watcher so far, whether it asked for fragments.
+    pub(crate) fn fragments(&self) -> Vec<bool> {
+        self.0.state.lock().fragments.clone()
     }
 
     /// The token that a login of this user would return.
@@ -339,8 +354,9 @@ impl FakeEtcd {
                 if range.key == "\0" && range.range_end == "\0" {
                     let _ = self.0.lists_held.subscribe().wait_for(|held| !held).await;
                 }
-                let mut message = bytes::BytesMut::new();
-                result?.encode(&header, &mut message);
+                let (result, mut message) = (result?, bytes::BytesMut::new());
+                self.0.state.lock().keys_read += result.kvs.len();
+                result.encode(&header, &mut message);
                 Ok(grpc::reply(grpc::framed(&message)))
             }
             "Txn" => {
@@ -446,7 +462,8 @@ impl WatchSource for FakeWatchSource {
     fn admit(&self, request: &pb::WatchCreateRequest) -> Option<BoxFuture<'static, CreateDecision>> {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let (permitted, delay) = {
-            let state = self.etcd.0.state.lock();
+            let mut state = self.etcd.0.state.lock();
+            state.fragments.push(request.fragment);
             (state.permit(self.token.as_deref(), &range), state.watch_delay)
         };
         if let Err(error) = permitted {

@@ -119,7 +119,7 @@ impl WatchStream {
             self.paused.push_back(handle);
             return 0;
         }
-        let bytes_max = bytes_max(readers, is_past && self.past == HistoryAccess::Paced);
+        let bytes_max = bytes_max(readers, is_past, self.past == HistoryAccess::Paced);
         let slice =
             match read(&*self.shared.history, next, &watcher.span, watcher.wants, watcher.target.prev_kv, bytes_max) {
                 HistoryRead::Slice(slice) => slice,

@@ -1,0 +1,114 @@
+//! Large values, long keys, large revisions, and many budgets.
+
+use forebay_proto::KeyRange;
+use http_body_util::BodyExt as _;
+
+use super::*;
+use crate::admission::{page, policy};
+
+const MIB: usize = 1 << 20;
+
+fn without_past() -> MirrorConfig {
+    MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_upstream_is_asked_for_fragments_only_for_a_very_long_response() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..30_000).map(|number| format!("small/{number}")), &"v".repeat(100));
+    let setup = Setup::over(etcd, without_past()).await;
+    let mut from_the_past = setup.watch(None).await;
+    from_the_past.create(all_from(2)).await;
+    assert_eq!(from_the_past.next().await.events.len(), 30_000);
+    drop(from_the_past);
+    assert_eq!(setup.etcd.fragments(), [false, false], "the mirror's watch, and the catch-up");
+
+    let written = setup.etcd.put_all((0..70).map(|number| format!("large/{number}")), &"v".repeat(MIB));
+    setup.until("fragments are no longer needed", || setup.etcd.fragments().len() == 4).await;
+    assert_eq!(setup.etcd.fragments()[2..], [true, false]);
+    let hits = setup.served("hit");
+    let read = setup.get("large/69").await;
+    assert_eq!((revision(&read), read.count, setup.served("hit")), (written, 1, hits + 1.0));
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_events_come_in_responses_that_any_client_accepts_after_a_lag() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    // First the mirror lags behind, and then its client.
+    setup.etcd.break_streams();
+    sleep(Duration::from_millis(1)).await;
+    for _ in 0..40 {
+        setup.etcd.put("k", &"v".repeat(MIB / 4));
+    }
+    sleep(Duration::from_secs(1)).await;
+    let mut events = 0;
+    while events < 40 {
+        let response = stream.next().await;
+        assert!(response.encoded_len() < 4 * MIB, "{} events", response.events.len());
+        events += response.events.len();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_of_large_values_after_small_ones_is_read_again_in_parts() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..16).map(|number| format!("a/{number}")), "v");
+    etcd.put_all((0..40).map(|number| format!("b/{number}")), &"v".repeat(MIB));
+    let setup = Setup::over(etcd, without_past()).await;
+    assert_eq!(setup.etcd.keys_read(), 16 + 40 + 40, "the long page was not received");
+    let count = pb::RangeRequest { range_end: "c".into(), count_only: true, ..get("a") };
+    assert_eq!((setup.range(&count, None).await.unwrap().count, setup.served("hit")), (56, 1.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_delete_does_not_switch_the_mirror_off() {
+    let (etcd, key) = (FakeEtcd::new(), "k".repeat(MIB));
+    etcd.put(&key, "v");
+    let setup = Setup::over(etcd, MirrorConfig { max_bytes: 3 * MIB as u64 / 2, ..without_past() }).await;
+    setup.etcd.delete(&key);
+    setup.get("k").await;
+    assert_eq!((setup.served("hit"), setup.metric("forebay_mirror_rebuilds_total", "")), (1.0, 0.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_were_deleted_do_not_keep_the_mirror_off() {
+    let etcd = FakeEtcd::new();
+    etcd.put("k", &"v".repeat(MIB));
+    etcd.delete("k");
+    let mirror = MirrorConfig { max_bytes: 100_000, past_revisions: 1, ..MirrorConfig::default() };
+    let setup = Setup::start(etcd, Config { mirror: Some(mirror), ..Config::default() });
+    sleep(Duration::from_secs(300)).await;
+    setup.serving().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revocation_ends_a_stream_with_long_keys() {
+    let (setup, all) = (identity::with_auth().await, [KeyRange::all()]);
+    setup.etcd.enable_auth(&[("gateway", &all), ("alice", &all)]);
+    let mut stream = setup.watch(Some("alice")).await;
+    // Together, they are longer than the upstream allows for a request.
+    for number in 0..25 {
+        let key = format!("{number}{}", "k".repeat(100_000)).into();
+        assert!(!stream.create(pb::WatchCreateRequest { key, ..Default::default() }).await.canceled);
+    }
+    setup.etcd.enable_auth(&[("gateway", &all), ("alice", &[])]);
+    assert_eq!(stream.try_next().await.unwrap_err().0, 14);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_budgets_are_counted_in_the_mirror() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..300).map(|number| format!("/q/{}/{number}", number % 100)).chain(["/q/direct".into()]), "v");
+    let quota = "  quotas:\n    - {name: each, prefix: /q/, per: segment(3), hard: {objects: 10}}\n";
+    let admission = AdmissionConfig { policy: policy(quota), ..AdmissionConfig::default() };
+    let setup = Setup::configured(etcd, Config { mirror: Some(without_past()), admission, ..Config::default() }).await;
+    let calls = setup.etcd.calls("Range");
+    let status = page(&setup._gateway, "quota").await.collect().await.unwrap().to_bytes();
+    let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
+    let used = status["budgets"].as_array().expect("a list").iter().map(|budget| budget["used"].as_u64());
+    assert_eq!(used.collect::<Vec<_>>(), [Some(3); 100]);
+    assert_eq!(setup.etcd.calls("Range"), calls);
+}
