@@ -8,7 +8,6 @@ mod quotas;
 mod settings;
 mod sockets;
 mod tls;
-mod upstream_version;
 
 use std::{
     path::{Path, PathBuf},
@@ -35,7 +34,7 @@ use prometheus::Registry;
 pub use self::forward::forward;
 use self::ports::{BoundPorts, PortHandlers, Ports};
 use crate::{
-    doctor::{backups, live::LiveDoctor},
+    doctor::{backups, identify, live::LiveDoctor},
     flags::{
         gateway::GatewayConfig,
         server_config::{self, ServerConfig},
@@ -201,7 +200,9 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
     let running = gateway.clone();
     tokio::spawn(async move { running.run(file).await });
     let probes = Arc::new(GatewayProbes::new(&gateway, registry.clone()).expect("the upstream is a pool"));
-    tokio::spawn(upstream_version::follow(Arc::clone(&probes), upstream_tls.clone()));
+    let page_tls = upstream_tls.clone().map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
+    let read_version = move |endpoint: Address| identify::version(endpoint.to_string(), page_tls.clone());
+    tokio::spawn(Arc::clone(&probes).follow_version(read_version));
     let limits = settings::gateway_limits(&config);
     let tls = tls::gateway_clients(&config)?;
     let traces = Traces::start(config.tracing.as_ref())?;

@@ -1,6 +1,8 @@
 //! Serves the gateway's health, version and metrics pages. They show the last known state of the cluster behind the
 //! gateway.
 
+use std::{sync::Arc, time::Duration};
+
 use forebay_edge::{
     Api, Body, grpc,
     http::{ErrorShape, Probes, Versions},
@@ -17,6 +19,8 @@ use crate::{
     response,
     upstream::{Address, EndpointRank, Pool},
 };
+
+const VERSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pages of a gateway in front of a remote cluster.
 pub struct GatewayProbes {
@@ -42,17 +46,26 @@ impl GatewayProbes {
         }
     }
 
-    /// Waits for a connection. Returns the connected endpoints if none of them tells its status.
-    pub async fn endpoints_without_version(&self) -> Vec<Address> {
-        self.pool.ready().await;
-        let connected = self.pool.health().into_iter().filter_map(|(address, health)| health.map(|_| address));
-        if self.pool.statuses().is_empty() { connected.collect() } else { Vec::new() }
-    }
-
-    /// Records versions that were found in another way. If there are none, the last ones stay.
-    pub fn set_fallback_versions(&self, versions: Vec<String>) {
-        if let Some(lowest) = versions.into_iter().min_by_key(|version| numbers(version)) {
-            *self.fallback_version.lock() = Some(lowest);
+    /// Keeps a version for times in which no member tells its status. Never returns.
+    ///
+    /// With auth, etcd tells its status only to a user, and a gateway may have none. `read_page` then reads a member's
+    /// `/version`, because clients such as Patroni do not start unless the gateway's page has a version.
+    pub async fn follow_version<F>(self: Arc<Self>, read_page: impl Fn(Address) -> F)
+    where
+        F: Future<Output = Option<String>>,
+    {
+        loop {
+            self.pool.ready().await;
+            let mut versions: Vec<String> = self.pool.statuses().iter().map(|status| status.version.clone()).collect();
+            if versions.is_empty() {
+                for (address, _) in self.pool.health().into_iter().filter(|(_, health)| health.is_some()) {
+                    versions.extend(read_page(address).await);
+                }
+            }
+            if let Some(lowest) = versions.into_iter().min_by_key(|version| numbers(version)) {
+                *self.fallback_version.lock() = Some(lowest);
+            }
+            tokio::time::sleep(VERSION_INTERVAL).await;
         }
     }
 }

@@ -19,8 +19,8 @@ pub struct Identity {
 }
 
 /// Returns the release of etcd that an endpoint reports.
-pub async fn version(endpoint: &str, tls: Option<&ClientOptions>) -> Option<String> {
-    version_of(&Target::parse(endpoint, false, tls, TIMEOUT).ok()?).await
+pub async fn version(endpoint: String, tls: Option<ClientOptions>) -> Option<String> {
+    version_of(&Target::parse(&endpoint, false, tls.as_ref(), TIMEOUT).ok()?).await
 }
 
 async fn version_of(target: &Target) -> Option<String> {

@@ -51,7 +51,7 @@ pub(super) async fn list(
     if let Some(file) = file {
         load = load.with_file(file.for_list());
     }
-    let mut lister = Lister { caller, identity, load, max_bytes, file };
+    let mut lister = Lister { caller, identity, load, max_bytes, file, suspect_keys: 0 };
     let mut can_stream = caller.upstream().can_stream_ranges();
     for range in &wanted {
         let (key, range_end) = range.key_and_range_end();
@@ -73,6 +73,9 @@ struct Lister<'a> {
     load: MirrorLoader,
     max_bytes: u64,
     file: Option<&'a MirrorFile>,
+    /// How many of the next keys were in a message that was too long. Their pages stay small, because the upstream
+    /// builds a long page even if the gateway does not receive it.
+    suspect_keys: i64,
 }
 
 impl Lister<'_> {
@@ -99,7 +102,10 @@ impl Lister<'_> {
                         _ => Err(status.into()),
                     };
                 }
-                Err(_) if replies.is_oversized() => return Ok(Some(key)),
+                Err(_) if replies.is_oversized() => {
+                    self.suspect_keys = PAGE_KEYS_MAX;
+                    return Ok(Some(key));
+                }
                 Err(failure) => return Err(interrupted(failure).into()),
             }
         }
@@ -111,7 +117,8 @@ impl Lister<'_> {
             let (range_end, revision) = (range_end.clone(), self.load.revision());
             let request = RangeRequest { key: key.clone(), range_end, revision, limit, ..Default::default() };
             let Some(page) = self.page(&request).await? else {
-                limit = (limit / PAGE_GROWTH).max(1);
+                self.suspect_keys = self.suspect_keys.max(limit);
+                limit = (limit / PAGE_GROWTH).clamp(1, PAGE_KEYS);
                 continue;
             };
             self.add(&page.kvs).await?;
@@ -120,7 +127,9 @@ impl Lister<'_> {
             let bytes: u64 = page.kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum();
             let each = bytes.div_ceil(page.kvs.len() as u64).max(1);
             let fitting = i64::try_from(PAGE_BYTES / each).unwrap_or(i64::MAX);
-            limit = fitting.clamp(1, PAGE_KEYS_MAX.min(limit * PAGE_GROWTH));
+            self.suspect_keys = (self.suspect_keys - limit).max(0);
+            let limit_max = if self.suspect_keys > 0 { PAGE_KEYS } else { PAGE_KEYS_MAX };
+            limit = fitting.clamp(1, limit_max.min(limit * PAGE_GROWTH));
         }
     }
 

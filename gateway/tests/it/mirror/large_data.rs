@@ -55,12 +55,12 @@ async fn new_events_come_in_responses_that_any_client_accepts_after_a_lag() {
 #[tokio::test(start_paused = true)]
 async fn a_page_of_large_values_after_small_ones_is_read_again_in_parts() {
     let etcd = FakeEtcd::new();
-    etcd.put_all((0..16).map(|number| format!("a/{number}")), "v");
+    etcd.put_all((0..80).map(|number| format!("a/{number}")), "v");
     etcd.put_all((0..40).map(|number| format!("b/{number}")), &"v".repeat(MIB));
     let setup = Setup::over(etcd, without_past()).await;
-    assert_eq!(setup.etcd.keys_read(), 16 + 40 + 40, "the long page was not received");
+    assert_eq!(setup.etcd.keys_read(), 120 + (120 - 16), "the second page was too long, and no other");
     let count = pb::RangeRequest { range_end: "c".into(), count_only: true, ..get("a") };
-    assert_eq!((setup.range(&count, None).await.unwrap().count, setup.served("hit")), (56, 1.0));
+    assert_eq!((setup.range(&count, None).await.unwrap().count, setup.served("hit")), (120, 1.0));
 }
 
 #[tokio::test(start_paused = true)]
