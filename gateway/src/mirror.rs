@@ -10,6 +10,7 @@
 
 mod config;
 mod feed;
+mod fragments;
 mod layer;
 mod leader_watch;
 mod lease_renewals;

@@ -85,9 +85,9 @@ impl ResponseReader {
         self.message_bytes_max = self.message_bytes_max.min(message_bytes_max);
     }
 
-    /// Returns true if the next message is above the limit, so that reading it fails.
-    pub(crate) fn is_oversized(&self) -> bool {
-        self.announced_len().is_some_and(|len| len > self.message_bytes_max)
+    /// Returns the length of the next message if it is above the limit, so that reading it fails.
+    pub(crate) fn oversized_len(&self) -> Option<usize> {
+        self.announced_len().filter(|len| *len > self.message_bytes_max)
     }
 
     fn announced_len(&self) -> Option<usize> {
@@ -143,7 +143,7 @@ impl ResponseReader {
 
     fn take_message(&mut self) -> Result<Option<Bytes>, CallFailure> {
         let Some(len) = self.announced_len() else { return Ok(None) };
-        if self.buffer[0] != 0 || self.is_oversized() {
+        if self.buffer[0] != 0 || len > self.message_bytes_max {
             return Err(CallFailure::Broken("the upstream sent a compressed or oversized message".into()));
         }
         if self.buffer.len() < PREFIX + len {

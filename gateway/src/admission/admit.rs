@@ -170,8 +170,8 @@ impl<S: Handler> AdmitLayer<S> {
             }
             _ if !policy.policy.namespace_depends_on_user(client) => Ok(()),
             Err(status) => Err(CallFailure::Refused(status)),
-            // The upstream may know the token, and would serve its user outside the namespace. After this error, clients
-            // log in again.
+            // The upstream may know the token, and would serve its user outside the namespace. After this error,
+            // clients log in again.
             Ok(None) if call.method.rpc == Rpc::Watch => {
                 call.request.extensions_mut().insert(watches::UnknownToken);
                 Ok(())

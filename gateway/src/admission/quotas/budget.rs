@@ -44,7 +44,8 @@ pub(super) struct ObjectBudget {
     /// Objects of such writes that the last count may lack.
     uncounted: AtomicU64,
     /// Locked while the upstream counts, so that writes which arrive together share one count.
-    pub(super) counting: tokio::sync::Mutex<()>,
+    pub(super) anonymous_count: tokio::sync::Mutex<()>,
+    pub(super) count_with_token: tokio::sync::Mutex<()>,
     /// The guard's state. Near the limit, a write locks it while it is under way.
     pub(super) guard_state: tokio::sync::Mutex<GuardState>,
 }
@@ -117,7 +118,8 @@ impl ObjectBudget {
             count: Mutex::default(),
             pending: AtomicU64::new(0),
             uncounted: AtomicU64::new(0),
-            counting: tokio::sync::Mutex::default(),
+            anonymous_count: tokio::sync::Mutex::default(),
+            count_with_token: tokio::sync::Mutex::default(),
             guard_state: tokio::sync::Mutex::default(),
         }
     }

@@ -96,8 +96,11 @@ impl<S: Handler> QuotaCaller<'_, S> {
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(objects);
         }
-        // The other count may hang, because etcd waits for a simple token that names a future raft index.
-        let _counting = time::timeout(COUNT_AGE_MAX, budget.counting.lock()).await;
+        let _counting = match self.admitted.token {
+            None => Some(budget.anonymous_count.lock().await),
+            // The other count may hang, because etcd waits for a simple token that names a future raft index.
+            Some(_) => time::timeout(COUNT_AGE_MAX, budget.count_with_token.lock()).await.ok(),
+        };
         if let Some(objects) = budget.counted(COUNT_AGE_MAX) {
             return Ok(objects);
         }

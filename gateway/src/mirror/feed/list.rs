@@ -51,7 +51,7 @@ pub(super) async fn list(
     if let Some(file) = file {
         load = load.with_file(file.for_list());
     }
-    let mut lister = Lister { caller, identity, load, max_bytes, file, suspect_keys: 0 };
+    let mut lister = Lister { caller, identity, load, max_bytes, file, suspect_keys: 0, suspect_limit: PAGE_KEYS };
     let mut can_stream = caller.upstream().can_stream_ranges();
     for range in &wanted {
         let (key, range_end) = range.key_and_range_end();
@@ -73,9 +73,10 @@ struct Lister<'a> {
     load: MirrorLoader,
     max_bytes: u64,
     file: Option<&'a MirrorFile>,
-    /// How many of the next keys were in a message that was too long. Their pages stay small, because the upstream
-    /// builds a long page even if the gateway does not receive it.
+    /// How many of the next keys were in a message that was too long, and the most keys in a page of them. The
+    /// upstream builds a long page even if the gateway does not receive it.
     suspect_keys: i64,
+    suspect_limit: i64,
 }
 
 impl Lister<'_> {
@@ -102,8 +103,8 @@ impl Lister<'_> {
                         _ => Err(status.into()),
                     };
                 }
-                Err(_) if replies.is_oversized() => {
-                    self.suspect_keys = PAGE_KEYS_MAX;
+                Err(_) if let Some(len) = replies.oversized_len() => {
+                    self.record_oversized(PAGE_KEYS_MAX, len);
                     return Ok(Some(key));
                 }
                 Err(failure) => return Err(interrupted(failure).into()),
@@ -117,7 +118,6 @@ impl Lister<'_> {
             let (range_end, revision) = (range_end.clone(), self.load.revision());
             let request = RangeRequest { key: key.clone(), range_end, revision, limit, ..Default::default() };
             let Some(page) = self.page(&request).await? else {
-                self.suspect_keys = self.suspect_keys.max(limit);
                 limit = (limit / PAGE_GROWTH).clamp(1, PAGE_KEYS);
                 continue;
             };
@@ -128,13 +128,13 @@ impl Lister<'_> {
             let each = bytes.div_ceil(page.kvs.len() as u64).max(1);
             let fitting = i64::try_from(PAGE_BYTES / each).unwrap_or(i64::MAX);
             self.suspect_keys = (self.suspect_keys - limit).max(0);
-            let limit_max = if self.suspect_keys > 0 { PAGE_KEYS } else { PAGE_KEYS_MAX };
+            let limit_max = if self.suspect_keys > 0 { self.suspect_limit } else { PAGE_KEYS_MAX };
             limit = fitting.clamp(1, limit_max.min(limit * PAGE_GROWTH));
         }
     }
 
     /// Reads a page. Returns `None` if it has several keys and is too long.
-    async fn page(&self, request: &RangeRequest) -> Result<Option<RangeResponse>, Status> {
+    async fn page(&mut self, request: &RangeRequest) -> Result<Option<RangeResponse>, Status> {
         let mut reply = self.send(RANGE, request, PAGE_STALL_MAX).await?;
         if request.limit > 1 {
             reply.limit_messages(MESSAGE_BYTES_MAX);
@@ -142,12 +142,23 @@ impl Lister<'_> {
         let message = match reply.next_unless_stalled(PAGE_STALL_MAX).await {
             Ok(ResponsePart::Message(message)) => message,
             Ok(ResponsePart::End(trailers)) => return Err(response::status(&trailers)),
-            Err(_) if request.limit > 1 && reply.is_oversized() => return Ok(None),
+            Err(_) if let Some(len) = reply.oversized_len().filter(|_| request.limit > 1) => {
+                self.record_oversized(request.limit, len);
+                return Ok(None);
+            }
             Err(failure) => return Err(interrupted(failure)),
         };
         // Without its end, dropping the response would reset the stream.
         reply.next_unless_stalled(PAGE_STALL_MAX).await.map_err(interrupted)?;
         RangeResponse::decode(message).map(Some).map_err(unreadable)
+    }
+
+    /// Divides up to `keys` keys, whose message had `len` bytes, into pages of the intended size.
+    fn record_oversized(&mut self, keys: i64, len: usize) {
+        if self.suspect_keys == 0 {
+            let pages = (len as u64).div_ceil(PAGE_BYTES).cast_signed();
+            (self.suspect_keys, self.suspect_limit) = (keys, (keys / pages).max(PAGE_KEYS));
+        }
     }
 
     /// Sends a request without a deadline, because a long response takes long on a slow network.

@@ -15,7 +15,6 @@ use forebay_proto::{
     mvccpb::Event,
 };
 use futures::future::BoxFuture;
-use prost::Message as _;
 use tokio::{
     sync::watch,
     time::{self, Instant, MissedTickBehavior},
@@ -32,6 +31,7 @@ use super::{
 use crate::{
     mirror::{
         config::MirrorConfig,
+        fragments::fragments,
         reads::quorum_read_request::ReadCheck,
         state::{MirrorState, ServingMirror},
         upstream_watch::{OPEN_MAX, UNFRAGMENTED_MAX, compacted_revision, open, request_progress, watcher},
@@ -60,9 +60,6 @@ const LIST_BYTES_PER_SECOND: u64 = 20 << 20;
 /// Pause between two streams. It doubles each time, up to `REOPEN_PAUSE_MAX`, until a stream delivers something.
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Most bytes in several revisions that are applied together. Watchers get them in one response, and many clients
-/// accept only 4 MiB.
-const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Label in metrics for a stream that counted as dead.
 const STALLED: &str = "stalled";
 /// Label in metrics for a stream that the gateway's token did not allow.
@@ -212,13 +209,19 @@ impl WatchTail<'_> {
             let ended = tokio::select! {
                 rollback = next_rollback(&mut rollbacks) => Err(FeedError::Rollback(rollback).into()),
                 reply = replies.next() => match reply {
-                    Ok(ResponsePart::Message(message)) => self.receive(&mut protocol, message, &mut progress_requested),
+                    Ok(ResponsePart::Message(message)) => fragments(message).try_for_each(|fragment| {
+                        let (response, _) = fragment.ok_or(FeedError::Fault(ProtocolViolation::Malformed))?;
+                        self.receive(&mut protocol, response, &mut progress_requested)
+                    }),
                     Ok(ResponsePart::End(trailers)) => {
-                        tracing::debug!(status = %response::status(&trailers), "the upstream ended the watch");
+                        let status = response::status(&trailers);
+                        tracing::debug!(%status, "the upstream ended the watch");
+                        // gRPC sends no message above 2 GiB.
+                        self.wants_fragments |= status.code() == Code::ResourceExhausted;
                         Err(StreamEnd::Reopen("ended"))
                     }
                     Err(_) => {
-                        self.wants_fragments |= replies.is_oversized();
+                        self.wants_fragments |= replies.oversized_len().is_some();
                         Err(StreamEnd::Reopen("broken"))
                     }
                 },
@@ -304,11 +307,9 @@ impl WatchTail<'_> {
     fn receive(
         &mut self,
         protocol: &mut WatchProtocol,
-        message: Bytes,
+        response: WatchResponse,
         progress_requested: &mut bool,
     ) -> Result<(), StreamEnd> {
-        let malformed = |_| FeedError::Fault(ProtocolViolation::Malformed);
-        let response = WatchResponse::decode(message).map_err(malformed)?;
         if !response.events.is_empty() {
             self.last_event_at = Instant::now();
         }
@@ -329,21 +330,14 @@ impl WatchTail<'_> {
             }
             Err(WatchError::Fault(fault)) => return Err(FeedError::Fault(fault).into()),
         };
-        let mut batches: Vec<(Vec<Event>, usize)> = Vec::new();
+        let mut events: Vec<Event> = Vec::new();
         let mut quiet_until = None;
         let mut last = 0;
         for step in steps {
             match step {
                 MirrorChange::Apply(revision, changes) => {
                     last = revision;
-                    let bytes: usize = changes.iter().map(Event::encoded_len).sum();
-                    match batches.last_mut().filter(|(_, size)| size + bytes <= BATCH_BYTES_MAX) {
-                        Some((events, size)) => {
-                            events.extend(changes);
-                            *size += bytes;
-                        }
-                        None => batches.push((changes, bytes)),
-                    }
+                    events.extend(changes);
                 }
                 MirrorChange::Advance(revision) => {
                     last = revision;
@@ -353,7 +347,7 @@ impl WatchTail<'_> {
         }
         // Do this before readers can see the revision. A round that begins afterwards must not return an older one.
         self.state.rollback_detector.watched(last);
-        for (events, _) in batches {
+        if !events.is_empty() {
             self.mirror.apply(&events).map_err(FeedError::Desync)?;
         }
         if let Some(revision) = quiet_until {

@@ -12,7 +12,7 @@
 //! catch-up that must return its permit, or returns it because its client does not read, closes its watch and opens it
 //! again later. So no past events stay in flow-control windows and buffers for clients that do not read.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use forebay_edge::listener::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT};
 use forebay_keyspace::watch::{Events, FeedItem, FeedRequest};
@@ -21,23 +21,24 @@ use forebay_proto::{
     mvccpb::Event,
 };
 use futures::stream::{BoxStream, StreamExt as _};
-use prost::Message as _;
 use tokio::{
     sync::mpsc,
     task::JoinSet,
     time::{self, Instant},
 };
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
 
 use crate::{
     mirror::{
         feed::watch_protocol::{has_reliable_progress, split_unfinished},
+        fragments::fragments,
         metrics::OpenWatches,
         state::MirrorState,
         upstream_watch::{UNFRAGMENTED_MAX, WatchRequestSender, open, request_progress},
     },
     own_calls::identity::CallerIdentity,
-    response::{ResponsePart, ResponseReader},
+    response::{self, ResponsePart, ResponseReader},
 };
 
 /// Pause between two progress requests. A member does not answer them while a watcher lags.
@@ -75,6 +76,7 @@ pub(super) fn catch_up(
         prepaid: None,
         request: WatchCreateRequest { fragment: false, watch_id: 0, ..wanted.request },
         open: None,
+        received: VecDeque::new(),
         attempts: 0,
     };
     let (sender, fed) = mpsc::channel(1);
@@ -93,9 +95,11 @@ struct PrivateWatch {
     identity: CallerIdentity,
     memory: RequestMemory,
     prepaid: Option<ReservedMemory>,
-    /// Starts at the first revision that was not delivered yet.
+    /// Starts at the first revision that was not received yet.
     request: WatchCreateRequest,
     open: Option<OpenStream>,
+    /// The rest of a long message. It outlasts the stream, because the upstream would send all of it again.
+    received: VecDeque<ReceiveOutcome>,
     /// Attempts since something was delivered.
     attempts: u32,
     requests_progress: bool,
@@ -160,6 +164,12 @@ impl PrivateWatch {
     async fn run(mut self, state: &MirrorState, sender: mpsc::Sender<(FeedItem, MemoryPermit)>) {
         let mut is_long = false;
         while self.attempts < ATTEMPTS_MAX {
+            while let Some(received) = self.received.pop_front() {
+                let ReceiveOutcome::Fed(fed, memory_permit, _) = received else { return };
+                if sender.send((fed, memory_permit)).await.is_err() {
+                    return;
+                }
+            }
             if self.attempts > 0 {
                 time::sleep(REOPEN_PAUSE).await;
             }
@@ -231,6 +241,9 @@ impl PrivateWatch {
     /// Returns the next thing to deliver. Dropping this future loses nothing that was received.
     async fn receive(&mut self) -> ReceiveOutcome {
         while let Some(open) = &mut self.open {
+            if let Some(received) = self.received.pop_front() {
+                return received;
+            }
             let len = tokio::select! {
                 len = open.replies.next_len() => len,
                 () = time::sleep_until(open.progress_request_at), if self.requests_progress => {
@@ -241,7 +254,8 @@ impl PrivateWatch {
             };
             let Ok(len) = len else { break };
             if open.incoming_permit.is_none() {
-                let reserved = match self.request.fragment || len <= UNFRAGMENTED_MAX {
+                // Several catch-ups run at once, so each gets a part of the mirror's limit.
+                let reserved = match self.request.fragment || len <= UNFRAGMENTED_MAX / 4 {
                     true => reserve_memory(&mut self.prepaid, &self.memory, len),
                     false => Err(MemoryExhausted),
                 };
@@ -256,13 +270,22 @@ impl PrivateWatch {
                     Err(MemoryExhausted) => return ReceiveOutcome::Full(2 * open.bytes + len),
                 }
             }
-            let Ok(ResponsePart::Message(message)) = open.replies.next().await else { break };
+            let message = match open.replies.next().await {
+                Ok(ResponsePart::Message(message)) => message,
+                Ok(ResponsePart::End(trailers)) => {
+                    // gRPC sends no message above 2 GiB.
+                    self.request.fragment |= response::status(&trailers).code() == Code::ResourceExhausted;
+                    break;
+                }
+                Err(_) => break,
+            };
             let memory_permit = open.incoming_permit.take().unwrap_or_default();
-            let bytes = message.len();
-            let Ok(response) = WatchResponse::decode(message) else { return ReceiveOutcome::Refused };
-            if let Some(received) = self.take(response, bytes, memory_permit) {
-                self.prepaid = None;
-                return received;
+            for fragment in fragments(message) {
+                let Some((response, bytes)) = fragment else { return ReceiveOutcome::Refused };
+                if let Some(received) = self.take(response, bytes, memory_permit.clone()) {
+                    self.prepaid = None;
+                    self.received.push_back(received);
+                }
             }
         }
         ReceiveOutcome::Broken

@@ -56,8 +56,8 @@ pub(crate) async fn leader_report(endpoint: &Arc<Endpoint>) -> LeaderReport {
 
 /// Returns true if a call that cannot be repeated may be sent to a member without waiting for a leader check.
 ///
-/// A distant member's confirmation is old when it arrives. If the member has just answered a call, the check runs beside
-/// this one, so that the calls of a busy gateway do not take twice as long.
+/// A distant member's confirmation is old when it arrives. If the member has just answered a call, the check runs
+/// beside this one, so that the calls of a busy gateway do not take twice as long.
 pub(crate) fn may_send_unchecked(endpoint: &Arc<Endpoint>) -> bool {
     if endpoint.liveness.has_recent_leader() {
         return true;

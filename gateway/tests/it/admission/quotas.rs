@@ -238,13 +238,17 @@ async fn a_count_that_hangs_does_not_hold_up_other_writes() {
     let gateway = gateway(&TxnStore::default(), objects(100_000, ""));
     let mut hanging = request(PUT, put_of("/q/a").encode_to_vec());
     hanging.headers_mut().insert("token", HANGS.parse().unwrap());
-    let other = async {
-        time::sleep(Duration::from_millis(1)).await;
-        time::timeout(Duration::from_millis(200), put(&gateway, "/q/b")).await.expect("it counts on its own")
-    };
     let api = gateway.api();
-    let (hanging, other) = tokio::join!(call(&api, hanging), other);
-    assert_eq!((hanging.status().0, other.status().0), (8, 0));
+    let other = async |token: Option<&str>, after_ms| {
+        time::sleep(Duration::from_millis(after_ms)).await;
+        let mut put = request(PUT, put_of("/q/b").encode_to_vec());
+        if let Some(token) = token {
+            put.headers_mut().insert("token", token.parse().unwrap());
+        }
+        time::timeout(Duration::from_millis(200), call(&api, put)).await.expect("it counts on its own").status().0
+    };
+    let (hanging, anonymous, alice) = tokio::join!(call(&api, hanging), other(None, 1), other(Some("alice"), 500));
+    assert_eq!((hanging.status().0, anonymous, alice), (8, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,7 +19,7 @@ async fn the_upstream_is_asked_for_fragments_only_for_a_very_long_response() {
     let setup = Setup::over(etcd, without_past()).await;
     let mut from_the_past = setup.watch(None).await;
     from_the_past.create(all_from(2)).await;
-    assert_eq!(from_the_past.next().await.events.len(), 30_000);
+    assert_eq!(from_the_past.next().await.events.len(), 30_000, "one revision is one response");
     drop(from_the_past);
     assert_eq!(setup.etcd.fragments(), [false, false], "the mirror's watch, and the catch-up");
 
@@ -61,6 +61,35 @@ async fn a_page_of_large_values_after_small_ones_is_read_again_in_parts() {
     assert_eq!(setup.etcd.keys_read(), 120 + (120 - 16), "the second page was too long, and no other");
     let count = pb::RangeRequest { range_end: "c".into(), count_only: true, ..get("a") };
     assert_eq!((setup.range(&count, None).await.unwrap().count, setup.served("hit")), (120, 1.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_that_is_a_little_too_long_adds_few_calls() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..1200).map(|number| format!("a/{number}")), "v");
+    etcd.put_all((0..8000).map(|number| format!("b/{number}")), &"v".repeat(5000));
+    let setup = Setup::over(etcd, without_past()).await;
+    assert!(setup.etcd.keys_read() > 9200 && setup.etcd.calls("Range") < 40, "{}", setup.etcd.calls("Range"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_client_gets_past_events_in_small_responses_from_one_upstream_response() {
+    let etcd = FakeEtcd::new();
+    for _ in 0..40 {
+        etcd.put("k", &"v".repeat(MIB / 4));
+    }
+    let setup = Setup::over(etcd, without_past()).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(2)).await;
+    let mut revisions = Vec::new();
+    while revisions.len() < 40 {
+        sleep(Duration::from_secs(1)).await;
+        let response = stream.next().await;
+        assert!(response.encoded_len() < 4 * MIB, "{} events", response.events.len());
+        revisions.extend(response.events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision));
+    }
+    assert!(revisions.into_iter().eq(2..42));
+    assert!(setup.etcd.calls("Watch") <= 3, "{}", setup.etcd.calls("Watch"));
 }
 
 #[tokio::test(start_paused = true)]
