@@ -54,7 +54,9 @@ fn open(chromium: &PathBuf, url: &str, size: &str) -> anyhow::Result<(String, Ve
         .output()?;
     ensure!(output.status.success(), "{url}: {}", String::from_utf8_lossy(&output.stderr));
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    let complaints = said.lines().filter(|line| line.contains("CONSOLE")).map(str::to_owned).collect();
+    // The browser's own pages log here too, for example that the network is slow.
+    let is_complaint = |line: &&str| line.contains("CONSOLE") && !line.contains(", source: chrome://");
+    let complaints = said.lines().filter(is_complaint).map(str::to_owned).collect();
     Ok((String::from_utf8(output.stdout)?, complaints))
 }
 
