@@ -75,8 +75,9 @@ impl ErrorShape {
                 let http = http_status(status.code());
                 let reason = quoted(http.canonical_reason().unwrap_or_default());
                 let number = http.as_u16();
+                // etcd 3.5 has no `code` here, but our earlier releases had.
                 format!(
-                    r#"{{"grpc_code":{code},"http_code":{number},"message":{message},"http_status":{reason}{details}}}"#
+                    r#"{{"code":{code},"grpc_code":{code},"http_code":{number},"message":{message},"http_status":{reason}{details}}}"#
                 )
             }
         };

@@ -79,7 +79,7 @@ async fn errors_take_the_shape_of_older_releases_on_request() {
     assert_eq!(answer.status, 403);
     assert_eq!(
         answer.body,
-        "{\"error\":{\"grpc_code\":7,\"http_code\":403,\"message\":\"etcdserver: permission denied\",\"http_status\":\"Forbidden\"}}\n"
+        "{\"error\":{\"code\":7,\"grpc_code\":7,\"http_code\":403,\"message\":\"etcdserver: permission denied\",\"http_status\":\"Forbidden\"}}\n"
     );
     let answer = ask(&front, get("/v3/kv/range")).await;
     assert_eq!((answer.status.as_u16(), answer.body.as_str()), (405, "Method Not Allowed\n"));
