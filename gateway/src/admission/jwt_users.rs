@@ -33,7 +33,7 @@ const RESULTS_MAX: u64 = 10_000;
 
 pub(super) struct JwtUsers {
     caller: UpstreamCaller,
-    /// Whether a token is genuine. Calls that arrive together share one check.
+    /// The result for each token: true if it is genuine. Calls that arrive together share one check.
     results: Cache<TokenId, Arc<OnceCell<bool>>>,
     checks: DefaultDirectRateLimiter,
 }

@@ -43,6 +43,6 @@ impl Default for PoolConfig {
     }
 }
 
-/// Receive window of a new stream. This is the most that the gateway holds for a client that does not read. A list of
+/// Receive window of a new stream. This is the most that the gateway holds for a client that never reads. A list of
 /// five hundred objects fits. `forward::receive_window` widens it for long responses of distant members.
 pub(super) const STREAM_WINDOW: u32 = 256 << 10;
