@@ -42,19 +42,21 @@ impl HttpState {
 
     /// Handles a request under `/v3/`.
     pub(super) async fn json(&self, path: &str, request: Request) -> Response {
-        let shape = self.probes.error_shape();
+        let error = |status: &Status| self.probes.error_shape().unary(status);
         match Route::find(path) {
-            None => shape.unknown_route(),
-            Some(_) if request.method() != Method::POST || is_overridden(request.headers()) => shape.wrong_method(),
+            None => error(&Status::not_found("Not Found")),
+            Some(_) if request.method() != Method::POST || is_overridden(request.headers()) => {
+                error(&Status::unimplemented("Method Not Allowed"))
+            }
             Some(route) if route.server_streaming() => match self.stream(route, request).await {
                 Ok(response) => response,
-                Err(status) => shape.unary(&status),
+                Err(status) => error(&status),
             },
             Some(route) => {
                 let takes_trailers = takes_trailers(&request);
                 let (response, end) = match self.unary(route, request).await {
                     Ok(answered) => answered,
-                    Err(status) => (shape.unary(&status), status),
+                    Err(status) => (error(&status), status),
                 };
                 if takes_trailers { with_trailers(response, &end) } else { response }
             }

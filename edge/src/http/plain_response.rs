@@ -15,7 +15,7 @@ pub enum ErrorShape {
     /// `{"code":3,"message":"..."}`, as in etcd 3.6 and newer.
     #[default]
     Current,
-    /// `{"error":"...","code":3,"message":"..."}`, as in etcd 3.5. Errors about the path are plain text.
+    /// `{"error":"...","code":3,"message":"..."}`, as in etcd 3.5.
     Legacy,
 }
 
@@ -89,22 +89,6 @@ impl ErrorShape {
         let mut response = with_type(http_status(status.code()), "application/json", self.line(status));
         set_retry_after(&mut response, status);
         response
-    }
-
-    /// The response for a path under `/v3/` that is not an API method.
-    pub(super) fn unknown_route(self) -> Response {
-        match self {
-            ErrorShape::Current => self.unary(&Status::not_found("Not Found")),
-            ErrorShape::Legacy => plain_error(StatusCode::NOT_FOUND, "Not Found"),
-        }
-    }
-
-    /// The response for a request under `/v3/` that did not use `POST`.
-    pub(super) fn wrong_method(self) -> Response {
-        match self {
-            ErrorShape::Current => self.unary(&Status::unimplemented("Method Not Allowed")),
-            ErrorShape::Legacy => plain_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
-        }
     }
 }
 

@@ -82,9 +82,11 @@ async fn errors_take_the_shape_of_older_releases_on_request() {
         "{\"error\":{\"code\":7,\"grpc_code\":7,\"http_code\":403,\"message\":\"etcdserver: permission denied\",\"http_status\":\"Forbidden\"}}\n"
     );
     let answer = ask(&front, get("/v3/kv/range")).await;
-    assert_eq!((answer.status.as_u16(), answer.body.as_str()), (405, "Method Not Allowed\n"));
+    let body = r#"{"error":"Method Not Allowed","code":12,"message":"Method Not Allowed"}"#;
+    assert_eq!((answer.status.as_u16(), answer.body.as_str()), (501, body));
     let answer = ask(&front, post("/v3/nothing", "{}")).await;
-    assert_eq!((answer.status.as_u16(), answer.body.as_str()), (404, "Not Found\n"));
+    let body = r#"{"error":"Not Found","code":5,"message":"Not Found"}"#;
+    assert_eq!((answer.status.as_u16(), answer.body.as_str()), (404, body));
 }
 
 #[tokio::test]
