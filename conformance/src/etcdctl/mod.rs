@@ -4,21 +4,23 @@
 //! depend on the run. [`masks`] lists these parts. [`twins`] compares `forebay ctl` with etcdctl.
 
 use std::{
+    collections::BTreeMap,
     io::{BufRead as _, BufReader, Read as _, Write as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::mpsc,
+    sync::{LazyLock, mpsc},
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::sync::OnceCell;
 
 use crate::{
     outcome::{Names, Step},
     peers::{self, Release},
-    runner::{TargetPair, judge},
+    runner::judge,
     session::Session,
     target::{Target, TargetKind},
 };
@@ -34,17 +36,20 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Runs the script with the etcdctl of a release. Returns the text of every difference.
 pub async fn check(kind: TargetKind, release: Release) -> anyhow::Result<Vec<String>> {
+    // The reference's record is made once, for all targets.
+    static REFERENCES: LazyLock<BTreeMap<Release, OnceCell<Vec<Step>>>> =
+        LazyLock::new(|| Release::ALL.map(|release| (release, OnceCell::new())).into());
+    let reference = REFERENCES[&release].get_or_try_init(|| record(TargetKind::REFERENCE, release));
+    let (theirs, ours) = tokio::join!(reference, record(kind, release));
+    Ok(judge(kind, &format!("etcdctl {release}"), theirs?, &ours?))
+}
+
+/// Runs the script on a new target.
+async fn record(kind: TargetKind, release: Release) -> anyhow::Result<Vec<Step>> {
     let etcdctl = release.etcdctl().context(peers::INSTALL)?;
-    let TargetPair { reference, target } = TargetPair::start(kind, &[]).await?;
-    let one = |(target, session): (Target, Session)| {
-        let (etcdctl, lines) = (etcdctl.clone(), script(release));
-        tokio::task::spawn_blocking(move || {
-            let runner = Runner::new(&etcdctl, &target, session.names)?;
-            runner.run(&lines)
-        })
-    };
-    let (theirs, ours) = tokio::join!(one(reference), one(target));
-    Ok(judge(kind, &format!("etcdctl {release}"), &theirs??, &ours??))
+    let target = Target::start(kind, &[]).await?;
+    let names = Session::open(&target).await?.names;
+    tokio::task::spawn_blocking(move || Runner::new(&etcdctl, &target, names)?.run(&script(release))).await?
 }
 
 /// Removes the parts of a text that depend on the run. The last argument masks all numbers.

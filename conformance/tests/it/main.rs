@@ -57,6 +57,11 @@ use forebay_loadtest::check::Report;
 
 fn main() -> ExitCode {
     harness::run(&[
+        // These have the longest tests. If those began last, the other core would be idle meanwhile.
+        scripts::TESTS,
+        faults::TESTS,
+        crash::TESTS,
+        // The others, in alphabetical order.
         advisories::TESTS,
         auth::TESTS,
         bench::TESTS,
@@ -66,14 +71,12 @@ fn main() -> ExitCode {
         cluster::TESTS,
         console::TESTS,
         corruption::TESTS,
-        crash::TESTS,
         ctl::TESTS,
         damage::TESTS,
         doctor::TESTS,
         doctor::full::TESTS,
         doctor::slow::TESTS,
         etcdctl::TESTS,
-        faults::TESTS,
         flaps::TESTS,
         full_disk::TESTS,
         gateways::TESTS,
@@ -93,7 +96,6 @@ fn main() -> ExitCode {
         packaging::TESTS,
         programs::TESTS,
         promises::TESTS,
-        scripts::TESTS,
         specs::TESTS,
         swap::TESTS,
         tools::TESTS,

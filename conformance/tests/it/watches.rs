@@ -13,11 +13,11 @@ use crate::{
 };
 
 tests! {
-    Heavy etcd_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
-    Heavy the_server_is_like_etcd = like_the_reference(TargetKind::Server);
-    Heavy the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
-    Heavy the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
-    Heavy the_gateway_without_a_mirror_is_like_etcd =
+    Light etcd_is_like_itself = like_the_reference(TargetKind::Etcd(Release::V3_7));
+    Light the_server_is_like_etcd = like_the_reference(TargetKind::Server);
+    Light the_gateway_over_the_server_is_like_etcd = like_the_reference(TargetKind::GatewayOverServer);
+    Light the_gateway_over_etcd_is_like_etcd = like_the_reference(TargetKind::GatewayOverEtcd(Release::V3_7));
+    Light the_gateway_without_a_mirror_is_like_etcd =
         like_the_reference(TargetKind::PassThroughOverEtcd(Release::V3_7));
 }
 

@@ -26,16 +26,24 @@ fn lock(dir: &TempDir) -> Result<LockedDataDir, LockError> {
     LockedDataDir::lock(Arc::new(OsDisk), &member.join("snap/db"), &member.join("wal"))
 }
 
-/// Locks a directory that was just unlocked, and retries while it is locked. Another test may be starting a process,
-/// which holds the locks between its fork and its exec.
-fn lock_again(dir: &TempDir) -> LockedDataDir {
+/// Retries to take a lock that was just released. Another test may be starting a process, which holds the lock between
+/// its fork and its exec.
+fn retry_lock<T>(try_lock: impl Fn() -> Option<T>) -> T {
     for _ in 0..1000 {
-        match lock(dir) {
-            Err(LockError::Locked { .. }) => std::thread::sleep(Duration::from_millis(1)),
-            locked => return locked.unwrap(),
+        match try_lock() {
+            Some(locked) => return locked,
+            None => std::thread::sleep(Duration::from_millis(1)),
         }
     }
-    panic!("the directory stays locked");
+    panic!("the lock is still held");
+}
+
+/// Locks a directory that was just unlocked.
+fn lock_again(dir: &TempDir) -> LockedDataDir {
+    retry_lock(|| match lock(dir) {
+        Err(LockError::Locked { .. }) => None,
+        locked => Some(locked.unwrap()),
+    })
 }
 
 fn open_db(locked: &LockedDataDir) -> Db {
@@ -93,19 +101,17 @@ fn a_directory_of_which_one_file_is_in_use_is_refused_and_left_as_it_is() {
     let db = dir.path().join("member/snap/db");
     let by_flock = |path: &Path| {
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
-        file.try_lock().unwrap();
-        file
+        file.try_lock().is_ok().then_some(file)
     };
     let last = segments(&dir).pop().unwrap();
     let before = state(dir.path());
-    type Holder<'a> = &'a dyn Fn(&Path) -> File;
+    type Holder<'a> = &'a dyn Fn(&Path) -> Option<File>;
     let as_etcd: Holder<'_> = &|path| {
         let (file, is_locked) = lock_as_etcd(path);
-        assert!(is_locked);
-        file
+        is_locked.then_some(file)
     };
     for (path, hold) in [(&last, as_etcd), (&last, &by_flock), (&db, &by_flock)] {
-        let held = hold(path);
+        let held = retry_lock(|| hold(path));
         match lock(&dir) {
             Err(LockError::Locked { path: locked }) => assert_eq!(&locked, path),
             other => panic!("{other:?}"),
