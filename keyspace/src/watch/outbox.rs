@@ -107,6 +107,8 @@ struct LongResponse {
     revision: i64,
     /// The size at which a piece ends.
     piece_bytes: usize,
+    /// The most events in a piece, if the watcher accepts fragments.
+    piece_events: Option<usize>,
     events: VecDeque<OwnedEvent>,
     /// The number of events in the piece for which memory was last requested.
     requested: usize,
@@ -126,7 +128,7 @@ impl LongResponse {
             ResponseHead { watch_id: self.id, revision: self.revision, fragment: true, ..ResponseHead::default() }
                 .len(base);
         let mut count = 0;
-        for event in &self.events {
+        for event in self.events.iter().take(self.piece_events.unwrap_or(usize::MAX)) {
             let larger = size + event.borrowed().len();
             if count > 0 && larger >= self.piece_bytes {
                 break;
@@ -259,6 +261,7 @@ impl Outbox {
             id: head.watch_id,
             revision: head.revision,
             piece_bytes,
+            piece_events: fragment.then_some(usize::MAX),
             events,
             requested: 0,
             is_allowed: false,
@@ -289,6 +292,13 @@ impl Outbox {
         let piece = long.events.range(..long.requested);
         long.is_allowed = !piece.clone().any(|event| event.borrowed().is_cold());
         (!long.is_allowed).then(|| piece.cloned().collect())
+    }
+
+    /// Halves the next pieces of the long response. Returns false if the piece cannot be divided.
+    pub(super) fn halve_pieces(&mut self) -> bool {
+        let Some(long) = self.long.as_mut().filter(|long| long.requested > 1) else { return false };
+        long.piece_events = long.piece_events.map(|_| long.requested / 2);
+        long.piece_events.is_some()
     }
 
     /// Takes back the events of [`Outbox::allow_long`], with their values.

@@ -40,9 +40,12 @@ impl WatchStream {
         }
     }
 
-    /// Call it when the long message that `StreamPoll::Long` has announced cannot be written. Its watcher is cancelled.
+    /// Call it when the long message that `StreamPoll::Long` has announced is too large. A watcher that accepts
+    /// fragments gets smaller ones. Any other watcher is cancelled.
     pub fn refuse_long(&mut self, error: ValueError) {
-        self.drop_long(LoadFailure::Value(error));
+        if !self.outbox.halve_pieces() {
+            self.drop_long(LoadFailure::Value(error));
+        }
     }
 
     /// Drops the long message. Its watcher ends, unless it can get the same events in another way.

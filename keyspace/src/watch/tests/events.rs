@@ -250,6 +250,32 @@ fn a_fragment_holds_at_least_one_event_and_a_single_event_is_whole() {
 }
 
 #[test]
+fn fragments_get_smaller_until_they_fit_into_memory() {
+    let shown = |fragment, limit| {
+        let world = World::new();
+        let mut client = world.open();
+        client.watch(WatchCreateRequest { fragment, ..on_all() });
+        world.txn(&[large("a"), large("b")]);
+        let mut out = BytesMut::new();
+        loop {
+            match client.stream.poll(&BASE, &mut out, 1 << 20) {
+                StreamPoll::Long(needed) if needed > limit => {
+                    client.stream.refuse_long(crate::cold::ValueError::NoMemory { needed, limit });
+                }
+                StreamPoll::Long(_) => client.stream.allow_long_blocking(),
+                StreamPoll::Idle => return decode(out).iter().map(show).collect::<Vec<_>>(),
+                _ => {}
+            }
+        }
+    };
+    assert_eq!(shown(true, 500_000), ["0@2 a=200000B@2 b=200000B@2"]);
+    assert_eq!(shown(true, 300_000), ["0@2 fragment a=200000B@2", "0@2 b=200000B@2"]);
+    for ended in [shown(false, 300_000), shown(true, 100_000)] {
+        assert!(matches!(&ended[..], [only] if only.starts_with("0@2 canceled")), "{ended:?}");
+    }
+}
+
+#[test]
 fn caught_up_responses_are_fragmented_too() {
     let world = World::new();
     for key in ["a", "b", "c"] {
