@@ -143,8 +143,9 @@ fn forwarded_host(request: &Request) -> Option<HeaderValue> {
 
 /// The addresses in the request's `X-Forwarded-For`, followed by the address of the client.
 fn forwarded_for(request: &Request) -> Option<HeaderValue> {
-    let given = request.headers().get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
-    let mut addresses: Vec<String> = given.map(str::to_owned).collect();
+    // A proxy may have appended an address to a field with other bytes, so such a field must not be dropped.
+    let given = request.headers().get_all(FORWARDED_FOR).iter();
+    let mut addresses: Vec<String> = given.map(|value| value.as_bytes().escape_ascii().to_string()).collect();
     if let Some(peer) = request.extensions().get::<Peer>() {
         addresses.push(peer.address.ip().to_string());
     }

@@ -30,6 +30,9 @@ use crate::{
 /// The metadata key in which a gateway sends the client's name to the next gateway, which must trust it.
 pub(crate) const CLIENT: HeaderName = HeaderName::from_static("forebay-client");
 
+/// The metadata key to which each proxy appends the address of its own client.
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
 /// The metadata key of the admin token. It is not forwarded.
 const ADMIN_TOKEN: HeaderName = HeaderName::from_static("forebay-admin-token");
 /// The part of a `user-agent` that is used. A client can send any text, and a longer one does not identify it better.
@@ -79,6 +82,24 @@ impl IdentityRules {
     fn trusts(&self, peer: Option<IpAddr>) -> bool {
         peer.is_some_and(|peer| self.trusted.iter().any(|network| network.contains(peer)))
     }
+
+    /// The client's name in the metadata of a trusted peer.
+    fn name_in<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
+        let key = self.metadata_key();
+        if key != FORWARDED_FOR {
+            return headers.get(key)?.to_str().ok();
+        }
+        // The client is the last address that is not a trusted peer. It may have written all earlier ones itself.
+        let fields = headers.get_all(key).into_iter().rev();
+        let mut client = None;
+        for address in fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b',')) {
+            client = str::from_utf8(address.trim_ascii()).ok();
+            if !self.trusts(client.and_then(|address| address.parse().ok())) {
+                break;
+            }
+        }
+        client
+    }
 }
 
 impl Identities {
@@ -109,8 +130,7 @@ impl Identities {
         let metadata = if !is_named {
             None
         } else if identity_rules.trusts(peer) {
-            let presented = request.headers().get(identity_rules.metadata.as_ref().unwrap_or(&CLIENT));
-            presented.and_then(|value| value.to_str().ok()).map(Arc::from)
+            identity_rules.name_in(request.headers()).map(Arc::from)
         } else {
             request.headers_mut().remove(CLIENT);
             if let Some(key) = &identity_rules.metadata {
@@ -199,6 +219,27 @@ mod tests {
         assert_eq!(identities.identify(&mut stranger, &identity_rules, None).0.metadata, None);
         let left: Vec<_> = stranger.headers().keys().map(HeaderName::as_str).collect();
         assert_eq!(left, ["token"], "what a stranger says about himself goes no further");
+    }
+
+    #[test]
+    fn a_client_cannot_choose_its_address_in_x_forwarded_for() {
+        let identity_rules = IdentityRules::new(&Policy {
+            identity: vec![IdentitySource::Metadata("x-forwarded-for".into())],
+            trusted_peers: vec!["10.0.0.0/8".parse().unwrap()],
+            ..Policy::builtin()
+        });
+        for (fields, client) in [
+            (&["192.0.2.1"][..], "192.0.2.1"),
+            // A second proxy, or the JSON API, has added the first proxy.
+            (&["192.0.2.1, 10.1.2.3"], "192.0.2.1"),
+            (&["invented, 10.0.0.9,192.0.2.1"], "192.0.2.1"),
+            (&["inventé", "2001:db8::1, 10.1.2.3"], "2001:db8::1"),
+            (&["10.0.0.7, 10.1.2.3"], "10.0.0.7"),
+        ] {
+            let fields: Vec<_> = fields.iter().map(|field| ("x-forwarded-for", *field)).collect();
+            let (found, _) = Identities::new().identify(&mut head("10.1.2.3:1", &fields), &identity_rules, None);
+            assert_eq!(found.metadata.as_deref(), Some(client), "{fields:?}");
+        }
     }
 
     #[test]
