@@ -68,6 +68,8 @@ const BEHIND_LONGEST: Duration = Duration::from_secs(240);
 const VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
 /// After this many failures of the file in a row, the mirror does without one.
 const FILE_FAILURES_MAX: u32 = 2;
+/// How often the log says that the upstream keeps failing the mirror's requests.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long watch streams stay open while the mirror is built again.
 const ORPHANED_MAX: Duration = Duration::from_secs(5);
 
@@ -121,16 +123,28 @@ impl MirrorFeed {
         if let Err(error) = self.open_dir().await {
             tracing::warn!(%error, dir = ?self.config.dir, "cannot load the mirror from its file");
         }
-        let (mut pause, mut last_reason) = (PAUSE, "");
+        let (mut pause, mut last_reason, mut warned_at) = (PAUSE, "", Instant::now());
         loop {
             let began = Instant::now();
             let (listed, end) = self.session().await;
             self.state.suspend();
             self.state.metrics.rebuild(end.reason());
             let is_repeated = std::mem::replace(&mut last_reason, end.reason()) == end.reason() && !listed;
-            match is_repeated || matches!(end, FeedError::Unreachable(_)) {
-                true => tracing::debug!(reason = %end, "the mirror cannot be built yet"),
-                false => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
+            let warns = match end {
+                // The pool logs an outage. It does not notice an upstream that is healthy and fails every list.
+                FeedError::Unreachable(_) => {
+                    is_repeated
+                        && warned_at.elapsed() >= WARNING_INTERVAL
+                        && self.state.caller.upstream().is_connected()
+                }
+                _ => !is_repeated,
+            };
+            if warns || !is_repeated {
+                warned_at = Instant::now();
+            }
+            match warns {
+                true => tracing::warn!(reason = %end, "the mirror serves no requests until it is rebuilt"),
+                false => tracing::debug!(reason = %end, "the mirror cannot be built yet"),
             }
             match &end {
                 FeedError::Rollback(_) => {
