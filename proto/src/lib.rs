@@ -69,7 +69,7 @@ pub mod tap;
 
 pub use error::Error;
 pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part};
-pub use range::{KeyRange, prefix_end};
+pub use range::{KeyRange, key_after, prefix_end};
 
 /// The encoded `FileDescriptorSet` of all files, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");

@@ -94,6 +94,11 @@ pub fn prefix_end(prefix: impl AsRef<[u8]>) -> Bytes {
     end.into()
 }
 
+/// Returns the smallest key that is greater than `key`. The next page of a list begins there.
+pub fn key_after(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ use forebay_proto::{
         DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, kv_client::KvClient,
         request_op::Request,
     },
+    key_after,
     mvccpb::{Event, KeyValue, event::EventType},
     prefix_end,
 };
@@ -127,7 +128,7 @@ impl Mirror {
                 self.copied(&mut progress);
             }
             match last {
-                Some(last) if page.more => ask.key = [&last[..], b"\0"].concat().into(),
+                Some(last) if page.more => ask.key = key_after(&last),
                 _ => return Ok(ask.revision),
             }
         }

@@ -1,7 +1,7 @@
 //! A set of keys, stored as ranges.
 
 use bytes::Bytes;
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, key_after};
 
 /// A set of keys: ascending ranges that neither overlap nor touch.
 ///
@@ -76,15 +76,10 @@ impl KeySpan {
         let end = match range {
             KeyRange::Range(from, to) if from < to => Some(Bytes::copy_from_slice(to)),
             KeyRange::From(_) => None,
-            KeyRange::Key(_) | KeyRange::Range(..) => Some(next(&start)),
+            KeyRange::Key(_) | KeyRange::Range(..) => Some(key_after(&start)),
         };
         KeySpan { start, end }
     }
-}
-
-/// The smallest key greater than `key`.
-fn next(key: &[u8]) -> Bytes {
-    [key, b"\0"].concat().into()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use forebay_keyspace::Version;
 use forebay_proto::{
     Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
+    key_after,
     methods::RANGE,
 };
 use tonic::Status;
@@ -79,7 +80,7 @@ impl Admission {
                 Some(_) if keys_read >= KEYS_MAX => {
                     return Err(Status::resource_exhausted(format!("there are more than {KEYS_MAX} keys")));
                 }
-                Some(last) if page.more => key = [&last.key[..], b"\0"].concat().into(),
+                Some(last) if page.more => key = key_after(&last.key),
                 _ => return Ok(()),
             }
         }

@@ -8,6 +8,7 @@ use forebay_policies::{Mode, Policy, Quota, prefix};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
+    key_after,
     methods::RANGE,
 };
 use futures::future::join_all;
@@ -145,7 +146,7 @@ impl AdmissionState {
                     }
                 }
                 // The key lies directly under the quota's prefix, in no folder.
-                _ => [&first.key[..], b"\0"].concat().into(),
+                _ => key_after(&first.key),
             };
         }
         Ok(())

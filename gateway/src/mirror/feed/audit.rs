@@ -14,6 +14,7 @@ use forebay_keyspace::{
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse},
+    key_after,
     methods::RANGE,
     mvccpb::KeyValue,
 };
@@ -68,7 +69,7 @@ pub(super) async fn audit(
         Ok((AuditResult::Skipped, _)) | Err(_) => return (AuditResult::Skipped, cursor),
         Ok(compared) => compared,
     };
-    let last = upstream_page.kvs.last().map(|kv| [&kv.key[..], b"\0"].concat().into());
+    let last = upstream_page.kvs.last().map(|kv| key_after(&kv.key));
     let next = match (upstream_page.more, last) {
         (true, Some(next)) => Some(next),
         // Continue with the next mirrored range, or start again with the first.

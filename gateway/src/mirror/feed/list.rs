@@ -8,6 +8,7 @@ use forebay_keyspace::mirror::{MirrorLoader, Ranges};
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse},
+    key_after,
     methods::RANGE,
     mvccpb::KeyValue,
 };
@@ -93,7 +94,7 @@ impl Lister<'_> {
                     let chunk = RangeStreamResponse::decode(message).map_err(unreadable)?;
                     let kvs = chunk.range_response.unwrap_or_default().kvs;
                     self.add(&kvs).await?;
-                    key = kvs.last().map_or(key, key_after);
+                    key = kvs.last().map_or(key, |last| key_after(&last.key));
                 }
                 Ok(ResponsePart::End(trailers)) => {
                     let status = response::status(&trailers);
@@ -123,7 +124,7 @@ impl Lister<'_> {
             };
             self.add(&page.kvs).await?;
             let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
-            key = key_after(last);
+            key = key_after(&last.key);
             let bytes: u64 = page.kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum();
             let each = bytes.div_ceil(page.kvs.len() as u64).max(1);
             let fitting = i64::try_from(PAGE_BYTES / each).unwrap_or(i64::MAX);
@@ -181,10 +182,6 @@ impl Lister<'_> {
         }
         if self.load.bytes() > self.max_bytes { Err(FeedError::TooLarge) } else { Ok(()) }
     }
-}
-
-fn key_after(kv: &KeyValue) -> Bytes {
-    [&kv.key[..], b"\0"].concat().into()
 }
 
 fn interrupted(failure: CallFailure) -> Status {

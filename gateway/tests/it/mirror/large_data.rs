@@ -64,6 +64,18 @@ async fn a_page_of_large_values_after_small_ones_is_read_again_in_parts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_streamed_list_continues_in_pages_after_a_message_that_is_too_long() {
+    let etcd = FakeEtcd::new();
+    etcd.stream_ranges(40);
+    etcd.put_all((0..80).map(|number| format!("a/{number}")), "v");
+    etcd.put_all((0..40).map(|number| format!("b/{number}")), &"v".repeat(MIB));
+    let setup = Setup::over(etcd, without_past()).await;
+    assert_eq!((setup.etcd.calls("RangeStream"), setup.etcd.keys_read()), (1, 40), "only the rest is read in pages");
+    let count = pb::RangeRequest { range_end: "c".into(), count_only: true, ..get("a") };
+    assert_eq!((setup.range(&count, None).await.unwrap().count, setup.served("hit")), (120, 1.0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_page_that_is_a_little_too_long_adds_few_calls() {
     let etcd = FakeEtcd::new();
     etcd.put_all((0..1200).map(|number| format!("a/{number}")), "v");

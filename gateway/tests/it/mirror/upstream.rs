@@ -68,6 +68,8 @@ struct FakeEtcdState {
     is_down: bool,
     calls: HashMap<String, usize>,
     keys_read: usize,
+    /// The keys in each message of a RangeStream; `None` if that method is not implemented.
+    streamed_keys: Option<usize>,
     /// For each watcher so far, whether it asked for fragments.
     fragments: Vec<bool>,
 }
@@ -91,6 +93,7 @@ impl FakeEtcd {
             is_down: false,
             calls: HashMap::new(),
             keys_read: 0,
+            streamed_keys: None,
             fragments: Vec::new(),
         };
         let (held, lists_held, broken, leaderless) = Default::default();
@@ -214,6 +217,10 @@ impl FakeEtcd {
     /// The token that a login of this user would return.
     pub(crate) fn token(&self, user: &str) -> String {
         self.0.state.lock().token(user)
+    }
+
+    pub(crate) fn stream_ranges(&self, keys_per_message: usize) {
+        self.0.state.lock().streamed_keys = Some(keys_per_message);
     }
 
     pub(crate) fn set_max_txn_ops(&self, ops: usize) {
@@ -358,6 +365,18 @@ impl FakeEtcd {
                 self.0.state.lock().keys_read += result.kvs.len();
                 result.encode(&header, &mut message);
                 Ok(grpc::reply(grpc::framed(&message)))
+            }
+            "RangeStream" => {
+                let keys = self.0.state.lock().streamed_keys.ok_or_else(|| Status::unimplemented(&method))?;
+                let (_, range) = grpc::unary::<pb::RangeRequest>(request, 1 << 20).await?;
+                let (state, mut message) = (self.0.state.lock(), bytes::BytesMut::new());
+                state.range(&range, token)?.encode(&state.header(), &mut message);
+                let whole = <pb::RangeResponse as prost::Message>::decode(message).expect("it was just encoded");
+                let messages = whole.kvs.chunks(keys).map(|kvs| {
+                    let range_response = Some(pb::RangeResponse { kvs: kvs.to_vec(), ..Default::default() });
+                    Ok(grpc::encode(&pb::RangeStreamResponse { range_response }))
+                });
+                Ok(grpc::respond(Body::grpc_stream(futures::stream::iter(messages.collect::<Vec<_>>()))))
             }
             "Txn" => {
                 let (_, txn) = grpc::unary::<pb::TxnRequest>(request, MESSAGE_MAX).await?;
