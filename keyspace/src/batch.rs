@@ -1,6 +1,9 @@
 //! Changes of keys, and the batches in which they are published and kept in the history.
 
-use crate::record::{Version, narrow};
+use crate::{
+    record::{Version, narrow},
+    revision::Revision,
+};
 
 /// One change of one key.
 #[derive(Clone, Debug)]
@@ -52,6 +55,11 @@ impl Batch {
             return self.revisions as usize;
         }
         revisions(self.since(from))
+    }
+
+    /// The changes from this one on, which may lie inside a main revision.
+    pub(crate) fn since_change(&self, from: Revision) -> &[Change] {
+        &self.changes[self.changes.partition_point(|change| change.version.revision() < from)..]
     }
 
     /// The changes at main revisions `>= from`.

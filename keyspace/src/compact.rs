@@ -101,11 +101,10 @@ impl Keyspace {
         let mut collected = 0;
         let batches = self.shared.batches(cursor.main, |batch| {
             let goes_on = collected <= limit && batch.first() <= revision;
-            collected += batch.changes.iter().filter(|change| change.version.revision() >= cursor).count();
+            collected += batch.since_change(cursor).len();
             goes_on
         });
-        let changes =
-            batches.iter().flat_map(|batch| &batch.changes).filter(|change| change.version.revision() >= cursor);
+        let changes = batches.iter().flat_map(|batch| batch.since_change(cursor));
         let mut changes = changes.take_while(|change| change.version.mod_revision() <= revision);
         let mut removed = Vec::new();
         for change in changes.by_ref().take(limit) {
