@@ -4,6 +4,9 @@ use std::collections::VecDeque;
 
 use crate::{batch::Change, record::Version, revision::Revision};
 
+/// A chain with this many older versions takes longer to copy than a whole leaf of keys without any.
+const LONG: usize = 1024;
+
 /// The versions of one key, at least one. Older versions stay until they are compacted.
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
@@ -52,6 +55,11 @@ impl Chain {
     /// All versions, oldest first, each with the one that replaced it.
     pub(super) fn versions_with_next(&self) -> impl Iterator<Item = (&Version, Option<&Version>)> {
         self.versions().zip(self.versions().skip(1).map(Some).chain([None]))
+    }
+
+    /// Returns true if a copy of the chain is expensive.
+    pub(super) fn is_long(&self) -> bool {
+        self.older.as_ref().is_some_and(|older| older.len() >= LONG)
     }
 
     /// The version, if there is only one.

@@ -146,12 +146,19 @@ impl Leaf {
             let separator = separator(entries.key(index - 1), version.key());
             return Split { separator, left: None, right: Entries::of([Chain::new(version)].into_iter().collect()) };
         }
-        let at = entries.chains.len() / 2;
+        // Each split copies the chains. So a key with many versions, such as a counter beside a queue, goes to the half
+        // that does not get the new keys.
+        let half = entries.chains.len() / 2;
+        let (at, goes_left) = match entries.chains.iter().position(Chain::is_long) {
+            Some(long) if index <= long => (long, true),
+            Some(long) => (long + 1, false),
+            None => (half, index < half),
+        };
         let mut left = Entries::of(entries.chains[..at].iter().cloned().collect());
         let mut right = Entries::of(entries.chains[at..].iter().cloned().collect());
-        match index.checked_sub(at) {
-            Some(index) => right.insert(index, version),
-            None => left.insert(index, version),
+        match goes_left {
+            true => left.insert(index, version),
+            false => right.insert(index - at, version),
         }
         let separator = separator(left.key(left.len() - 1), right.key(0));
         Split { separator, left: Some(left), right }

@@ -177,3 +177,23 @@ fn a_put_on_an_existing_key_copies_no_node() {
     assert!(!Arc::ptr_eq(&view.root, &writer.tree.root), "the view keeps its counts");
     assert_eq!((view.count(&KeyRange::all(), 5001), writer.tree.count(&KeyRange::all(), 5003)), (5000, 5001));
 }
+
+#[test]
+fn new_keys_beside_a_key_with_many_versions_do_not_copy_it_again_and_again() {
+    for (counter, order) in [(b"z", 1), (b"a", -1)] {
+        let mut writer = Writer::new();
+        (0..2000).for_each(|_| writer.put(counter));
+        let (mut copies, mut expected) = (Vec::new(), vec![counter.to_vec()]);
+        for number in 0..1000 {
+            expected.push(format!("k{}", 5000 + order * number).into_bytes());
+            writer.put(&expected[expected.len() - 1]);
+            writer.tree.for_each_in(&KeyRange::Key(Bytes::from_static(counter)), &mut |chain| {
+                copies.push(chain.versions().next().map(std::ptr::from_ref));
+            });
+        }
+        copies.dedup();
+        assert_eq!(copies.len(), 2, "the first split moves it away from the new keys");
+        expected.sort();
+        assert_eq!(keys(&writer.tree, &KeyRange::all(), writer.revision, Direction::Ascending), expected);
+    }
+}
