@@ -221,6 +221,9 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
         assert!(format!("{refused:#}").contains("MiB of memory, but the limit is 128 MiB"), "{refused:#}");
         target.restart_as(TargetKind::Server, &args).await?;
         let mut kv = KvClient::new(session::connect(&target).await?);
+        let all = DeleteRangeRequest { key: "0".into(), range_end: "1".into(), prev_kv: false };
+        let refusal = kv.delete_range(all).await.expect_err("the tombstones would double the keys");
+        assert!(refusal.message().contains("delete fewer keys at a time"), "{refusal}");
         let some = DeleteRangeRequest { key: "0".into(), range_end: format!("{:08000}", 4000).into(), prev_kv: false };
         let revision = kv.delete_range(some).await?.into_inner().header.unwrap_or_default().revision;
         kv.compact(CompactionRequest { revision, physical: true }).await?;

@@ -1,12 +1,18 @@
 //! DeleteRange.
 
+use std::ops::ControlFlow;
+
 use forebay_proto::{KeyRange, etcdserverpb::DeleteRangeRequest};
 
 use crate::{
     cold::ColdValues,
-    record::{RecordForm, Version},
+    record::{RecordForm, VERSION_OVERHEAD, Version},
+    snapshot::Snapshot,
     store::WriteTxn,
 };
+
+/// The number of keys from which [`tombstone_memory`] estimates the length of all.
+const SAMPLED_KEYS: usize = 16;
 
 /// The result of a DeleteRange.
 #[derive(Clone, Debug)]
@@ -30,4 +36,15 @@ pub fn delete_range(txn: &mut WriteTxn<'_>, request: &DeleteRangeRequest) -> Del
     }
     let cold = txn.snapshot().cold_values(&prev, RecordForm::Full);
     DeleteRangeResult { revision: txn.revision(), deleted, prev, cold }
+}
+
+/// Estimates the memory that the tombstones of a DeleteRange take until they are compacted.
+pub fn tombstone_memory(snapshot: &Snapshot<'_>, request: &DeleteRangeRequest) -> u64 {
+    let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+    let (mut sampled, mut bytes) = (0, 0);
+    snapshot.scan(&range, snapshot.revision(), &mut |version| {
+        (sampled, bytes) = (sampled + 1, bytes + VERSION_OVERHEAD + version.key().len());
+        if sampled < SAMPLED_KEYS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    snapshot.count(&range, snapshot.revision()) as u64 * (bytes / sampled.max(1)) as u64
 }

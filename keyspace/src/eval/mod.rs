@@ -18,12 +18,12 @@ mod txn;
 pub(crate) use self::chunks::as_range;
 pub use self::{
     chunks::{RangeChunk, RangeChunks, ResultChunks},
-    delete::{DeleteRangeResult, delete_range},
+    delete::{DeleteRangeResult, delete_range, tombstone_memory},
     put::{Leases, PutResult, put},
     range::{RangeResult, range},
     response::Response,
     txn::{
-        OpResult, TxnResult, compares_value_ranges, depends_on_values, dry_run, is_read_only, is_serializable, ranges,
-        txn, txn_read,
+        OpResult, TxnResult, compares_value_ranges, deletes, depends_on_values, dry_run, is_read_only, is_serializable,
+        ranges, txn, txn_read,
     },
 };

@@ -35,6 +35,7 @@ use forebay_keyspace::{
 };
 use forebay_proto::Error;
 use parking_lot::Mutex;
+use tonic::Status;
 
 pub use self::allocator::AllocatorControl;
 use self::reclaimer::{KEYS_HIGH_PERCENT, Reclaimer};
@@ -51,6 +52,8 @@ const REFUSE_PERCENT: u64 = 96;
 const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
 /// The part of the limit that one response may take even if all other memory is in use. Evictions make up for it.
 const RESPONSE_PERCENT: u64 = 8;
+/// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
+const DELETE_PERCENT: u64 = 20;
 /// The fastest growth that is expected, in bytes per millisecond. It decides how soon the next measurement is due.
 const GROWTH_MAX: u64 = 1 << 20;
 /// The bounds of the interval between two measurements, in milliseconds.
@@ -89,6 +92,8 @@ pub(crate) struct MemoryLimit {
     pressure: AtomicU8,
     /// The resident memory at the last measurement.
     used: AtomicU64,
+    /// The memory that no eviction frees, as last measured. It is not measured while the process is small.
+    keys: AtomicU64,
 }
 
 impl MemoryLimit {
@@ -146,6 +151,23 @@ impl MemoryLimit {
         if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
     }
 
+    /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member
+    /// whose keys do not fit can neither serve nor start.
+    pub(crate) fn check_tombstones(&self, needed: u64) -> Result<(), Status> {
+        // The deleted keys take as much as their tombstones.
+        let keys = self.keys.load(Ordering::Relaxed).max(needed);
+        let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys));
+        if needed <= limit {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(format!(
+            "forebay: the delete needs {} MiB of memory until the next compaction, but the memory limit leaves {} MiB; \
+             delete fewer keys at a time, and compact in between",
+            needed.div_ceil(1 << 20),
+            limit >> 20
+        )))
+    }
+
     /// The memory that one response may take while the process uses this much.
     fn response_max(&self, used: u64) -> usize {
         let bytes = self.part(RESPONSE_PERCENT).max(self.part(THROTTLE_PERCENT).saturating_sub(used));
@@ -201,6 +223,7 @@ impl MemoryLimit {
 
     /// Stores the pressure, and logs a change. `keys` is the memory that no eviction frees.
     fn set_pressure(&self, pressure: MemoryPressure, keys: u64) {
+        self.keys.store(keys, Ordering::Relaxed);
         if self.pressure.swap(pressure as u8, Ordering::Relaxed) == pressure as u8 {
             return;
         }

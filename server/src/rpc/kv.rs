@@ -233,6 +233,7 @@ pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Re
     check::delete_range(&delete)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
+    check_delete(member, &caller, &delete)?;
     let request = InternalRaftRequest { delete_range: Some(delete), ..Default::default() };
     let Outcome::DeleteRange(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a deletion was proposed")
@@ -256,6 +257,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
+    eval::deletes(&txn).try_for_each(|delete| check_delete(member, &caller, delete))?;
     read_values_first(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
@@ -264,6 +266,18 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         unreachable!("a txn was proposed")
     };
     reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }, Effect::Applied).await
+}
+
+/// Refuses the delete of a range whose tombstones do not fit into memory.
+fn check_delete(member: &Member, caller: &Caller, delete: &DeleteRangeRequest) -> Result<(), Status> {
+    if delete.range_end.is_empty() {
+        return Ok(());
+    }
+    let needed = member.reader().evaluate(|snapshot| Ok(eval::tombstone_memory(snapshot, delete)))?;
+    let Err(refusal) = member.memory().check_tombstones(needed) else { return Ok(()) };
+    // The refusal says something about the keys.
+    member.auth().authorize(caller, |rights| rights.delete_range(delete))?;
+    Err(refusal)
 }
 
 /// Reads the cold values on which a write depends, before it is proposed.
