@@ -22,8 +22,8 @@ use crate::{
 /// Up to this number of keys and changes, [`Reader::history_of`] reads the keys instead of the whole history.
 const NARROW_MAX: usize = 256;
 
-/// The cost of reading one key, as a number of history revisions that could be read instead.
-const KEY_IN_REVISIONS: usize = 8;
+/// The cost of reading one key, as a number of changes in the history that could be read instead.
+const KEY_IN_CHANGES: usize = 8;
 
 /// Number of leaves that one step of [`Reader::for_each_leaf`] visits. Each step uses a fresh view, so that old nodes
 /// are freed soon.
@@ -93,12 +93,13 @@ impl Reader {
     }
 
     /// The changes to the keys of a range from revision `from` to the current one, in one batch. Returns `None` if
-    /// [`Reader::history`] is faster, because the range has many keys or `from` is recent.
+    /// [`Reader::history`] is faster, because the range has many keys or little has changed since `from`.
     pub fn history_of(&self, range: &KeyRange, from: i64) -> Option<Vec<Arc<Batch>>> {
         let published = self.shared.published.load();
         let count = published.tree.count(range, published.revision);
         let revisions = usize::try_from(published.revision.saturating_sub(from)).ok()?;
-        if count > NARROW_MAX || revisions < count.saturating_mul(KEY_IN_REVISIONS) {
+        let cost = count.saturating_mul(KEY_IN_CHANGES);
+        if count > NARROW_MAX || revisions < cost && !self.has_changes_since(from, cost) {
             return None;
         }
         let mut changes = published.tree.changes(range, from, published.revision, NARROW_MAX)?;
@@ -108,6 +109,16 @@ impl Reader {
         }
         changes.sort_unstable_by_key(|change| change.version.revision());
         Some((!changes.is_empty()).then(|| Arc::new(Batch::new(changes))).into_iter().collect())
+    }
+
+    /// Returns true if the history has at least `count` changes from revision `from` on.
+    fn has_changes_since(&self, from: i64, count: usize) -> bool {
+        let mut changes = 0;
+        self.shared.batches(from, |batch| {
+            changes += batch.since(from).len();
+            changes < count
+        });
+        changes >= count
     }
 
     /// Keeps loaded values in memory because a client has read them, if [`Reader::allow_keeping`] has left room.

@@ -103,6 +103,9 @@ pub trait WatchSource: Send + Sync + 'static {
     fn catch_up(&self, _catch_up: FeedRequest) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
         futures::stream::empty().boxed()
     }
+
+    /// Says that a progress notice waits until the stream's lasting feeds have reached this revision.
+    fn await_feeds(&self, _revision: i64) {}
 }
 
 /// Limits how much history a client's watches read, from before they were created. It is an extension of the request.
@@ -271,7 +274,11 @@ impl WatchBody {
             }
             // The permit is only for the message of this poll. There is none if its values could not be loaded.
             let permit = std::mem::take(&mut self.long_message_permit);
-            match stream.poll(&self.source.header(), &mut self.out, FRAME_BYTES) {
+            let polled = stream.poll(&self.source.header(), &mut self.out, FRAME_BYTES);
+            if let revision @ 1.. = stream.awaited_revision() {
+                self.source.await_feeds(revision);
+            }
+            match polled {
                 StreamPoll::Wrote { .. } => {
                     apply_history_limit(self.history_limiter.as_ref(), &mut self.history_pause, stream, cx);
                     return Poll::Ready(Ok(permit.with(take(&mut self.out))));

@@ -7,7 +7,11 @@ pub(super) mod authorizer;
 mod catch_up;
 pub(super) mod catch_up_limiter;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    mem::replace,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use forebay_edge::{
     Request, Response,
@@ -17,7 +21,7 @@ use forebay_keyspace::watch::{FeedItem, FeedRequest, HeaderBase};
 use forebay_proto::{Error, KeyRange, etcdserverpb::WatchCreateRequest};
 use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
-use tokio::time;
+use tokio::{sync::watch, time};
 use tonic::{Code, Status};
 
 use self::{authorizer::StreamAuthorization, catch_up::catch_up};
@@ -53,8 +57,8 @@ pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request:
         progress_interval: mirror.progress_interval,
     };
     let memory = RequestMemory::of(request.extensions());
-    let source =
-        MirroredWatch { state: Arc::clone(&mirror.state), serving, authorization: Arc::new(authorization), memory };
+    let (state, authorization) = (Arc::clone(&mirror.state), Arc::new(authorization));
+    let source = MirroredWatch { state, serving, authorization, memory, awaited: OnceLock::new() };
     watches.serve(request, Arc::new(source), ended.boxed())
 }
 
@@ -64,6 +68,8 @@ struct MirroredWatch {
     serving: Arc<ServingMirror>,
     authorization: Arc<StreamAuthorization>,
     memory: RequestMemory,
+    /// The revision that the stream's private watches should report soon. Few streams have any.
+    awaited: OnceLock<watch::Sender<i64>>,
 }
 
 impl WatchSource for MirroredWatch {
@@ -123,7 +129,12 @@ impl WatchSource for MirroredWatch {
     }
 
     fn catch_up(&self, wanted: FeedRequest) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
-        catch_up(Arc::clone(&self.state), self.authorization.identity().clone(), self.memory.clone(), wanted)
+        let awaited = self.awaited.get_or_init(Default::default).subscribe();
+        catch_up(Arc::clone(&self.state), self.authorization.identity().clone(), self.memory.clone(), wanted, awaited)
+    }
+
+    fn await_feeds(&self, revision: i64) {
+        self.awaited.get_or_init(Default::default).send_if_modified(|awaited| replace(awaited, revision) != revision);
     }
 }
 

@@ -40,8 +40,8 @@ pub(super) struct HistorySlice {
     pub(super) current: i64,
     /// The revision at which the next read continues.
     pub(super) next: i64,
-    /// Number of revisions that were read.
-    pub(super) revisions: usize,
+    /// Number of changes that were read, also of other keys.
+    pub(super) changes: usize,
     batches: Vec<Arc<Batch>>,
     /// The index of the batch and of the change in it, for each event that the watcher gets.
     watched: Vec<(u32, u32)>,
@@ -98,20 +98,21 @@ pub(super) fn read(
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
     let mut slice =
-        HistorySlice { current, next: next.max(current + 1), revisions: 0, batches, watched: Vec::new(), compacted };
-    let (mut last, mut bytes) = (0, 0);
+        HistorySlice { current, next: next.max(current + 1), changes: 0, batches, watched: Vec::new(), compacted };
+    let (mut last, mut revisions, mut bytes) = (0, 0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();
         for (at, change) in batch.changes.iter().enumerate().skip(from) {
             let revision = change.version.mod_revision();
             if revision != last {
-                if slice.revisions == SLICE_REVISIONS_MAX || bytes >= bytes_max || revision > current {
+                if revisions == SLICE_REVISIONS_MAX || bytes >= bytes_max || revision > current {
                     break 'slice;
                 }
-                slice.revisions += 1;
+                revisions += 1;
                 slice.next = revision + 1;
                 last = revision;
             }
+            slice.changes += 1;
             if is_watched(batch, at, span, wants) {
                 slice.watched.push((number, at as u32));
                 let prev = change.prev.as_ref().filter(|_| prev_kv);

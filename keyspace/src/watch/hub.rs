@@ -40,6 +40,20 @@ pub(super) fn kind_of(version: &Version) -> u8 {
     if version.is_tombstone() { kind::DELETE } else { kind::PUT }
 }
 
+/// The approximate size of a change's event.
+fn bytes_of(change: &Change) -> usize {
+    change.version.record_len() + change.prev.as_ref().map_or(0, Version::record_len)
+}
+
+/// Returns true if the changes delete keys in ascending order.
+fn is_range_delete(changes: &[Change]) -> bool {
+    changes.iter().all(|change| change.version.is_tombstone())
+        && changes.is_sorted_by_key(|change| change.version.key())
+}
+
+/// A delete of at least this many keys is large.
+const LARGE_DELETE: usize = 256;
+
 /// `live_from` of an unsynced watcher. No revision is that high.
 const UNSYNCED: i64 = i64::MAX;
 
@@ -349,21 +363,11 @@ impl HubState {
     /// Puts some changes of the batch, which begin at index `start`, into the mailboxes of their watchers. They are one
     /// revision, or several that go into one response. Returns the number of deliveries.
     fn deliver(&mut self, batch: &Arc<Batch>, start: usize, changes: &[Change], wakes: &mut Vec<Arc<Mailbox>>) -> i64 {
-        let HubState { index, entries, touched, unsynced, .. } = self;
-        for (at, change) in (narrow(start)..).zip(changes) {
-            let prev = change.prev.as_ref().map_or(0, |prev| prev.record_len());
-            let bytes = u32::try_from(change.version.record_len() + prev).unwrap_or(u32::MAX);
-            index.stab(change.version.key(), |id, group| {
-                if group.touched == UNTOUCHED {
-                    group.touched = narrow(touched.len());
-                    touched.push(TouchedGroup { group: id, start: at, end: at, bytes: 0, kinds: 0 });
-                }
-                let run = &mut touched[group.touched as usize];
-                run.end = at + 1;
-                run.bytes = run.bytes.saturating_add(bytes);
-                run.kinds |= kind_of(&change.version);
-            });
+        match changes.len() >= LARGE_DELETE.max(self.index.groups()) && is_range_delete(changes) {
+            true => self.touch_by_group(start, changes),
+            false => self.touch_by_change(start, changes),
         }
+        let HubState { index, entries, touched, unsynced, .. } = self;
         let (first, last) = (revision_of(&changes[0]), revision_of(&changes[changes.len() - 1]));
         let mut delivered = 0;
         for run in touched.drain(..) {
@@ -397,6 +401,39 @@ impl HubState {
             }
         }
         delivered
+    }
+
+    /// Fills `touched` by searching the groups of each change.
+    fn touch_by_change(&mut self, start: usize, changes: &[Change]) {
+        let HubState { index, touched, .. } = self;
+        for (at, change) in (narrow(start)..).zip(changes) {
+            let bytes = u32::try_from(bytes_of(change)).unwrap_or(u32::MAX);
+            index.stab(change.version.key(), |id, group| {
+                if group.touched == UNTOUCHED {
+                    group.touched = narrow(touched.len());
+                    touched.push(TouchedGroup { group: id, start: at, end: at, bytes: 0, kinds: 0 });
+                }
+                let run = &mut touched[group.touched as usize];
+                run.end = at + 1;
+                run.bytes = run.bytes.saturating_add(bytes);
+                run.kinds |= kind_of(&change.version);
+            });
+        }
+    }
+
+    /// Fills `touched` by searching the changes of each group, in the delete of a range. The other way would take keys
+    /// times overlapping groups, and the writer would send no heartbeats meanwhile.
+    fn touch_by_group(&mut self, start: usize, changes: &[Change]) {
+        let mut bytes_before = vec![0];
+        changes.iter().for_each(|change| bytes_before.push(bytes_before[bytes_before.len() - 1] + bytes_of(change)));
+        for (group, span) in self.index.spans() {
+            let run = span.within(changes, |change| change.version.key());
+            if !run.is_empty() {
+                let bytes = u32::try_from(bytes_before[run.end] - bytes_before[run.start]).unwrap_or(u32::MAX);
+                let (start, end) = (narrow(start + run.start), narrow(start + run.end));
+                self.touched.push(TouchedGroup { group, start, end, bytes, kinds: kind::DELETE });
+            }
+        }
     }
 
     /// Sends a notice when a revision is published.

@@ -10,6 +10,7 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
+use std::ops::Range;
 
 use bytes::Bytes;
 use forebay_proto::KeyRange;
@@ -75,6 +76,12 @@ impl Span {
 
     fn ends_after(&self, key: &[u8]) -> bool {
         self.kind() == SpanKind::From || key < self.end()
+    }
+
+    /// The positions of the items that lie in this span. The items must ascend by `key`.
+    pub(super) fn within<T>(&self, items: &[T], key: impl Fn(&T) -> &[u8]) -> Range<usize> {
+        let start = items.partition_point(|item| key(item) < self.start());
+        start..start + items[start..].partition_point(|item| self.contains(key(item)))
     }
 
     /// Compares only the ends. A range without an end is the highest.
@@ -201,6 +208,15 @@ impl<G: Default> IntervalIndex<G> {
 
     pub(super) fn get_mut(&mut self, id: GroupId) -> &mut G {
         &mut self.nodes[id].group
+    }
+
+    pub(super) fn groups(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// All groups with their spans.
+    pub(super) fn spans(&self) -> impl Iterator<Item = (GroupId, &Span)> {
+        self.nodes.iter().map(|(id, node)| (id, &node.span))
     }
 
     /// Calls `found` for each group whose range contains the key: first a single key, then ranges by start and end.

@@ -35,9 +35,9 @@ pub(super) const NO_WATCHER: i64 = -1;
 /// [`WatchStream::accepts_requests`].
 const UNSENT_REPLIES_MAX: usize = 64;
 
-/// Maximum number of revisions that one call of [`WatchStream::poll`] reads from the history. So a watcher that is far
-/// behind and finds no events does not occupy the thread for long.
-const POLL_REVISIONS_MAX: usize = 16 * 1024;
+/// One call of [`WatchStream::poll`] stops reading the history after this number of changes. So watchers that are far
+/// behind and find no events do not occupy the thread for long.
+const POLL_CHANGES_MAX: usize = 16 * 1024;
 
 /// The result of [`WatchStream::poll`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -289,6 +289,11 @@ impl WatchStream {
         (past > 0 || !self.reading.is_empty() || !self.paused.is_empty()).then_some(past)
     }
 
+    /// The highest revision for which a progress notice has waited. The owner should make lasting feeds report it soon.
+    pub fn awaited_revision(&self) -> i64 {
+        self.feeds.as_ref().map_or(0, |feeds| feeds.awaited())
+    }
+
     /// The next command about feeds, if any. There is none while a long message waits, because it may be the item that
     /// a feed has delivered.
     pub fn take_feed_command(&mut self) -> Option<FeedCommand> {
@@ -325,7 +330,7 @@ impl WatchStream {
     /// cut, so the last one may exceed the limit.
     pub fn poll(&mut self, base: &HeaderBase, out: &mut BytesMut, max_bytes: usize) -> StreamPoll {
         let limit = out.len().saturating_add(max_bytes);
-        let mut budget = POLL_REVISIONS_MAX;
+        let mut budget = POLL_CHANGES_MAX;
         let mut handled = 0;
         let polled = loop {
             if out.len() >= limit || budget == 0 {

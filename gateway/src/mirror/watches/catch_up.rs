@@ -22,7 +22,7 @@ use forebay_proto::{
 };
 use futures::stream::{BoxStream, StreamExt as _};
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     task::JoinSet,
     time::{self, Instant},
 };
@@ -51,6 +51,8 @@ const ATTEMPTS_MAX: u32 = 10;
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
 /// How long a catch-up keeps its permit while nothing comes.
 const QUIET_MAX: Duration = Duration::from_secs(1);
+/// A lasting watch that starts within this many revisions of the present has no past worth a permit.
+const RECENT_REVISIONS: i64 = 100;
 /// How long a client may leave past events unread before its watch is closed.
 const UNREAD_MAX: Duration = Duration::from_millis(250);
 /// Memory for each byte of a message: one for its events, and one for the response to the client.
@@ -61,11 +63,13 @@ const FRAGMENT_BYTES: usize = 2 << 20;
 const OPEN_MAX: Duration = Duration::from_secs(5);
 
 /// Returns a stream of everything that the watcher must see. It ends if the upstream cannot deliver the events.
+/// `awaited` is a revision for which a progress notice to the client waits.
 pub(super) fn catch_up(
     state: Arc<MirrorState>,
     identity: CallerIdentity,
     memory: RequestMemory,
     wanted: FeedRequest,
+    awaited: watch::Receiver<i64>,
 ) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
     state.metrics.catch_up_started();
     let private = PrivateWatch {
@@ -73,6 +77,8 @@ pub(super) fn catch_up(
         state: Arc::clone(&state),
         identity,
         memory,
+        is_lasting: wanted.lasting,
+        awaited,
         prepaid: None,
         request: WatchCreateRequest { fragment: false, watch_id: 0, ..wanted.request },
         open: None,
@@ -94,6 +100,9 @@ struct PrivateWatch {
     state: Arc<MirrorState>,
     identity: CallerIdentity,
     memory: RequestMemory,
+    /// True if the watch is needed for as long as its watcher exists.
+    is_lasting: bool,
+    awaited: watch::Receiver<i64>,
     prepaid: Option<ReservedMemory>,
     /// Starts at the first revision that was not received yet.
     request: WatchCreateRequest,
@@ -174,7 +183,11 @@ impl PrivateWatch {
                 time::sleep(REOPEN_PAUSE).await;
             }
             self.attempts += 1;
-            let mut catch_up_permit = Some(state.catch_ups.next(is_long).await);
+            let behind = state.rollback_detector.revision().saturating_sub(self.request.start_revision);
+            let mut catch_up_permit = match self.is_lasting && behind < RECENT_REVISIONS {
+                true => None,
+                false => Some(state.catch_ups.next(is_long).await),
+            };
             self.open = OpenStream::new(state, &self.identity, &self.request).await;
             while self.open.is_some() {
                 let slot = match time::timeout(UNREAD_MAX, sender.reserve()).await {
@@ -223,6 +236,13 @@ impl PrivateWatch {
                     // The watch has reached the present. New events need no permit.
                     catch_up_permit = None;
                 }
+                if let FeedItem::Events(events) = &fed
+                    && self.is_lasting
+                    && state.serving().is_some_and(|serving| serving.reached.revision() < events.last())
+                {
+                    // The events wait for the mirror, which does not see changes of other keys.
+                    state.progress_wanted.notify_one();
+                }
                 slot.send((fed, memory_permit));
                 if catch_up_permit.as_mut().is_some_and(|catch_up_permit| catch_up_permit.is_spent_by(bytes)) {
                     is_long = true;
@@ -249,6 +269,12 @@ impl PrivateWatch {
                 () = time::sleep_until(open.progress_request_at), if self.requests_progress => {
                     request_progress(&open.requests);
                     open.progress_request_at = Instant::now() + PROGRESS_PAUSE;
+                    continue;
+                }
+                Ok(()) = self.awaited.changed() => {
+                    if *self.awaited.borrow() >= self.request.start_revision {
+                        open.progress_request_at = Instant::now();
+                    }
                     continue;
                 }
             };
@@ -317,7 +343,8 @@ impl PrivateWatch {
         }
         let is_progress = response.events.is_empty() && !response.fragment && open.unfinished.is_empty();
         if is_progress {
-            open.progress_request_at = Instant::now() + PROGRESS_LATER;
+            let is_awaited = *self.awaited.borrow() >= self.request.start_revision.max(header.revision + 1);
+            open.progress_request_at = Instant::now() + if is_awaited { PROGRESS_PAUSE } else { PROGRESS_LATER };
             if header.revision < self.request.start_revision {
                 return None;
             }

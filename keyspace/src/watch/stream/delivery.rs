@@ -94,7 +94,7 @@ impl WatchStream {
             },
         };
         if !holds {
-            return;
+            return self.hold_progress(scope, revision);
         }
         if revision >= self.outbox.revision() {
             self.outbox.write_reply(&WatcherReply::Progress { id, revision }, base, out);
@@ -108,7 +108,50 @@ impl WatchStream {
         }
     }
 
-    /// Reads one slice of the history for the next unsynced watcher. Returns the number of revisions read.
+    /// Keeps a progress notice that only lasting feeds prevent. They learn of a revision later than the history.
+    fn hold_progress(&mut self, scope: ProgressScope, revision: i64) {
+        let Some(feeds) = &mut self.feeds else { return };
+        let mut watchers = self.watchers.iter();
+        match scope {
+            ProgressScope::Stream if watchers.all(|(_, watcher)| watcher.is_synced_at(revision)) => {
+                feeds.hold_progress(None, revision);
+            }
+            ProgressScope::Watcher(handle) if self.watchers[handle].is_synced_at(revision) => {
+                feeds.hold_progress(Some(handle), revision);
+            }
+            _ => {}
+        }
+    }
+
+    /// Queues the progress notices that no longer wait, after the lasting feed of a watcher has moved on to `next`.
+    fn release_progress(&mut self, handle: u32, next: i64) {
+        let Some(feeds) = &mut self.feeds else { return };
+        let watcher = &mut self.watchers[handle];
+        if let Some(revision) = feeds.take_progress(Some(handle), next)
+            && watcher.periodic_progress == PeriodicProgress::Quiet
+        {
+            watcher.periodic_progress = PeriodicProgress::Due;
+            self.taken.push_back(MailboxItem::Progress { scope: ProgressScope::Watcher(handle), revision });
+        }
+        if !feeds.holds_stream_progress() {
+            return;
+        }
+        let fed = self.watchers.iter().filter_map(|(_, watcher)| match watcher.sync {
+            SyncState::Fed { next, .. } => Some(next),
+            _ => None,
+        });
+        let slowest = fed.min().unwrap_or(next);
+        while let Some(revision) = feeds.take_progress(None, slowest) {
+            // An outdated notice is requested again, and one such request is enough.
+            if revision < self.outbox.revision() && feeds.holds_stream_progress() {
+                continue;
+            }
+            self.progress_due += 1;
+            self.taken.push_back(MailboxItem::Progress { scope: ProgressScope::Stream, revision });
+        }
+    }
+
+    /// Reads one slice of the history for the next unsynced watcher. Returns the number of changes read.
     pub(super) fn read_next(&mut self, base: &HeaderBase, out: &mut BytesMut) -> usize {
         let readers = self.reading.len();
         let handle = self.reading.pop_front().expect("a reader's turn comes while there are readers");
@@ -157,7 +200,7 @@ impl WatchStream {
             watcher.sync = SyncState::Unsynced { entry, next };
             self.reading.push_back(handle);
         }
-        slice.revisions.max(1)
+        slice.changes.max(1)
     }
 
     /// Writes an item from a feed. When the history contains the watcher's next revision, the watcher continues with
@@ -201,6 +244,7 @@ impl WatchStream {
         if lasting || next < self.shared.history.retained() {
             watcher.sync = SyncState::Fed { entry, next, lasting };
             feeds.request_more(feed_id);
+            self.release_progress(handle, next);
         } else {
             watcher.sync = SyncState::Unsynced { entry, next };
             feeds.end(handle);

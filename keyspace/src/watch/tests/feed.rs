@@ -209,8 +209,9 @@ fn an_unmirrored_range_keeps_its_feed() {
     client.stream.request_progress();
     assert_eq!(client.shown(), Vec::<String>::new(), "the feed has not said yet that there is nothing more");
     assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(catch_up.feed_id)));
+    assert_eq!(client.stream.awaited_revision(), 3);
     client.stream.feed(catch_up.feed_id, FeedItem::Progress(3));
-    client.read();
+    assert_eq!(client.shown(), ["-1@3"], "the request has waited for the feed");
     client.stream.request_progress();
     assert_eq!(client.shown(), ["-1@3"]);
     client.stream.cancel(0);

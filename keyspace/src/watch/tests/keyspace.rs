@@ -180,3 +180,63 @@ fn w5_a_watcher_half_a_million_revisions_behind_catches_up_in_order_and_disturbs
     write(&mut keyspace, Some(&hub), &[put("a", "now")]);
     assert_eq!(behind.shown(), [format!("0@{revision} a=now@{revision}")]);
 }
+
+/// Returns a keyspace whose revision 3 has deleted the keys from `k00000` on, and its hub. `before` gets the hub
+/// before the delete.
+fn with_large_delete(keys: usize, before: impl FnOnce(&Hub)) -> (Keyspace, Hub) {
+    let mut keyspace = Keyspace::new();
+    let mut txn = keyspace.write();
+    for key in (0..keys).map(|number| format!("k{number:05}")).chain(["other".into()]) {
+        txn.put(key.as_bytes(), b"v", 0);
+    }
+    txn.end();
+    keyspace.publish();
+    let hub = Hub::new(Arc::new(keyspace.reader()), 0);
+    before(&hub);
+    let mut txn = keyspace.write();
+    txn.delete_range(&KeyRange::Range("k".into(), "l".into()));
+    txn.end();
+    hub.publish(&keyspace.publish().expect("keys were deleted"));
+    (keyspace, hub)
+}
+
+#[test]
+fn a_large_delete_reaches_exactly_the_watchers_of_its_keys() {
+    let ranges = [
+        ("k00100", "k00400", 100..400),
+        ("a", "k00002", 0..2),
+        ("k00998", "\0", 998..1000),
+        ("k00500", "", 500..501),
+        ("k005000", "", 0..0),
+        ("l", "m", 0..0),
+        ("a", "k00000", 0..0),
+    ];
+    let mut clients = Vec::new();
+    let _store = with_large_delete(1000, |hub| {
+        for (key, range_end, _) in ranges.clone() {
+            let mut client = Client::new(hub);
+            client.watch(WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() });
+            clients.push(client);
+        }
+    });
+    for (mut client, (key, _, numbers)) in clients.into_iter().zip(ranges) {
+        let events = client.read().into_iter().flat_map(|response| response.events);
+        let keys: Vec<Bytes> = events.map(|event| event.kv.unwrap().key).collect();
+        assert_eq!(keys, numbers.map(|number| format!("k{number:05}")).collect::<Vec<_>>(), "from {key}");
+    }
+}
+
+#[test]
+fn watchers_that_resume_at_a_large_delete_do_not_occupy_the_thread() {
+    let (_keyspace, hub) = with_large_delete(20_000, |_| {});
+    let yields = |request: WatchCreateRequest| {
+        let mut client = Client::new(&hub);
+        (0..10).for_each(|_| client.create(WatchCreateRequest { start_revision: 3, ..request.clone() }));
+        client.poll(&mut BytesMut::new(), 1);
+        let polls = std::iter::repeat_with(|| client.poll(&mut BytesMut::new(), 1 << 20));
+        polls.take_while(|polled| *polled != StreamPoll::Idle).count()
+    };
+    assert!(yields(on_key("other")) <= 1, "a single key is looked up");
+    let without_deletes = WatchCreateRequest { filters: vec![1], ..on_all() };
+    assert_eq!(yields(without_deletes), 10, "each watcher reads the whole revision");
+}
