@@ -351,6 +351,9 @@ impl MirrorFeed {
         }
         let mirror = self.mirror.as_ref().expect("the mirror was just filled");
         tracing::info!(revision = present, bytes = mirror.bytes(), "the mirror is filled");
+        if self.is_reduced {
+            tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
+        }
         if std::mem::take(&mut self.is_rolled_back) {
             // The reached revisions belong to the old history.
             self.reached = Arc::default();

@@ -10,7 +10,7 @@ use std::{
 
 use forebay_keyspace::{Change, Snapshot, Version, View};
 use forebay_policies::{
-    Quota,
+    Quota, prefix,
     quota::{self, BudgetId, Ledger, Objects, QuotaDenial, QuotaExceeded, Writes},
 };
 use forebay_proto::{Error, KeyRange};
@@ -145,13 +145,16 @@ impl MirroredUsage {
         }
     }
 
-    /// Counts the changes up to the revision of `view`, and ends the writes that are done by then.
+    /// Counts the changes up to the revision of `view`, and ends the writes that are done by then. Leaves out the
+    /// quotas whose keys are not all mirrored.
     fn follow<'q>(
         &mut self,
         mirror: &FilledMirror,
         view: &View,
         quotas: impl Iterator<Item = &'q Quota> + Clone,
     ) -> Result<(), Error> {
+        let ranges = mirror.reader().ranges();
+        let quotas = quotas.filter(|quota| ranges.is_all() || ranges.covers(&prefix::range(&quota.prefix)));
         let is_same = mirror.is(&self.mirror) && self.quotas.iter().eq(quotas.clone());
         let changes = is_same.then(|| mirror.reader().changes(self.revision + 1, view.revision())).flatten();
         match changes {

@@ -96,8 +96,12 @@ impl<S> QuotaLayer<S> {
             // counted anew for each.
             let active_policy = shared.active_policy.load_full();
             let quotas = own_byte_quotas(shared, &active_policy, Mode::Enforce);
-            let Some(quota) = quotas.clone().find(concerns) else { return Ok(None) };
-            let Some((mirror_view, mirror)) = self.counting_mirror(quota, until).await? else { return Ok(None) };
+            let mut counted = None;
+            for quota in quotas.clone().filter(concerns) {
+                let mirror = self.counting_mirror(quota, until).await?;
+                counted = counted.or(mirror.map(|mirror| (quota, mirror)));
+            }
+            let Some((quota, (mirror_view, mirror))) = counted else { return Ok(None) };
             let verdict = shared.byte_counts.enforced.lock().admit(&mirror, quotas, &writes);
             match verdict {
                 Ok(id) => return Ok(Some(PendingWrite { admission: self.admission.clone(), id, revision: None })),

@@ -79,14 +79,16 @@ pub(super) struct WatchProtocol {
     fragments: Option<(i64, Vec<Event>)>,
     /// With several watchers: events that wait until all watchers are known to have passed their revision.
     parked: BTreeMap<i64, Vec<Event>>,
+    /// With several watchers: the last revision of each one's events.
+    passed: Vec<i64>,
 }
 
 impl WatchProtocol {
     /// Creates the machine for a stream whose watchers start at revision `next`.
     pub(super) fn new(cluster_id: u64, watchers: usize, whole: bool, next: i64) -> WatchProtocol {
         assert!(watchers > 0 && (!whole || watchers == 1), "all keys are watched by one watcher");
-        let (fragments, parked) = (None, BTreeMap::new());
-        WatchProtocol { cluster_id, watchers, whole, next, delivered: false, fragments, parked }
+        let (fragments, parked, passed) = (None, BTreeMap::new(), vec![0; watchers]);
+        WatchProtocol { cluster_id, watchers, whole, next, delivered: false, fragments, parked, passed }
     }
 
     /// Returns whether events wait for a progress notification.
@@ -122,7 +124,16 @@ impl WatchProtocol {
         if response.fragment {
             self.fragments = Some((id, split_unfinished(&mut events)));
         }
-        self.events(revision, events).map_err(WatchError::Fault)
+        let last = events.last().map_or(0, mod_revision);
+        let steps = self.events(revision, events).map_err(WatchError::Fault)?;
+        if self.watchers == 1 {
+            return Ok(steps);
+        }
+        // etcd sends no progress notification while a watcher lags, which may be always if all of them are busy.
+        let passed = usize::try_from(id).ok().and_then(|id| self.passed.get_mut(id));
+        let passed = passed.ok_or(WatchError::Fault(ProtocolViolation::Malformed))?;
+        *passed = last.max(*passed);
+        Ok(self.progress(-1, self.passed.iter().copied().min().unwrap_or(0)))
     }
 
     fn progress(&mut self, watch_id: i64, revision: i64) -> Vec<MirrorChange> {
@@ -333,7 +344,7 @@ mod tests {
 
     #[test]
     fn events_of_several_watchers_wait_until_all_have_passed_their_revision() {
-        let mut several = WatchProtocol::new(7, 2, false, 5);
+        let mut several = WatchProtocol::new(7, 3, false, 5);
         assert_eq!(several.receive(response(0, 6, &[event("a", 6)])), Ok(vec![]));
         assert_eq!(several.receive(response(1, 5, &[event("n", 5)])), Ok(vec![]));
         assert_eq!(several.receive(response(1, 6, &[event("m", 6)])), Ok(vec![]));
@@ -348,5 +359,18 @@ mod tests {
         ];
         assert_eq!(steps, expected);
         assert!(several.is_parking(), "what is at 8 waits on");
+    }
+
+    #[test]
+    fn events_need_no_progress_notification_once_every_watcher_has_later_ones() {
+        let mut busy = WatchProtocol::new(7, 2, false, 5);
+        assert_eq!(busy.receive(response(0, 7, &[event("a", 5), event("a", 7)])), Ok(vec![]));
+        let fragment = WatchResponse { fragment: true, ..response(1, 7, &[event("m", 6), event("m", 7)]) };
+        let (five, six) = (vec![event("a", 5)], vec![event("m", 6)]);
+        let expected = vec![MirrorChange::Apply(5, five), MirrorChange::Apply(6, six), MirrorChange::Advance(6)];
+        assert_eq!(busy.receive(fragment), Ok(expected), "the next fragment may continue revision 7");
+        let seven = vec![event("a", 7), event("m", 7), event("n", 7)];
+        let expected = vec![MirrorChange::Apply(7, seven), MirrorChange::Advance(7)];
+        assert_eq!(busy.receive(response(1, 7, &[event("n", 7)])), Ok(expected));
     }
 }

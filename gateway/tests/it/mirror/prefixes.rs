@@ -1,0 +1,85 @@
+//! A mirror of only some prefixes: watchers and quotas of the other keys.
+
+use tokio::time::Instant;
+
+use super::*;
+use crate::admission::policy;
+
+/// Less than any of the pauses and heartbeats that an answer could wait for.
+const PROMPTLY: Duration = Duration::from_millis(50);
+
+/// Starts a gateway that mirrors only `/q/`.
+async fn reduced(admission: AdmissionConfig) -> Setup {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..100).map(|number| format!("big/{number}")), &"x".repeat(10_000));
+    let mirror = MirrorConfig { max_bytes: 200_000, prefixes: vec!["/q/".into()], ..MirrorConfig::default() };
+    Setup::configured(etcd, Config { mirror: Some(mirror), admission, ..Config::default() }).await
+}
+
+fn on_key(key: &str) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_watchers_of_other_keys_get_their_events_at_once() {
+    let setup = reduced(AdmissionConfig::default()).await;
+    let mut stream = setup.watch(None).await;
+    for number in 0..40 {
+        stream.create(on_key(&format!("other/{number}"))).await;
+    }
+    for number in (0..40).rev() {
+        let (began, written) = (Instant::now(), setup.etcd.put(&format!("other/{number}"), "v"));
+        assert_eq!(stream.events(1).await, [format!("{written} other/{number} v")]);
+        assert!(began.elapsed() < PROMPTLY, "watcher {number} waited for {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_progress_request_is_answered_beside_a_watcher_of_other_keys() {
+    let setup = reduced(AdmissionConfig::default()).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(on_key("/q/a")).await;
+    stream.create(on_key("other")).await;
+    for _ in 0..5 {
+        sleep(Duration::from_millis(700)).await;
+        let (began, written) = (Instant::now(), setup.etcd.put("unwatched", "v"));
+        let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+        stream.writer.send(pb::WatchRequest { request_union: Some(union) }.encode_to_vec()).await;
+        let progress = stream.next().await;
+        assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, written));
+        assert!(began.elapsed() < PROMPTLY, "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_of_other_keys_gets_each_periodic_progress_notification() {
+    let setup = reduced(AdmissionConfig::default()).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(pb::WatchCreateRequest { progress_notify: true, ..on_key("other") }).await;
+    // The upstream's revision grows all the time, so the private watch is always behind the mirror.
+    let etcd = setup.etcd.clone();
+    let writer = tokio::spawn(async move {
+        loop {
+            etcd.put("/q/a", "v");
+            sleep(Duration::from_millis(90)).await;
+        }
+    });
+    let interval = MirrorConfig::default().progress_interval;
+    for _ in 0..2 {
+        sleep(interval + interval / 10).await;
+        let progress = stream.next().await;
+        assert_eq!((progress.watch_id, progress.events.len()), (0, 0));
+    }
+    writer.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_byte_quota_of_other_keys_does_not_switch_off_one_of_mirrored_keys() {
+    let quotas = "  quotas:
+    - {name: wide, prefix: /, hard: {bytes: 50}}
+    - {name: mirrored, prefix: /q/, hard: {bytes: 100}}\n";
+    let setup = reduced(AdmissionConfig { policy: policy(quotas), ..AdmissionConfig::default() }).await;
+    assert_eq!(setup.put_object("/q/a", 100).await.0, 0, "a quota that cannot be counted is not enforced");
+    let (code, message) = setup.put_object("/q/b", 10).await;
+    assert!(code == 8 && message.contains("quota mirrored exceeded"), "{code} {message}");
+}
