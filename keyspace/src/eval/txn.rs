@@ -83,14 +83,6 @@ pub fn ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     })
 }
 
-/// The deletes in both branches of a txn, without those of nested txns.
-pub fn deletes(request: &TxnRequest) -> impl Iterator<Item = &DeleteRangeRequest> {
-    ops(request).filter_map(|op| match &op.request {
-        Some(Request::RequestDeleteRange(delete)) => Some(delete),
-        _ => None,
-    })
-}
-
 fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }

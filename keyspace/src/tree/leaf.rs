@@ -149,10 +149,11 @@ impl Leaf {
         // Each split copies the chains. So a key with many versions, such as a counter beside a queue, goes to the half
         // that does not get the new keys.
         let half = entries.chains.len() / 2;
-        let (at, goes_left) = match entries.chains.iter().position(Chain::is_long) {
-            Some(long) if index <= long => (long, true),
-            Some(long) => (long + 1, false),
-            None => (half, index < half),
+        let (below, above) = entries.chains.split_at(index);
+        let (at, goes_left) = match (below.iter().rposition(Chain::is_long), above.iter().position(Chain::is_long)) {
+            (None, Some(long)) => (index + long, true),
+            (Some(long), None) => (long + 1, false),
+            _ => (half, index < half),
         };
         let mut left = Entries::of(entries.chains[..at].iter().cloned().collect());
         let mut right = Entries::of(entries.chains[at..].iter().cloned().collect());
