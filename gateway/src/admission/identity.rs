@@ -7,7 +7,7 @@
 
 use std::{
     hash::{BuildHasher, RandomState},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -84,21 +84,25 @@ impl IdentityRules {
     }
 
     /// The client's name in the metadata of a trusted peer.
-    fn name_in<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
+    fn name_in(&self, headers: &HeaderMap) -> Option<Arc<str>> {
         let key = self.metadata_key();
         if key != FORWARDED_FOR {
-            return headers.get(key)?.to_str().ok();
+            return headers.get(key)?.to_str().ok().map(Arc::from);
         }
         // The client is the last address that is not a trusted peer. It may have written all earlier ones itself.
         let fields = headers.get_all(key).into_iter().rev();
         let mut client = None;
-        for address in fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b',')) {
-            client = str::from_utf8(address.trim_ascii()).ok();
-            if !self.trusts(client.and_then(|address| address.parse().ok())) {
-                break;
+        for entry in fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b',')) {
+            let entry = str::from_utf8(entry.trim_ascii()).ok().filter(|entry| !entry.is_empty())?;
+            // Some proxies add the port, which differs for each connection.
+            client = entry.parse().or_else(|_| entry.parse().map(|socket: SocketAddr| socket.ip())).ok();
+            match client {
+                None => return Some(entry.into()),
+                Some(_) if self.trusts(client) => {}
+                Some(_) => break,
             }
         }
-        client
+        client.map(|address| address.to_string().into())
     }
 }
 
@@ -130,7 +134,7 @@ impl Identities {
         let metadata = if !is_named {
             None
         } else if identity_rules.trusts(peer) {
-            identity_rules.name_in(request.headers()).map(Arc::from)
+            identity_rules.name_in(request.headers())
         } else {
             request.headers_mut().remove(CLIENT);
             if let Some(key) = &identity_rules.metadata {
@@ -234,6 +238,7 @@ mod tests {
             (&["192.0.2.1, 10.1.2.3"], "192.0.2.1"),
             (&["invented, 10.0.0.9,192.0.2.1"], "192.0.2.1"),
             (&["inventé", "2001:db8::1, 10.1.2.3"], "2001:db8::1"),
+            (&["192.0.2.1:51234, 10.1.2.3:443"], "192.0.2.1"),
             (&["10.0.0.7, 10.1.2.3"], "10.0.0.7"),
         ] {
             let fields: Vec<_> = fields.iter().map(|field| ("x-forwarded-for", *field)).collect();
