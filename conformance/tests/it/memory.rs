@@ -12,9 +12,9 @@ use forebay_conformance::{
 };
 use forebay_proto::Error;
 use forebay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse, kv_client::KvClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
-    watch_request::RequestUnion,
+    CompactionRequest, DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    request_op, watch_client::WatchClient, watch_request::RequestUnion,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Code, Status, Streaming, transport::Channel};
@@ -222,8 +222,16 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
         target.restart_as(TargetKind::Server, &args).await?;
         let mut kv = KvClient::new(session::connect(&target).await?);
         let all = DeleteRangeRequest { key: "0".into(), range_end: "1".into(), prev_kv: false };
-        let refusal = kv.delete_range(all).await.expect_err("the tombstones would double the keys");
-        assert!(refusal.message().contains("delete fewer keys at a time"), "{refusal}");
+        let part = |from: usize| {
+            let [key, range_end] = [from, from + 2000].map(|number| format!("{number:08000}").into());
+            let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+            RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) }
+        };
+        let in_parts = TxnRequest { success: (0..20_000).step_by(2000).map(part).collect(), ..Default::default() };
+        for result in [kv.delete_range(all).await.map(drop), kv.txn(in_parts).await.map(drop)] {
+            let refusal = result.expect_err("the tombstones would double the keys");
+            assert!(refusal.message().contains("delete a tenth of the keys at a time"), "{refusal}");
+        }
         let some = DeleteRangeRequest { key: "0".into(), range_end: format!("{:08000}", 4000).into(), prev_kv: false };
         let revision = kv.delete_range(some).await?.into_inner().header.unwrap_or_default().revision;
         kv.compact(CompactionRequest { revision, physical: true }).await?;

@@ -11,9 +11,6 @@ use crate::{
     store::WriteTxn,
 };
 
-/// The number of keys from which [`tombstone_memory`] estimates the length of all.
-const SAMPLED_KEYS: usize = 16;
-
 /// The result of a DeleteRange.
 #[derive(Clone, Debug)]
 pub struct DeleteRangeResult {
@@ -38,13 +35,12 @@ pub fn delete_range(txn: &mut WriteTxn<'_>, request: &DeleteRangeRequest) -> Del
     DeleteRangeResult { revision: txn.revision(), deleted, prev, cold }
 }
 
-/// Estimates the memory that the tombstones of a DeleteRange take until they are compacted.
-pub fn tombstone_memory(snapshot: &Snapshot<'_>, request: &DeleteRangeRequest) -> u64 {
-    let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let (mut sampled, mut bytes) = (0, 0);
-    snapshot.scan(&range, snapshot.revision(), &mut |version| {
-        (sampled, bytes) = (sampled + 1, bytes + VERSION_OVERHEAD + version.key().len());
-        if sampled < SAMPLED_KEYS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+/// Returns the memory that tombstones for the keys of a range would take.
+pub fn tombstone_memory(snapshot: &Snapshot<'_>, range: &KeyRange) -> u64 {
+    let mut bytes = 0;
+    snapshot.scan(range, snapshot.revision(), &mut |version| {
+        bytes += (VERSION_OVERHEAD + version.key().len()) as u64;
+        ControlFlow::Continue(())
     });
-    snapshot.count(&range, snapshot.revision()) as u64 * (bytes / sampled.max(1)) as u64
+    bytes
 }

@@ -23,7 +23,7 @@ pub use self::{
     range::{RangeResult, range},
     response::Response,
     txn::{
-        OpResult, TxnResult, compares_value_ranges, deletes, depends_on_values, dry_run, is_read_only, is_serializable,
-        ranges, txn, txn_read,
+        OpResult, TxnResult, compares_value_ranges, depends_on_values, dry_run, is_read_only, is_serializable, ranges,
+        txn, txn_read,
     },
 };

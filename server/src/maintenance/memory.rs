@@ -151,20 +151,24 @@ impl MemoryLimit {
         if needed <= limit { Ok(()) } else { Err(ValueError::NoMemory { needed, limit }) }
     }
 
+    /// Returns true if the process is so small that it could double.
+    pub(crate) fn fits_any_delete(&self) -> bool {
+        self.used.load(Ordering::Relaxed) <= self.part(EVICT_PERCENT) / 2
+    }
+
     /// Fails if the tombstones of a delete need too many bytes. Nothing frees them before a compaction, and a member
     /// whose keys do not fit can neither serve nor start.
     pub(crate) fn check_tombstones(&self, needed: u64) -> Result<(), Status> {
-        // The deleted keys take as much as their tombstones.
-        let keys = self.keys.load(Ordering::Relaxed).max(needed);
-        let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys));
+        let used = self.used.load(Ordering::Relaxed);
+        let keys = if used < self.part(KEYS_HIGH_PERCENT) { used } else { self.keys.load(Ordering::Relaxed) };
+        let limit = self.part(DELETE_PERCENT).max(self.part(EVICT_PERCENT).saturating_sub(keys.max(needed)));
         if needed <= limit {
             return Ok(());
         }
         Err(Status::resource_exhausted(format!(
-            "forebay: the delete needs {} MiB of memory until the next compaction, but the memory limit leaves {} MiB; \
-             delete fewer keys at a time, and compact in between",
-            needed.div_ceil(1 << 20),
-            limit >> 20
+            "forebay: the delete needs {} MiB of memory until the next compaction, which the memory limit does not \
+             leave; delete a tenth of the keys at a time, and compact in between",
+            needed.div_ceil(1 << 20)
         )))
     }
 

@@ -11,8 +11,9 @@ use forebay_keyspace::{
     check::{self, RangeStreamError},
     cold::{ReadError, ValueError},
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
+    mirror::Ranges,
 };
-use forebay_proto::{Error, NestingError, decode_txn, etcdserverpb::*};
+use forebay_proto::{Error, KeyRange, NestingError, decode_txn, etcdserverpb::*};
 use forebay_services::{disk_threads, range};
 use futures::stream;
 use http::request::Parts;
@@ -233,7 +234,7 @@ pub(super) async fn delete_range(member: &Member, request: Request) -> Result<Re
     check::delete_range(&delete)?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
-    check_delete(member, &caller, &delete)?;
+    check_deletes(member, &caller, [&delete].into_iter()).await?;
     let request = InternalRaftRequest { delete_range: Some(delete), ..Default::default() };
     let Outcome::DeleteRange(result) = member.propose(&caller, request, deadline).await? else {
         unreachable!("a deletion was proposed")
@@ -257,7 +258,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
-    eval::deletes(&txn).try_for_each(|delete| check_delete(member, &caller, delete))?;
+    check_deletes(member, &caller, txn.success.iter().chain(&txn.failure).filter_map(as_delete)).await?;
     read_values_first(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
@@ -268,16 +269,34 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
     reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }, Effect::Applied).await
 }
 
-/// Refuses the delete of a range whose tombstones do not fit into memory.
-fn check_delete(member: &Member, caller: &Caller, delete: &DeleteRangeRequest) -> Result<(), Status> {
-    if delete.range_end.is_empty() {
+fn as_delete(op: &RequestOp) -> Option<&DeleteRangeRequest> {
+    match &op.request {
+        Some(request_op::Request::RequestDeleteRange(delete)) => Some(delete),
+        _ => None,
+    }
+}
+
+/// Refuses the deletes of a request if their tombstones do not fit into memory.
+async fn check_deletes(
+    member: &Member,
+    caller: &Caller,
+    deletes: impl Iterator<Item = &DeleteRangeRequest>,
+) -> Result<(), Status> {
+    if member.memory().fits_any_delete() {
         return Ok(());
     }
-    let needed = member.reader().evaluate(|snapshot| Ok(eval::tombstone_memory(snapshot, delete)))?;
-    let Err(refusal) = member.memory().check_tombstones(needed) else { return Ok(()) };
-    // The refusal says something about the keys.
-    member.auth().authorize(caller, |rights| rights.delete_range(delete))?;
-    Err(refusal)
+    // Apply refuses a caller without permission, who must not learn the size of the keys.
+    let is_allowed = |delete| member.auth().authorize(caller, |rights| rights.delete_range(delete)).is_ok();
+    let deletes = deletes.filter(|delete| !delete.range_end.is_empty() && is_allowed(delete));
+    let ranges = Ranges::new(deletes.map(|delete| KeyRange::new(delete.key.clone(), delete.range_end.clone())));
+    if ranges.iter().next().is_none() {
+        return Ok(());
+    }
+    let reader = member.reader().clone();
+    let count = move || {
+        reader.evaluate(|snapshot| Ok(ranges.iter().map(|range| eval::tombstone_memory(snapshot, &range)).sum()))
+    };
+    member.memory().check_tombstones(tokio::task::spawn_blocking(count).await.map_err(task_failed)??)
 }
 
 /// Reads the cold values on which a write depends, before it is proposed.

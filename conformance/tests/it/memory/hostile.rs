@@ -5,7 +5,7 @@ use forebay_loadtest::{
     abuse::{self, Abuse, AbuserResponses},
     client, raw,
 };
-use forebay_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+use forebay_proto::etcdserverpb::request_op::Request;
 use prost::Message as _;
 use tokio::{sync::watch, time::sleep};
 
