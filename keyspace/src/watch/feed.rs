@@ -29,6 +29,9 @@ const OPEN_MAX: usize = 16;
 /// Maximum number of a stream's progress notices that wait for its feeds. The newest ones stay.
 const PROGRESS_MAX: usize = 64;
 
+/// Maximum number of outdated progress notices in a row that are requested again.
+const OUTDATED_MAX: u32 = 2;
+
 /// Identifies a feed of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FeedId {
@@ -148,6 +151,8 @@ pub(super) struct Feeds {
     progress: VecDeque<i64>,
     /// The highest revision that a progress notice has waited for.
     awaited: i64,
+    /// How many held progress notices in a row were outdated by the time the feeds had reached them.
+    outdated: u32,
 }
 
 struct Feed {
@@ -245,6 +250,12 @@ impl Feeds {
             Some(watcher) => self.of.get_mut(&watcher)?.progress.take_if(|revision| *revision < next),
             None => self.progress.pop_front_if(|revision| *revision < next),
         }
+    }
+
+    /// Counts a notice about the stream that no longer waits. Returns false if it must be dropped.
+    pub(super) fn may_write_progress(&mut self, is_outdated: bool) -> bool {
+        self.outdated = if is_outdated { self.outdated.saturating_add(1) } else { 0 };
+        self.outdated <= OUTDATED_MAX
     }
 
     pub(super) fn holds_stream_progress(&self) -> bool {

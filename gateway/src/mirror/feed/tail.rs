@@ -313,6 +313,7 @@ impl WatchTail<'_> {
         if !response.events.is_empty() {
             self.last_event_at = Instant::now();
         }
+        let is_progress = response.events.is_empty();
         let steps = match protocol.receive(response) {
             Ok(steps) => steps,
             Err(WatchError::Canceled(reason)) => {
@@ -341,7 +342,8 @@ impl WatchTail<'_> {
                 }
                 MirrorChange::Advance(revision) => {
                     last = revision;
-                    (quiet_until, *progress_requested) = (Some(revision), false);
+                    quiet_until = Some(revision);
+                    *progress_requested &= !is_progress;
                 }
             }
         }

@@ -135,6 +135,8 @@ struct OpenStream {
     incoming_permit: Option<MemoryPermit>,
     /// When to request progress.
     progress_request_at: Instant,
+    /// The earliest time for that, so that a client cannot flood the upstream through its private watches.
+    progress_allowed_at: Instant,
     _counted: OpenWatches,
 }
 
@@ -151,6 +153,7 @@ impl OpenStream {
             memory_permit: MemoryPermit::default(),
             incoming_permit: None,
             progress_request_at: Instant::now(),
+            progress_allowed_at: Instant::now(),
             _counted,
         })
     }
@@ -268,12 +271,13 @@ impl PrivateWatch {
                 len = open.replies.next_len() => len,
                 () = time::sleep_until(open.progress_request_at), if self.requests_progress => {
                     request_progress(&open.requests);
-                    open.progress_request_at = Instant::now() + PROGRESS_PAUSE;
+                    open.progress_allowed_at = Instant::now() + PROGRESS_PAUSE;
+                    open.progress_request_at = open.progress_allowed_at;
                     continue;
                 }
                 Ok(()) = self.awaited.changed() => {
                     if *self.awaited.borrow() >= self.request.start_revision {
-                        open.progress_request_at = Instant::now();
+                        open.progress_request_at = open.progress_allowed_at;
                     }
                     continue;
                 }

@@ -111,9 +111,9 @@ impl WatchStream {
     /// Keeps a progress notice that only lasting feeds prevent. They learn of a revision later than the history.
     fn hold_progress(&mut self, scope: ProgressScope, revision: i64) {
         let Some(feeds) = &mut self.feeds else { return };
-        let mut watchers = self.watchers.iter();
+        let (has_watchers, mut watchers) = (self.watchers.len() > 0, self.watchers.iter());
         match scope {
-            ProgressScope::Stream if watchers.all(|(_, watcher)| watcher.is_synced_at(revision)) => {
+            ProgressScope::Stream if has_watchers && watchers.all(|(_, watcher)| watcher.is_synced_at(revision)) => {
                 feeds.hold_progress(None, revision);
             }
             ProgressScope::Watcher(handle) if self.watchers[handle].is_synced_at(revision) => {
@@ -142,8 +142,8 @@ impl WatchStream {
         });
         let slowest = fed.min().unwrap_or(next);
         while let Some(revision) = feeds.take_progress(None, slowest) {
-            // An outdated notice is requested again, and one such request is enough.
-            if revision < self.outbox.revision() && feeds.holds_stream_progress() {
+            // An outdated notice is requested again. On a busy stream, that would never end.
+            if !feeds.may_write_progress(revision < self.outbox.revision()) {
                 continue;
             }
             self.progress_due += 1;

@@ -29,6 +29,7 @@ impl WatchStream {
     pub fn finish_load(&mut self, load: FinishedLoad) {
         match load.0 {
             Ok(events) => self.outbox.set_loaded(events),
+            Err(LoadFailure::Value(error @ ValueError::NoMemory { .. })) => self.refuse_long(error),
             Err(failure) => self.drop_long(failure),
         }
     }

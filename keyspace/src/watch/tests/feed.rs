@@ -264,3 +264,25 @@ fn invalid_feed_events_are_refused() {
     assert_eq!(revision(&[mvccpb::Event { r#type: 7, ..good(3) }]), Some(3));
     assert_eq!(revision(&[mvccpb::Event { kv: None, ..good(3) }]), Some(0));
 }
+
+#[test]
+fn a_progress_request_on_a_busy_stream_stops_waiting_for_a_feed() {
+    let world = World::new();
+    let mut client = world.open();
+    client.stream.create_unmirrored(&on_key("elsewhere"));
+    let feed_id = opened(&mut client);
+    client.create(on_key("a"));
+    world.put("a", "v");
+    client.stream.request_progress();
+    let mut awaited = Vec::new();
+    for _ in 0..10 {
+        assert!(client.read().iter().all(|response| response.watch_id >= 0));
+        awaited.push(client.stream.awaited_revision());
+        // The feed is always one event behind.
+        let revision = world.put("a", "v");
+        client.read();
+        client.stream.feed(feed_id, FeedItem::Progress(revision - 1));
+    }
+    awaited.dedup();
+    assert_eq!(awaited, [2, 3, 4], "the request, and two repetitions");
+}
