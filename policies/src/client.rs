@@ -48,6 +48,8 @@ pub enum ClientName<'a> {
     CommonName(&'a str),
     User(&'a str),
     Metadata(&'a str),
+    /// The host of an address in `X-Forwarded-For`. It is written like other metadata.
+    ForwardedIp(IpAddr),
     Agent(&'a str),
     Listener(&'a str),
     Ip(IpAddr),
@@ -83,7 +85,10 @@ impl Client {
         match source {
             IdentitySource::TlsCommonName => self.common_name.as_deref().map(ClientName::CommonName),
             IdentitySource::AuthUser => self.user.as_deref().map(ClientName::User),
-            IdentitySource::Metadata(_) => self.metadata.as_deref().map(ClientName::Metadata),
+            IdentitySource::Metadata(key) => self.metadata.as_deref().map(|value| {
+                let address = (key == "x-forwarded-for").then(|| value.parse().ok()).flatten();
+                address.map_or(ClientName::Metadata(value), |address| ClientName::ForwardedIp(host(address)))
+            }),
             IdentitySource::UserAgent => self.agent.as_deref().map(ClientName::Agent),
             IdentitySource::Listener => self.listener.as_deref().map(ClientName::Listener),
             IdentitySource::PeerIp => self.peer.map(|peer| ClientName::Ip(host(peer))),
@@ -109,7 +114,7 @@ impl Hash for ClientName<'_> {
             | ClientName::Metadata(text)
             | ClientName::Agent(text)
             | ClientName::Listener(text) => text.hash(state),
-            ClientName::Ip(ip) => ip.hash(state),
+            ClientName::ForwardedIp(ip) | ClientName::Ip(ip) => ip.hash(state),
             ClientName::Unknown => {}
         }
     }
@@ -121,6 +126,7 @@ impl fmt::Display for ClientName<'_> {
             ClientName::CommonName(text) => write!(f, "CN={text}"),
             ClientName::User(text) => write!(f, "user={text}"),
             ClientName::Metadata(text) => write!(f, "metadata={text}"),
+            ClientName::ForwardedIp(ip) => write!(f, "metadata={ip}"),
             ClientName::Agent(text) => write!(f, "agent={text}"),
             ClientName::Listener(text) => write!(f, "listener={text}"),
             ClientName::Ip(ip) => write!(f, "ip={ip}"),
@@ -199,6 +205,18 @@ mod tests {
         assert_eq!(name("2001:db8::1"), name("2001:db8::ffff:1"));
         assert_ne!(name("2001:db8::1"), name("2001:db8:0:1::1"));
         assert_eq!(name("::ffff:10.0.0.1"), name("10.0.0.1"));
+    }
+
+    #[test]
+    fn all_forwarded_addresses_of_one_ipv6_host_are_one_client() {
+        let name = |key: &str, value: &str| {
+            let client = Client { metadata: Some(value.into()), ..Client::default() };
+            client.name(&[IdentitySource::Metadata(key.into())]).to_string()
+        };
+        assert_eq!(name("x-forwarded-for", "2001:db8::ffff:1"), "metadata=2001:db8::");
+        assert_eq!(name("x-forwarded-for", "::ffff:192.0.2.1"), "metadata=192.0.2.1");
+        assert_eq!(name("x-forwarded-for", "unknown"), "metadata=unknown");
+        assert_eq!(name("x-client", "2001:db8::1"), "metadata=2001:db8::1");
     }
 
     #[test]
