@@ -38,6 +38,7 @@ use tower_service::Service as _;
 pub use self::{
     access::{Origins, is_cross_origin, is_local},
     exposition::encode as encode_metrics,
+    metadata::FORWARDED_FOR,
     plain_response::ErrorShape,
     probes::{Probes, Versions},
 };

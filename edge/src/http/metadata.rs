@@ -63,7 +63,8 @@ const RESERVED: [&str; 16] = [
 /// The header fields of W3C Trace Context. etcd's gateway forwards them only as `Grpc-Metadata-Traceparent`.
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// The field to which each proxy appends the address of its own client.
+pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// The metadata of a call.

@@ -12,6 +12,7 @@ use std::{
 };
 
 use forebay_edge::{
+    http::FORWARDED_FOR,
     listener::Peer,
     tls::{JsonTlsPeer, TlsPeer},
 };
@@ -29,9 +30,6 @@ use crate::{
 
 /// The metadata key in which a gateway sends the client's name to the next gateway, which must trust it.
 pub(crate) const CLIENT: HeaderName = HeaderName::from_static("forebay-client");
-
-/// The metadata key to which each proxy appends the address of its own client.
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The metadata key of the admin token. It is not forwarded.
 const ADMIN_TOKEN: HeaderName = HeaderName::from_static("forebay-admin-token");
@@ -134,6 +132,10 @@ impl Identities {
         let metadata = if !is_named {
             None
         } else if identity_rules.trusts(peer) {
+            // A proxy that names clients in another key passes on what they wrote into this one.
+            if identity_rules.metadata_key() != CLIENT {
+                request.headers_mut().remove(CLIENT);
+            }
             identity_rules.name_in(request.headers())
         } else {
             request.headers_mut().remove(CLIENT);
@@ -219,10 +221,11 @@ mod tests {
         let presented = [("x-client", "alice"), ("x-client", "bob"), ("forebay-client", "carol"), ("token", "t")];
         let mut trusted = head("10.1.2.3:1", &presented);
         assert_eq!(identities.identify(&mut trusted, &identity_rules, None).0.metadata.as_deref(), Some("alice"));
+        assert!(!trusted.headers().contains_key(CLIENT), "the proxy has not checked this key");
         let mut stranger = head("192.0.2.1:1", &presented);
         assert_eq!(identities.identify(&mut stranger, &identity_rules, None).0.metadata, None);
         let left: Vec<_> = stranger.headers().keys().map(HeaderName::as_str).collect();
-        assert_eq!(left, ["token"], "what a stranger says about himself goes no further");
+        assert_eq!(left, ["token"], "names from an untrusted peer are not forwarded");
     }
 
     #[test]
