@@ -14,6 +14,13 @@ pub struct Change {
     pub prev: Option<Version>,
 }
 
+impl Change {
+    /// The approximate length of the change's event.
+    pub(crate) fn event_len(&self, prev_kv: bool) -> usize {
+        self.version.record_len() + self.prev.as_ref().filter(|_| prev_kv).map_or(0, Version::record_len)
+    }
+}
+
 /// The changes of one publish: complete main revisions, ascending by (main, sub).
 #[derive(Debug)]
 pub struct Batch {
@@ -64,6 +71,6 @@ impl Batch {
 
     /// The changes at main revisions `>= from`.
     pub fn since(&self, from: i64) -> &[Change] {
-        &self.changes[self.changes.partition_point(|change| change.version.mod_revision() < from)..]
+        self.since_change(Revision { main: from, sub: 0 })
     }
 }

@@ -27,7 +27,7 @@ mod tests;
 
 use std::{ops::ControlFlow, sync::Arc as StdArc};
 
-use forebay_proto::KeyRange;
+use forebay_proto::{KeyRange, key_after};
 use smallvec::SmallVec;
 use triomphe::Arc;
 
@@ -167,10 +167,7 @@ impl Tree {
 
     fn walk(&self, range: &KeyRange, visit: &mut dyn FnMut(&Chain) -> ControlFlow<()>) -> ControlFlow<()> {
         match range {
-            KeyRange::Key(key) => {
-                let end = [key, &b"\0"[..]].concat();
-                walk(&self.root, Bounds { lower: Some(key), upper: Some(&end) }, visit)
-            }
+            KeyRange::Key(key) => walk(&self.root, Bounds { lower: Some(key), upper: Some(&key_after(key)) }, visit),
             _ if range.is_empty() => ControlFlow::Continue(()),
             _ => walk(&self.root, bounds(range), visit),
         }

@@ -115,8 +115,7 @@ pub(super) fn read(
             slice.changes += 1;
             if is_watched(batch, at, span, wants) {
                 slice.watched.push((number, at as u32));
-                let prev = change.prev.as_ref().filter(|_| prev_kv);
-                bytes += change.version.record_len() + prev.map_or(0, |prev| prev.record_len());
+                bytes += change.event_len(prev_kv);
             }
         }
     }

@@ -20,17 +20,12 @@ use forebay_proto::{
     mvccpb::{self, event::EventType},
 };
 
+use super::held_progress::HeldProgress;
 use crate::{record::Version, revision::Revision};
 
 /// Maximum number of open feeds of a stream, not counting lasting ones. If a client returns after a long time, its
 /// watchers are fed one after the other.
 const OPEN_MAX: usize = 16;
-
-/// Maximum number of a stream's progress notices that wait for its feeds. The newest ones stay.
-const PROGRESS_MAX: usize = 64;
-
-/// Maximum number of outdated progress notices in a row that are requested again.
-const OUTDATED_MAX: u32 = 2;
 
 /// Identifies a feed of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -147,12 +142,7 @@ pub(super) struct Feeds {
     open: usize,
     commands: VecDeque<FeedCommand>,
     fed: VecDeque<(FeedId, FeedItem)>,
-    /// The revisions of the stream's progress notices that wait for lasting feeds.
-    progress: VecDeque<i64>,
-    /// The highest revision that a progress notice has waited for.
-    awaited: i64,
-    /// How many held progress notices in a row were outdated by the time the feeds had reached them.
-    outdated: u32,
+    pub(super) progress: HeldProgress,
 }
 
 struct Feed {
@@ -161,8 +151,6 @@ struct Feed {
     is_open: bool,
     /// An item that must wait until the history reaches its revision.
     deferred: Option<FeedItem>,
-    /// The revision of the watcher's own progress notice, if it waits for this feed.
-    progress: Option<i64>,
 }
 
 impl Feeds {
@@ -170,7 +158,7 @@ impl Feeds {
     pub(super) fn begin(&mut self, watcher: u32, request: WatchCreateRequest, lasting: bool) {
         self.serials = self.serials.wrapping_add(1);
         let feed_id = FeedId { watcher, serial: self.serials };
-        let feed = Feed { serial: self.serials, lasting, is_open: false, deferred: None, progress: None };
+        let feed = Feed { serial: self.serials, lasting, is_open: false, deferred: None };
         let before = self.of.insert(watcher, feed);
         assert!(before.is_none(), "a watcher has one feed at a time");
         self.waiting.push_back(FeedRequest { feed_id, request, lasting });
@@ -183,6 +171,7 @@ impl Feeds {
         let feed_id = FeedId { watcher, serial };
         self.commands.retain(|order| *order != FeedCommand::More(feed_id));
         self.fed.retain(|(of, _)| *of != feed_id);
+        self.progress.forget(watcher);
         if !is_open {
             self.waiting.retain(|waiting| waiting.feed_id != feed_id);
             return;
@@ -229,41 +218,6 @@ impl Feeds {
         let Some(feed) = self.of.get_mut(&watcher) else { return };
         let feed_id = FeedId { watcher, serial: feed.serial };
         self.fed.extend(feed.deferred.take().map(|fed| (feed_id, fed)));
-    }
-
-    /// Keeps a progress notice until lasting feeds have reached its revision. `watcher` is `None` for a notice about the
-    /// whole stream.
-    pub(super) fn hold_progress(&mut self, watcher: Option<u32>, revision: i64) {
-        self.awaited = self.awaited.max(revision);
-        match watcher {
-            Some(watcher) => self.of.get_mut(&watcher).into_iter().for_each(|feed| feed.progress = Some(revision)),
-            None => {
-                self.progress.drain(..(self.progress.len() + 1).saturating_sub(PROGRESS_MAX));
-                self.progress.push_back(revision);
-            }
-        }
-    }
-
-    /// Takes a held progress notice with a revision below `next`; see [`Feeds::hold_progress`].
-    pub(super) fn take_progress(&mut self, watcher: Option<u32>, next: i64) -> Option<i64> {
-        match watcher {
-            Some(watcher) => self.of.get_mut(&watcher)?.progress.take_if(|revision| *revision < next),
-            None => self.progress.pop_front_if(|revision| *revision < next),
-        }
-    }
-
-    /// Counts a notice about the stream that no longer waits. Returns false if it must be dropped.
-    pub(super) fn may_write_progress(&mut self, is_outdated: bool) -> bool {
-        self.outdated = if is_outdated { self.outdated.saturating_add(1) } else { 0 };
-        self.outdated <= OUTDATED_MAX
-    }
-
-    pub(super) fn holds_stream_progress(&self) -> bool {
-        !self.progress.is_empty()
-    }
-
-    pub(super) fn awaited(&self) -> i64 {
-        self.awaited
     }
 
     pub(super) fn request_more(&mut self, feed_id: FeedId) {

@@ -40,11 +40,6 @@ pub(super) fn kind_of(version: &Version) -> u8 {
     if version.is_tombstone() { kind::DELETE } else { kind::PUT }
 }
 
-/// The approximate size of a change's event.
-fn bytes_of(change: &Change) -> usize {
-    change.version.record_len() + change.prev.as_ref().map_or(0, Version::record_len)
-}
-
 /// Returns true if the changes delete keys in ascending order.
 fn is_range_delete(changes: &[Change]) -> bool {
     changes.iter().all(|change| change.version.is_tombstone())
@@ -407,7 +402,7 @@ impl HubState {
     fn touch_by_change(&mut self, start: usize, changes: &[Change]) {
         let HubState { index, touched, .. } = self;
         for (at, change) in (narrow(start)..).zip(changes) {
-            let bytes = u32::try_from(bytes_of(change)).unwrap_or(u32::MAX);
+            let bytes = u32::try_from(change.event_len(true)).unwrap_or(u32::MAX);
             index.stab(change.version.key(), |id, group| {
                 if group.touched == UNTOUCHED {
                     group.touched = narrow(touched.len());
@@ -425,7 +420,9 @@ impl HubState {
     /// times overlapping groups, and the writer would send no heartbeats meanwhile.
     fn touch_by_group(&mut self, start: usize, changes: &[Change]) {
         let mut bytes_before = vec![0];
-        changes.iter().for_each(|change| bytes_before.push(bytes_before[bytes_before.len() - 1] + bytes_of(change)));
+        changes
+            .iter()
+            .for_each(|change| bytes_before.push(bytes_before[bytes_before.len() - 1] + change.event_len(true)));
         for (group, span) in self.index.spans() {
             let run = span.within(changes, |change| change.version.key());
             if !run.is_empty() {

@@ -11,6 +11,7 @@
 mod catch_up;
 mod encode;
 mod feed;
+mod held_progress;
 mod history;
 mod hub;
 mod interval;

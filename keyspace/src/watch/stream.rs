@@ -291,7 +291,7 @@ impl WatchStream {
 
     /// The highest revision for which a progress notice has waited. The owner should make lasting feeds report it soon.
     pub fn awaited_revision(&self) -> i64 {
-        self.feeds.as_ref().map_or(0, |feeds| feeds.awaited())
+        self.feeds.as_ref().map_or(0, |feeds| feeds.progress.awaited())
     }
 
     /// The next command about feeds, if any. There is none while a long message waits, because it may be the item that

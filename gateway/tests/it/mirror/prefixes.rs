@@ -65,9 +65,10 @@ async fn a_watcher_of_other_keys_gets_each_periodic_progress_notification() {
         }
     });
     let interval = MirrorConfig::default().progress_interval;
-    for _ in 0..2 {
-        sleep(interval + interval / 10).await;
-        let progress = stream.next().await;
+    for _ in 0..3 {
+        // The client reads all the time, so the notification is due before the private watch has caught up.
+        let message = timeout(interval + interval / 10, stream.reader.next()).await.expect("no notification is lost");
+        let progress = pb::WatchResponse::decode(message.unwrap()).unwrap();
         assert_eq!((progress.watch_id, progress.events.len()), (0, 0));
     }
     writer.abort();

@@ -114,10 +114,10 @@ impl WatchStream {
         let (has_watchers, mut watchers) = (self.watchers.len() > 0, self.watchers.iter());
         match scope {
             ProgressScope::Stream if has_watchers && watchers.all(|(_, watcher)| watcher.is_synced_at(revision)) => {
-                feeds.hold_progress(None, revision);
+                feeds.progress.hold_for_stream(revision);
             }
             ProgressScope::Watcher(handle) if self.watchers[handle].is_synced_at(revision) => {
-                feeds.hold_progress(Some(handle), revision);
+                feeds.progress.hold_for_watcher(handle, revision);
             }
             _ => {}
         }
@@ -127,25 +127,18 @@ impl WatchStream {
     fn release_progress(&mut self, handle: u32, next: i64) {
         let Some(feeds) = &mut self.feeds else { return };
         let watcher = &mut self.watchers[handle];
-        if let Some(revision) = feeds.take_progress(Some(handle), next)
+        if let Some(revision) = feeds.progress.take_for_watcher(handle, next)
             && watcher.periodic_progress == PeriodicProgress::Quiet
         {
             watcher.periodic_progress = PeriodicProgress::Due;
             self.taken.push_back(MailboxItem::Progress { scope: ProgressScope::Watcher(handle), revision });
         }
-        if !feeds.holds_stream_progress() {
-            return;
-        }
-        let fed = self.watchers.iter().filter_map(|(_, watcher)| match watcher.sync {
-            SyncState::Fed { next, .. } => Some(next),
-            _ => None,
-        });
-        let slowest = fed.min().unwrap_or(next);
-        while let Some(revision) = feeds.take_progress(None, slowest) {
-            // An outdated notice is requested again. On a busy stream, that would never end.
-            if !feeds.may_write_progress(revision < self.outbox.revision()) {
-                continue;
-            }
+        // Checks this watcher first, so that most items do not scan the others.
+        let has_passed = |revision| {
+            let is_behind = |sync| matches!(sync, SyncState::Fed { next, .. } if next <= revision);
+            revision < next && !self.watchers.iter().any(|(_, watcher)| is_behind(watcher.sync))
+        };
+        while let Some(revision) = feeds.progress.take_for_stream(has_passed, self.outbox.revision()) {
             self.progress_due += 1;
             self.taken.push_back(MailboxItem::Progress { scope: ProgressScope::Stream, revision });
         }
