@@ -35,7 +35,9 @@ const FILES: [(&str, &str, &str); 5] = [
 
 /// The routes of the console.
 pub fn routes() -> Router {
-    let mut routes = Router::new().route(PATH.trim_end_matches('/'), any(Redirect::permanent(PATH)));
+    // The redirect is relative, because a proxy may serve the port under a path.
+    let redirect = Redirect::permanent(PATH.trim_start_matches('/'));
+    let mut routes = Router::new().route(PATH.trim_end_matches('/'), any(redirect));
     let wrong_method = (StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "GET, HEAD")], "Method Not Allowed\n");
     for (name, content_type, text) in FILES {
         let headers = [
@@ -72,7 +74,7 @@ mod tests {
             let policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().expect("text");
             assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
         }
-        assert_eq!(ask("GET", "/console").headers()[LOCATION], PATH);
+        assert_eq!(ask("GET", "/console").headers()[LOCATION], "console/");
         assert_eq!(ask("POST", PATH).status(), StatusCode::METHOD_NOT_ALLOWED);
         assert_eq!(ask("GET", "/console/../x").status(), StatusCode::NOT_FOUND);
         assert!(ask("GET", "/consoles").status() == 404 && ask("GET", "/").status() == 404);
