@@ -51,7 +51,7 @@ pub fn run(arguments: &[String], env: &Environment) -> ExitCode {
             ExitCode::from(status)
         }),
         Ok(Command::Policy(args)) => print_report("policy", &policy::run(args)),
-        Ok(Command::Doctor(args)) => print_report("doctor", &doctor::run(args)),
+        Ok(Command::Doctor(args)) => print_report("doctor", &doctor::run(args, env)),
         Ok(Command::Completion(args)) => print_report("completion", &completion::run(args)),
         Ok(Command::Man(args)) => print_report("man", &manual::run(args)),
         Ok(Command::OpenApi) => print(&openapi::text()),

@@ -31,7 +31,7 @@ use self::{
 };
 use crate::{
     flags::{
-        Problem, go,
+        Environment, Problem, go,
         syntax::{self, ParsedFlags},
         table::{Flag, Slot},
         tls,
@@ -75,6 +75,33 @@ impl Default for DoctorSettings {
     }
 }
 
+impl DoctorSettings {
+    /// Takes the endpoints from etcdctl's variables, and the TLS files and the user that no flag has set.
+    fn connect_as_etcdctl(&mut self, env: &Environment) {
+        let variable = |flag: &str| {
+            let found = env.iter().find(|(name, _)| name.strip_prefix("ETCDCTL_") == Some(flag));
+            found.map(|(_, value)| value.clone()).filter(|value| !value.is_empty())
+        };
+        if let Some(endpoints) = variable("ENDPOINTS") {
+            self.endpoints = endpoints.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
+        }
+        if self.cacert.is_empty() {
+            self.cacert = variable("CACERT").unwrap_or_default();
+        }
+        if self.cert.is_empty() && self.key.is_empty() {
+            (self.cert, self.key) = variable("CERT").zip(variable("KEY")).unwrap_or_default();
+        }
+        if self.user.is_empty() {
+            // etcdctl would ask for a missing password. The doctor goes on without a user.
+            let with_password = |user: String| match variable("PASSWORD") {
+                Some(password) => Some(format!("{user}:{password}")),
+                None => user.contains(':').then_some(user),
+            };
+            self.user = variable("USER").and_then(with_password).unwrap_or_default();
+        }
+    }
+}
+
 const WHAT: &str = "What to examine";
 const HOW: &str = "Connection and output";
 
@@ -100,13 +127,20 @@ pub fn flags() -> Vec<Flag<DoctorSettings>> {
 }
 
 /// Runs `forebay doctor` with its arguments.
-pub fn run(args: &[String]) -> Report {
+pub fn run(args: &[String], env: &Environment) -> Report {
     let mut settings = DoctorSettings::default();
     let args = syntax::with_aliases(args, &[("endpoint", "endpoints")]);
     let flags = flags();
     let ParsedFlags { rest, help, errors, set } = syntax::parse(&flags, &mut settings, &args);
     if help {
         return Report::page(crate::help::doctor());
+    }
+    if !set.iter().any(|&index| flags[index].name == "endpoints") {
+        match settings.data_dir.is_empty() {
+            true => settings.connect_as_etcdctl(env),
+            // With only a data directory, the operator asks about a stopped member, so no endpoint is queried.
+            false => settings.endpoints.clear(),
+        }
     }
     let mut problems = errors;
     problems.extend(rest.first().map(|word| Problem::new(format!("{} is not a flag", go::quote(word)))));
@@ -119,12 +153,7 @@ pub fn run(args: &[String]) -> Report {
     if !problems.is_empty() {
         return Report::failed(2, problems);
     }
-    let names_endpoints = set.iter().any(|&index| flags[index].name == "endpoints");
-    if !settings.data_dir.is_empty() && !names_endpoints {
-        // With only a data directory, the operator asks about a stopped member, so no endpoint is queried.
-        settings.endpoints.clear();
-    }
-    match examine(&settings) {
+    match examine(&settings, env) {
         Ok(findings) => {
             let worst = findings.iter().map(|finding| finding.verdict).max().unwrap_or(CheckStatus::Pass);
             let page = if settings.output == "json" { json(&findings) } else { table(&findings) };
@@ -134,7 +163,7 @@ pub fn run(args: &[String]) -> Report {
     }
 }
 
-fn examine(settings: &DoctorSettings) -> anyhow::Result<Vec<Finding>> {
+fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<Finding>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let timeout = settings.timeout.to_std();
     let is_tls = !settings.cacert.is_empty() || !settings.cert.is_empty() || settings.insecure_skip_tls_verify;
@@ -154,8 +183,12 @@ fn examine(settings: &DoctorSettings) -> anyhow::Result<Vec<Finding>> {
             key: absolute(&settings.key),
             is_insecure: settings.insecure_skip_tls_verify,
             user: settings.user.split(':').next().unwrap_or_default().to_owned(),
+            variables: env.iter().map(|(name, _)| name).filter(|name| name.starts_with("ETCDCTL_")).cloned().collect(),
         },
-        certificates: facts::certificates(path(&settings.cert).as_slice()),
+        certificates: facts::certificates(path(&settings.cert).as_slice())
+            .into_iter()
+            .chain(path(&settings.cacert).and_then(facts::authorities))
+            .collect(),
         machine: facts::machine(&targets),
         log: path(&settings.log).map(|path| log::read(&path)),
         data_dir: path(&settings.data_dir).map(|path| data_dir::inspect(&path)),
@@ -212,7 +245,7 @@ mod tests {
     #[test]
     fn an_invalid_command_line_exits_with_status_two() {
         for line in ["--enpoints=a", "--output=xml", "stray", "--cert=a", "--user=root"] {
-            let report = run(&[line.to_owned()]);
+            let report = run(&[line.to_owned()], &[]);
             assert_eq!((report.status, report.problems.len()), (2, 1), "{line}: {report:?}");
         }
     }
@@ -220,7 +253,7 @@ mod tests {
     #[test]
     fn a_stopped_member_fails_with_a_suggested_command_and_status_two() {
         let free = forebay_loadtest::process::free_address().expect("an address");
-        let report = run(&[format!("--endpoints={free}"), "-o".to_owned(), "json".to_owned()]);
+        let report = run(&[format!("--endpoints={free}"), "-o".to_owned(), "json".to_owned()], &[]);
         assert_eq!(report.status, 2, "{report:?}");
         let page: serde_json::Value = serde_json::from_str(&report.page).expect("JSON");
         assert_eq!(
@@ -228,6 +261,47 @@ mod tests {
             (&"FAIL".into(), &"running".into())
         );
         assert!(page["findings"][0]["next"].as_str().expect("a command").contains("systemctl status"), "{page}");
+    }
+
+    #[test]
+    fn without_the_flag_the_endpoints_are_those_of_etcdctl() {
+        let [exported, given] = [(); 2].map(|()| forebay_loadtest::process::free_address().expect("an address"));
+        let env = [("ETCDCTL_ENDPOINTS".to_owned(), exported.to_string())];
+        let page = run(&[], &env).page;
+        assert!(page.contains(&exported.to_string()), "{page}");
+        let page = run(&[format!("--endpoints={given}")], &env).page;
+        assert!(page.contains(&given.to_string()) && !page.contains(&exported.to_string()), "{page}");
+    }
+
+    #[test]
+    fn etcdctls_variables_add_what_no_flag_has_set() {
+        let env = [("CACERT", "ca"), ("CERT", "c"), ("KEY", "k"), ("USER", "root"), ("PASSWORD", "a:b")]
+            .map(|(name, value)| (format!("ETCDCTL_{name}"), value.to_owned()));
+        let mut settings = DoctorSettings { cacert: "flag".to_owned(), ..DoctorSettings::default() };
+        settings.connect_as_etcdctl(&env);
+        assert_eq!([settings.cacert, settings.cert, settings.key, settings.user], ["flag", "c", "k", "root:a:b"]);
+        let mut settings = DoctorSettings::default();
+        settings.connect_as_etcdctl(&env[2..4]);
+        assert_eq!([settings.key, settings.user], ["", ""], "half of a pair is ignored");
+    }
+
+    #[test]
+    fn a_ca_file_is_overdue_when_its_last_ca_is() {
+        let ca = |last_year| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+            params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate").pem()
+        };
+        let verdict = |cas: &[String]| {
+            let file = tempfile::NamedTempFile::new().expect("a file");
+            std::fs::write(&file, cas.concat()).expect("a file");
+            let cacert = file.path().display().to_string();
+            let settings = DoctorSettings { endpoints: Vec::new(), cacert, ..DoctorSettings::default() };
+            let findings = examine(&settings, &[]).expect("findings");
+            findings.into_iter().find(|finding| finding.check == "tls").map(|finding| finding.verdict)
+        };
+        assert_eq!(verdict(&[ca(2020)]), Some(CheckStatus::Warn));
+        assert_eq!(verdict(&[ca(2020), ca(2200), ca(2021)]), Some(CheckStatus::Pass));
     }
 
     #[test]
@@ -247,7 +321,7 @@ mod tests {
     fn suggested_commands_have_absolute_paths() {
         let settings =
             DoctorSettings { endpoints: Vec::new(), backups: "no-backups".to_owned(), ..DoctorSettings::default() };
-        let findings = examine(&settings).expect("findings");
+        let findings = examine(&settings, &[]).expect("findings");
         let next = findings.into_iter().find(|finding| finding.check == "backups").and_then(|finding| finding.next);
         let dir = std::env::current_dir().expect("a directory").join("no-backups");
         assert!(next.expect("a command").contains(&*dir.to_string_lossy()));

@@ -241,6 +241,7 @@ Examines members of any etcd from 3.4 on, gateways, a stopped member's data dire
 and backups. The checks run in the usual order of debugging: health, agreement between members, log, space,
 latency, stored data, and load by client. Each line is a check with its evidence, followed by the command to
 run next. Nothing is changed. For a gateway with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its token.
+Without --endpoints, it uses ETCDCTL_ENDPOINTS, and etcdctl's variables for TLS files, user and password.
 
 Exit status: 0 if all passed; 1 with warnings; 2 with failures, or if nothing could be examined.
 ";

@@ -38,7 +38,14 @@ impl Access {
     pub(super) fn ctl(&self, endpoints: &str, words: &str) -> String {
         // etcdctl asks for the password.
         let user = if self.user.is_empty() { String::new() } else { format!(" --user {}", shell(&self.user)) };
-        format!("forebay ctl --endpoints {}{}{user} {words}", shell(endpoints), self.flags())
+        let command = format!("forebay ctl --endpoints {}{}{user} {words}", shell(endpoints), self.flags());
+        // Like etcdctl, it refuses a flag whose variable is set.
+        let is_flag = |name: &&String| {
+            let flag = name.replacen("ETCDCTL_", "--", 1).replace('_', "-").to_lowercase();
+            command.split([' ', '=']).any(|word| word == flag || (word, &*flag) == ("-w", "--write-out"))
+        };
+        let unset: String = self.variables.iter().filter(is_flag).map(|name| format!("-u {name} ")).collect();
+        if unset.is_empty() { command } else { format!("env {unset}{command}") }
     }
 
     pub(super) fn doctor(&self, endpoints: &str) -> String {
@@ -91,6 +98,15 @@ mod tests {
         assert_eq!(on_host("10.0.0.1", "echo 'a'"), r#"ssh 10.0.0.1 "echo 'a'""#);
         assert_eq!(on_host("10.0.0.1", "echo $a"), "ssh 10.0.0.1 'echo $a'");
         assert_eq!(on_host("127.0.0.1", "echo"), "echo");
+    }
+
+    #[test]
+    fn commands_unset_the_variables_that_conflict_with_their_flags() {
+        let variables = ["API", "ENDPOINTS", "CERT", "WRITE_OUT"].map(|name| format!("ETCDCTL_{name}")).into();
+        assert_eq!(
+            Access { cacert: "ca".into(), variables, ..Access::default() }.ctl("a:1", "member list -w json"),
+            "env -u ETCDCTL_ENDPOINTS -u ETCDCTL_WRITE_OUT forebay ctl --endpoints a:1 --cacert ca member list -w json"
+        );
     }
 
     #[test]

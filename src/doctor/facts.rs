@@ -27,7 +27,7 @@ pub(super) struct Facts {
     pub(super) endpoints: Vec<Endpoint>,
     /// How the endpoints were reached. The suggested commands reach them in the same way.
     pub(super) access: Access,
-    /// The files with the certificates that this process shows to others.
+    /// The files with the certificates that this process shows to others, or trusts.
     pub(super) certificates: Vec<(PathBuf, CertificateValidity)>,
     pub(super) machine: Option<Machine>,
     pub(super) log: Option<LogSummary>,
@@ -46,6 +46,8 @@ pub(super) struct Access {
     pub(super) is_insecure: bool,
     /// The name without the password, for which etcdctl asks.
     pub(super) user: String,
+    /// The names of etcdctl's variables that are set.
+    pub(super) variables: Vec<String>,
 }
 
 /// The responses of one endpoint.
@@ -350,6 +352,11 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
 pub(super) fn certificates(paths: &[PathBuf]) -> Vec<(PathBuf, CertificateValidity)> {
     let read = |path: &PathBuf| Some((std::path::absolute(path).ok()?, CertificateValidity::of_file(path)?));
     paths.iter().filter_map(read).collect()
+}
+
+/// Reads the CA in a file that expires last. A file may keep replaced ones, which do no harm.
+pub(super) fn authorities(path: PathBuf) -> Option<(PathBuf, CertificateValidity)> {
+    CertificateValidity::longest_in_file(&path).map(|validity| (path, validity))
 }
 
 /// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and

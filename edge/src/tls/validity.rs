@@ -23,6 +23,12 @@ impl CertificateValidity {
         path.is_file().then(|| Self::of_chain(&certificates(path).ok()?))?
     }
 
+    /// Does the same for the certificate in a file that expires last.
+    pub fn longest_in_file(path: &Path) -> Option<CertificateValidity> {
+        let all = path.is_file().then(|| certificates(path).ok())??;
+        all.chunks(1).filter_map(Self::of_chain).max_by_key(|validity| validity.not_after)
+    }
+
     /// Reads the certificate that a server has shown.
     pub fn of_server<S>(stream: &TlsStream<S>) -> Option<CertificateValidity> {
         Self::of_chain(stream.get_ref().1.peer_certificates()?)
