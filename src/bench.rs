@@ -3,18 +3,19 @@
 mod config;
 pub mod flags;
 
-use std::{fs, path::Path, process::ExitCode, sync::Arc, time::SystemTime};
+use std::{cell::Cell, fs, path::Path, process::ExitCode, sync::Arc, time::SystemTime};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, bail};
 use forebay_edge::tls::{ClientOptions, Connector, KeyPair};
 use forebay_loadtest::{
     bench::{
-        self,
+        Comparison,
         fleet::Fleet,
         report::{self, Report, TargetReport},
         view::ProgressView,
     },
     client::{Stream, Target, Tls},
+    login::Login,
 };
 
 use self::{config::BenchConfig, flags::BenchSettings};
@@ -23,6 +24,7 @@ use crate::{
     flags::{Problem, tls},
     observe,
     report::print,
+    signals,
 };
 
 /// Runs `forebay bench` with its arguments.
@@ -43,7 +45,7 @@ async fn load(bench: &BenchConfig, args: &[String]) -> anyhow::Result<ExitCode> 
     let target = |endpoints: &Vec<String>| Target {
         endpoints: endpoints.clone(),
         tls: Some(tls.clone()),
-        user: bench.user.clone(),
+        user: bench.user.clone().map(|(name, password)| Arc::new(Login::new(name, password))),
         dial_timeout: bench.settings.dial_timeout.to_std(),
         source: None,
     };
@@ -68,18 +70,46 @@ async fn load(bench: &BenchConfig, args: &[String]) -> anyhow::Result<ExitCode> 
         ));
     }
     let checked = bench.settings.history();
-    let mut report =
-        bench::compare(&bench.plan, &targets, bench.rounds, fleet.as_ref(), checked.as_ref(), &mut view).await?;
-    report.date = prost_types::Timestamp { nanos: 0, ..began }.to_string();
-    report.machine = machine();
+    let signal = Cell::new(None);
+    let stop = async {
+        match signals::stop(None).await {
+            Ok(received) => {
+                signal.set(Some(received));
+                anyhow!("stopped by a signal")
+            }
+            Err(error) => anyhow!(error).context("cannot handle signals"),
+        }
+    };
+    let (plan, rounds) = (&bench.plan, bench.rounds);
+    let comparison = Comparison { plan, targets: &targets, rounds, fleet: fleet.as_ref(), checked: checked.as_ref() };
+    let status = match comparison.run(&mut view, Box::pin(stop)).await {
+        Ok(report) => {
+            let date = prost_types::Timestamp { nanos: 0, ..began }.to_string();
+            publish(Report { date, machine: machine(), ..report }, bench, &view).await
+        }
+        Err(error) => Err(error),
+    };
+    signal.get().map_or(status, |signal| signals::end_by(signal))
+}
+
+/// Prints the report, writes its files, and checks the conditions.
+async fn publish(mut report: Report, bench: &BenchConfig, view: &ProgressView) -> anyhow::Result<ExitCode> {
     name_targets(&mut report, &bench.settings).await;
     let printed = print(&render(&report, &bench.settings.output)?);
     for path in &bench.settings.report {
         let form = Path::new(path).extension().and_then(|extension| extension.to_str()).unwrap_or_default();
         fs::write(path, render(&report, form)?).with_context(|| format!("cannot write {path}"))?;
     }
+    if let Some(reason) = &report.unfinished {
+        bail!("the run ended early: {reason}");
+    }
     let mut all_hold = true;
     for target in &report.targets {
+        let all = &target.all.all;
+        let commonest = all.failures.iter().max_by_key(|(_, count)| **count);
+        if let Some((failure, _)) = commonest.filter(|_| all.answered() == 0) {
+            bail!("every request to {} failed: {}", target.name, failure.text);
+        }
         all_hold &= target.is_consistent();
         for assertion in &bench.assertions {
             let (holds, summary) = assertion.holds(target);

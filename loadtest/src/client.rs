@@ -10,7 +10,6 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use forebay_proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls::{
@@ -24,10 +23,11 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 use tonic::{
-    metadata::{Ascii, MetadataValue},
-    service::{Interceptor, interceptor::InterceptedService},
+    service::interceptor::InterceptedService,
     transport::{Channel, Endpoint, Uri},
 };
+
+use crate::login::{Login, Token};
 
 /// The largest accepted response in bytes. Like etcd's client, this is practically no limit.
 pub const MAX_ANSWER: usize = i32::MAX as usize;
@@ -45,8 +45,8 @@ pub struct Target {
     pub endpoints: Vec<String>,
     /// TLS for endpoints with the scheme `https`.
     pub tls: Option<Tls>,
-    /// User name and password, if the server uses auth.
-    pub user: Option<(String, String)>,
+    /// The user, if the server uses auth.
+    pub user: Option<Arc<Login>>,
     /// The timeout for opening a connection.
     pub dial_timeout: Duration,
     /// The source address of connections. A server treats each address as another client.
@@ -72,20 +72,37 @@ impl Target {
 
     /// Opens `count` separate connections.
     pub async fn connect(&self, count: usize) -> anyhow::Result<Vec<Connection>> {
-        let mut token = Token(None);
         let mut connections = Vec::with_capacity(count);
         for number in 0..count.max(1) {
             let endpoint = &self.endpoints[number % self.endpoints.len()];
             let opened = self.open(endpoint).await.with_context(|| format!("cannot connect to {endpoint}"))?;
-            if let (Some((name, password)), None) = (&self.user, &token.0) {
-                let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
-                let answer = AuthClient::new(opened.clone()).authenticate(request).await;
-                let answer = answer.with_context(|| format!("cannot log in as {name}"))?.into_inner();
-                token.0 = Some(answer.token.parse().context("the token is no header")?);
+            if let Some(user) = self.user.as_ref().filter(|_| number == 0) {
+                user.log_in(opened.clone()).await?;
             }
-            connections.push(InterceptedService::new(opened, token.clone()));
+            connections.push(InterceptedService::new(opened, Token(self.user.clone())));
         }
         Ok(connections)
+    }
+
+    /// Returns the number of logins so far.
+    pub(crate) fn logins(&self) -> u64 {
+        self.user.as_ref().map_or(0, |user| user.logins())
+    }
+
+    /// Replaces the token of all connections, after that of login number `refused` was refused. Returns true if there
+    /// is a newer one.
+    pub(crate) async fn log_in_again(&self, refused: u64) -> bool {
+        let Some(user) = &self.user else { return false };
+        let _renewing = user.renewing.lock().await;
+        for endpoint in &self.endpoints {
+            if user.logins() == refused
+                && let Ok(opened) = self.open(endpoint).await
+            {
+                // The caller reports its own error.
+                let _ = user.log_in(opened).await;
+            }
+        }
+        user.logins() > refused
     }
 
     /// Waits until the first endpoint listens, for at most the dial timeout. It may have been started a moment ago.
@@ -171,19 +188,6 @@ async fn begin(address: (String, u16), source: Option<Ipv4Addr>, tls: Option<Tls
     match tls {
         None => Ok(Stream::new(stream)),
         Some(tls) => tls(stream, host).await,
-    }
-}
-
-/// Adds the auth token to every request.
-#[derive(Clone, Debug)]
-pub struct Token(Option<MetadataValue<Ascii>>);
-
-impl Interceptor for Token {
-    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-        if let Some(token) = &self.0 {
-            request.metadata_mut().insert("authorization", token.clone());
-        }
-        Ok(request)
     }
 }
 

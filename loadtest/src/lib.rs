@@ -10,6 +10,7 @@ pub mod client;
 #[cfg(feature = "programs")]
 pub mod empty;
 pub mod history;
+pub mod login;
 pub mod process;
 pub mod raw;
 pub mod separate_cores;

@@ -114,6 +114,9 @@ impl BenchSettings {
         let range = self.range(scenario, words).map_err(&mut wrong).unwrap_or_default();
         let parsed_rate: Result<Rate, String> = self.rate.parse();
         let rate = parsed_rate.map_err(|error| wrong(Problem::new(error))).ok();
+        if self.total > 0 && !self.closed_loop && rate.as_ref().is_some_and(|rate| !rate.is_constant()) {
+            wrong(Problem::new("a rate that changes needs a duration").hint("use --duration instead of --total"));
+        }
         let ratio = self.rw_ratio.parse::<f64>().ok().filter(|ratio| ratio.is_finite() && *ratio >= 0.0);
         if ratio.is_none() {
             wrong(
@@ -326,6 +329,13 @@ mod tests {
         );
         assert_eq!(bench.targets, [["a:1", "b:2"]]);
         assert!(bench.plan.shape.sequential && bench.plan.rate.is_some());
+    }
+
+    #[test]
+    fn a_number_of_requests_needs_a_constant_rate_and_is_divided_exactly() {
+        assert!(bench("put --total 400 --rate 100..5000").is_err() && bench("put --total 400 --rate 1,2").is_err());
+        let plan = bench("put --total 100 --rate 50").unwrap_or_else(|problems| panic!("{problems:?}")).plan;
+        assert_eq!([0, 1, 2].map(|index| plan.part(index, 3).total), [34, 33, 33]);
     }
 
     #[test]

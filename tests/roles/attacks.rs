@@ -15,6 +15,7 @@ use bytes::Bytes;
 use forebay_loadtest::{
     abuse::{self, Abuse, Plan},
     client::{Connection, Target},
+    login::Login,
     process::{Process, etcd_flags, free_address, own_certificate},
     separate_cores::SeparateRuntime,
 };
@@ -203,7 +204,7 @@ async fn h10_password_guessing_is_limited_while_another_client_is_served() {
     auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     for (kind, front) in [("server", &server), ("gateway", &gateway)] {
-        let user = Some((root(), "right".to_owned()));
+        let user = Some(Login::new(root(), "right".to_owned()).into());
         let normal = Target { user, ..Target::at(front.address) };
         let mut normal = KvClient::new(normal.connect_one().await.unwrap());
         let alone = p99_of_puts(&mut normal).await;

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::process::ExitStatusExt as _,
     path::Path,
     process::{Command, Output, Stdio},
     time::{Duration, Instant},
@@ -21,6 +22,8 @@ tests! {
     OwnCore the_report_matches_the_servers_metrics;
     OwnCore every_workload_runs_on_etcd_and_on_forebay;
     Light exit_statuses_and_reports_follow_the_flags;
+    Light a_run_that_ends_early_reports_what_it_measured;
+    Light a_run_outlasts_its_token;
 }
 
 const KINDS: [TargetKind; 2] = [TargetKind::Etcd(Release::V3_7), TargetKind::Server];
@@ -39,6 +42,10 @@ fn first_target(output: &Output) -> anyhow::Result<Value> {
     Ok(report["targets"][0].take())
 }
 
+/// The series of successful puts.
+const PUTS: &str =
+    r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+
 /// The value of a series on a page of metrics.
 async fn metric(target: &Target, series: &str) -> anyhow::Result<u64> {
     let page = http::Call::get("/metrics").send(target.member).await?.body_text();
@@ -49,14 +56,13 @@ async fn metric(target: &Target, series: &str) -> anyhow::Result<u64> {
 
 /// Sends puts at a fixed rate. Returns their count and rate twice: from the report, and from the server's metrics.
 async fn measure_puts(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
-    let puts = r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
-    let before = metric(target, puts).await?;
+    let before = metric(target, PUTS).await?;
     let endpoint = format!("--endpoints={}", target.client);
     let mut load = bench(&["put", &endpoint, "--rate=800/s", "--duration=3s", "--output=json"])?.spawn()?;
     let mut samples = Vec::new();
     while load.try_wait()?.is_none() {
         let asked = Instant::now();
-        let count = metric(target, puts).await? - before;
+        let count = metric(target, PUTS).await? - before;
         // The counter was read at some time during the request, so slow requests are too imprecise.
         if (200..2200).contains(&count) && asked.elapsed() < Duration::from_millis(25) {
             samples.push((asked + asked.elapsed() / 2, count));
@@ -65,7 +71,7 @@ async fn measure_puts(target: &Target) -> anyhow::Result<[(u64, f64); 2]> {
     }
     let report = first_target(&load.wait_with_output()?)?;
     let put = &report["series"]["put"];
-    let total = metric(target, puts).await? - before;
+    let total = metric(target, PUTS).await? - before;
     let rate = match samples[..] {
         [(began, first), .., (ended, last)] => (last - first) as f64 / (ended - began).as_secs_f64(),
         _ => f64::NAN,
@@ -159,6 +165,7 @@ async fn exit_statuses_and_reports_follow_the_flags() -> anyhow::Result<()> {
         ensure!(status(&[&endpoint, "--assert=p99<1us"])? == Some(1));
         ensure!(status(&[&endpoint, "--assert=p99 is small"])? == Some(2));
         ensure!(status(&["--endpoints=127.0.0.1:1"])? == Some(1), "nobody is there");
+        ensure!(status(&[&endpoint, "--val-size=3000000", "--total=2"])? == Some(1), "every request is refused");
         ensure!(status(&[&endpoint, "--check"])? == Some(0), "what ours does can have happened");
 
         let compare = format!("--compare={},{}", etcd.client, ours.client);
@@ -179,6 +186,49 @@ async fn exit_statuses_and_reports_follow_the_flags() -> anyhow::Result<()> {
         let counts: Vec<u64> = counts.flatten().filter_map(|count| count.parse().ok()).collect();
         let all = json["targets"][0]["series"]["put"]["operations"].as_u64();
         ensure!(counts.is_sorted() && counts.last().copied() == all, "{hgrm}");
+        Ok(())
+    })
+    .await
+}
+
+async fn a_run_that_ends_early_reports_what_it_measured() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    within(async {
+        for processes in ["--processes=1", "--processes=2"] {
+            let target = Target::start(TargetKind::Server, &[]).await?;
+            let endpoint = format!("--endpoints={}", target.client);
+            let load =
+                bench(&["put", &endpoint, processes, "--rate=50/s", "--duration=60s", "--output=json"])?.spawn()?;
+            while metric(&target, PUTS).await? < 125 {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            ensure!(Command::new("kill").args(["-TERM", &load.id().to_string()]).status()?.success());
+            let output = load.wait_with_output()?;
+            ensure!(output.status.signal() == Some(15) && output.stderr.is_empty(), "{output:?}");
+            let report: Value = serde_json::from_slice(&output.stdout)?;
+            let puts = report["targets"][0]["series"]["put"]["operations"].as_u64();
+            ensure!(puts > Some(0) && report["unfinished"] == "stopped by a signal", "{report:#}");
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn a_run_outlasts_its_token() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    within(async {
+        let secret = tempfile::NamedTempFile::new()?;
+        fs::write(&secret, "a secret")?;
+        let tokens = format!("--auth-token=jwt,priv-key={},sign-method=HS256,ttl=2s", secret.path().display());
+        let target = Target::start(TargetKind::Server, &[&tokens, "--bcrypt-cost=4"]).await?;
+        let endpoint = format!("--endpoints={}", target.client);
+        for words in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"] {
+            let output = Command::new(peers::forebay()?).args(["ctl", &endpoint]).args(words.split(' ')).output()?;
+            ensure!(output.status.success(), "{output:?}");
+        }
+        let args = ["put", &endpoint, "--user=root:secret", "--rate=20/s", "--duration=4s", "--output=json"];
+        let report = first_target(&bench(&args)?.output()?)?;
+        ensure!(report["series"]["put"]["operations"] == 80, "{report:#}");
         Ok(())
     })
     .await

@@ -11,6 +11,8 @@ pub struct Assertion {
     series: Option<String>,
     figure: Figure,
     is_below: bool,
+    /// True for `<=` and `>=`.
+    may_equal: bool,
     bound: f64,
 }
 
@@ -55,8 +57,8 @@ impl FromStr for Assertion {
                 (Figure::Percentile(percent), duration(right).ok_or_else(wrong)?)
             }
         };
-        let is_below = &text[at..=at] == "<";
-        Ok(Assertion { text: text.to_owned(), series, figure, is_below, bound })
+        let (is_below, may_equal) = (&text[at..=at] == "<", text[at + 1..].starts_with('='));
+        Ok(Assertion { text: text.to_owned(), series, figure, is_below, may_equal, bound })
     }
 }
 
@@ -84,16 +86,14 @@ impl Assertion {
             }
             Figure::Rate => Some(all.rate(series)),
             Figure::Errors => Some(all.all.failed() as f64),
-            Figure::ErrorPercent => {
-                let (answered, failed) = (all.all.answered() as f64, all.all.failed() as f64);
-                Some(100.0 * failed / (answered + failed).max(1.0))
-            }
+            Figure::ErrorPercent => Some(100.0 * all.all.failed_share()),
         };
         // Without a measurement, the condition does not hold.
         let Some(measured) = measured else {
             return (false, format!("{}: nothing was measured", self.text));
         };
-        let holds = if self.is_below { measured < self.bound } else { measured > self.bound };
+        let is_inside = if self.is_below { measured < self.bound } else { measured > self.bound };
+        let holds = is_inside || (self.may_equal && measured == self.bound);
         let verdict = if holds { "holds" } else { "does not hold" };
         (holds, format!("{} {verdict}: {measured:.3}", self.text))
     }
@@ -130,6 +130,9 @@ mod tests {
             ("rate>999/s", true),
             ("rate>1001", false),
             ("errors<1", true),
+            ("errors<0", false),
+            ("errors<=0", true),
+            ("rate>=1000", true),
             ("errors<0.1%", true),
             ("list.p50<1s", false),
         ] {

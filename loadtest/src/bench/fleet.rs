@@ -7,7 +7,6 @@ use std::{
     io::{BufRead as _, BufReader},
     path::PathBuf,
     process::{Child, Command, Stdio},
-    sync::mpsc,
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -15,6 +14,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use futures::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 
 use super::{meter::Interval, run::Plan};
 
@@ -100,9 +100,9 @@ impl Drop for Member {
 
 impl Fleet {
     /// Runs all processes to their end. Calls `tick` for each second, after every process has reported that second.
-    pub fn run(&self, plan: &Plan, target: usize, mut tick: impl FnMut(&Interval)) -> anyhow::Result<f64> {
+    pub async fn run(&self, plan: &Plan, target: usize, mut tick: impl FnMut(&Interval)) -> anyhow::Result<f64> {
         let begin = SystemTime::now() + MUSTER;
-        let (sender, lines) = mpsc::channel();
+        let (sender, mut lines) = mpsc::unbounded_channel();
         let mut members = Vec::new();
         for index in 0..self.processes {
             let share = Share { index, processes: self.processes, target, begin };
@@ -127,7 +127,7 @@ impl Fleet {
         drop(sender);
         let mut waiting: Vec<std::collections::VecDeque<Interval>> = vec![Default::default(); self.processes];
         let mut ended = vec![None; self.processes];
-        for (index, line) in lines {
+        while let Some((index, line)) = lines.recv().await {
             match serde_json::from_str(&line).with_context(|| format!("process {index} said {line}"))? {
                 Line::Measured(interval) => waiting[index].push_back(interval),
                 Line::Ended { seconds } => ended[index] = Some(seconds),

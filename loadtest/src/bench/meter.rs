@@ -1,6 +1,6 @@
 //! Collects latencies and failures during a run, and adds them up.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, error::Error as _, iter, sync::Mutex, time::Duration};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -79,7 +79,13 @@ const FAILURES: usize = 100;
 
 impl From<&Status> for Failure {
     fn from(status: &Status) -> Failure {
-        Failure { code: format!("{:?}", status.code()), text: status.message().chars().take(200).collect() }
+        // The message of a failed connection is only "transport error".
+        let cause = iter::successors(status.source(), |error| (*error).source()).last().map(ToString::to_string);
+        let text = match cause.filter(|cause| !status.message().contains(cause)) {
+            Some(cause) => format!("{}: {cause}", status.message()),
+            None => status.message().to_owned(),
+        };
+        Failure { code: format!("{:?}", status.code()), text: text.chars().take(200).collect() }
     }
 }
 
@@ -99,6 +105,8 @@ pub struct Interval {
     /// Operations that were sent more than a millisecond late, because all clients were waiting or this machine was
     /// busy.
     pub late: u64,
+    /// Those of the late ones for which no client was free.
+    pub queued: u64,
 }
 
 impl Interval {
@@ -117,6 +125,7 @@ impl Interval {
             *self.counts.entry(name.clone()).or_default() += count;
         }
         self.late += other.late;
+        self.queued += other.queued;
     }
 
     fn count_failures(&mut self, failure: Failure, count: u64) {
@@ -127,13 +136,13 @@ impl Interval {
 
     /// Returns the number of successful operations.
     pub fn answered(&self) -> u64 {
-        self.series.keys().filter(|name| !name.starts_with(BESIDE)).map(|name| self.answered_of(name)).sum()
+        self.series.keys().filter(|name| is_operation(name)).map(|name| self.answered_of(name)).sum()
     }
 
-    /// Returns the latencies of all kinds of operations together. Watch events are not operations.
+    /// Returns the latencies of all kinds of operations together.
     pub fn all_latencies(&self) -> Latencies {
         let mut all = Latencies::default();
-        let operations = self.series.iter().filter(|(name, _)| !name.starts_with(BESIDE) && *name != EVENT);
+        let operations = self.series.iter().filter(|(name, _)| is_operation(name));
         operations.for_each(|(_, latencies)| all.add(latencies));
         all
     }
@@ -147,6 +156,28 @@ impl Interval {
     pub fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
+
+    /// Returns the number of operations, successful or not.
+    pub fn sent(&self) -> u64 {
+        self.answered() + self.failed() - self.missing_events()
+    }
+
+    /// Returns the part of the operations that failed, or the part of the watch events that are missing if that is
+    /// larger. They are not added up, because one write has many events.
+    pub fn failed_share(&self) -> f64 {
+        let share = |good: u64, all: u64| (all - good) as f64 / all.max(1) as f64;
+        let events = self.answered_of(EVENT);
+        share(self.answered(), self.sent()).max(share(events, events + self.missing_events()))
+    }
+
+    fn missing_events(&self) -> u64 {
+        self.given_up.get(EVENT).copied().unwrap_or(0)
+    }
+}
+
+/// Returns false for the series of watch events, and for series that repeat the operations of another.
+fn is_operation(series: &str) -> bool {
+    series != EVENT && !series.starts_with(BESIDE)
 }
 
 /// JSON keys must be strings, so the map is written as a list.
@@ -206,8 +237,11 @@ impl Meter {
     }
 
     /// Records an operation that was sent late.
-    pub fn late(&self, client: usize) {
-        self.stripe(client, |stripe| stripe.rest.late += 1);
+    pub fn late(&self, client: usize, was_queued: bool) {
+        self.stripe(client, |stripe| {
+            stripe.rest.late += 1;
+            stripe.rest.queued += u64::from(was_queued);
+        });
     }
 
     fn stripe(&self, client: usize, change: impl FnOnce(&mut Stripe)) {
@@ -258,6 +292,28 @@ mod tests {
         all.add(&meter.drain());
         assert_eq!((all.answered(), all.answered_of("put"), all.failed()), (1, 1, 1));
         assert!(all.series["put"].percentile(99.0) >= Duration::from_secs(8), "{:?}", all.series["put"].max());
+    }
+
+    #[test]
+    fn events_do_not_hide_failed_writes_and_writes_do_not_hide_missing_events() {
+        let share = |failed_puts: u32, missing_events: u32| {
+            let (meter, failure) = (Meter::default(), Failure::from(&Status::unavailable("gone")));
+            (failed_puts..10).for_each(|_| meter.record(0, "put", Duration::from_millis(1)));
+            (0..failed_puts).for_each(|_| meter.fail(0, failure.clone()));
+            (missing_events..1_000).for_each(|_| meter.record(0, EVENT, Duration::from_millis(1)));
+            (0..missing_events).for_each(|_| meter.give_up(0, EVENT, Duration::from_secs(1), failure.clone()));
+            let all = meter.drain();
+            assert_eq!(all.sent(), 10);
+            all.failed_share()
+        };
+        assert_eq!([share(0, 0), share(5, 0), share(0, 250), share(1, 250)], [0.0, 0.5, 0.25, 0.25]);
+    }
+
+    #[test]
+    fn a_failure_names_its_cause() {
+        let mut status = Status::unknown("transport error");
+        status.set_source(std::sync::Arc::new(std::io::Error::other("certificate required")));
+        assert_eq!(Failure::from(&status).text, "transport error: certificate required");
     }
 
     #[test]

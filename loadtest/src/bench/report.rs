@@ -26,6 +26,8 @@ pub struct Report {
     pub date: String,
     /// The machine of the clients; empty if it is not known.
     pub machine: String,
+    /// Why the run ended early, if it did.
+    pub unfinished: Option<String>,
     /// In the order of the command line. All others are compared with the first.
     pub targets: Vec<TargetReport>,
 }
@@ -143,10 +145,8 @@ impl std::fmt::Display for Ratio {
 impl Report {
     /// Creates the report from the results of all targets.
     pub fn new(plan: &Plan, mut targets: Vec<TargetReport>) -> Report {
-        let flows = plan.scenario.flows(&plan.shape, plan.clients);
-        let main = flows.first().map_or("", |flow| flow.series);
-        targets.iter_mut().for_each(|target| target.add_up(main));
-        Report { load: plan.describe(), date: String::new(), machine: String::new(), targets }
+        targets.iter_mut().for_each(|target| target.add_up(plan.main_series()));
+        Report { load: plan.describe(), date: String::new(), machine: String::new(), unfinished: None, targets }
     }
 
     /// Returns the names of all series.
@@ -214,6 +214,7 @@ impl Report {
                 "errors": failures.collect::<Vec<_>>(),
                 "counts": target.all.all.counts,
                 "sentLate": target.all.all.late,
+                "waitedForClient": target.all.all.queued,
                 "checks": target.checks.iter().map(|check| json!({
                     "operations": check.operations,
                     "events": check.events,
@@ -226,6 +227,7 @@ impl Report {
             "load": self.load,
             "date": self.date,
             "machine": self.machine,
+            "unfinished": self.unfinished,
             "targets": targets.collect::<Vec<_>>(),
         })
     }
@@ -264,6 +266,7 @@ pub(super) mod tests {
             load: "put, 500/s".to_owned(),
             date: "2026-01-02T03:04:05Z".to_owned(),
             machine: "2 CPUs".to_owned(),
+            unfinished: None,
             targets: vec![target("a:1", 1), target("b:2", 2)],
         }
     }

@@ -140,6 +140,19 @@ impl Plan {
         format!("{scenario}, {pace}, {clients} clients on {connections} connections, {length} a turn")
     }
 
+    /// Returns the series that summaries and conditions are about.
+    pub(super) fn main_series(&self) -> &'static str {
+        if self.scenario == Scenario::WatchLatency && self.counts_events() {
+            return EVENT;
+        }
+        self.scenario.flows(&self.shape, self.clients).first().map_or("", |flow| flow.series)
+    }
+
+    fn counts_events(&self) -> bool {
+        // A value of less than eight bytes cannot contain its scheduled time.
+        matches!(self.scenario, Scenario::Watch | Scenario::WatchLatency) && self.shape.value_size >= size_of::<u64>()
+    }
+
     /// Writes the keys that the load needs.
     pub async fn prepare(&self, target: &Target) -> anyhow::Result<()> {
         if self.scenario == Scenario::Abuse {
@@ -166,7 +179,11 @@ impl Plan {
             connections: share(self.connections),
             clients: share(self.clients),
             rate: self.rate.as_ref().map(|rate| rate.part(1.0 / parts as f64)),
-            total: if self.total == u64::MAX { u64::MAX } else { self.total.div_ceil(parts as u64) },
+            total: if self.total == u64::MAX {
+                u64::MAX
+            } else {
+                (self.total + (parts - 1 - index) as u64) / parts as u64
+            },
             seed: self.seed.wrapping_add((index as u64) << 32),
             ..self.clone()
         }
@@ -197,15 +214,14 @@ impl Plan {
         let begin = Instant::now();
         let measured_from = begin + self.warm_up;
         let expected = Arc::new(ExpectedEvents::default());
-        // A value of less than eight bytes cannot contain its scheduled time.
-        let counts_events = matches!(self.scenario, Scenario::Watch | Scenario::WatchLatency)
-            && self.shape.value_size >= size_of::<u64>();
+        let counts_events = self.counts_events();
         if let Some(watchers) = &mut watchers {
             watchers.listen(&meter, &expected, clock, measured_from);
         }
         let misusing = (self.scenario == Scenario::Abuse).then(|| {
             tokio::spawn(self.abuses.clone().run(target.clone(), measured_from, self.duration, Arc::clone(&meter)))
         });
+        let shared_target = Arc::new(target.clone());
         let mut clients = JoinSet::new();
         let mut number = 0;
         for flow in self.scenario.flows(&self.shape, self.clients) {
@@ -229,15 +245,16 @@ impl Plan {
                     (misusing.is_some() && flow.series == BYSTANDER).then(|| (self.abuses.clone(), self.duration));
                 let own = number;
                 let expected = counts_events.then(|| Arc::clone(&expected));
+                let target = Arc::clone(&shared_target);
                 let task = async move {
-                    while let Some(slot) = pacer.next().await {
+                    while let (free_since, Some(slot)) = (Instant::now(), pacer.next().await) {
                         let is_late = slot.intended.elapsed() > LATE;
                         let since_epoch = clock.since_epoch(slot.intended);
                         let expected = expected.as_ref().filter(|_| slot.intended >= measured_from);
                         if let Some(expected) = expected {
                             expected.sent(since_epoch);
                         }
-                        let outcome = timeout(limit, worker.act(flow.action, slot.number, since_epoch)).await;
+                        let outcome = timeout(limit, worker.act_as_user(&target, flow.action, slot, since_epoch)).await;
                         if slot.intended < measured_from {
                             continue;
                         }
@@ -245,7 +262,7 @@ impl Plan {
                             expected.answered(since_epoch, worker.heard_by);
                         }
                         if is_late {
-                            meter.late(own);
+                            meter.late(own, free_since > slot.intended);
                         }
                         let beside = abuses
                             .as_ref()

@@ -27,6 +27,11 @@ impl Rate {
         Rate(self.0.iter().map(|step| Step { from: step.from * share, to: step.to * share }).collect())
     }
 
+    /// Returns true if the rate never changes.
+    pub fn is_constant(&self) -> bool {
+        self.0.iter().all(|step| step.from == self.0[0].from && step.to == step.from)
+    }
+
     /// Returns true if the rate is always zero.
     pub fn is_zero(&self) -> bool {
         self.0.iter().all(|step| step.from == 0.0 && step.to == 0.0)

@@ -17,15 +17,16 @@ use forebay_proto::{
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::{
     k8s::Node,
+    pace::Slot,
     scenario::{Action, LoadParameters, put_op, value},
     watchers::watchers_of,
 };
 use crate::{
-    client::{Connection, MAX_ANSWER},
+    client::{Connection, MAX_ANSWER, Target},
     raw::{self, PUT, RANGE, RANGE_STREAM, TXN},
 };
 
@@ -83,14 +84,25 @@ impl Worker {
         }
     }
 
-    /// Performs an action for request `slot` of its flow. Returns the kind of operation if it differs from the flow's
-    /// series.
-    pub async fn act(
+    /// Performs an action for a slot of its flow. If the token has expired, it logs in again and repeats the action, as
+    /// etcd's client does. Returns the kind of operation if it differs from the flow's series.
+    pub async fn act_as_user(
         &mut self,
+        target: &Target,
         action: Action,
-        slot: u64,
+        slot: Slot,
         since_epoch: Duration,
     ) -> Result<Option<&'static str>, Status> {
+        let logins = target.logins();
+        match self.act(action, slot.number, since_epoch).await {
+            Err(status) if status.code() == Code::Unauthenticated && target.log_in_again(logins).await => {
+                self.act(action, slot.number, since_epoch).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn act(&mut self, action: Action, slot: u64, since_epoch: Duration) -> Result<Option<&'static str>, Status> {
         self.done += 1;
         match action {
             Action::Put => {

@@ -135,11 +135,12 @@ async fn timeouts_count_in_the_percentiles_but_not_as_responses() {
         let sent = Command::new("kill").args(["-STOP", &server.id().to_string()]).status().expect("kill runs");
         assert!(sent.success());
     };
-    let plan = Plan { timeout: Duration::from_secs(1), ..plan("200/s", 1) };
+    let plan = Plan { timeout: Duration::from_secs(1), clients: 50, ..plan("200/s", 1) };
     let target = Target::at(address);
     let (measured, ()) = tokio::join!(run(&plan, &target), stall);
     let (all, latencies) = (&measured.all, &measured.all.series["put"]);
     assert_eq!((all.answered() + all.failed(), latencies.0.len()), (200, 200), "every request is in both");
     assert!(all.failed() > 0 && all.answered() < 200, "{} were answered", all.answered());
+    assert!(all.queued > 0, "about 100 requests are due after the stop, and 50 clients wait");
     assert!(latencies.percentile(99.0) >= Duration::from_millis(990), "{:?}", latencies.percentile(99.0));
 }

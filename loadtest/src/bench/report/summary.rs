@@ -1,7 +1,10 @@
 //! The beginning of a report: the result in one sentence, and the facts that a reader needs to trust it.
 
 use super::{Report, TargetReport};
-use crate::bench::run::milliseconds;
+use crate::bench::{
+    meter::{EVENT, Interval},
+    run::milliseconds,
+};
 
 /// The share of requests that may be late or fail before the report warns about it.
 const NOTABLE: f64 = 0.01;
@@ -12,13 +15,14 @@ pub struct Fact {
     pub values: Vec<String>,
 }
 
-/// Returns the plural noun for the requests of a series, such as "writes".
-fn noun(series: &str) -> String {
+/// Returns the noun and the verb for a series, such as "writes finish".
+fn phrase(series: &str) -> String {
     match series {
-        "put" | "txn-put" | "write" => "writes".to_owned(),
-        "range" | "range-stream" | "get" | "read" => "reads".to_owned(),
-        "" => "requests".to_owned(),
-        other => format!("{other} requests"),
+        "put" | "txn-put" | "write" => "writes finish".to_owned(),
+        "range" | "range-stream" | "get" | "read" => "reads finish".to_owned(),
+        EVENT => "events arrive".to_owned(),
+        "" => "requests finish".to_owned(),
+        other => format!("{other} requests finish"),
     }
 }
 
@@ -38,24 +42,22 @@ fn percentile(target: &TargetReport, percent: f64) -> Option<f64> {
 }
 
 fn failed_share(target: &TargetReport) -> f64 {
-    let (answered, failed) = (target.all.all.answered(), target.all.all.failed());
-    failed as f64 / (answered + failed).max(1) as f64
+    target.all.all.failed_share()
 }
 
-fn late_share(target: &TargetReport) -> f64 {
-    let sent = target.all.all.answered() + target.all.all.failed();
-    target.all.all.late as f64 / sent.max(1) as f64
+fn share_of_sent(target: &TargetReport, count: u64) -> f64 {
+    count as f64 / target.all.all.sent().max(1) as f64
 }
 
 /// Returns the result in one sentence. With several targets, it compares the fastest of the others with the first one.
 pub fn sentence(report: &Report) -> String {
     let Some((first, others)) = report.targets.split_first() else { return "Nothing was measured.".to_owned() };
-    let what = noun(&first.main);
+    let what = phrase(&first.main);
     let measured = |target| Some((target, percentile(target, 99.0)?));
     let fastest = others.iter().filter_map(measured).min_by(|a, b| a.1.total_cmp(&b.1));
     let (target, text) = match (fastest, percentile(first, 99.0)) {
         (None, None) => return "No request was answered.".to_owned(),
-        (None, Some(time_99)) => (first, format!("99 % of {what} finish within {}", time(time_99))),
+        (None, Some(time_99)) => (first, format!("99 % of {what} within {}", time(time_99))),
         (Some((target, time_99)), base) => {
             let way = match target.label.as_str() {
                 "gateway" => "Through the gateway".to_owned(),
@@ -63,7 +65,7 @@ pub fn sentence(report: &Report) -> String {
                 label => format!("With {label}"),
             };
             let base = base.map_or_else(String::new, |base| format!(" instead of {}", time(base)));
-            (target, format!("{way}, 99 % of {what} finish within {}{base}", time(time_99)))
+            (target, format!("{way}, 99 % of {what} within {}{base}", time(time_99)))
         }
     };
     match failed_share(target) {
@@ -91,7 +93,7 @@ pub fn facts(report: &Report) -> Vec<Fact> {
             format!("{:.0}", target.all.all.answered() as f64 / target.all.seconds.max(1e-9))
         }),
         each("Failed", &|target| of_all(failed_share(target))),
-        each("Sent late", &|target| of_all(late_share(target))),
+        each("Sent late", &|target| of_all(share_of_sent(target, target.all.all.late))),
         once("Load", report.load.clone()),
         once("Date", report.date.clone()),
         once("Machine", report.machine.clone()),
@@ -103,8 +105,11 @@ pub fn facts(report: &Report) -> Vec<Fact> {
 
 /// Returns warnings about conditions that make the figures less reliable.
 fn caveats(report: &Report) -> Vec<String> {
-    let mut caveats = Vec::new();
-    let busiest = report.targets.iter().map(late_share).fold(0.0, f64::max);
+    let mut caveats = Vec::from_iter(report.unfinished.as_ref().map(|why| format!("The run ended early: {why}.")));
+    let highest = |count: fn(&Interval) -> u64| {
+        report.targets.iter().map(|target| share_of_sent(target, count(&target.all.all))).fold(0.0, f64::max)
+    };
+    let (busiest, queued) = (highest(|all| all.late - all.queued), highest(|all| all.queued));
     if busiest > NOTABLE {
         caveats.push(format!(
             "Up to {:.0} % of the requests were sent late, because the clients' machine was busy: the times are partly \
@@ -112,12 +117,18 @@ fn caveats(report: &Report) -> Vec<String> {
             busiest * 100.0
         ));
     }
+    if queued > NOTABLE {
+        caveats.push(format!(
+            "Up to {:.0} % of the requests found all clients waiting for responses: the times include that wait.",
+            queued * 100.0
+        ));
+    }
     let is_local = |name: &str| ["127.", "localhost", "[::1]"].iter().any(|here| name.contains(here));
     if report.targets.iter().any(|target| is_local(&target.name)) {
         caveats.push("Clients and servers shared one machine.".to_owned());
     }
     if report.targets.iter().any(|target| failed_share(target) > NOTABLE) {
-        caveats.push("Failed requests are not in the times.".to_owned());
+        caveats.push("Failed requests are not in the times, unless they timed out.".to_owned());
     }
     if report.targets.iter().all(|target| target.rounds.len() == 1) {
         caveats.push("Each target ran once, so chance may explain small differences.".to_owned());
@@ -152,5 +163,8 @@ mod tests {
         report.targets[0].all.all.late = 1_500;
         let said = caveats(&report);
         assert!(said.starts_with("Up to 50 % of the requests were sent late"), "{said}");
+        report.targets[0].all.all.queued = 1_500;
+        let said = caveats(&report);
+        assert!(said.starts_with("Up to 50 % of the requests found all clients") && !said.contains("busy"), "{said}");
     }
 }

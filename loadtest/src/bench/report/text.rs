@@ -40,8 +40,7 @@ pub fn text(report: &Report) -> String {
             let percentiles = PERCENTILES.map(|p| format!("p{p} {:.3}", milliseconds(latencies.percentile(p))));
             let _ = writeln!(text, "  {:<width$} {} ms", "", percentiles.join("  "));
         }
-        let (answered, failed) = (all.all.answered(), all.all.failed());
-        let share = 100.0 * failed as f64 / (answered + failed).max(1) as f64;
+        let (failed, share) = (all.all.failed(), 100.0 * all.all.failed_share());
         let _ = writeln!(text, "  {:<width$} {failed:>10} ({share:.3} %)", "errors");
         for (failure, count) in &all.all.failures {
             let _ = writeln!(text, "  {:<width$} {count:>10} x {}: {}", "", failure.code, failure.text);
@@ -52,8 +51,8 @@ pub fn text(report: &Report) -> String {
         if all.all.late > 0 {
             let _ = writeln!(
                 text,
-                "  {:<width$} {:>10} were sent over 1 ms after they were meant to be: clients or this machine were busy",
-                "late", all.all.late
+                "  {:<width$} {:>10} were sent over 1 ms late; for {} of them, no client was free",
+                "late", all.all.late, all.all.queued
             );
         }
         for check in &target.checks {
