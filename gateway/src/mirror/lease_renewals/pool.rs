@@ -1,0 +1,189 @@
+//! Chooses the upstream stream for each renewal.
+//!
+//! A member answers a stream in order. A follower needs a round trip for each renewal, and that of an expired lease
+//! waits for its revoke. So a renewal must never wait behind another client's renewal of another lease. A busy stream
+//! serves either one client or one lease, and any client may take an idle one.
+
+use std::collections::{BTreeSet, HashMap};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::pending::{PendingRenewals, RenewalRequest};
+
+/// Identifies the stream of a client.
+pub(super) type ClientId = u64;
+/// Identifies an upstream stream of a pool.
+pub(super) type StreamId = u64;
+
+/// The upstream streams of one identity.
+#[derive(Default)]
+pub(super) struct StreamPool {
+    streams: HashMap<StreamId, PooledStream>,
+    /// The lowest is used first, so that the others stay idle and get closed.
+    idle: BTreeSet<StreamId>,
+    by_client: HashMap<ClientId, StreamId>,
+    by_lease: HashMap<i64, StreamId>,
+    opened: StreamId,
+}
+
+struct PooledStream {
+    /// The leases to renew. It never holds one twice.
+    renewals: mpsc::UnboundedSender<i64>,
+    pending: PendingRenewals,
+    /// Set if all pending renewals are from this client. It is a key of `by_client`.
+    client: Option<ClientId>,
+    /// Set if all pending renewals are for this lease. It is a key of `by_lease`.
+    lease: Option<i64>,
+}
+
+impl StreamPool {
+    /// Queues a renewal. If that needs another stream, returns it with the leases that the caller must renew on it.
+    pub(super) fn enqueue(
+        &mut self,
+        client: ClientId,
+        request: RenewalRequest,
+    ) -> Option<(StreamId, mpsc::UnboundedReceiver<i64>)> {
+        let (lease, mut opened) = (request.lease, None);
+        let busy = self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied();
+        let id = busy.or_else(|| self.idle.pop_first()).unwrap_or_else(|| {
+            let (renewals, receiver) = mpsc::unbounded_channel();
+            self.opened += 1;
+            let stream = PooledStream { renewals, pending: PendingRenewals::default(), client: None, lease: None };
+            self.streams.insert(self.opened, stream);
+            opened = Some((self.opened, receiver));
+            self.opened
+        });
+        let stream = self.streams.get_mut(&id).expect("the indexes name only streams of the pool");
+        if busy.is_none() {
+            (stream.client, stream.lease) = (Some(client), Some(lease));
+            self.by_client.insert(client, id);
+            self.by_lease.insert(lease, id);
+        }
+        stream.client.take_if(|only| *only != client).and_then(|only| self.by_client.remove(&only));
+        stream.lease.take_if(|only| *only != lease).and_then(|only| self.by_lease.remove(&only));
+        let due = stream.pending.enqueue(request);
+        stream.renew(due);
+        opened
+    }
+
+    /// Passes a response to the clients that wait for it.
+    pub(super) fn on_response(&mut self, id: StreamId, message: &Bytes) -> Result<(), Status> {
+        let stream = self.streams.get_mut(&id).expect("a stream is in the pool until its task closes it");
+        let due = stream.pending.on_response(message)?;
+        stream.renew(due);
+        if stream.pending.is_idle() {
+            self.release(id);
+            self.idle.insert(id);
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_idle(&self, id: StreamId) -> bool {
+        self.idle.contains(&id)
+    }
+
+    /// Removes a stream, and returns its unanswered renewals.
+    pub(super) fn close(&mut self, id: StreamId) -> PendingRenewals {
+        self.release(id);
+        self.idle.remove(&id);
+        self.streams.remove(&id).map(|stream| stream.pending).unwrap_or_default()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.streams.is_empty()
+    }
+
+    /// Removes a stream from its client and its lease.
+    fn release(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.client.take().and_then(|client| self.by_client.remove(&client));
+        stream.lease.take().and_then(|lease| self.by_lease.remove(&lease));
+    }
+}
+
+impl PooledStream {
+    fn renew(&self, lease: Option<i64>) {
+        // If the stream is broken, its task closes it and fails the renewal.
+        let _ = lease.map(|lease| self.renewals.send(lease));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_proto::etcdserverpb::LeaseKeepAliveResponse;
+    use prost::Message as _;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::mirror::lease_renewals::pending::RenewalResult;
+
+    /// A pool whose clients stay connected.
+    #[derive(Default)]
+    struct Fixture {
+        pool: StreamPool,
+        streams: Vec<mpsc::UnboundedReceiver<i64>>,
+        clients: Vec<oneshot::Receiver<RenewalResult>>,
+    }
+
+    impl Fixture {
+        fn renew(&mut self, client: ClientId, lease: i64) {
+            let (answer, answered) = oneshot::channel();
+            self.clients.push(answered);
+            self.streams.extend(self.pool.enqueue(client, RenewalRequest { lease, answer }).map(|(_, leases)| leases));
+        }
+
+        fn answer(&mut self, stream: StreamId, id: i64) {
+            let response = LeaseKeepAliveResponse { id, ttl: 10, ..Default::default() };
+            self.pool.on_response(stream, &response.encode_to_vec().into()).unwrap();
+        }
+
+        /// The leases that were sent on each stream since the last call.
+        fn sent(&mut self) -> Vec<Vec<i64>> {
+            self.streams.iter_mut().map(|leases| std::iter::from_fn(|| leases.try_recv().ok()).collect()).collect()
+        }
+    }
+
+    #[test]
+    fn a_renewal_never_waits_behind_another_clients_lease() {
+        let mut fixture = Fixture::default();
+        for (client, lease) in [(1, 10), (2, 20), (1, 11), (3, 11)] {
+            fixture.renew(client, lease);
+        }
+        assert_eq!(fixture.sent(), [vec![10, 11], vec![20], vec![11]]);
+    }
+
+    #[test]
+    fn clients_that_take_turns_share_one_stream() {
+        let mut fixture = Fixture::default();
+        for client in 1..=3 {
+            fixture.renew(client, client as i64);
+            fixture.answer(1, client as i64);
+        }
+        assert_eq!(fixture.sent(), [[1, 2, 3]]);
+    }
+
+    #[test]
+    fn clients_of_one_lease_share_its_renewals_and_keep_other_leases_off_that_stream() {
+        let mut fixture = Fixture::default();
+        for (client, lease) in [(1, 10), (2, 10), (3, 10), (1, 11)] {
+            fixture.renew(client, lease);
+        }
+        fixture.answer(1, 10);
+        fixture.answer(1, 10);
+        assert_eq!(fixture.sent(), [vec![10, 10], vec![11]]);
+        assert!(fixture.pool.is_idle(1) && !fixture.pool.is_idle(2));
+    }
+
+    #[test]
+    fn a_closed_stream_gets_no_more_renewals() {
+        let mut fixture = Fixture::default();
+        fixture.renew(1, 10);
+        fixture.renew(2, 20);
+        fixture.answer(2, 20);
+        assert_eq!([1, 2].map(|stream| fixture.pool.close(stream).is_idle()), [false, true]);
+        fixture.renew(1, 10);
+        assert_eq!(fixture.sent(), [[10], [20], [10]]);
+    }
+}
