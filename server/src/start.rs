@@ -171,9 +171,9 @@ pub async fn start_on(
     let backend = Arc::new(backend);
     let reader = state.keyspace.reader();
     let keyspace = Arc::new(Mutex::new(state.keyspace));
-    memory.watch(&keyspace, &backend, config.allocator);
     let quotas = Arc::new(Quotas::new(keyspace.clone()));
     let lessor = Arc::new(Mutex::new(state.lessor));
+    memory.watch(&keyspace, &lessor, &backend, config.allocator);
     let passwords = Passwords::new(config.bcrypt_cost);
     let auth = Arc::new(Auth::new(state.auth, tokens, passwords, config.client_cert_auth));
     let cluster = Arc::new(ClusterView::default());
@@ -411,6 +411,7 @@ pub(crate) fn raft_config(config: &Config, memory: &MemoryLimit) -> raft::RaftCo
         snapshot_count: config.snapshot_count,
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         catchup_bytes_max: memory.share(16),
+        transfer_bytes_max: memory.transfer_share(),
         follow_release: config.allocator.follow_release,
         snapshots_max: config.max_snapshots,
         unsafe_no_fsync: config.unsafe_no_fsync,

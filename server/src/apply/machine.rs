@@ -299,6 +299,7 @@ impl ReplicatedState {
         let keys = self.lessor.lock().revoke(id)?;
         reach(Point::LeaseRevoked);
         self.metrics.leases_revoked.inc();
+        OperationCounts::revocation(keys.len()).count(&self.metrics);
         let mut keyspace = self.keyspace.lock();
         let mut txn = keyspace.write();
         for key in keys {

@@ -25,6 +25,11 @@ impl OperationCounts {
         OperationCounts { deletes: 1, ranges: reads_previous.into(), ..OperationCounts::default() }
     }
 
+    /// Counts the end of a lease with this many keys.
+    pub fn revocation(keys: usize) -> OperationCounts {
+        OperationCounts { deletes: keys as u64, ..OperationCounts::default() }
+    }
+
     /// Counts a put. It also counts as a range if it needs the previous version of the key.
     pub fn put(request: &PutRequest) -> OperationCounts {
         let reads_previous = request.prev_kv || request.ignore_value || request.ignore_lease;

@@ -195,11 +195,15 @@ impl StateMachine for Replica {
         Ok(Box::new(SnapshotDb { size, db }))
     }
 
+    fn needs_restart_to_restore(&self) -> bool {
+        self.prepared.lock().as_ref().is_some_and(|prepared| prepared.loaded.is_none())
+    }
+
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), BoxError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
         let (index, term) = (metadata.index(), metadata.term());
         let prepared = self.prepared.lock().take().filter(|prepared| prepared.index == index);
-        let Some(PreparedSnapshot { replacement, state, .. }) = prepared else {
+        let Some(PreparedSnapshot { loaded: Some((replacement, state)), .. }) = prepared else {
             return Err(format!("invariant: an accepted snapshot has a db file (entry {index})").into());
         };
         let backend = &self.backend;

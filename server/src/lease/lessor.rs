@@ -74,12 +74,21 @@ pub struct Lessor {
     rules: LeaseRules,
     /// The term in which this member leads, if it does.
     primary: Option<u64>,
+    /// The sum of [`key_memory`] over all attached keys.
+    memory: u64,
 }
 
 impl Lessor {
     /// Creates an empty table.
     pub fn new(rules: LeaseRules) -> Lessor {
-        Lessor { leases: HashMap::new(), order: BTreeSet::new(), checkpoints: BTreeSet::new(), rules, primary: None }
+        Lessor {
+            leases: HashMap::new(),
+            order: BTreeSet::new(),
+            checkpoints: BTreeSet::new(),
+            rules,
+            primary: None,
+            memory: 0,
+        }
     }
 
     /// Returns true if the lease is in the table. An expired lease stays there until it is revoked.
@@ -87,9 +96,19 @@ impl Lessor {
         self.leases.contains_key(&id)
     }
 
+    /// Returns true if the lease has expired and is not revoked yet. Only a primary lessor knows that.
+    pub fn has_expired(&self, id: i64, now: Instant) -> bool {
+        self.leases.get(&id).and_then(|lease| lease.expiry).is_some_and(|expiry| expiry <= now)
+    }
+
     /// The number of leases.
     pub fn count(&self) -> usize {
         self.leases.len()
+    }
+
+    /// The approximate memory for the table's own copies of the attached keys, in bytes.
+    pub fn key_memory(&self) -> u64 {
+        self.memory
     }
 
     /// Grants a lease of `ttl` seconds.
@@ -130,6 +149,7 @@ impl Lessor {
         if let Some(checkpoint) = lease.checkpoint {
             self.checkpoints.remove(&(checkpoint, id));
         }
+        self.memory -= lease.keys.iter().map(|key| key_memory(key)).sum::<u64>();
         Ok(lease.keys.into_iter().collect())
     }
 
@@ -145,16 +165,16 @@ impl Lessor {
         if old == new {
             return;
         }
-        if let Some(lease) = self.leases.get_mut(&old) {
-            lease.keys.remove(change.version.key());
+        if self.leases.get_mut(&old).is_some_and(|lease| lease.keys.remove(change.version.key())) {
+            self.memory -= key_memory(change.version.key());
         }
         self.attach(new, change.version.key());
     }
 
     /// Attaches a key to a lease. Also used for keys read from the db file at start.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.leases.get_mut(&id) {
-            lease.keys.insert(key.into());
+        if self.leases.get_mut(&id).is_some_and(|lease| lease.keys.insert(key.into())) {
+            self.memory += key_memory(key);
         }
     }
 
@@ -321,6 +341,11 @@ impl Lease {
     }
 }
 
+/// The memory for an attached key: its copy, rounded up by the allocator, and its entry in a half-full tree.
+fn key_memory(key: &[u8]) -> u64 {
+    (key.len() + 8 + 2 * size_of::<Box<[u8]>>()) as u64
+}
+
 fn from_seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or(0))
 }
@@ -373,6 +398,22 @@ mod tests {
         assert_eq!(lessor.revoke(2), Ok(vec![]));
         assert_eq!(lessor.renew(2, now + seconds(6)), Renewal::NotFound);
         assert_eq!(lessor.revoke(2), Err(Error::LeaseNotFound));
+    }
+
+    #[test]
+    fn the_memory_of_attached_keys_is_counted_until_they_leave() {
+        let ((mut lessor, now), mut keyspace) = (primary(), forebay_keyspace::Keyspace::new());
+        lessor.grant(1, 10, now).unwrap();
+        let mut put = |lessor: &mut Lessor, key: &[u8], lease| {
+            let mut txn = keyspace.write();
+            txn.put(key, b"", lease);
+            lessor.observe(&txn.changes()[0]);
+            lessor.key_memory() / key_memory(key)
+        };
+        let puts = [(b"a", 1), (b"a", 1), (b"b", 1), (b"a", 0)];
+        assert_eq!(puts.map(|(key, lease)| put(&mut lessor, key, lease)), [1, 1, 2, 1]);
+        lessor.revoke(1).unwrap();
+        assert_eq!(lessor.key_memory(), 0);
     }
 
     #[test]

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use forebay_proto::{
     Error,
     etcdserverpb::{
-        InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-        LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
+        AlarmType, InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest,
+        LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
     },
     leasepb::{LeaseInternalRequest, LeaseInternalResponse},
 };
@@ -113,11 +113,41 @@ impl Member {
                 Renewal::NotFound | Renewal::Expiring if !is_proven => {
                     self.prove_leadership().await?;
                     is_proven = true;
+                    // The stream's later responses wait for this one, and thousands of leases may have expired before.
+                    self.revoke_expired(id).await;
                 }
                 Renewal::NotFound => return Err(LeaseError::Unknown),
                 Renewal::Expiring if Instant::now() < deadline => tokio::time::sleep(REVOKE_POLL).await,
                 Renewal::Expiring => return Err(LeaseError::Behind),
             }
+        }
+    }
+
+    /// Revokes a lease if this member leads and the lease has expired. A later leader does not carry that out, because
+    /// it may have renewed the lease.
+    pub(crate) async fn revoke_expired(&self, id: i64) {
+        // Forebay members do not apply revokes while the CORRUPT alarm is raised, but an etcd member before 3.6 may.
+        if self.is_alarm_raised(AlarmType::Corrupt) {
+            return;
+        }
+        let term = {
+            let lessor = self.lessor();
+            lessor.primary_term().filter(|_| lessor.has_expired(id, Instant::now()))
+        };
+        if term.is_none() {
+            return;
+        }
+        let request = InternalRaftRequest { lease_revoke: Some(LeaseRevokeRequest { id }), ..Default::default() };
+        let revoked = self.propose_with_term(&self.auth().root(), term, request, self.internal_deadline()).await;
+        let lease = format_args!("{id:x}");
+        match revoked {
+            Ok(_) => {
+                self.metrics().leases_expired.inc();
+                tracing::debug!(lease, "revoked an expired lease");
+            }
+            // It was revoked in the meantime.
+            Err(status) if status.message() == Error::LeaseNotFound.message() => {}
+            Err(status) => tracing::warn!(lease, error = status.message(), "failed to revoke an expired lease"),
         }
     }
 

@@ -41,6 +41,7 @@ pub use self::allocator::AllocatorControl;
 use self::reclaimer::{KEYS_HIGH_PERCENT, Reclaimer};
 use crate::{
     backend::{Backend, load::LoadedValues},
+    lease::Lessor,
     quotas,
 };
 
@@ -54,6 +55,9 @@ const REFUSE_KEEP_ALIVES_PERCENT: u64 = 98;
 const RESPONSE_PERCENT: u64 = 8;
 /// The part of the limit that the tombstones of one delete may always take, because deleting is how to free memory.
 const DELETE_PERCENT: u64 = 20;
+/// The part of the limit that the current keys and those of a snapshot may take together for a moment. With the default
+/// limit, that still fits into the container.
+const SNAPSHOT_PERCENT: u64 = 110;
 /// The fastest growth that is expected, in bytes per millisecond. It decides how soon the next measurement is due.
 const GROWTH_MAX: u64 = 1 << 20;
 /// The bounds of the interval between two measurements, in milliseconds.
@@ -94,6 +98,8 @@ pub(crate) struct MemoryLimit {
     used: AtomicU64,
     /// The memory that no eviction frees, as last measured. It is not measured while the process is small.
     keys: AtomicU64,
+    /// The memory that an eviction can free, measured at the same times.
+    values: AtomicU64,
 }
 
 impl MemoryLimit {
@@ -114,6 +120,13 @@ impl MemoryLimit {
     /// of the limit, but no more than is useful.
     pub(crate) fn share(&self, part: u64) -> usize {
         usize::try_from(BUFFER_BYTES_MAX.min(self.part(100) / part)).unwrap_or(usize::MAX)
+    }
+
+    /// The memory for log entries that are kept while a follower receives a snapshot. It is not capped like a
+    /// [`MemoryLimit::share`], because a larger member has a larger db, whose transfer takes longer.
+    pub(crate) fn transfer_share(&self) -> usize {
+        let bytes = if self.limit == 0 { 4 * BUFFER_BYTES_MAX } else { self.limit / 8 };
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// The number of bytes that were evicted since the start.
@@ -187,16 +200,28 @@ impl MemoryLimit {
         }
     }
 
+    /// Does the same for a snapshot from the leader, which is loaded while the current keys are still in memory.
+    pub(crate) fn snapshot_values(&self, file: &Path) -> LoadedValues {
+        match self.loaded_values(file) {
+            LoadedValues::All => LoadedValues::All,
+            LoadedValues::Small { limit } => {
+                let staying = resident().unwrap_or(0).saturating_sub(self.values.load(Ordering::Relaxed));
+                LoadedValues::Small { limit: limit.min(self.part(SNAPSHOT_PERCENT).saturating_sub(staying)) }
+            }
+        }
+    }
+
     /// Starts the threads that measure and reclaim memory. They end when the backend is dropped. Measuring has a thread
     /// of its own, because an eviction may take a second.
     pub(crate) fn watch(
         self: &Arc<Self>,
         keyspace: &Arc<Mutex<Keyspace>>,
+        lessor: &Arc<Mutex<Lessor>>,
         backend: &Arc<Backend>,
         allocator: AllocatorControl,
     ) {
         let named = |name: &str| thread::Builder::new().name(name.into());
-        let reclaimer = Reclaimer::new(self.clone(), keyspace, backend, allocator);
+        let reclaimer = Reclaimer::new(self.clone(), keyspace, lessor, backend, allocator);
         let reclaiming = named("reclaimer").spawn(|| reclaimer.run()).expect("a thread can be started");
         if self.limit > 0 {
             let (limit, reader, backend) = (self.clone(), keyspace.lock().reader(), Arc::downgrade(backend));

@@ -3,10 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_proto::{
-    Error,
-    etcdserverpb::{AlarmType, InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
-};
+use forebay_proto::etcdserverpb::{InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest};
 use futures::{StreamExt as _, future::OptionFuture};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Status;
@@ -82,21 +79,17 @@ pub(crate) async fn expire_leases(member: Member) {
     let work = async {
         loop {
             ticks.tick().await;
-            let is_corrupt = member.is_alarm_raised(AlarmType::Corrupt);
-            let (term, expired, checkpointed) = {
+            let (expired, checkpointed) = {
                 let (mut lessor, now) = (member.lessor(), Instant::now());
-                // Forebay members do not apply revokes while the CORRUPT alarm is raised, but an etcd member before 3.6
-                // may. So none are proposed.
-                let revokes_max = if is_corrupt { 0 } else { REVOKES_PER_ROUND };
-                let (term, expired) = (lessor.primary_term(), lessor.expired(now, revokes_max));
+                let (term, expired) = (lessor.primary_term(), lessor.expired(now, REVOKES_PER_ROUND));
                 let due = lessor.checkpoints_due(now, CHECKPOINTS_PER_ENTRY);
                 // Propose the checkpoints before the table is unlocked, so that no lease can be renewed before that.
-                (term, expired, (!due.is_empty()).then(|| checkpoint(&member, term, due)))
+                (expired, (!due.is_empty()).then(|| checkpoint(&member, term, due)))
             };
             if let Some(Err(status)) = OptionFuture::from(checkpointed).await {
                 tracing::warn!(error = status.message(), "failed to checkpoint leases");
             }
-            futures::stream::iter(expired).for_each_concurrent(REVOKES_IN_FLIGHT, |id| revoke(&member, term, id)).await;
+            futures::stream::iter(expired).for_each_concurrent(REVOKES_IN_FLIGHT, |id| member.revoke_expired(id)).await;
         }
     };
     tokio::select! {
@@ -114,27 +107,6 @@ fn checkpoint(
     let request = LeaseCheckpointRequest { checkpoints };
     let request = InternalRaftRequest { lease_checkpoint: Some(request), ..Default::default() };
     member.propose_with_term(&Caller::nobody(), term, request, member.internal_deadline())
-}
-
-/// Revokes a lease that has expired according to the leader of this term. A later leader must not apply this, because
-/// it may have renewed the lease.
-async fn revoke(member: &Member, term: Option<u64>, id: i64) {
-    let request = InternalRaftRequest { lease_revoke: Some(LeaseRevokeRequest { id }), ..Default::default() };
-    match member.propose_with_term(&member.auth().root(), term, request, member.internal_deadline()).await {
-        Ok(_) => {
-            member.metrics().leases_expired.inc();
-            tracing::debug!(lease = format_args!("{id:x}"), "revoked an expired lease");
-        }
-        // A client has revoked the lease in the meantime.
-        Err(status) if status.message() == Error::LeaseNotFound.message() => {}
-        Err(status) => {
-            tracing::warn!(
-                lease = format_args!("{id:x}"),
-                error = status.message(),
-                "failed to revoke an expired lease"
-            );
-        }
-    }
 }
 
 /// Ends requests that have waited too long, and removes expired tokens. Runs until the raft thread ends, because

@@ -133,7 +133,11 @@ impl Member {
             return Err(Error::Stopped.into());
         }
         if deadline.left(Instant::now()).is_zero() {
-            return Err(if known.is_some() { deadline.passed() } else { Error::NoLeader.into() });
+            return Err(if known.is_some() || leader == self.id() {
+                deadline.passed()
+            } else {
+                Error::NoLeader.into()
+            });
         }
         tokio::time::sleep(FORWARD_PAUSE).await;
         Ok(None)

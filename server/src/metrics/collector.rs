@@ -40,9 +40,11 @@ impl MemberCollector {
             ("etcd_mvcc_db_open_read_transactions", "Read transactions open on the db file.", |member| {
                 member.backend().db().open_readers() as i64
             }),
-            ("etcd_server_quota_backend_bytes", "Maximum size of the db file in bytes; 0 without a quota.", |member| {
-                member.config().quota_backend_bytes.unwrap_or(0) as i64
-            }),
+            (
+                "etcd_server_quota_backend_bytes",
+                "Maximum size of the db file in bytes; -1 without a quota.",
+                |member| member.config().quota_backend_bytes.map_or(-1, |quota| quota as i64),
+            ),
             ("etcd_server_proposals_pending", "Proposals that wait for their outcome.", |member| {
                 member.0.waiters.len() as i64
             }),
@@ -84,7 +86,12 @@ impl MemberCollector {
             .collect::<prometheus::Result<_>>()?;
         let events: Lookup = |member| member.watches().hub.stats().events as i64;
         let evicted: Lookup = |member| member.0.memory.evicted() as i64;
+        let failed: Lookup = |member| member.0.waiters.failed() as i64;
         let counters = vec![
+            (
+                IntCounter::new("etcd_server_proposals_failed_total", "Proposals that were dropped or timed out.")?,
+                failed,
+            ),
             (IntCounter::new("etcd_debugging_mvcc_events_total", "Events that were sent to watchers.")?, events),
             (IntCounter::new("forebay_server_evicted_bytes_total", "Bytes of values evicted from memory.")?, evicted),
         ];

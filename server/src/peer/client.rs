@@ -1,5 +1,4 @@
-//! The HTTP/1.1 client for requests to other members. Each request has its own connection, because streams keep theirs
-//! for a long time, and other requests are rare.
+//! The HTTP/1.1 client for requests to other members.
 
 use std::{collections::BTreeMap, io, net::IpAddr, os::fd::AsFd, time::Duration};
 
@@ -22,6 +21,7 @@ use tokio::{
 use super::{
     codec::{BodyReader, StreamError},
     identity::{CLUSTER_ID, id_of, text_of},
+    idle_connections::IdleConnections,
     url::{PeerAddress, PeerUrl},
 };
 use crate::raft::BoxError;
@@ -38,6 +38,7 @@ pub(crate) struct PeerClient {
     timeouts: Timeouts,
     /// The source address of connections. `None` lets the system choose.
     from: Option<IpAddr>,
+    idle: IdleConnections,
 }
 
 /// Time limits for other members that do not respond.
@@ -107,7 +108,7 @@ impl ClientError {
 impl PeerClient {
     /// Creates a client. It can use https URLs only if there is a `tls` connector.
     pub(crate) fn new(tls: Option<Connector>, timeouts: Timeouts, from: Option<IpAddr>) -> PeerClient {
-        PeerClient { tls, timeouts, from }
+        PeerClient { tls, timeouts, from, idle: IdleConnections::default() }
     }
 
     /// The longest silence after which a stream is closed.
@@ -115,7 +116,8 @@ impl PeerClient {
         self.timeouts.read
     }
 
-    /// Sends a request to the peer URL `base`. Returns as soon as the header of the response has arrived.
+    /// Sends a request to the peer URL `base`, on a new connection. Returns as soon as the header of the response has
+    /// arrived.
     pub(crate) async fn send(
         &self,
         base: &str,
@@ -124,21 +126,12 @@ impl PeerClient {
         headers: HeaderMap,
         body: Body,
     ) -> Result<Response<Incoming>, ClientError> {
-        let refused = || ClientError::Url(base.to_owned());
-        let url = PeerUrl::parse(base).ok_or_else(refused)?;
-        let tls = url.is_tls.then(|| self.tls.as_ref().ok_or_else(refused)).transpose()?;
-        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
-        let mut sender = connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))??;
-        let mut request = Request::new(body);
-        *request.method_mut() = method;
-        *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{base}{path}")))?;
-        *request.headers_mut() = headers;
-        let host = HeaderValue::from_str(&url.authority()).map_err(failed)?;
-        request.headers_mut().insert(header::HOST, host);
-        sender.send_request(request).await.map_err(failed)
+        let request = request(base, method, path, headers, body)?;
+        self.open(base).await?.send_request(request).await.map_err(failed)
     }
 
-    /// Sends a request like [`PeerClient::send`], and reads the whole response. All of it must take at most `limit`.
+    /// Sends a request, on an idle connection if there is one, and reads the whole response. All of it must take at
+    /// most `limit`.
     pub(crate) async fn fetch(
         &self,
         base: &str,
@@ -149,8 +142,14 @@ impl PeerClient {
         limit: Duration,
     ) -> Result<PeerResponse, ClientError> {
         let pending = async {
-            let (parts, body) = self.send(base, method, path, headers, body).await?.into_parts();
+            let request = request(base, method, path, headers, body)?;
+            let mut connection = match self.idle.take(base).await {
+                Some(connection) => connection,
+                None => self.open(base).await?,
+            };
+            let (parts, body) = connection.send_request(request).await.map_err(failed)?.into_parts();
             let body = BodyReader::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(body_error)?;
+            self.idle.put(base, connection);
             Ok(PeerResponse { status: parts.status, headers: parts.headers, body })
         };
         tokio::time::timeout(limit, pending).await.unwrap_or(Err(ClientError::Timeout(limit)))
@@ -165,8 +164,16 @@ impl PeerClient {
         Ok(answer)
     }
 
-    /// Connects to a member. The connection is closed when the response's body ends, or when the caller drops the
+    /// Opens a connection. It is closed when it is dropped and no response is being read, or when the caller drops a
     /// request.
+    async fn open(&self, base: &str) -> Result<SendRequest<Body>, ClientError> {
+        let refused = || ClientError::Url(base.to_owned());
+        let url = PeerUrl::parse(base).ok_or_else(refused)?;
+        let tls = url.is_tls.then(|| self.tls.as_ref().ok_or_else(refused)).transpose()?;
+        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
+        connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))?
+    }
+
     async fn connect(&self, address: &PeerAddress, tls: Option<&Connector>) -> Result<SendRequest<Body>, ClientError> {
         match address {
             PeerAddress::Tcp { host, port } => {
@@ -185,6 +192,22 @@ impl PeerClient {
             }
         }
     }
+}
+
+fn request(
+    base: &str,
+    method: Method,
+    path: &str,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Request<Body>, ClientError> {
+    let url = PeerUrl::parse(base).ok_or_else(|| ClientError::Url(base.to_owned()))?;
+    let mut request = Request::new(body);
+    *request.method_mut() = method;
+    *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{base}{path}")))?;
+    *request.headers_mut() = headers;
+    request.headers_mut().insert(header::HOST, HeaderValue::from_str(&url.authority()).map_err(failed)?);
+    Ok(request)
 }
 
 /// A connection of any kind. With one type, hyper's client is compiled only once.
@@ -297,7 +320,10 @@ pub(crate) async fn get_versions(
 #[cfg(test)]
 mod tests {
     use rustix::net::sockopt::tcp_user_timeout;
-    use tokio::net::TcpListener;
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::TcpListener,
+    };
 
     use super::*;
 
@@ -311,6 +337,28 @@ mod tests {
         assert_eq!(tcp_user_timeout(&accepted).unwrap(), 7_000);
         timeouts.bound(&connected).unwrap();
         assert_eq!(tcp_user_timeout(&connected).unwrap(), 7_000);
+    }
+
+    #[tokio::test]
+    async fn requests_share_a_connection_until_the_other_side_closes_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        // Each connection answers two requests with its number.
+        tokio::spawn(async move {
+            for number in 0..10 {
+                let mut connection = BufReader::new(listener.accept().await.unwrap().0).lines();
+                for field in ["keep-alive", "close"] {
+                    while !connection.next_line().await.unwrap().unwrap().is_empty() {}
+                    let response =
+                        format!("HTTP/1.1 200 OK\r\nconnection: {field}\r\ncontent-length: 1\r\n\r\n{number}");
+                    connection.get_mut().write_all(response.as_bytes()).await.unwrap();
+                }
+            }
+        });
+        let client = PeerClient::new(None, Timeouts { read: IO_TIMEOUT, write: IO_TIMEOUT }, None);
+        for connection in ["0", "0", "1", "1", "2"] {
+            assert_eq!(client.get(&url, "/", IO_TIMEOUT).await.unwrap().text(), connection);
+        }
     }
 
     #[tokio::test]

@@ -43,6 +43,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// The size of the pieces in which a db is read, and the maximum number of pieces waiting to be sent.
 const CHUNK: usize = 128 << 10;
 const CHUNKS_AHEAD: usize = 8;
+/// The bounds of the pause after a refused snapshot.
+const RESEND_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RESEND_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// One other member.
 pub(super) struct Link {
@@ -195,6 +198,7 @@ impl Link {
             let label = id_text(link.id);
             let index = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()).map(|m| m.index());
             tracing::info!(remote_peer_id = label, index, bytes = db.len(), "sending database snapshot");
+            let began = Instant::now();
             let arrived = match post_snapshot(&link, message, db).await {
                 Ok(()) => {
                     tracing::info!(remote_peer_id = label, index, "sent database snapshot");
@@ -205,6 +209,10 @@ impl Link {
                     tracing::warn!(remote_peer_id = label, %error, "failed to send database snapshot");
                     link.network.metrics.snapshots_sent_failures.with_label_values(&[&label]).inc();
                     link.try_next_url();
+                    // A member that has refused a whole db will probably refuse the next one, which raft sends at once.
+                    if matches!(error, ClientError::Status(..)) {
+                        tokio::time::sleep(began.elapsed().clamp(RESEND_PAUSE_MIN, RESEND_PAUSE_MAX)).await;
+                    }
                     false
                 }
             };

@@ -21,6 +21,7 @@ mod calls;
 mod client;
 pub mod codec;
 mod identity;
+mod idle_connections;
 mod link;
 mod metrics;
 mod outgoing;

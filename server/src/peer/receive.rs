@@ -7,6 +7,7 @@
 use std::{
     fs,
     io::{self, Write as _},
+    mem::ManuallyDrop,
     panic::resume_unwind,
     path::{Path, PathBuf},
     sync::{Arc, mpsc::sync_channel},
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use forebay_proto::raftpb::{Message, MessageType, SnapshotMetadata};
 use forebay_storage::{
     data_dir::LockedDataDir,
-    db::{Db, Replacement},
+    db::{Db, Leaf, Replacement},
     schema,
 };
 use http::StatusCode;
@@ -31,9 +32,13 @@ use super::{
     peers::Network,
 };
 use crate::{
-    backend::{Backend, load, state::StoredState},
+    backend::{
+        Backend, load,
+        state::{StateError, StoredState},
+    },
     lease::LeaseRules,
     maintenance::memory::MemoryLimit,
+    raft::SnapshotOutcome,
 };
 
 /// The size limit of the message before a db. It has the membership, but not the keys.
@@ -49,8 +54,8 @@ const SYNCED_BYTES: usize = 64 << 20;
 /// A snapshot that is ready to be installed.
 pub(crate) struct PreparedSnapshot {
     pub(crate) index: u64,
-    pub(crate) replacement: Replacement,
-    pub(crate) state: StoredState,
+    /// `None` if its keys fit into memory only without the current ones. The next start installs it then.
+    pub(crate) loaded: Option<(Replacement, StoredState)>,
 }
 
 impl PreparedSnapshot {
@@ -62,13 +67,23 @@ impl PreparedSnapshot {
         leases: LeaseRules,
         memory: &MemoryLimit,
     ) -> Result<PreparedSnapshot, SaveError> {
-        let (replacement, keys) =
-            load::while_opening(memory.loaded_values(&path), |show| db.open_replacement(path, schema::KEY, show))?;
-        let state = StoredState::read(&replacement.begin_read(), keys, leases)?;
+        let open = |show: &mut dyn FnMut(Leaf)| db.open_replacement(path.clone(), schema::KEY, show);
+        let (replacement, keys) = match load::while_opening(memory.snapshot_values(&path), open) {
+            Ok((replacement, keys)) => (replacement, Some(keys)),
+            Err(StateError::Memory { needed_mib, .. }) if needed_mib <= memory.bytes() >> 20 => {
+                (open(&mut drop).map_err(StateError::from)?, None)
+            }
+            Err(StateError::Memory { needed_mib, .. }) => {
+                return Err(StateError::Memory { needed_mib, limit_mib: memory.bytes() >> 20 }.into());
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let is_loaded = keys.is_some();
+        let state = StoredState::read(&replacement.begin_read(), keys.unwrap_or_default(), leases)?;
         if state.applied.index != index {
             return Err(SaveError::Index { file: state.applied.index, message: index });
         }
-        Ok(PreparedSnapshot { index, replacement, state })
+        Ok(PreparedSnapshot { index, loaded: is_loaded.then_some((replacement, state)) })
     }
 }
 
@@ -121,14 +136,18 @@ impl SnapshotReceiver {
         tracing::info!(remote_snapshot_sender_id = from, index = metadata.index(), "receiving database snapshot");
         let file = self.save(&metadata, bytes).await.map_err(|error| unsaved(&error))?;
         self.prepare(&file, &metadata).await.map_err(|error| unsaved(&error))?;
-        let handled = self.step(network, message).await;
+        // Once raft has accepted the snapshot, the file must outlast this call and this process.
+        let file = ManuallyDrop::new(file);
+        let outcome = self.step(network, message).await;
         // Raft takes the snapshot if it installs it. Drop it otherwise.
         *self.prepared.lock() = None;
-        drop(file);
-        handled
+        if outcome? == SnapshotOutcome::Processed {
+            drop(ManuallyDrop::into_inner(file));
+        }
+        Ok(())
     }
 
-    async fn step(&self, network: &Network, message: Message) -> Result<(), ErrorResponse> {
+    async fn step(&self, network: &Network, message: Message) -> Result<SnapshotOutcome, ErrorResponse> {
         let stopped = |_| (StatusCode::INTERNAL_SERVER_ERROR, "failed to process raft message (stopped)".to_owned());
         network.raft.step_snapshot(message).map_err(|_| stopped(()))?.await.map_err(|_| stopped(()))
     }
@@ -202,7 +221,7 @@ pub(crate) enum SaveError {
     #[error("{0}")]
     Stream(#[from] StreamError),
     #[error("{0}")]
-    State(#[from] crate::backend::state::StateError),
+    State(#[from] StateError),
     #[error("the db file is at entry {file}, but the message is at entry {message}")]
     Index { file: u64, message: u64 },
 }

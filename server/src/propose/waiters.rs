@@ -37,6 +37,7 @@ impl RequestIds {
 /// If a caller goes away, its entry stays until the request is applied or the deadline passes.
 pub struct Waiters<T> {
     waiting: Mutex<HashMap<u64, Waiter<T>, BuildHasherDefault<IdHasher>>>,
+    failed: AtomicU64,
 }
 
 struct Waiter<T> {
@@ -48,7 +49,7 @@ struct Waiter<T> {
 
 impl<T> Default for Waiters<T> {
     fn default() -> Waiters<T> {
-        Waiters { waiting: Mutex::default() }
+        Waiters { waiting: Mutex::default(), failed: AtomicU64::new(0) }
     }
 }
 
@@ -63,6 +64,11 @@ impl<T> Waiters<T> {
     /// The number of waiting callers.
     pub fn len(&self) -> usize {
         self.waiting.lock().len()
+    }
+
+    /// The number of requests so far that were refused, or whose deadline has passed.
+    pub fn failed(&self) -> u64 {
+        self.failed.load(Ordering::Relaxed)
     }
 
     /// Stops waiting for a request that could not be queued.
@@ -88,13 +94,15 @@ impl<T> Waiters<T> {
     /// Sends an outcome to the caller of a request that was not applied.
     pub fn refuse(&self, id: u64, outcome: T) {
         if let Some(waiter) = self.waiting.lock().remove(&id) {
+            self.failed.fetch_add(1, Ordering::Relaxed);
             let _ = waiter.reply.send(outcome);
         }
     }
 
     /// Removes the callers whose deadline has passed. Their receivers fail.
     pub fn expire(&self, now: Instant) {
-        self.waiting.lock().retain(|_, waiter| waiter.deadline > now);
+        let expired = self.waiting.lock().extract_if(|_, waiter| waiter.deadline <= now).count();
+        self.failed.fetch_add(expired as u64, Ordering::Relaxed);
     }
 
     /// Removes all callers, because the member stops. Their receivers fail.
@@ -148,6 +156,17 @@ mod tests {
         waiters.expire(now + Duration::from_secs(1));
         assert_eq!(two.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert!(waiters.waiting.lock().is_empty());
+    }
+
+    #[test]
+    fn a_request_that_is_refused_or_times_out_fails_once() {
+        let (waiters, now) = (Waiters::default(), Instant::now());
+        (1..=3).for_each(|id| drop(waiters.register(id, now)));
+        waiters.complete([(1, ())].into_iter(), now);
+        waiters.refuse(2, ());
+        waiters.expire(now);
+        waiters.refuse(3, ());
+        assert_eq!(waiters.failed(), 2);
     }
 
     #[test]

@@ -5,7 +5,6 @@
 //! Meanwhile the next batch gathers, so batches are larger on a slower disk.
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -28,9 +27,10 @@ use super::{
     backlog::Backlog,
     group_commit::GroupCommit,
     handle::{Role, SharedRaftState},
-    mailbox::{Control, Inbox},
+    mailbox::{Control, Inbox, SnapshotOutcome},
     node::{Node, Ready, StepError},
     reads::ReadIndexRounds,
+    transfers::SnapshotTransfers,
 };
 use crate::clock::Clock;
 
@@ -69,10 +69,9 @@ pub(crate) struct Driver<S, T> {
     pub(super) applying_conf_change: Option<(u64, u64)>,
     /// The times of the first and the last heartbeat in a row that showed that this member has lost a part of its log.
     pub(super) lost_log_heartbeats: Option<(Instant, Instant)>,
-    /// The members to which a db is being sent.
-    pub(super) sending_to: BTreeSet<u64>,
+    pub(super) transfers: SnapshotTransfers,
     /// Notified when raft has processed the received snapshots.
-    pub(super) snapshots_done: Vec<oneshot::Sender<()>>,
+    pub(super) snapshots_done: Vec<oneshot::Sender<SnapshotOutcome>>,
 }
 
 /// The progress of making a snapshot. The thread waits for neither step.
@@ -161,10 +160,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             self.node.read_index(context);
         }
         self.process_ready()?;
-        for done in self.snapshots_done.drain(..) {
-            // This fails if the sender has stopped waiting, which is fine.
-            let _ = done.send(());
-        }
+        self.report_snapshots(SnapshotOutcome::Processed);
         self.snapshot_step()?;
         if !keep_running {
             self.write_commit()?;
@@ -180,7 +176,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             match control {
                 Control::ConfChange(change) => {
                     if self.node.propose_conf_change(&change).is_err() {
-                        self.dropped(change.id(), DropReason::Refused);
+                        self.state_machine.dropped(change.id(), DropReason::Refused);
                     }
                 }
                 Control::TransferLeader(to) => self.node.transfer_leader(to),
@@ -188,10 +184,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 Control::AdvanceTicks(ticks) => (0..ticks).for_each(|_| self.node.tick()),
                 Control::Unreachable(id) => self.node.unreachable(id),
                 Control::Gone(id) => self.node.gone(id),
-                Control::SnapshotSent { to, arrived } => {
-                    self.sending_to.remove(&to);
-                    self.node.snapshot_sent(to, arrived);
-                }
+                Control::SnapshotSent { to, arrived } => self.snapshot_sent(to, arrived, now),
                 Control::Snapshot { message, done } => {
                     self.step_message(*message);
                     self.snapshots_done.push(done);
@@ -236,14 +229,13 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn step_backlog(&mut self) -> usize {
         let leader_term = (self.node.role() == StateRole::Leader).then(|| self.node.term());
         for id in self.backlog.take_outdated(leader_term) {
-            self.dropped(id, DropReason::Refused);
+            self.state_machine.dropped(id, DropReason::Refused);
         }
         let len = if self.node.leader() != 0 { self.backlog.batch_len() } else { 0 };
         if len > 0 {
             let refused = self.node.propose(self.backlog.data(len)).is_err();
             for id in self.backlog.take(len) {
                 if refused {
-                    self.metrics.proposals_failed.inc();
                     self.state_machine.dropped(id, DropReason::Refused);
                 }
             }
@@ -256,7 +248,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn drop_expired(&mut self, now: Instant) {
         self.reads.remove_cancelled();
         for id in self.backlog.take(self.backlog.overdue(now)).collect::<Vec<_>>() {
-            self.dropped(id, DropReason::TimedOut);
+            self.state_machine.dropped(id, DropReason::TimedOut);
         }
     }
 
@@ -294,6 +286,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let persisted = self.node.persisted(ready);
         self.commit_unwritten |= persisted.commit.is_some();
         if let Some(snapshot) = snapshot {
+            if self.state_machine.needs_restart_to_restore() {
+                return Err(self.confirm_snapshot_and_end(persisted.send));
+            }
             self.restore(&snapshot)?;
         }
         self.shared.commit.store(self.node.commit(), Ordering::Release);
@@ -348,15 +343,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let (snapshots, rest): (Vec<_>, Vec<_>) =
             messages.into_iter().partition(|message| message.r#type() == MessageType::MsgSnap);
         self.transport.send(rest);
-        for mut message in snapshots {
-            // The db may be newer than the message. So update the metadata to match the db.
-            message.snapshot = Some(self.current_snapshot());
-            reach(Point::RaftSnapshotSend);
-            let db = self.state_machine.snapshot().map_err(RaftError::Apply)?;
-            self.sending_to.insert(message.to());
-            self.transport.send_snapshot(message, db);
-        }
-        Ok(())
+        snapshots.into_iter().try_for_each(|message| self.send_snapshot(message))
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), RaftError> {
@@ -377,9 +364,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             self.shared.applied.store(last.index(), Ordering::Release);
             self.reads.answer(last.index());
         }
-        // A follower that is receiving a db will need the entries that come after it.
-        let keep = if self.sending_to.is_empty() { self.config.snapshot_catchup_entries } else { u64::MAX };
-        self.node.compact(keep, self.config.catchup_bytes_max);
+        self.compact_log();
         Ok(())
     }
 
@@ -463,11 +448,6 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         }
     }
 
-    fn dropped(&mut self, proposal: u64, reason: DropReason) {
-        self.metrics.proposals_failed.inc();
-        self.state_machine.dropped(proposal, reason);
-    }
-
     /// Drops everything that is still waiting when the thread ends. Reads notice that their channel is closed.
     pub(super) fn drop_all(&mut self, inbox: Inbox) {
         let changes = inbox.controls.into_iter().filter_map(|control| match control {
@@ -477,7 +457,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let late = inbox.proposals.into_iter().map(|proposal| proposal.id);
         let ids: Vec<_> = self.backlog.take(self.backlog.len()).chain(late).chain(changes).collect();
         for id in ids {
-            self.dropped(id, DropReason::Stopped);
+            self.state_machine.dropped(id, DropReason::Stopped);
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::{
     backlog::Backlog,
-    mailbox::{Control, Mailbox, Progress, Proposal, QueueError, ReadWaiter},
+    mailbox::{Control, Mailbox, Progress, Proposal, QueueError, ReadWaiter, SnapshotOutcome},
     reads::ReadIndexRounds,
 };
 
@@ -147,9 +147,8 @@ impl RaftHandle {
         pushed.is_ok()
     }
 
-    /// Queues a snapshot from the leader whose db is ready to be installed. Resolves when raft has either installed or
-    /// ignored it.
-    pub fn step_snapshot(&self, message: Message) -> Result<oneshot::Receiver<()>, QueueError> {
+    /// Queues a snapshot from the leader whose db is ready to be installed. Resolves when raft is done with it.
+    pub fn step_snapshot(&self, message: Message) -> Result<oneshot::Receiver<SnapshotOutcome>, QueueError> {
         let (done, receiver) = oneshot::channel();
         self.control(Control::Snapshot { message: Box::new(message), done })?;
         Ok(receiver)

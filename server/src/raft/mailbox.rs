@@ -26,6 +26,15 @@ pub struct Proposal {
     pub term: Option<u64>,
 }
 
+/// What became of a snapshot from the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotOutcome {
+    /// It was installed or ignored.
+    Processed,
+    /// The next start installs it, and needs its file.
+    AwaitsRestart,
+}
+
 /// The reason why a request was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QueueError {
@@ -81,7 +90,7 @@ pub(super) enum Control {
     Unreachable(u64),
     Gone(u64),
     SnapshotSent { to: u64, arrived: bool },
-    Snapshot { message: Box<Message>, done: oneshot::Sender<()> },
+    Snapshot { message: Box<Message>, done: oneshot::Sender<SnapshotOutcome> },
     Progress(oneshot::Sender<Option<Progress>>),
     Removed,
     Stop,

@@ -11,7 +11,6 @@ pub struct RaftMetrics {
     pub leader_changes_seen: IntCounter,
     pub proposals_committed: IntGauge,
     pub proposals_applied: IntGauge,
-    pub proposals_failed: IntCounter,
     /// Messages from peers that no correct member sends, or that came too late.
     pub messages_rejected: IntCounter,
     pub wal_fsync_seconds: Histogram,
@@ -54,7 +53,6 @@ impl RaftMetrics {
                 "The index of the last committed entry.",
             )?,
             proposals_applied: gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.")?,
-            proposals_failed: counter("etcd_server_proposals_failed_total", "Proposals that failed.")?,
             messages_rejected: counter(
                 "forebay_server_peer_messages_rejected_total",
                 "Messages from other members that raft rejected.",

@@ -16,7 +16,8 @@
 //! - [`log`] keeps the latest part of the log in memory, where the library reads it.
 //! - [`translate`] converts between the library's messages and etcd's. Only this module knows both.
 //! - [`driver`] executes the outputs of the node in order, on one thread. [`backlog`] and [`reads`] hold requests that
-//!   must wait. Other threads use [`handle`] to fill the [`mailbox`]. [`snapshots`] makes and installs snapshots.
+//!   must wait. Other threads use [`handle`] to fill the [`mailbox`]. [`snapshots`] makes and installs snapshots,
+//!   and [`transfers`] follows those that are sent.
 //! - [`start`] opens or creates the files, and connects the node with the state machine. [`thread`] runs it.
 //!
 //! **Invariants.** No message is sent before the data that it confirms is synced. A leader's new entries may be sent
@@ -39,6 +40,7 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod thread;
+mod transfers;
 mod translate;
 
 use std::{io, time::Duration};
@@ -54,7 +56,7 @@ pub(crate) use self::thread::panic_text;
 pub(crate) use self::{driver::Driver, start::StartContext};
 pub use self::{
     handle::{RaftHandle, RaftStatus, Role},
-    mailbox::{Progress, Proposal, QueueError},
+    mailbox::{Progress, Proposal, QueueError, SnapshotOutcome},
     metrics::RaftMetrics,
     start::{Bootstrap, OpenedLog},
     thread::RaftThread,
@@ -83,6 +85,8 @@ pub struct RaftConfig {
     /// The memory limit for these entries. It also applies to those since the last snapshot, and to those in messages
     /// that wait for the raft thread.
     pub catchup_bytes_max: usize,
+    /// The memory limit for kept entries while a follower receives a snapshot and the entries after it.
+    pub transfer_bytes_max: usize,
     /// See [`crate::AllocatorControl::follow_release`].
     pub follow_release: fn() -> bool,
     /// `--max-snapshots`: the number of `.snap` files to keep; 0 keeps all.
@@ -148,6 +152,12 @@ pub trait StateMachine: Send + 'static {
     /// The db with exactly the entries applied so far. Later changes must not affect it. It is streamed to a follower
     /// that lags too far behind.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError>;
+
+    /// Returns true if the received snapshot cannot be loaded beside the current data, so that only a new process can
+    /// install it.
+    fn needs_restart_to_restore(&self) -> bool {
+        false
+    }
 
     /// Replaces all data by the snapshot received from the leader. Its db file is beside ours and has the name
     /// `<index>.snap.db`.
@@ -235,6 +245,12 @@ pub enum RaftError {
     /// The leader insists on entries that this member had acknowledged and no longer has.
     #[error("the log has lost entries that this member had acknowledged; {}", RaftError::HEAL_ADVICE)]
     LostLog,
+    /// See [`StateMachine::needs_restart_to_restore`].
+    #[error(
+        "the leader's snapshot is saved, but its keys do not fit into memory beside the old ones; start this member \
+         again to install it"
+    )]
+    RestartToRestore,
     /// This member was removed from the cluster.
     #[error("the member has been permanently removed from the cluster")]
     Removed,

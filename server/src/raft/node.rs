@@ -359,6 +359,17 @@ impl Node {
         leads.then(|| self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress.matched)).collect())
     }
 
+    /// The same for one member.
+    pub(super) fn matched(&self, member: u64) -> Option<u64> {
+        let progress = self.raw.raft.prs().get(member).filter(|_| self.role() == StateRole::Leader);
+        progress.map(|progress| progress.matched)
+    }
+
+    /// The index of the last entry that was removed from the log.
+    pub(super) fn base_index(&self) -> u64 {
+        self.raw.raft.raft_log.first_index() - 1
+    }
+
     pub(super) fn id(&self) -> u64 {
         self.raw.raft.id
     }

@@ -1,4 +1,4 @@
-//! The driver's work on snapshots: it makes its own, and installs those of the leader.
+//! The driver's work on snapshots: it makes and sends its own, and installs those of the leader.
 
 use std::{
     sync::atomic::Ordering,
@@ -7,7 +7,7 @@ use std::{
 };
 
 use forebay_proto::{
-    raftpb::{Snapshot, SnapshotMetadata},
+    raftpb::{Message, Snapshot, SnapshotMetadata},
     walpb,
 };
 use forebay_storage::failpoint::{Point, reach};
@@ -15,6 +15,7 @@ use forebay_storage::failpoint::{Point, reach};
 use super::{
     RaftError, StateMachine, Transport,
     driver::{Driver, SnapshotWork},
+    mailbox::SnapshotOutcome,
     thread::panic_text,
 };
 
@@ -86,6 +87,43 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         }
     }
 
+    /// Sends a snapshot to a follower, unless one is on its way. Raft gets the result of that one then.
+    pub(super) fn send_snapshot(&mut self, mut message: Message) -> Result<(), RaftError> {
+        if self.transfers.is_sending_to(message.to()) {
+            return Ok(());
+        }
+        // The db may be newer than the message. So update the metadata to match the db.
+        message.snapshot = Some(self.current_snapshot());
+        reach(Point::RaftSnapshotSend);
+        let db = self.state_machine.snapshot().map_err(RaftError::Apply)?;
+        self.transfers.begin(message.to(), self.node.applied_mark().0);
+        self.transport.send_snapshot(message, db);
+        Ok(())
+    }
+
+    /// Handles the end of a transfer.
+    pub(super) fn snapshot_sent(&mut self, to: u64, arrived: bool, now: Instant) {
+        if self.transfers.end(to, arrived, self.node.commit(), now).is_some_and(|index| index < self.node.base_index())
+        {
+            tracing::warn!(
+                remote_peer_id = format_args!("{to:x}"),
+                limit = self.config.transfer_bytes_max,
+                "more was written while a snapshot was sent than this member can keep, so the receiver needs another \
+                 one; write less until it has caught up, or raise --memory-limit"
+            );
+        }
+        self.node.snapshot_sent(to, arrived);
+    }
+
+    /// Removes the applied entries that are too old to keep for followers.
+    pub(super) fn compact_log(&mut self) {
+        let (node, config) = (&mut self.node, &self.config);
+        match self.transfers.need_entries(|| self.clock.now(), |member| node.matched(member)) {
+            true => node.compact(u64::MAX, config.transfer_bytes_max),
+            false => node.compact(config.snapshot_catchup_entries, config.catchup_bytes_max),
+        }
+    }
+
     /// Saves a snapshot from the leader.
     pub(super) fn persist_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), RaftError> {
         // Write the file first. A log record without its snapshot file would stop an older member.
@@ -95,6 +133,23 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         let written = self.wal.save_snapshot(&wal_record(&metadata))?;
         self.observe_write(written);
         Ok(())
+    }
+
+    /// Confirms a saved snapshot that the next start installs. Otherwise the leader would send another one then.
+    pub(super) fn confirm_snapshot_and_end(&mut self, responses: Vec<Message>) -> RaftError {
+        self.transport.send(responses);
+        self.report_snapshots(SnapshotOutcome::AwaitsRestart);
+        // Gives both responses the time to leave.
+        thread::sleep(self.config.tick * self.config.election_ticks as u32);
+        RaftError::RestartToRestore
+    }
+
+    /// Tells the tasks that have received snapshots what became of them.
+    pub(super) fn report_snapshots(&mut self, outcome: SnapshotOutcome) {
+        for done in self.snapshots_done.drain(..) {
+            // This fails if the sender has stopped waiting, which is fine.
+            let _ = done.send(outcome);
+        }
     }
 
     /// Replaces the state by a saved snapshot from the leader.

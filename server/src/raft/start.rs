@@ -4,7 +4,6 @@
 //! log, or creates it. [`OpenedLog::start`] connects it with the state machine.
 
 use std::{
-    collections::BTreeSet,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -34,6 +33,7 @@ use super::{
     node::{Node, NodeConfig},
     reads::ReadIndexRounds,
     thread::spawn,
+    transfers::SnapshotTransfers,
     translate::{conf_change_entry, conf_state_to_library, entry_to_library, hard_state_to_library},
 };
 
@@ -354,7 +354,7 @@ impl OpenedLog {
             exit_at: None,
             applying_conf_change: None,
             lost_log_heartbeats: None,
-            sending_to: BTreeSet::new(),
+            transfers: SnapshotTransfers::default(),
             snapshots_done: Vec::new(),
         })
     }

@@ -1,16 +1,13 @@
-//! The Lease service.
+//! The Lease service. Its stream of renewals is in `keep_alive`.
 
-use forebay_edge::{Body, Request, Response, grpc};
-use forebay_proto::{Error, KeyRange, etcdserverpb::*};
-use tonic::{Code, Status};
+use bytes::Bytes;
+use forebay_edge::{Request, Response, grpc};
+use forebay_proto::{KeyRange, etcdserverpb::*};
+use forebay_services::range::value_error_status;
+use tonic::Status;
 
 use super::rights;
-use crate::{
-    apply::Outcome,
-    auth::{Caller, Credentials},
-    maintenance::alarms::LEASE_COST,
-    member::Member,
-};
+use crate::{apply::Outcome, auth::Caller, maintenance::alarms::LEASE_COST, member::Member};
 
 pub(super) async fn grant(member: &Member, request: Request) -> Result<Response, Status> {
     let (parts, mut grant) = rights::unary::<LeaseGrantRequest>(member, request).await?;
@@ -48,6 +45,9 @@ pub(super) async fn time_to_live(member: &Member, request: Request) -> Result<Re
     };
     if query.keys {
         member.auth().authorize(&caller, |rights| rights.read_lease(query.id, &member.lessor()))?;
+        // Each key is copied into the response, and then into its encoding.
+        let needed = member.lessor().keys(query.id).map(|key| 2 * key.len() + size_of::<Bytes>()).sum();
+        member.memory().check_response(needed).map_err(value_error_status)?;
     }
     let answer = member.time_to_live(query, deadline).await?;
     // Since the first check, keys may have been attached, or permissions revoked.
@@ -68,46 +68,4 @@ pub(super) async fn leases(member: &Member, request: Request) -> Result<Response
     })?;
     let leases = leases.into_iter().map(|id| LeaseStatus { id }).collect();
     Ok(grpc::reply_message(&LeaseLeasesResponse { header: Some(member.header()), leases }))
-}
-
-pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
-    let credentials = Member::credentials(&request);
-    let (parts, body) = request.into_parts();
-    let messages =
-        grpc::Messages::<LeaseKeepAliveRequest>::new(&parts.headers, body, member.config().max_message_bytes());
-    let answers = futures::stream::unfold(Some((member.clone(), credentials, messages)), |state| async move {
-        let (member, credentials, mut messages) = state?;
-        let next = tokio::select! {
-            next = messages.next() => next,
-            () = member.draining() => Err(Error::Stopped.into()),
-        };
-        match next {
-            Ok(None) => None,
-            Ok(Some(request)) => match renew(&member, &credentials, request.id).await {
-                Ok(answer) => Some((Ok(grpc::encode(&answer)), Some((member, credentials, messages)))),
-                Err(status) => Some((Err(status), None)),
-            },
-            Err(status) => {
-                // A client that disconnects is not a failure.
-                if status.code() != Code::Cancelled && !member.is_draining() {
-                    member.metrics().stream_failures.with_label_values(&["receive", "lease-keepalive"]).inc();
-                }
-                Some((Err(status), None))
-            }
-        }
-    });
-    grpc::respond(Body::grpc_stream(answers))
-}
-
-/// Renews one lease. The header is created first, so that its revision is not newer than the renewal.
-async fn renew(member: &Member, credentials: &Credentials, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-    let header = Some(member.header());
-    let deadline = member.internal_deadline();
-    let caller = member.identify(credentials, deadline).await?;
-    member.auth().authorize(&caller, |rights| {
-        rights.user()?;
-        rights.write_lease(id, &member.lessor())
-    })?;
-    let ttl = member.renew(id, deadline).await?;
-    Ok(LeaseKeepAliveResponse { header, id, ttl })
 }

@@ -7,6 +7,7 @@ mod cluster;
 mod concurrency;
 mod election;
 mod health;
+mod keep_alive;
 mod kv;
 mod lease;
 mod local_client;
@@ -148,7 +149,7 @@ fn serve(member: &Member, request: Request) -> BoxFuture<'_, Response> {
         "/etcdserverpb.Watch/Watch" => ready(watch::watch(member, request)).boxed(),
         "/etcdserverpb.Lease/LeaseGrant" => call.answer(lease::grant(member, request)),
         "/etcdserverpb.Lease/LeaseRevoke" => call.answer(lease::revoke(member, request)),
-        "/etcdserverpb.Lease/LeaseKeepAlive" => ready(lease::keep_alive(member, request)).boxed(),
+        "/etcdserverpb.Lease/LeaseKeepAlive" => ready(keep_alive::keep_alive(member, request)).boxed(),
         "/etcdserverpb.Lease/LeaseTimeToLive" => call.answer(lease::time_to_live(member, request)),
         "/etcdserverpb.Lease/LeaseLeases" => call.answer(lease::leases(member, request)),
         "/etcdserverpb.Cluster/MemberList" => call.answer(cluster::list(member, request)),

@@ -147,6 +147,28 @@ async fn every_member_writes_and_reads_what_the_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_renewals_of_one_stream_share_their_waits_and_are_answered_in_order() {
+    let cluster = Cluster::start(3, |_| {}).await;
+    let leader = cluster.leader().await;
+    cluster.nodes[leader].grant(grant(1, 600)).await.unwrap();
+    let renew = async |node: &Node, ids: &[i64]| {
+        let mut renewals = node.open("/etcdserverpb.Lease/LeaseKeepAlive").await;
+        ids.iter().for_each(|&id| renewals.send(&LeaseKeepAliveRequest { id }));
+        renewals.half_close();
+        let (responses, status) = renewals.rest::<LeaseKeepAliveResponse>().await;
+        let answered: Vec<_> = responses.iter().map(|response| (response.id, response.ttl > 0)).collect();
+        assert_eq!((answered, status.code()), (ids.iter().map(|&id| (id, id == 1)).collect(), tonic::Code::Ok));
+    };
+    let ids: Vec<i64> = (0..2_000).map(|n| n % 3).collect();
+    renew(&cluster.nodes[(leader + 1) % 3], &ids[..100]).await;
+    // A round that confirms the leadership sends a heartbeat of more than 20 bytes to each follower.
+    let sent = || cluster.nodes[leader].metric("etcd_network_peer_sent_bytes_total");
+    let before = sent();
+    renew(&cluster.nodes[leader], &ids).await;
+    assert!(sent() - before < 20.0 * ids.len() as f64, "{} bytes for {} renewals", sent() - before, ids.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_does_not_keep_others_waiting_while_it_looks_for_its_cluster() {
     let (own, silent) = (port(), port());
     let address = own.listener.local_addr().unwrap();

@@ -7,6 +7,7 @@ use forebay_proto::{
     etcdserverpb::*,
     mvccpb::{Event, event::EventType},
 };
+use futures::future::try_join_all;
 
 use crate::support::{
     Call, Node, bytes, compaction, delete, error, eventually, get, grant, leased, put, refusal, watching, watching_all,
@@ -86,6 +87,19 @@ async fn a_lease_lives_as_long_as_it_is_renewed_and_no_longer() {
     assert_eq!(deleted(&watch.events().await.events, 3), [b"a"]);
     // The stream stays open. A TTL of 0 means that the lease is gone.
     assert_eq!(keep_alive(&mut renewals, 7).await.ttl, 0);
+}
+
+#[tokio::test]
+async fn a_renewal_of_an_expired_lease_does_not_wait_for_those_that_expired_before() {
+    let node = Node::with(|config| config.unsafe_no_fsync = true).await;
+    // The leader revokes 1,000 leases a second.
+    for first in (1..=5_000).step_by(500) {
+        try_join_all((first..first + 500).map(|id| node.grant(grant(id, 2)))).await.unwrap();
+    }
+    node.grant(grant(9_999, 2)).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(2_100)).await;
+    assert_eq!(keep_alive(&mut node.open(KEEP_ALIVE).await, 9_999).await.ttl, 0);
+    assert!(node.metric("forebay_server_leases") > 0.0);
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::{AllocatorControl, EVICT_PERCENT, KEPT_VALUES, MemoryLimit, MemoryPressure, THROTTLE_PERCENT};
-use crate::backend::Backend;
+use crate::{backend::Backend, lease::Lessor};
 
 /// An eviction aims at this part of the limit, in percent. With a higher value, evictions are more frequent, and each
 /// visits all values in memory.
@@ -40,6 +40,7 @@ const RELEASE_FOR: Duration = Duration::from_secs(10);
 pub(super) struct Reclaimer {
     limit: Arc<MemoryLimit>,
     keyspace: Weak<Mutex<Keyspace>>,
+    lessor: Weak<Mutex<Lessor>>,
     backend: Weak<Backend>,
     evictor: Evictor,
     allocator: AllocatorControl,
@@ -58,6 +59,7 @@ impl Reclaimer {
     pub(super) fn new(
         limit: Arc<MemoryLimit>,
         keyspace: &Arc<Mutex<Keyspace>>,
+        lessor: &Arc<Mutex<Lessor>>,
         backend: &Arc<Backend>,
         allocator: AllocatorControl,
     ) -> Reclaimer {
@@ -65,6 +67,7 @@ impl Reclaimer {
         Reclaimer {
             limit,
             keyspace: Arc::downgrade(keyspace),
+            lessor: Arc::downgrade(lessor),
             backend: Arc::downgrade(backend),
             allocator,
             runtime: Handle::current(),
@@ -103,7 +106,8 @@ impl Reclaimer {
             self.evictor.measure();
             self.used_then = used;
         }
-        let keys = self.evictor.memory().keys;
+        let keys = self.evictor.memory().keys + self.lessor.upgrade().map_or(0, |lessor| lessor.lock().key_memory());
+        self.limit.values.store(self.evictor.memory().values, Ordering::Relaxed);
         let is_stuck = self.short_since.is_some_and(|since| since.elapsed() >= SHORTAGE_MAX);
         let pressure = match keys {
             _ if is_stuck || keys >= self.limit.part(KEYS_FULL_PERCENT) => MemoryPressure::Full,

@@ -174,6 +174,7 @@ fn config() -> RaftConfig {
         pre_vote: true,
         snapshot_count: 10_000,
         catchup_bytes_max: usize::MAX,
+        transfer_bytes_max: usize::MAX,
         follow_release: || false,
         snapshot_catchup_entries: 100,
         snapshots_max: 5,

@@ -1,0 +1,79 @@
+#!/usr/bin/env python3
+"""Lets a follower whose keys take most of its memory fall behind, so that it needs a snapshot.
+
+The snapshot does not fit into memory beside the old keys. The follower must save it, exit, and install it at its next
+start. It must never hold all keys twice.
+
+Standard library only.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from beyond_memory import PATIENCE, Cluster, report_of
+from processes import wait_until
+
+LIMIT_MIB = 256
+# These take 55 % of the limit.
+KEYS, KEY_BYTES = 70_000, 2_000
+
+
+def run(cluster: Cluster) -> str | None:
+    """Returns the problem, if there is one."""
+    for member in cluster.members:
+        member.command = [*member.command, "--snapshot-catchup-entries=20"]
+    cluster.start()
+    data = [f"--keys={KEYS}", f"--key-size={KEY_BYTES}", "--val-size=8", "--sequential-keys", "--txn-ops=100"]
+    if errors := report_of(cluster.bench("txn-put", *data, f"--total={KEYS // 100}", "--rate=100"))["errors"]:
+        return f"while filling: {errors}"
+    first, _, late = cluster.members
+    cluster.ctl(late, "get", "none")
+    late.stop(late.drain)
+    wait_until("the others serve", first.serves, PATIENCE)
+    for number in range(30):
+        cluster.ctl(first, "put", "missed", str(number))
+    late.start()
+    process, peaks_kib = late.process, [0]
+    assert process is not None
+
+    def has_ended() -> bool:
+        with contextlib.suppress(OSError):
+            peaks_kib.extend(map(int, re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())))
+        return process.poll() is not None
+
+    wait_until("the follower exits", has_ended, 60)
+    if process.returncode == 0 or "start this member again" not in late.log.read_text():
+        return f"the follower ended with {process.returncode}:\n{late.log.read_text()}"
+    if max(peaks_kib) << 10 > (LIMIT_MIB << 20) + KEYS * KEY_BYTES * 0.75:
+        return f"the follower used {max(peaks_kib) >> 10} MiB"
+    cluster.start()
+    hashes = {cluster.ctl(member, "endpoint", "hashkv").split()[1] for member in cluster.members}
+    return None if len(hashes) == 1 else f"members differ: {hashes}"
+
+
+def main() -> None:
+    forebay = Path(os.environ.get("FOREBAY_BIN", "target/release/forebay"))
+    with tempfile.TemporaryDirectory(prefix="large-snapshot-") as directory:
+        cluster = Cluster(argparse.Namespace(forebay=forebay, members=3, limit_mib=LIMIT_MIB), Path(directory))
+        try:
+            problem = run(cluster)
+        except subprocess.CalledProcessError as error:
+            problem = str(error)
+        finally:
+            for member in cluster.members:
+                member.stop()
+    if problem:
+        sys.exit(problem)
+    print("ok: the follower installed the snapshot at its next start")
+
+
+if __name__ == "__main__":
+    main()
