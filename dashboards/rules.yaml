@@ -15,7 +15,10 @@ groups:
           sum without (reason) (rate(forebay_admission_refused_total[5m]))
             / (rate(forebay_admission_admitted_total[5m]) + sum without (reason) (rate(forebay_admission_refused_total[5m])))
       - record: instance:forebay_request_duration_seconds:p99_rate5m
-        expr: histogram_quantile(0.99, sum without (method) (rate(forebay_gateway_request_duration_seconds_bucket[5m])))
+        # Lock and Campaign wait for other clients.
+        expr: |-
+          histogram_quantile(0.99, sum without (method) (
+            rate(forebay_gateway_request_duration_seconds_bucket{method!~".*/(Lock|Campaign)"}[5m])))
       - record: instance:forebay_load_bytes:rate5m
         expr: rate(forebay_admission_load_bytes_total[5m])
       - record: instance_quota_prefix:forebay_quota_used:ratio
@@ -96,7 +99,7 @@ groups:
   - name: forebay-mirror
     rules:
       - alert: ForebayMirrorMissing
-        expr: forebay_mirror_serving == 0
+        expr: forebay_mirror_serving == 0 unless forebay_mirror_enabled == 0
         for: 5m
         labels: {severity: warning}
         annotations:

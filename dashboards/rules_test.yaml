@@ -28,6 +28,10 @@ tests:
         values: '0+100x40'
       - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g1", job="forebay", method="KV/Range", le="+Inf"}'
         values: '0+100x40'
+      - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g2", job="forebay", method="v3lockpb.Lock/Lock", le="2.048"}'
+        values: '0+1x40'
+      - series: 'forebay_gateway_request_duration_seconds_bucket{instance="g2", job="forebay", method="v3lockpb.Lock/Lock", le="+Inf"}'
+        values: '0+100x40'
     alert_rule_test:
       - eval_time: 5m
         alertname: ForebayRequestsSlow
@@ -142,6 +146,12 @@ tests:
   - interval: 1m
     input_series:
       - series: 'forebay_mirror_serving{instance="g1", job="forebay"}'
+        values: '0x20'
+      - series: 'forebay_mirror_enabled{instance="g1", job="forebay"}'
+        values: '1x20'
+      - series: 'forebay_mirror_serving{instance="mirror-off", job="forebay"}'
+        values: '0x20'
+      - series: 'forebay_mirror_enabled{instance="mirror-off", job="forebay"}'
         values: '0x20'
     alert_rule_test:
       - eval_time: 2m

@@ -228,11 +228,11 @@ function strip() {
   if (!now()) return [];
   const pills = [state.health?.health === 'true' ? verdict() : pill(state.health?.reason || 'not healthy', 'bad')];
   if (isMember()) pills.push(sum('etcd_server_has_leader') ? pill(sum('etcd_server_is_leader') ? 'leads' : 'follows a leader', 'good') : pill('no leader', 'bad'));
-  if (isMember()) {
+  if (isMember() && sum('etcd_server_quota_backend_bytes') > 0) {
     const used = sum('etcd_mvcc_db_total_size_in_bytes') / sum('etcd_server_quota_backend_bytes');
     pills.push(pill(`space ${share(used)}`, used > 0.95 ? 'bad' : used > 0.8 ? 'warn' : ''));
   }
-  if (now().has('forebay_mirror_serving') && isMirroring()) {
+  if (isMirroring()) {
     pills.push(sum('forebay_mirror_serving') ? pill('mirror serves', 'good') : pill('no mirror', 'warn'));
   }
   if (isGateway()) pills.push(pill(`load ${bytes(rate('forebay_admission_load_bytes_total'))}/s`));
@@ -251,7 +251,7 @@ function verdict() {
   return warnings ? pill(some(warnings, 'warning'), 'warn') : pill('everything is fine', 'good');
 }
 
-const isMirroring = () => !isMember() || sum('forebay_mirror_serving') > 0;
+const isMirroring = () => sum('forebay_mirror_enabled') > 0;
 const pill = (text, tone = '') => el('span', { class: `pill ${tone}` }, text);
 
 function overview() {
@@ -554,7 +554,7 @@ function watches() {
     window: 'upstream: revision too old', unvouched: 'upstream: permission not confirmed', unavailable: 'error: upstream unavailable',
   });
   const ratio = sum('forebay_mirror_watchers') / Math.max(1, sum('forebay_mirror_upstream_watches'));
-  const mirror = now().has('forebay_mirror_serving') && isMirroring() ? [
+  const mirror = isMirroring() ? [
     figure('Client watches', count(sum('forebay_mirror_watchers')), series('forebay_mirror_watchers')),
     figure('Upstream watches', count(sum('forebay_mirror_upstream_watches')), series('forebay_mirror_upstream_watches')),
     figure('Clients for each upstream watch', count(ratio)),
@@ -587,7 +587,7 @@ function storage() {
   if (!isMember()) return upstream;
   const [size, used, quota] = ['etcd_mvcc_db_total_size_in_bytes', 'etcd_mvcc_db_total_size_in_use_in_bytes', 'etcd_server_quota_backend_bytes'].map(name => sum(name));
   return [
-    card('Database', 'w6', el('div', { class: 'row' }, el('span', { class: 'big' }, bytes(size)), el('span', { class: 'soft' }, `of ${bytes(quota)}, ${bytes(used)} in use`)), meter(size / Math.max(quota, 1)),
+    card('Database', 'w6', el('div', { class: 'row' }, el('span', { class: 'big' }, bytes(size)), el('span', { class: 'soft' }, `${quota > 0 ? `of ${bytes(quota)}` : 'without a quota'}, ${bytes(used)} in use`)), meter(quota > 0 ? size / quota : 0),
       el('p', {}, `${count(sum('etcd_debugging_mvcc_keys_total'))} keys, ${count(sum('etcd_debugging_mvcc_current_revision') - Math.max(0, sum('etcd_debugging_mvcc_compact_revision')))} revisions since the last compaction`)),
     card('Disk', 'w6', table(['', ''], [
       ['99 % of WAL fsyncs within', shownTime(quantile('etcd_disk_wal_fsync_duration_seconds', 0.99))],

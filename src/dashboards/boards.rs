@@ -102,7 +102,7 @@ const OVERVIEW: Board = Board {
                 stat("Mirror behind", "s", &[q("max(forebay_mirror_lag_seconds{@})", "behind")],
                     "How long the mirror furthest behind has lacked a revision. Its clients wait.").high(5.0, 30.0),
                 stat("Database of its quota", "percentunit", &[q(
-                    "max(etcd_mvcc_db_total_size_in_bytes{@} / etcd_server_quota_backend_bytes{@})", "share")],
+                    "max(etcd_mvcc_db_total_size_in_bytes{@} / (etcd_server_quota_backend_bytes{@} > 0))", "share")],
                     "The fullest member. At 100 % the cluster refuses all writes (alarm NOSPACE).").high(0.8, 0.95),
                 stat("Fullest policy quota", "percentunit", &[q(
                     "max(forebay_quota_used{@} / forebay_quota_hard{@})", "share")],
@@ -388,7 +388,7 @@ const STORAGE: Board = Board {
                 lines("Size", "bytes", &[
                     q("etcd_mvcc_db_total_size_in_bytes{@}", "{{instance}} allocated"),
                     q("etcd_mvcc_db_total_size_in_use_in_bytes{@}", "{{instance}} in use"),
-                    q("etcd_server_quota_backend_bytes{@}", "{{instance}} quota")],
+                    q("etcd_server_quota_backend_bytes{@} > 0", "{{instance}} quota")],
                     "Objects × size × uncompacted revisions. Much more allocated than in use: defragment."),
                 lines("Keys", "none", &[q("etcd_debugging_mvcc_keys_total{@}", "{{instance}}")],
                     "Keys that exist."),

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 
 use crate::{
     flags::{gateway::GatewayConfig, server_config::ServerConfig, url::Url},
+    logging::{LogFormat, LogOutput},
     notify,
 };
 
@@ -29,8 +30,11 @@ pub(super) fn proxy_ready(config: &GatewayConfig) {
     tracing::info!(endpoints = ?config.endpoints, "ready to proxy client requests");
 }
 
-/// Prints commands for a first try.
+/// Prints commands for a first try, unless stdout is the log, which programs parse.
 pub(super) fn print_greeting(config: &ServerConfig) {
+    if config.log.format == LogFormat::Json && config.log.outputs.contains(&LogOutput::Stdout) {
+        return;
+    }
     // The advertised URL is used, because clients cannot connect to a listen address such as 0.0.0.0.
     let Some(url) = config.advertise_client_urls.first() else { return };
     let endpoint = url.as_str();

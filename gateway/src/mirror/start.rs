@@ -31,6 +31,7 @@ impl ActiveMirror {
         max_message: usize,
         metrics: &MirrorMetrics,
     ) -> Arc<ActiveMirror> {
+        metrics.enabled.set(1);
         let caller = UpstreamCaller::new(upstream.clone());
         let leader = Arc::new(LeaderWatch::new(upstream));
         let renewals = LeaseRenewals::new(caller.clone(), Arc::clone(&leader), metrics.clone());

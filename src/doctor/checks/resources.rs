@@ -104,19 +104,22 @@ pub(super) fn space(facts: &Facts) -> Finding {
     }
     let quota = |endpoint: &Endpoint, status: &Status| {
         let reported = endpoint.page.as_ref().and_then(|page| page.sum("etcd_server_quota_backend_bytes"));
-        status.quota.or(reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64)).unwrap_or(2 << 30)
+        // A negative quota switches it off.
+        let is_on = reported.is_none_or(|quota| quota >= 0.0);
+        let reported = reported.filter(|quota| *quota > 0.0).map(|quota| quota as u64);
+        is_on.then(|| status.quota.or(reported).unwrap_or(2 << 30))
     };
-    let fullest =
-        statuses(facts).max_by_key(|(endpoint, status)| status.db_size * 1000 / quota(endpoint, status).max(1));
+    let permille = |endpoint, status: &Status| quota(endpoint, status).map_or(0, |quota| status.db_size * 1000 / quota);
+    let fullest = statuses(facts).max_by_key(|(endpoint, status)| (permille(endpoint, status), status.db_size));
     let Some((endpoint, status)) = fullest else {
         return skip("space", "no endpoint reports its size", ctl(facts, "endpoint status -w table"));
     };
-    let quota = quota(endpoint, status);
-    let percent = status.db_size * 100 / quota.max(1);
+    let percent = permille(endpoint, status) / 10;
+    let of_quota = quota(endpoint, status).map(|quota| format!("of {} ({percent} %)", bytes(quota as f64)));
     let evidence = format!(
-        "{} of {} ({percent} %) at {}, {} of it in use",
+        "{} {} at {}, {} of it in use",
         bytes(status.db_size as f64),
-        bytes(quota as f64),
+        of_quota.as_deref().unwrap_or("without a quota"),
         endpoint.url,
         bytes(status.db_size_in_use as f64)
     );

@@ -106,6 +106,17 @@ fn a_certificate_is_reported_a_month_before_it_expires_and_a_short_lived_one_lat
 }
 
 #[test]
+fn a_database_without_a_quota_is_never_full() {
+    let finding = found("space", |facts| {
+        facts.endpoints.truncate(1);
+        facts.endpoints[0].page = Some(MetricsPage::parse("etcd_server_quota_backend_bytes -1\n"));
+        let status = facts.endpoints[0].status.as_mut().expect("a status");
+        (status.quota, status.db_size, status.db_size_in_use) = (None, 8 << 30, 8 << 30);
+    });
+    assert!(finding.verdict == CheckStatus::Pass && finding.evidence.contains("without a quota"), "{finding:?}");
+}
+
+#[test]
 fn a_member_without_memory_or_with_unreadable_values_is_found() {
     let page = |pressure, failures| {
         verdict("memory", |facts| {
