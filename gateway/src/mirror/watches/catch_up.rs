@@ -196,8 +196,9 @@ impl PrivateWatch {
                 let slot = match time::timeout(UNREAD_MAX, sender.reserve()).await {
                     Ok(slot) => slot,
                     Err(_) => {
-                        if catch_up_permit.take().is_some() {
+                        if let Some(catch_up_permit) = catch_up_permit.take() {
                             // Close the watch, so that other catch-ups can receive meanwhile.
+                            catch_up_permit.abandon();
                             self.open = None;
                         }
                         sender.reserve().await
@@ -219,7 +220,9 @@ impl PrivateWatch {
                     ReceiveOutcome::Full(len) => {
                         // Other catch-ups can use the connection and the permit during the wait for memory.
                         self.open = None;
-                        drop(catch_up_permit.take());
+                        if let Some(catch_up_permit) = catch_up_permit.take() {
+                            catch_up_permit.abandon();
+                        }
                         let memory_permit = tokio::select! {
                             memory_permit = self.memory.hold(MEMORY_FACTOR * len) => memory_permit,
                             () = sender.closed() => return,
