@@ -1,8 +1,11 @@
 //! Batches quorum reads: one small request to the upstream serves all reads that were waiting when it began.
 //!
 //! Each such request is a round. A read that arrives during a round must not use that round, because its revision may
-//! be older than the read. The read waits for the next round, as in etcd's own ReadIndex loop. So at most one round of
-//! each [`BatchKey`] is under way, and the number of rounds does not grow with the number of reads.
+//! be older than the read. The read waits for the next round, as in etcd's own ReadIndex loop. So the number of
+//! rounds does not grow with the number of reads.
+//!
+//! The rounds of a [`BatchKey`] follow each other, with two exceptions. Reads that do not fit into one request get
+//! several rounds at once. And the next round does not wait for one that is late, because its member may be slow.
 //!
 //! Reads of different identities never share a round, because the upstream also checks the caller's token with it (see
 //! `quorum_read_request`).
@@ -18,10 +21,11 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::{Error, etcdserverpb::ResponseHeader, methods::RANGE};
+use futures::{FutureExt as _, future::join_all};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
-    sync::oneshot,
+    sync::{Semaphore, oneshot},
     time::{self, Instant},
 };
 use tonic::Status;
@@ -37,6 +41,13 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a read waits in total, including the round before its own.
 const WAIT_MAX: Duration = Duration::from_secs(7);
+/// The most rounds of one key that begin together.
+const PARALLEL_MAX: usize = 16;
+/// Rounds are late after this many times the duration of a quick one, but not before `LATE_MIN`.
+const LATE_FACTOR: u32 = 4;
+const LATE_MIN: Duration = Duration::from_millis(20);
+/// How often late rounds of all keys may be overtaken at the same time. If all members are slow, more rounds do harm.
+const OVERTAKEN_MAX: usize = 32;
 /// The key that a round reads if it checks no range.
 static DEFAULT_KEY: Bytes = Bytes::from_static(b"\0");
 
@@ -56,6 +67,10 @@ struct BatcherState {
     last_round: Mutex<Option<Instant>>,
     /// The most ranges in one round. It shrinks if the upstream has a low `--max-txn-ops`.
     ranges_max: AtomicUsize,
+    /// About the shortest duration of recent rounds.
+    quickest: Mutex<Duration>,
+    /// See [`OVERTAKEN_MAX`].
+    overtaken: Arc<Semaphore>,
 }
 
 /// Reads with the same key can share a round.
@@ -66,11 +81,13 @@ struct BatchKey {
     /// True for reads at a past revision. If that revision is compacted, the whole round fails, so reads of the present
     /// must not share it.
     past: bool,
+    /// True for the repeated checks of open watches. They can be thousands, and no client's call must wait for them.
+    is_recheck: bool,
 }
 
 impl BatchKey {
     fn of(identity: &CallerIdentity, serializable: bool, read_check: &ReadCheck) -> BatchKey {
-        BatchKey { identity: identity.clone(), serializable, past: read_check.revision > 0 }
+        BatchKey { identity: identity.clone(), serializable, past: read_check.revision > 0, is_recheck: false }
     }
 }
 
@@ -97,6 +114,8 @@ impl QuorumReadBatcher {
             groups: Mutex::default(),
             last_round: Mutex::default(),
             ranges_max: AtomicUsize::new(RANGES_MAX),
+            quickest: Mutex::new(TIMEOUT),
+            overtaken: Arc::new(Semaphore::new(OVERTAKEN_MAX)),
         }))
     }
 
@@ -113,8 +132,16 @@ impl QuorumReadBatcher {
         serializable: bool,
         read_check: &ReadCheck,
     ) -> Result<i64, Status> {
-        let began = Instant::now();
-        let batch_key = BatchKey::of(identity, serializable, read_check);
+        self.join_round(BatchKey::of(identity, serializable, read_check), read_check).await
+    }
+
+    /// Like [`QuorumReadBatcher::authorize`], for the permission of an open watch.
+    pub(crate) async fn recheck(&self, identity: &CallerIdentity, read_check: &ReadCheck) -> Result<i64, Status> {
+        self.join_round(BatchKey { is_recheck: true, ..BatchKey::of(identity, true, read_check) }, read_check).await
+    }
+
+    async fn join_round(&self, batch_key: BatchKey, read_check: &ReadCheck) -> Result<i64, Status> {
+        let (began, serializable) = (Instant::now(), batch_key.serializable);
         let answer = {
             let mut groups = self.0.groups.lock();
             let is_idle = !groups.contains_key(&batch_key);
@@ -168,35 +195,57 @@ impl QuorumReadBatcher {
     }
 }
 
-/// Runs the rounds of one key, one after another, until no read waits.
+/// Runs the rounds of one key until no read waits.
 async fn run(shared: Arc<BatcherState>, batch_key: BatchKey) {
-    loop {
-        let batch = {
-            let mut groups = shared.groups.lock();
-            match groups.get_mut(&batch_key).and_then(VecDeque::pop_front) {
-                Some(batch) => batch,
-                None => {
-                    groups.remove(&batch_key);
-                    return;
-                }
-            }
-        };
-        let answer = shared.run_round(&batch_key, &batch.checks).await;
-        for waiting in batch.waiting {
-            // This fails if the caller is gone, which is fine.
-            let _ = waiting.send(answer.clone());
+    while let Some(batches) = shared.next_batches(&batch_key) {
+        let mut rounds = Box::pin(answer(Arc::clone(&shared), batch_key.clone(), batches));
+        let late_after = LATE_MIN.max(LATE_FACTOR * *shared.quickest.lock());
+        if time::timeout(late_after, &mut rounds).await.is_ok() {
+            continue;
+        }
+        match Arc::clone(&shared.overtaken).try_acquire_owned() {
+            Ok(permit) => drop(tokio::spawn(rounds.map(|()| drop(permit)))),
+            Err(_) => rounds.await,
         }
     }
 }
 
+/// Runs a round for each batch, and passes the result to its reads.
+async fn answer(shared: Arc<BatcherState>, batch_key: BatchKey, batches: Vec<PendingBatch>) {
+    let (shared, batch_key) = (&shared, &batch_key);
+    let round = |batch: PendingBatch| async move {
+        let answer = shared.run_round(batch_key, &batch.checks).await;
+        for waiting in batch.waiting {
+            // This fails if the caller is gone, which is fine.
+            let _ = waiting.send(answer.clone());
+        }
+    };
+    join_all(batches.into_iter().map(round)).await;
+}
+
 impl BatcherState {
+    /// Takes the batches for the next rounds of a key. Removes the key if there are none.
+    fn next_batches(&self, batch_key: &BatchKey) -> Option<Vec<PendingBatch>> {
+        let mut groups = self.groups.lock();
+        let Some(batches) = groups.get_mut(batch_key).filter(|batches| !batches.is_empty()) else {
+            groups.remove(batch_key);
+            return None;
+        };
+        Some(batches.drain(..batches.len().min(PARALLEL_MAX)).collect())
+    }
+
     async fn run_round(&self, batch_key: &BatchKey, checks: &ReadChecks) -> Result<i64, Status> {
         let (before, began) = (self.rollback_detector.position(), Instant::now());
         let response: Result<AnyResponse, Status> = match checks.request(&DEFAULT_KEY, batch_key.serializable) {
             QuorumReadRequest::Range(range) => self.caller.unary(RANGE, &range, &batch_key.identity, TIMEOUT).await,
             QuorumReadRequest::Txn(txn) => self.caller.read_txn(&txn, &batch_key.identity, TIMEOUT).await,
         };
-        self.metrics.round(began.elapsed());
+        let took = began.elapsed();
+        self.metrics.round(took);
+        if response.is_ok() {
+            let mut quickest = self.quickest.lock();
+            *quickest = took.min(*quickest + *quickest / 16 + Duration::from_micros(100));
+        }
         if response.as_ref().is_err_and(|status| status.message() == Error::TooManyOps.message()) {
             self.ranges_max.fetch_min((checks.ranges() / 2).max(1), Ordering::Relaxed);
         }

@@ -2,7 +2,7 @@
 //!
 //! etcd checks permissions only when a watch is created. A stream that the mirror serves would therefore stay open
 //! after the upstream has revoked its client's rights. So the gateway asks the upstream twice a second with the
-//! client's own token, in the same quorum-read rounds as reads. One small request covers all streams of a token.
+//! client's own token, in rounds like those of reads. One request covers 128 ranges of a token's streams.
 //!
 //! If the upstream refuses, all streams of that token end. Their clients reconnect, and each of their watches is then
 //! checked on its own.
@@ -105,7 +105,7 @@ impl WatchAuthorizer {
     async fn check(&self, state: &MirrorState, identity: CallerIdentity) -> CallerIdentity {
         let before = *state.auth_revision.borrow();
         let checks = self.0.lock().get(&identity).map(AuthorizedStreams::checks).unwrap_or_default();
-        let results = join_all(checks.iter().map(|check| state.quorum_reads.authorize(&identity, true, check))).await;
+        let results = join_all(checks.iter().map(|check| state.quorum_reads.recheck(&identity, check))).await;
         let mut all = self.0.lock();
         let Some(rights) = all.get_mut(&identity) else { return identity };
         if rights.accepted_at.is_none() && !results.is_empty() && results.iter().all(Result::is_ok) {
