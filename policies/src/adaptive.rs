@@ -4,13 +4,15 @@
 //! It compares a short mean of the latencies with a long one. While both are similar, the limit grows. If requests take
 //! longer than before, they wait for each other inside the upstream. Then the limit falls until they no longer do.
 //!
-//! There are three changes to the original:
+//! There are four changes to the original:
 //!
 //! - Requests are compared with others of about the same cost. So a change from gets to lists does not look like
 //!   overload.
 //! - If the long mean rises while the limit is used up, our own load may be the reason. Then the long mean rises ten
 //!   times slower, so that a long overload does not become the normal state.
 //! - The limit grows by a fraction of itself, so that it is restored soon after the upstream has recovered.
+//! - If latencies stay high at the lowest limit, our load is not the reason: the leader may have moved to another site.
+//!   They become the normal ones.
 
 use std::time::{Duration, Instant};
 
@@ -64,6 +66,8 @@ pub struct AdaptiveLimit {
     /// Indexed by the binary logarithm of the cost.
     classes: [CostClass; COST_CLASSES],
     window: SampleWindow,
+    /// The number of windows in a row in which the lowest limit was used up.
+    windows_at_min: u32,
 }
 
 /// The latencies of requests with about the same cost.
@@ -91,6 +95,9 @@ struct SampleWindow {
 /// Minimum number of latencies for an evaluation.
 const SAMPLES_MIN: u32 = 10;
 
+/// After this many windows at the lowest limit, the long mean follows the latencies quickly.
+const WINDOWS_AT_MIN: u32 = 20;
+
 impl AdaptiveLimit {
     /// Starts with the initial limit and without measurements.
     pub fn new(gradient: GradientConfig) -> AdaptiveLimit {
@@ -99,6 +106,7 @@ impl AdaptiveLimit {
             limit: f64::from(gradient.initial),
             classes: Default::default(),
             window: SampleWindow::default(),
+            windows_at_min: 0,
         }
     }
 
@@ -149,12 +157,18 @@ impl AdaptiveLimit {
             return;
         }
         let used_up = f64::from(window.in_flight_max) >= self.limit / 2.0;
+        self.windows_at_min = if used_up && self.limit() == min { self.windows_at_min.saturating_add(1) } else { 0 };
+        let rising_windows = match used_up {
+            true if self.windows_at_min > WINDOWS_AT_MIN => 4.0,
+            true => 10.0 * long_windows,
+            false => long_windows,
+        };
         // The mean ratio of current to normal latencies, each compared within its cost class.
         let (mut ratios, mut samples) = (0.0, 0.0);
         for class in self.classes.iter_mut().filter(|class| class.samples > 0) {
             let count = f64::from(class.samples);
             let short = (class.nanos / count).max(1.0);
-            class.update(short, used_up, long_windows);
+            class.update(short, rising_windows, long_windows);
             ratios += count * short / class.long;
             samples += count;
         }
@@ -172,14 +186,14 @@ impl AdaptiveLimit {
 }
 
 impl CostClass {
-    /// Ends a window in which requests of this class took `short` on average.
-    fn update(&mut self, short: f64, used_up: bool, long_windows: f64) {
+    /// Ends a window in which requests of this class took `short` on average. The long mean covers `rising_windows`
+    /// if it rises, and `long_windows` if it falls.
+    fn update(&mut self, short: f64, rising_windows: f64, long_windows: f64) {
         (self.samples, self.nanos) = (0, 0.0);
         if self.long == 0.0 {
             self.long = short;
         }
-        let weight = if used_up && short > self.long { 0.1 / long_windows } else { 1.0 / long_windows };
-        self.long += (short - self.long) * weight;
+        self.long += (short - self.long) / if short > self.long { rising_windows } else { long_windows };
         if self.long / short > 2.0 {
             // The upstream was slow for a long time and is fast again. Adapt faster than the window would.
             self.long *= 0.9;
@@ -195,12 +209,23 @@ mod tests {
     /// Simulates an upstream that serves `capacity` concurrent requests in 10 ms each. More requests wait for each
     /// other inside it. The limit is always used up. Returns the limit after each second.
     fn run(limit: &mut AdaptiveLimit, from: Instant, capacity: f64, seconds: u32) -> Vec<u32> {
+        run_at_distance(limit, from, capacity, seconds, Duration::ZERO)
+    }
+
+    /// Does the same, but each request also takes `round_trip`, whatever the load is.
+    fn run_at_distance(
+        limit: &mut AdaptiveLimit,
+        from: Instant,
+        capacity: f64,
+        seconds: u32,
+        round_trip: Duration,
+    ) -> Vec<u32> {
         let mut now = from;
         let mut each_second = Vec::new();
         for second in 1..=seconds {
             while now < from + Duration::from_secs(1) * second {
                 let in_flight = limit.limit();
-                let duration = Duration::from_secs_f64(0.010 * (f64::from(in_flight) / capacity).max(1.0));
+                let duration = round_trip + Duration::from_secs_f64(0.010 * (f64::from(in_flight) / capacity).max(1.0));
                 now += duration / in_flight;
                 limit.record(now, duration, 125, in_flight, UpstreamOutcome::Served);
             }
@@ -237,6 +262,23 @@ mod tests {
         assert!(bad < good / 2, "{good} then {bad}");
         let again = *run(&mut limit, begin + Duration::from_secs(200), 300.0, 20).last().expect("one");
         assert!(again > good * 8 / 10, "{good} then {bad} then {again}");
+    }
+
+    #[test]
+    fn the_limit_returns_if_the_upstream_is_slower_whatever_the_load_is() {
+        let (begin, mut limit) = (start(), AdaptiveLimit::new(GradientConfig::default()));
+        run(&mut limit, begin, 100.0, 20);
+        let limits =
+            run_at_distance(&mut limit, begin + Duration::from_secs(21), 100.0, 120, Duration::from_millis(30));
+        assert!(limits[20..].iter().all(|limit| (70..=170).contains(limit)), "{limits:?}");
+    }
+
+    #[test]
+    fn the_limit_of_an_upstream_that_is_overloaded_at_the_lowest_one_stays_low() {
+        let (begin, mut limit) = (start(), AdaptiveLimit::new(GradientConfig::default()));
+        run(&mut limit, begin, 100.0, 20);
+        let limits = run(&mut limit, begin + Duration::from_secs(21), 5.0, 120);
+        assert!(limits[10..].iter().all(|limit| *limit < 30), "{limits:?}");
     }
 
     #[test]
