@@ -100,7 +100,7 @@ impl Passwords {
 
     /// Checks if an address may try to log in as this user now. This is fast.
     pub fn may_try(&self, address: IpAddr, name: &str) -> Result<(), QueueError> {
-        may_try(&self.failed_logins, address, name)
+        may_try(&self.failed_logins, address, shortened(name))
     }
 
     /// Returns true if this is the user's password. `user` is the record of `name`, if there is one.
@@ -111,6 +111,8 @@ impl Passwords {
         user: Option<User>,
         password: String,
     ) -> Result<bool, QueueError> {
+        // A job stays in its queue after its client has gone, so it must be small.
+        let (name, password) = (shortened(name), shortened(&password).to_owned());
         let (cost, failed_logins, tried) = (self.cost, Arc::clone(&self.failed_logins), name.to_owned());
         let work = move || {
             // Earlier attempts in the queue may have used up the guesses in the meantime.
@@ -123,6 +125,11 @@ impl Passwords {
         };
         self.workers.run(name, work).await?
     }
+}
+
+/// The beginning of a name or password, which is longer than the part that bcrypt reads.
+fn shortened(text: &str) -> &str {
+    &text[..text.floor_char_boundary(256)]
 }
 
 fn may_try(failed_logins: &Mutex<FailedLoginLimiter>, address: IpAddr, name: &str) -> Result<(), QueueError> {

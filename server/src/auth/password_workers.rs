@@ -14,9 +14,8 @@ use tokio::sync::oneshot;
 
 use crate::raft::QueueError;
 
-/// The maximum number of waiting jobs. At bcrypt's default cost, a thread does about twenty jobs a second, so with more
-/// of them a request would time out before its turn.
-pub(super) const WAITING_MAX: usize = 256;
+/// The maximum number of waiting jobs. All clients log in at once after an outage, and a refused one may not try again.
+pub(super) const WAITING_MAX: usize = 4096;
 
 type Job = Box<dyn FnOnce() + Send>;
 

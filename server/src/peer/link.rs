@@ -182,13 +182,17 @@ impl Link {
     pub(super) fn deactivate(&self, reason: impl std::fmt::Display) {
         if self.active_since.lock().take().is_some() {
             self.show_active(0);
+            self.network.metrics.disconnected.with_label_values(&self.labels()).inc();
             tracing::warn!(remote_peer_id = id_text(self.id), %reason, "peer became inactive (message send to peer failed)");
         }
     }
 
     fn show_active(&self, active: i64) {
-        let (local, remote) = (id_text(self.network.identity.member_id), id_text(self.id));
-        self.network.metrics.active.with_label_values(&[&local, &remote]).set(active);
+        self.network.metrics.active.with_label_values(&self.labels()).set(active);
+    }
+
+    fn labels(&self) -> [String; 2] {
+        [id_text(self.network.identity.member_id), id_text(self.id)]
     }
 
     /// Sends a snapshot, and reports the result to raft.

@@ -6,6 +6,7 @@ use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts, 
 #[derive(Clone, Debug)]
 pub(crate) struct PeerMetrics {
     pub(super) active: IntGaugeVec,
+    pub(super) disconnected: IntCounterVec,
     pub(super) sent_bytes: IntCounterVec,
     pub(super) received_bytes: IntCounterVec,
     pub(super) sent_failures: IntCounterVec,
@@ -27,6 +28,10 @@ impl PeerMetrics {
         let active = Opts::new("etcd_network_active_peers", "1 while the member is reachable, else 0.");
         let active = IntGaugeVec::new(active, &["Local", "Remote"])?;
         registry.register(Box::new(active.clone()))?;
+        let disconnected =
+            Opts::new("etcd_network_disconnected_peers_total", "Times that the member became unreachable.");
+        let disconnected = IntCounterVec::new(disconnected, &["Local", "Remote"])?;
+        registry.register(Box::new(disconnected.clone()))?;
         let round_trip =
             HistogramOpts::new("etcd_network_peer_round_trip_time_seconds", "How long a request to the member takes.")
                 .buckets(exponential_buckets(0.0001, 2.0, 16)?);
@@ -34,6 +39,7 @@ impl PeerMetrics {
         registry.register(Box::new(round_trip_seconds.clone()))?;
         Ok(PeerMetrics {
             active,
+            disconnected,
             sent_bytes: counter("etcd_network_peer_sent_bytes_total", "Bytes sent to the member.", "To")?,
             received_bytes: counter(
                 "etcd_network_peer_received_bytes_total",

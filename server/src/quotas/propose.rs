@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::{
     apply::ApplyResult,
-    member::{Deadline, Member},
+    member::{Deadline, Member, task_failed},
     membership::requests::FORWARD_PAUSE,
     raft::{Proposal, Role},
 };
@@ -151,11 +151,14 @@ impl Member {
         let mut applied = self.0.waiters.register(id, deadline.at());
         let (body, left) = (Body::full(data.clone()), deadline.left(Instant::now()));
         let headers = self.0.peers.identity().headers();
-        let pending = self.0.peers.client().fetch(url, Method::POST, PROPOSE, headers, body, left);
+        let (client, leader) = (self.0.peers.client().clone(), url.to_owned());
+        // The entry often arrives before the response. The task goes on then, so that its connection can be reused.
+        let pending =
+            tokio::spawn(async move { client.fetch(&leader, Method::POST, PROPOSE, headers, body, left).await });
         let answer = tokio::select! {
             biased;
             applied = &mut applied => return Ok(Some(applied.ok())),
-            answer = pending => answer,
+            answer = pending => answer.map_err(task_failed)?,
         };
         let forget = || self.0.waiters.forget(id);
         match answer {

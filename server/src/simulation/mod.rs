@@ -67,6 +67,10 @@ struct Report {
 }
 
 impl Report {
+    fn hours(&self) -> f64 {
+        self.simulated.as_secs_f64() / 3600.0
+    }
+
     /// Adds the results of another run. The order of the runs does not matter.
     fn add(&mut self, other: Report) {
         self.simulated += other.simulated;
@@ -104,12 +108,15 @@ fn run(seed: u64, plan: Plan) -> Report {
     }
 }
 
-/// Runs seeds from 0 on all processors until `hours` are simulated. If a check fails, returns the seed and the reason.
 fn run_for(hours: f64, plan: fn(u64) -> Plan) -> Result<(Report, u64), String> {
+    run_until(|total| total.hours() >= hours, plan)
+}
+
+/// Runs seeds from 0 on all processors until their sum is enough. If a check fails, returns the seed and the reason.
+fn run_until(is_enough: impl Fn(&Report) -> bool + Sync, plan: fn(u64) -> Plan) -> Result<(Report, u64), String> {
     let (next, total, failed) = (AtomicU64::new(0), Mutex::new((Report::default(), 0)), Mutex::new(None));
-    let wanted = Duration::from_secs_f64(hours * 3600.0);
     let work = || {
-        while total.lock().0.simulated < wanted && failed.lock().is_none() {
+        while !is_enough(&total.lock().0) && failed.lock().is_none() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             match catch_unwind(AssertUnwindSafe(|| run(seed, plan(seed)))) {
                 Ok(report) => {
@@ -145,7 +152,7 @@ fn a_cluster_keeps_its_promises_whatever_happens_to_it() {
     let began = Instant::now();
     let hours = number("HOURS").unwrap_or(0.5);
     let (total, runs) = run_for(hours, Plan::of).unwrap_or_else(|failed| panic!("{failed}"));
-    let (hours, took) = (total.simulated.as_secs_f64() / 3600.0, began.elapsed().as_secs_f64());
+    let (hours, took) = (total.hours(), began.elapsed().as_secs_f64());
     println!(
         "{hours:.1} cluster-hours in {took:.1} s ({runs} runs): {} operations checked ({:.0} a second), {} entries, \
          {} events, {} leases expired; of {} disks that were damaged {} were refused, {} for their keys; trace {:016x}",
@@ -178,7 +185,9 @@ fn a_member_recovers_from_a_crash_at_every_failpoint() {
         return;
     }
     let hours = number("HOURS").unwrap_or(1.0);
-    let (total, runs) = run_for(hours, Plan::with_failpoints).unwrap_or_else(|failed| panic!("{failed}"));
+    // Which failpoints the first seeds reach changes with the code, so more seeds may be needed.
+    let is_enough = |total: &Report| total.hours() >= hours + if total.hit.not_hit().is_empty() { 0.0 } else { 3.0 };
+    let (total, runs) = run_until(is_enough, Plan::with_failpoints).unwrap_or_else(|failed| panic!("{failed}"));
     let not_hit = total.hit.not_hit();
     assert!(not_hit.is_empty(), "in {runs} runs no member ended at {not_hit:?}");
     println!("members ended at all {} failpoints, in {runs} runs", Point::ALL.len());
