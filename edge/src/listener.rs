@@ -39,7 +39,7 @@ use self::{
 pub use self::{
     drain::Drain,
     limits::ListenerLimits,
-    memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, WaiterCount},
+    memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT},
     request::{Peer, is_grpc},
 };
 pub(crate) use self::{

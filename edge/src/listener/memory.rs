@@ -176,11 +176,11 @@ impl Drop for ResponseInProgress {
 }
 
 /// Counts a waiting request until it is dropped.
-pub struct WaiterCount<'a>(&'a AtomicUsize);
+struct WaiterCount<'a>(&'a AtomicUsize);
 
 impl WaiterCount<'_> {
     /// Adds one to the count.
-    pub fn of(count: &AtomicUsize) -> WaiterCount<'_> {
+    fn of(count: &AtomicUsize) -> WaiterCount<'_> {
         count.fetch_add(1, Ordering::Relaxed);
         WaiterCount(count)
     }

@@ -69,8 +69,8 @@ struct RenewalStreams {
     leader: Arc<LeaderWatch>,
     metrics: MirrorMetrics,
     pools: Mutex<HashMap<StreamKey, StreamPool>>,
-    /// The number of clients so far.
-    clients: AtomicU64,
+    /// The source of IDs for clients and streams.
+    ids: AtomicU64,
 }
 
 /// Clients with the same key can share a stream.
@@ -87,7 +87,7 @@ impl LeaseRenewals {
             leader,
             metrics,
             pools: Mutex::default(),
-            clients: AtomicU64::new(0),
+            ids: AtomicU64::new(0),
         }))
     }
 
@@ -97,7 +97,7 @@ impl LeaseRenewals {
         let requires_leader = grpc::requires_leader(&head.headers);
         let client = RenewalSession {
             renewals: self.clone(),
-            id: self.0.clients.fetch_add(1, Ordering::Relaxed),
+            id: self.0.new_id(),
             key: StreamKey { identity: CallerIdentity::of(&head.headers), requires_leader },
             requests: Some(Messages::new(&head.headers, body, REQUEST_BYTES_MAX)),
             unanswered: FuturesOrdered::new(),
@@ -114,7 +114,8 @@ impl LeaseRenewals {
     fn enqueue(&self, key: &StreamKey, client: ClientId, lease: i64) -> oneshot::Receiver<RenewalResult> {
         self.0.metrics.renewal_requested();
         let (answer, answered) = oneshot::channel();
-        let opened = self.0.with_pool(key, |pool| pool.enqueue(client, RenewalRequest { lease, answer }));
+        let opened =
+            self.0.with_pool(key, |pool| pool.enqueue(client, RenewalRequest { lease, answer }, || self.0.new_id()));
         if let Some((id, leases)) = opened {
             tokio::spawn(run(Arc::clone(&self.0), key.clone(), id, leases));
         }
@@ -123,6 +124,10 @@ impl LeaseRenewals {
 }
 
 impl RenewalStreams {
+    fn new_id(&self) -> u64 {
+        self.ids.fetch_add(1, Ordering::Relaxed)
+    }
+
     /// Changes the pool of a key. A pool exists only while it has streams.
     fn with_pool<T>(&self, key: &StreamKey, change: impl FnOnce(&mut StreamPool) -> T) -> T {
         let mut pools = self.pools.lock();
@@ -212,7 +217,9 @@ async fn follow(
             Ok(Ok(ResponsePart::Message(message))) => shared.with_pool(key, |pool| pool.on_response(id, &message))?,
             Ok(Ok(ResponsePart::End(trailers))) => return Err(response::status(&trailers)),
             Ok(Err(_)) => return Err(Error::TimeoutDueToConnectionLost.into()),
-            Err(_) if shared.with_pool(key, |pool| pool.is_idle(id).then(|| pool.close(id))).is_some() => return Ok(()),
+            Err(_) if shared.with_pool(key, |pool| (!pool.is_busy(id)).then(|| pool.close(id))).is_some() => {
+                return Ok(());
+            }
             Err(_) => {}
         }
     }

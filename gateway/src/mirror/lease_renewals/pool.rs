@@ -14,8 +14,11 @@ use super::pending::{PendingRenewals, RenewalRequest};
 
 /// Identifies the stream of a client.
 pub(super) type ClientId = u64;
-/// Identifies an upstream stream of a pool.
+/// Identifies an upstream stream.
 pub(super) type StreamId = u64;
+
+/// The most idle streams of a pool. Locks and watches need the upstream's streams too.
+const IDLE_STREAMS_MAX: usize = 16;
 
 /// The upstream streams of one identity.
 #[derive(Default)]
@@ -25,7 +28,6 @@ pub(super) struct StreamPool {
     idle: BTreeSet<StreamId>,
     by_client: HashMap<ClientId, StreamId>,
     by_lease: HashMap<i64, StreamId>,
-    opened: StreamId,
 }
 
 struct PooledStream {
@@ -44,16 +46,17 @@ impl StreamPool {
         &mut self,
         client: ClientId,
         request: RenewalRequest,
+        new_id: impl FnOnce() -> StreamId,
     ) -> Option<(StreamId, mpsc::UnboundedReceiver<i64>)> {
         let (lease, mut opened) = (request.lease, None);
         let busy = self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied();
         let id = busy.or_else(|| self.idle.pop_first()).unwrap_or_else(|| {
             let (renewals, receiver) = mpsc::unbounded_channel();
-            self.opened += 1;
+            let id = new_id();
             let stream = PooledStream { renewals, pending: PendingRenewals::default(), client: None, lease: None };
-            self.streams.insert(self.opened, stream);
-            opened = Some((self.opened, receiver));
-            self.opened
+            self.streams.insert(id, stream);
+            opened = Some((id, receiver));
+            id
         });
         let stream = self.streams.get_mut(&id).expect("the indexes name only streams of the pool");
         if busy.is_none() {
@@ -70,21 +73,27 @@ impl StreamPool {
 
     /// Passes a response to the clients that wait for it.
     pub(super) fn on_response(&mut self, id: StreamId, message: &Bytes) -> Result<(), Status> {
-        let stream = self.streams.get_mut(&id).expect("a stream is in the pool until its task closes it");
+        let stream =
+            self.streams.get_mut(&id).ok_or_else(|| Status::internal("the upstream answered on a closed stream"))?;
         let due = stream.pending.on_response(message)?;
         stream.renew(due);
-        if stream.pending.is_idle() {
+        if !stream.pending.is_idle() {
+            return Ok(());
+        }
+        if self.idle.len() < IDLE_STREAMS_MAX {
             self.release(id);
             self.idle.insert(id);
+        } else {
+            self.close(id);
         }
         Ok(())
     }
 
-    pub(super) fn is_idle(&self, id: StreamId) -> bool {
-        self.idle.contains(&id)
+    pub(super) fn is_busy(&self, id: StreamId) -> bool {
+        self.streams.get(&id).is_some_and(|stream| !stream.pending.is_idle())
     }
 
-    /// Removes a stream, and returns its unanswered renewals.
+    /// Removes a stream, which ends its requests, and returns its unanswered renewals.
     pub(super) fn close(&mut self, id: StreamId) -> PendingRenewals {
         self.release(id);
         self.idle.remove(&id);
@@ -131,7 +140,9 @@ mod tests {
         fn renew(&mut self, client: ClientId, lease: i64) {
             let (answer, answered) = oneshot::channel();
             self.clients.push(answered);
-            self.streams.extend(self.pool.enqueue(client, RenewalRequest { lease, answer }).map(|(_, leases)| leases));
+            let id = self.streams.len() as StreamId + 1;
+            let opened = self.pool.enqueue(client, RenewalRequest { lease, answer }, || id);
+            self.streams.extend(opened.map(|(_, leases)| leases));
         }
 
         fn answer(&mut self, stream: StreamId, id: i64) {
@@ -173,7 +184,15 @@ mod tests {
         fixture.answer(1, 10);
         fixture.answer(1, 10);
         assert_eq!(fixture.sent(), [vec![10, 10], vec![11]]);
-        assert!(fixture.pool.is_idle(1) && !fixture.pool.is_idle(2));
+        assert!(!fixture.pool.is_busy(1) && fixture.pool.is_busy(2));
+    }
+
+    #[test]
+    fn few_streams_stay_open_after_a_burst() {
+        let mut fixture = Fixture::default();
+        (1..=100).for_each(|client| fixture.renew(client, client as i64));
+        (1..=100).for_each(|stream| fixture.answer(stream, stream as i64));
+        assert_eq!(fixture.streams.iter().filter(|leases| !leases.is_closed()).count(), IDLE_STREAMS_MAX);
     }
 
     #[test]
