@@ -76,7 +76,8 @@ impl Member {
             };
             let authenticate = InternalAuthenticateRequest { name: name.clone(), simple_token, ..Default::default() };
             let request = InternalRaftRequest { authenticate: Some(authenticate), ..Default::default() };
-            let answer = self.propose(&Caller::nobody(), request, deadline).await?;
+            // The check may have waited long behind other logins.
+            let answer = self.propose(&Caller::nobody(), request, self.deadline(&parts.headers)?).await?;
             let Outcome::Auth(AuthOutcome::LoggedIn { prefix, index, revision }) = answer else {
                 unreachable!("a login was proposed")
             };
