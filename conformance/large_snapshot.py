@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Lets a follower whose keys take most of its memory fall behind, so that it needs a snapshot.
 
-The snapshot does not fit into memory beside the old keys. The follower must save it, exit, and install it at its next
-start. It must never hold all keys twice.
+The snapshot does not fit into memory beside the old keys. The follower must save it, and install it after it has
+restarted itself. It must never hold all keys twice.
 
 Standard library only.
 """
@@ -10,7 +10,6 @@ Standard library only.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import re
 import subprocess
@@ -41,20 +40,17 @@ def run(cluster: Cluster) -> str | None:
     for number in range(30):
         cluster.ctl(first, "put", "missed", str(number))
     late.start()
-    process, peaks_kib = late.process, [0]
-    assert process is not None
+    assert late.process is not None
+    status, peaks_kib = Path(f"/proc/{late.process.pid}/status"), [0]
 
-    def has_ended() -> bool:
-        with contextlib.suppress(OSError):
-            peaks_kib.extend(map(int, re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())))
-        return process.poll() is not None
+    def has_restarted() -> bool:
+        peaks_kib.extend(map(int, re.findall(r"VmHWM:\s*(\d+)", status.read_text())))
+        return "do not fit into memory beside the old ones" in late.log.read_text()
 
-    wait_until("the follower exits", has_ended, 60)
-    if process.returncode == 0 or "start this member again" not in late.log.read_text():
-        return f"the follower ended with {process.returncode}:\n{late.log.read_text()}"
+    wait_until("the follower restarts", has_restarted, 60)
     if max(peaks_kib) << 10 > (LIMIT_MIB << 20) + KEYS * KEY_BYTES * 0.75:
         return f"the follower used {max(peaks_kib) >> 10} MiB"
-    cluster.start()
+    wait_until("the same process serves", late.serves, 60)
     hashes = {cluster.ctl(member, "endpoint", "hashkv").split()[1] for member in cluster.members}
     return None if len(hashes) == 1 else f"members differ: {hashes}"
 
@@ -72,7 +68,7 @@ def main() -> None:
                 member.stop()
     if problem:
         sys.exit(problem)
-    print("ok: the follower installed the snapshot at its next start")
+    print("ok: the follower installed the snapshot after a restart")
 
 
 if __name__ == "__main__":

@@ -58,6 +58,8 @@ pub enum RoleExit {
     Stopped,
     /// A signal stopped the role.
     Signalled(StopSignal),
+    /// The process must start again.
+    Restart,
 }
 
 /// Runs the bundled server and the gateway in one process.
@@ -106,7 +108,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
         announce::print_greeting(&config);
     })
     .await;
-    notify::stopping();
+    notify_end(&ended);
     tokio::join!(gateway.drain(GRACE), ports.close());
     member.stop().await;
     traces.stop().await;
@@ -144,7 +146,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
         announce::ready(&config.listen_client_urls);
     })
     .await;
-    notify::stopping();
+    notify_end(&ended);
     member.drain();
     ports.close().await;
     member.stop().await;
@@ -327,18 +329,34 @@ fn serve(
     Ok(Ports::serve(bound, tls.as_ref(), &handlers, limits, GRACE))
 }
 
+/// Tells systemd that a member stops, unless it starts again in the same process.
+fn notify_end(ended: &anyhow::Result<RoleExit>) {
+    if !matches!(ended, Ok(RoleExit::Restart)) {
+        notify::stopping();
+    }
+}
+
 /// Runs a member until a signal comes or the member ends by itself. Runs `on_ready` once it can serve clients.
 ///
 /// Without a quorum, that can take long. The metrics ports answer meanwhile, or a liveness probe would end the member.
 async fn run_member(member: &Member, on_ready: impl Future<Output = ()>) -> anyhow::Result<RoleExit> {
     let run = async {
-        member.join().await?;
+        if let Err(error) = member.join().await {
+            // If raft has ended, its reason follows in a moment.
+            let end = tokio::time::timeout(Duration::from_secs(1), member.ended()).await;
+            return if end == Ok(forebay_server::MemberEnd::Restart) {
+                Ok(RoleExit::Restart)
+            } else {
+                Err(error.into())
+            };
+        }
         on_ready.await;
         match member.ended().await {
             forebay_server::MemberEnd::Removed => {
                 tracing::warn!("the member was removed from its cluster; exiting");
                 Ok(RoleExit::Stopped)
             }
+            forebay_server::MemberEnd::Restart => Ok(RoleExit::Restart),
             forebay_server::MemberEnd::Failed(reason) => Err(anyhow::anyhow!(reason)),
         }
     };

@@ -88,6 +88,9 @@ pub enum MemberEnd {
     /// The member was removed from the cluster.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
+    /// A snapshot is saved that only a new process has the memory to install.
+    #[error("the member must start again")]
+    Restart,
     /// Something failed.
     #[error("{0}")]
     Failed(String),

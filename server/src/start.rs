@@ -222,6 +222,7 @@ pub async fn start_on(
         lease_extension: config.election_timeout,
         metrics: metrics.apply.clone(),
         warning_apply_duration: config.warning_apply_duration,
+        memory: memory.clone(),
         restored: state.applied,
         applying: None,
     };
@@ -230,6 +231,7 @@ pub async fn start_on(
     let raft_failed = failed.clone();
     let raft_ended = watch_raft(thread, waiters.clone(), move |error| match error {
         raft::RaftError::Removed => record_end(&raft_failed, MemberEnd::Removed),
+        raft::RaftError::RestartToRestore => record_end(&raft_failed, MemberEnd::Restart),
         error => fail(error.to_string()),
     });
 

@@ -19,6 +19,7 @@ use crate::{
     backend::Backend,
     clock::Clock,
     lease::Lessor,
+    maintenance::memory::MemoryLimit,
     membership::change::{self, MembershipChange},
     metrics::{ApplyMetrics, RequestKind},
     peer::PreparedSnapshot,
@@ -52,6 +53,7 @@ pub struct Replica {
     pub clock: Clock,
     /// A received snapshot that waits to be installed.
     pub prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
+    pub memory: Arc<MemoryLimit>,
     /// The position of the db file when it was opened.
     pub restored: raft::AppliedPosition,
     /// Index, term and kind of the entry that is being applied.
@@ -193,6 +195,10 @@ impl StateMachine for Replica {
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError> {
         let (size, db) = self.backend.snapshot()?;
         Ok(Box::new(SnapshotDb { size, db }))
+    }
+
+    fn has_spare_memory(&self) -> bool {
+        self.memory.has_spare()
     }
 
     fn needs_restart_to_restore(&self) -> bool {

@@ -149,6 +149,12 @@ impl MemoryLimit {
         self.used.load(Ordering::Relaxed) >= self.part(REFUSE_PERCENT)
     }
 
+    /// Returns true while evictions alone can keep the process from slowing down.
+    pub(crate) fn has_spare(&self) -> bool {
+        let values = self.values.load(Ordering::Relaxed);
+        self.used.load(Ordering::Relaxed).saturating_sub(values) < self.part(THROTTLE_PERCENT)
+    }
+
     /// Returns true while there is not even memory for new streams that keep leases alive.
     pub(crate) fn refuses_keep_alives(&self) -> bool {
         self.used.load(Ordering::Relaxed) >= self.part(REFUSE_KEEP_ALIVES_PERCENT)

@@ -146,6 +146,9 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         if now >= self.next_tick {
             self.node.tick();
             self.drop_expired(now);
+            if self.transfers.need_entries() {
+                self.compact_log();
+            }
             // One tick is enough after a pause, because the waiting messages show what happened in the meantime.
             self.next_tick = (self.next_tick + self.config.tick).max(now);
         }
@@ -184,7 +187,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
                 Control::AdvanceTicks(ticks) => (0..ticks).for_each(|_| self.node.tick()),
                 Control::Unreachable(id) => self.node.unreachable(id),
                 Control::Gone(id) => self.node.gone(id),
-                Control::SnapshotSent { to, arrived } => self.snapshot_sent(to, arrived, now),
+                Control::SnapshotSent { to, arrived } => {
+                    self.transfers.end(to, arrived, self.node.commit(), now);
+                    self.node.snapshot_sent(to, arrived);
+                }
                 Control::Snapshot { message, done } => {
                     self.step_message(*message);
                     self.snapshots_done.push(done);

@@ -153,6 +153,11 @@ pub trait StateMachine: Send + 'static {
     /// that lags too far behind.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError>;
 
+    /// Returns false if there is no memory to keep more entries than usual.
+    fn has_spare_memory(&self) -> bool {
+        true
+    }
+
     /// Returns true if the received snapshot cannot be loaded beside the current data, so that only a new process can
     /// install it.
     fn needs_restart_to_restore(&self) -> bool {
@@ -246,10 +251,7 @@ pub enum RaftError {
     #[error("the log has lost entries that this member had acknowledged; {}", RaftError::HEAL_ADVICE)]
     LostLog,
     /// See [`StateMachine::needs_restart_to_restore`].
-    #[error(
-        "the leader's snapshot is saved, but its keys do not fit into memory beside the old ones; start this member \
-         again to install it"
-    )]
+    #[error("the leader's snapshot is saved, but its keys do not fit into memory beside the old ones")]
     RestartToRestore,
     /// This member was removed from the cluster.
     #[error("the member has been permanently removed from the cluster")]

@@ -101,26 +101,20 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         Ok(())
     }
 
-    /// Handles the end of a transfer.
-    pub(super) fn snapshot_sent(&mut self, to: u64, arrived: bool, now: Instant) {
-        if self.transfers.end(to, arrived, self.node.commit(), now).is_some_and(|index| index < self.node.base_index())
-        {
-            tracing::warn!(
-                remote_peer_id = format_args!("{to:x}"),
-                limit = self.config.transfer_bytes_max,
-                "more was written while a snapshot was sent than this member can keep, so the receiver needs another \
-                 one; write less until it has caught up, or raise --memory-limit"
-            );
-        }
-        self.node.snapshot_sent(to, arrived);
-    }
-
     /// Removes the applied entries that are too old to keep for followers.
     pub(super) fn compact_log(&mut self) {
-        let (node, config) = (&mut self.node, &self.config);
-        match self.transfers.need_entries(|| self.clock.now(), |member| node.matched(member)) {
+        let (node, config, is_needed) = (&mut self.node, &self.config, self.transfers.need_entries());
+        match is_needed && self.state_machine.has_spare_memory() {
             true => node.compact(u64::MAX, config.transfer_bytes_max),
-            false => node.compact(config.snapshot_catchup_entries, config.catchup_bytes_max),
+            false if is_needed => node.compact(u64::MAX, config.catchup_bytes_max),
+            false => return node.compact(config.snapshot_catchup_entries, config.catchup_bytes_max),
+        }
+        for member in self.transfers.update(node.base_index(), |member| node.matched(member), self.clock.now()) {
+            tracing::warn!(
+                remote_peer_id = format_args!("{member:x}"),
+                "more was written since a snapshot was made than this member can keep, so its receiver needs another \
+                 one; write less until it has caught up, or raise --memory-limit"
+            );
         }
     }
 

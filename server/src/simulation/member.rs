@@ -250,6 +250,7 @@ impl Machine {
             lease_extension: config.election_timeout,
             metrics: metrics.apply,
             warning_apply_duration: config.warning_apply_duration,
+            memory: Arc::new(memory),
             restored: state.applied,
             applying: None,
         };
