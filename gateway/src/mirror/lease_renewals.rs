@@ -11,7 +11,7 @@ mod pending;
 mod pool;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -42,7 +42,7 @@ use tonic::Status;
 
 use self::{
     pending::{RenewalRequest, RenewalResult},
-    pool::{ClientId, StreamId, StreamPool},
+    pool::{ClientId, NewStream, StreamId, StreamPool},
 };
 use super::{leader_watch::LeaderWatch, metrics::MirrorMetrics};
 use crate::{
@@ -101,6 +101,7 @@ impl LeaseRenewals {
             key: StreamKey { identity: CallerIdentity::of(&head.headers), requires_leader },
             requests: Some(Messages::new(&head.headers, body, REQUEST_BYTES_MAX)),
             unanswered: FuturesOrdered::new(),
+            streams: VecDeque::new(),
             lost_leader: self.0.leader.lost_by(&head.headers).boxed(),
         };
         let answers =
@@ -111,15 +112,15 @@ impl LeaseRenewals {
         grpc::respond(Body::grpc_stream(answers))
     }
 
-    fn enqueue(&self, key: &StreamKey, client: ClientId, lease: i64) -> oneshot::Receiver<RenewalResult> {
+    fn enqueue(&self, key: &StreamKey, client: ClientId, lease: i64) -> (StreamId, oneshot::Receiver<RenewalResult>) {
         self.0.metrics.renewal_requested();
         let (answer, answered) = oneshot::channel();
-        let opened =
-            self.0.with_pool(key, |pool| pool.enqueue(client, RenewalRequest { lease, answer }, || self.0.new_id()));
-        if let Some((id, leases)) = opened {
-            tokio::spawn(run(Arc::clone(&self.0), key.clone(), id, leases));
+        let request = RenewalRequest { lease, answer };
+        let (id, new) = self.0.with_pool(key, |pool| pool.enqueue(client, request, || self.0.new_id()));
+        if let Some(new) = new {
+            tokio::spawn(run(Arc::clone(&self.0), key.clone(), id, new));
         }
-        answered
+        (id, answered)
     }
 }
 
@@ -149,6 +150,8 @@ struct RenewalSession {
     requests: Option<Messages<LeaseKeepAliveRequest>>,
     /// In the order of the requests, which is also the order of the responses.
     unanswered: FuturesOrdered<oneshot::Receiver<RenewalResult>>,
+    /// The upstream stream of each of them.
+    streams: VecDeque<StreamId>,
     /// Resolves when the client must be told that the leader is lost, even if it sends no renewal.
     lost_leader: BoxFuture<'static, Status>,
 }
@@ -170,11 +173,13 @@ impl RenewalSession {
             tokio::select! {
                 biased;
                 Some(answer) = self.unanswered.next() => {
+                    self.streams.pop_front();
                     return answer.unwrap_or_else(|_| Err(Error::TimeoutDueToConnectionLost.into())).map(Some);
                 }
                 request = request, if listening => match request? {
                     Some(request) => {
-                        let response = self.renewals.enqueue(&self.key, self.id, request.id);
+                        let (stream, response) = self.renewals.enqueue(&self.key, self.id, request.id);
+                        self.streams.push_back(stream);
                         self.unanswered.push_back(response);
                     }
                     None => self.requests = None,
@@ -185,10 +190,24 @@ impl RenewalSession {
     }
 }
 
+impl Drop for RenewalSession {
+    fn drop(&mut self) {
+        // The pool sees from the closed channels that this client is gone.
+        self.unanswered = FuturesOrdered::new();
+        for id in self.streams.drain(..) {
+            self.renewals.0.with_pool(&self.key, |pool| pool.abort_if_abandoned(id));
+        }
+    }
+}
+
 /// Runs one upstream stream until it is idle or breaks.
-async fn run(shared: Arc<RenewalStreams>, key: StreamKey, id: StreamId, leases: mpsc::UnboundedReceiver<i64>) {
+async fn run(shared: Arc<RenewalStreams>, key: StreamKey, id: StreamId, stream: NewStream) {
     let began = Instant::now();
-    let Err(end) = follow(&shared, &key, id, leases).await else { return };
+    let ended = tokio::select! {
+        ended = follow(&shared, &key, id, stream.leases) => ended,
+        Ok(()) = stream.aborted => return,
+    };
+    let Err(end) = ended else { return };
     let unanswered = shared.with_pool(&key, |pool| pool.close(id));
     // Report a lost connection instead of a lost leader in two cases. A stream that was just opened met an election,
     // which the clients' own streams would have survived. If other members have a leader, only the connection is lost.

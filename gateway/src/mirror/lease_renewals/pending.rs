@@ -75,6 +75,12 @@ impl PendingRenewals {
         }
     }
 
+    /// Returns true if there are renewals, but all their clients are gone.
+    pub(super) fn is_abandoned(&self) -> bool {
+        let mut clients = self.waiting.values().flat_map(|waiting| waiting.now.iter().chain(&waiting.next));
+        !self.is_idle() && clients.all(oneshot::Sender::is_closed)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty()
     }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
 use super::pending::{PendingRenewals, RenewalRequest};
@@ -33,6 +33,7 @@ pub(super) struct StreamPool {
 struct PooledStream {
     /// The leases to renew. It never holds one twice.
     renewals: mpsc::UnboundedSender<i64>,
+    abort: oneshot::Sender<()>,
     pending: PendingRenewals,
     /// Set if all pending renewals are from this client. It is a key of `by_client`.
     client: Option<ClientId>,
@@ -40,22 +41,31 @@ struct PooledStream {
     lease: Option<i64>,
 }
 
+/// A stream that the caller must open.
+pub(super) struct NewStream {
+    /// The leases to renew.
+    pub(super) leases: mpsc::UnboundedReceiver<i64>,
+    /// Gets a value if the stream must end without waiting for its responses.
+    pub(super) aborted: oneshot::Receiver<()>,
+}
+
 impl StreamPool {
-    /// Queues a renewal. If that needs another stream, returns it with the leases that the caller must renew on it.
+    /// Queues a renewal, and returns its stream.
     pub(super) fn enqueue(
         &mut self,
         client: ClientId,
         request: RenewalRequest,
         new_id: impl FnOnce() -> StreamId,
-    ) -> Option<(StreamId, mpsc::UnboundedReceiver<i64>)> {
+    ) -> (StreamId, Option<NewStream>) {
         let (lease, mut opened) = (request.lease, None);
         let busy = self.by_lease.get(&lease).or_else(|| self.by_client.get(&client)).copied();
         let id = busy.or_else(|| self.idle.pop_first()).unwrap_or_else(|| {
-            let (renewals, receiver) = mpsc::unbounded_channel();
+            let ((renewals, leases), (abort, aborted)) = (mpsc::unbounded_channel(), oneshot::channel());
             let id = new_id();
-            let stream = PooledStream { renewals, pending: PendingRenewals::default(), client: None, lease: None };
+            let stream =
+                PooledStream { renewals, abort, pending: PendingRenewals::default(), client: None, lease: None };
             self.streams.insert(id, stream);
-            opened = Some((id, receiver));
+            opened = Some(NewStream { leases, aborted });
             id
         });
         let stream = self.streams.get_mut(&id).expect("the indexes name only streams of the pool");
@@ -68,7 +78,7 @@ impl StreamPool {
         stream.lease.take_if(|only| *only != lease).and_then(|only| self.by_lease.remove(&only));
         let due = stream.pending.enqueue(request);
         stream.renew(due);
-        opened
+        (id, opened)
     }
 
     /// Passes a response to the clients that wait for it.
@@ -87,6 +97,16 @@ impl StreamPool {
             self.close(id);
         }
         Ok(())
+    }
+
+    /// Ends a stream if all clients that waited for it are gone. Otherwise clients that reconnect during an outage would
+    /// leave more and more streams behind.
+    pub(super) fn abort_if_abandoned(&mut self, id: StreamId) {
+        if self.streams.get(&id).is_some_and(|stream| stream.pending.is_abandoned()) {
+            self.release(id);
+            // This fails if the stream has just broken, which is fine.
+            let _ = self.streams.remove(&id).map(|stream| stream.abort.send(()));
+        }
     }
 
     pub(super) fn is_busy(&self, id: StreamId) -> bool {
@@ -123,7 +143,6 @@ impl PooledStream {
 mod tests {
     use forebay_proto::etcdserverpb::LeaseKeepAliveResponse;
     use prost::Message as _;
-    use tokio::sync::oneshot;
 
     use super::*;
     use crate::mirror::lease_renewals::pending::RenewalResult;
@@ -132,7 +151,7 @@ mod tests {
     #[derive(Default)]
     struct Fixture {
         pool: StreamPool,
-        streams: Vec<mpsc::UnboundedReceiver<i64>>,
+        streams: Vec<NewStream>,
         clients: Vec<oneshot::Receiver<RenewalResult>>,
     }
 
@@ -141,8 +160,7 @@ mod tests {
             let (answer, answered) = oneshot::channel();
             self.clients.push(answered);
             let id = self.streams.len() as StreamId + 1;
-            let opened = self.pool.enqueue(client, RenewalRequest { lease, answer }, || id);
-            self.streams.extend(opened.map(|(_, leases)| leases));
+            self.streams.extend(self.pool.enqueue(client, RenewalRequest { lease, answer }, || id).1);
         }
 
         fn answer(&mut self, stream: StreamId, id: i64) {
@@ -152,7 +170,10 @@ mod tests {
 
         /// The leases that were sent on each stream since the last call.
         fn sent(&mut self) -> Vec<Vec<i64>> {
-            self.streams.iter_mut().map(|leases| std::iter::from_fn(|| leases.try_recv().ok()).collect()).collect()
+            self.streams
+                .iter_mut()
+                .map(|stream| std::iter::from_fn(|| stream.leases.try_recv().ok()).collect())
+                .collect()
         }
     }
 
@@ -192,7 +213,19 @@ mod tests {
         let mut fixture = Fixture::default();
         (1..=100).for_each(|client| fixture.renew(client, client as i64));
         (1..=100).for_each(|stream| fixture.answer(stream, stream as i64));
-        assert_eq!(fixture.streams.iter().filter(|leases| !leases.is_closed()).count(), IDLE_STREAMS_MAX);
+        assert_eq!(fixture.streams.iter().filter(|stream| !stream.leases.is_closed()).count(), IDLE_STREAMS_MAX);
+    }
+
+    #[test]
+    fn a_stream_is_aborted_when_its_last_waiting_client_is_gone() {
+        let mut fixture = Fixture::default();
+        fixture.renew(1, 10);
+        fixture.renew(2, 10);
+        for is_last in [false, true] {
+            fixture.clients.remove(0);
+            fixture.pool.abort_if_abandoned(1);
+            assert_eq!((fixture.streams[0].aborted.try_recv().is_ok(), fixture.pool.is_empty()), (is_last, is_last));
+        }
     }
 
     #[test]
