@@ -23,6 +23,8 @@ from processes import wait_until
 LIMIT_MIB = 256
 # These take 55 % of the limit.
 KEYS, KEY_BYTES = 70_000, 2_000
+# With all keys twice, the follower takes more than 400 MiB.
+PEAK_MIB_MAX = 350
 
 
 def run(cluster: Cluster) -> str | None:
@@ -43,14 +45,15 @@ def run(cluster: Cluster) -> str | None:
     assert late.process is not None
     status, peaks_kib = Path(f"/proc/{late.process.pid}/status"), [0]
 
-    def has_restarted() -> bool:
+    def peak_noted(holds: bool) -> bool:
+        # The restart resets the kernel's figure.
         peaks_kib.extend(map(int, re.findall(r"VmHWM:\s*(\d+)", status.read_text())))
-        return "do not fit into memory beside the old ones" in late.log.read_text()
+        return holds
 
-    wait_until("the follower restarts", has_restarted, 60)
-    if max(peaks_kib) << 10 > (LIMIT_MIB << 20) + KEYS * KEY_BYTES * 0.75:
+    wait_until("the follower restarts", lambda: peak_noted("beside the old ones" in late.log.read_text()), 60)
+    wait_until("the same process serves", lambda: peak_noted(late.serves()), 60)
+    if max(peaks_kib) >> 10 > PEAK_MIB_MAX:
         return f"the follower used {max(peaks_kib) >> 10} MiB"
-    wait_until("the same process serves", late.serves, 60)
     hashes = {cluster.ctl(member, "endpoint", "hashkv").split()[1] for member in cluster.members}
     return None if len(hashes) == 1 else f"members differ: {hashes}"
 

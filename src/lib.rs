@@ -22,6 +22,7 @@ pub mod observe;
 pub mod openapi;
 pub mod policy;
 pub mod report;
+mod restart;
 pub mod roles;
 pub mod signals;
 mod traces;

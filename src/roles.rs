@@ -40,7 +40,7 @@ use crate::{
         server_config::{self, ServerConfig},
         url::Url,
     },
-    notify,
+    notify, restart,
     signals::{self, StopSignal},
     traces::Traces,
 };
@@ -251,6 +251,8 @@ struct StartedMember {
 /// Binds the ports before it starts the member, so that a port in use is reported before the member writes its files.
 async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let mut member_config = config.member.clone();
+    // The flag was meant for the first start. Now it would split the cluster.
+    member_config.force_new_cluster &= !restart::has_happened();
     if let Some(members) = discover::cluster(config).await? {
         member_config.initial_cluster = server_config::initial_cluster(members);
     }

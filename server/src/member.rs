@@ -72,6 +72,8 @@ pub(crate) struct MemberInner {
     pub(crate) maintenance: Arc<Semaphore>,
     /// Limits the clients that read a snapshot of the db file at the same time.
     pub(crate) snapshots: Arc<Semaphore>,
+    /// Has permits while streams may forward several lease renewals at once.
+    pub(crate) forwarded_renewals: Arc<Semaphore>,
     pub(crate) stopping: Drain,
     /// Notified repeatedly while there is no leader, once that has lasted for a long time.
     pub(crate) leader_lost: watch::Sender<()>,

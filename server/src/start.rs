@@ -54,6 +54,7 @@ use crate::{
     propose::waiters::{RequestIds, Waiters},
     quotas::Quotas,
     raft::{self, RaftMetrics},
+    rpc::keep_alive::FORWARDED_RENEWALS_MAX,
     stop::{record_end, watch_raft},
 };
 
@@ -265,6 +266,7 @@ pub async fn start_on(
         serving: watch::Sender::new(true),
         maintenance: Arc::new(Semaphore::new(MAINTENANCE_MAX)),
         snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
+        forwarded_renewals: Arc::new(Semaphore::new(FORWARDED_RENEWALS_MAX)),
         stopping: Drain::default(),
         leader_lost: watch::Sender::default(),
         failed,

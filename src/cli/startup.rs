@@ -1,19 +1,13 @@
 //! Starts a role: sets up logging and the runtime, runs the role, and turns its result into an exit status.
 
-use std::{
-    env,
-    ffi::OsStr,
-    future::Future,
-    io,
-    os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
-    process::{Command, ExitCode},
-};
+use std::{future::Future, process::ExitCode};
 
 use crate::{
     flags::{Failure, FailureKind, Invocation, Problem},
     help,
     logging::{Level, LogConfig, Logger},
     report::{print, print_error, print_problems},
+    restart,
     roles::RoleExit,
     signals, version,
 };
@@ -91,7 +85,7 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
         Ok(RoleExit::Signalled(stop)) => signals::end_by(stop),
         Ok(RoleExit::Restart) => {
             logger.write(Level::Warn, "starting again to install the snapshot", &[]);
-            logger.write(Level::Fatal, "cannot start again", &[("error", restart().to_string())]);
+            logger.write(Level::Fatal, "cannot start again", &[("error", restart::exec().to_string())]);
             ExitCode::FAILURE
         }
         Err(error) => {
@@ -99,14 +93,6 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
             ExitCode::FAILURE
         }
     }
-}
-
-/// Replaces this process by a new one with the same ID, name and arguments. Returns only if that fails.
-fn restart() -> io::Error {
-    // The path may be a link such as `etcd`, which gives the process its name.
-    let path = OsStr::from_bytes(rustix::param::linux_execfn().to_bytes());
-    let mut arguments = env::args_os();
-    Command::new(std::path::Path::new(".").join(path)).arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
 }
 
 /// Returns the text of an error, followed by those of its causes that it does not quote itself.

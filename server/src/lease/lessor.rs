@@ -58,6 +58,8 @@ struct Lease {
     is_from_file: bool,
     /// The time at which the lease expires. Set only by a primary lessor.
     expiry: Option<Instant>,
+    /// Set if a revoke was proposed: the time at which it counts as lost.
+    revoke_retry: Option<Instant>,
     /// The time of the next checkpoint.
     checkpoint: Option<Instant>,
     keys: BTreeSet<Box<[u8]>>,
@@ -96,9 +98,13 @@ impl Lessor {
         self.leases.contains_key(&id)
     }
 
-    /// Returns true if the lease has expired and is not revoked yet. Only a primary lessor knows that.
-    pub fn has_expired(&self, id: i64, now: Instant) -> bool {
-        self.leases.get(&id).and_then(|lease| lease.expiry).is_some_and(|expiry| expiry <= now)
+    /// Returns true if the caller must propose the revoke of this lease, because it has expired. Other callers get false
+    /// until `retry_at`: a second revoke could remove a new lease with the same ID.
+    pub fn claim_revoke(&mut self, id: i64, now: Instant, retry_at: Instant) -> bool {
+        let is_due = |lease: &&mut Lease| {
+            lease.expiry.is_some_and(|expiry| expiry <= now) && lease.revoke_retry.is_none_or(|retry| retry <= now)
+        };
+        self.leases.get_mut(&id).filter(is_due).map(|lease| lease.revoke_retry = Some(retry_at)).is_some()
     }
 
     /// The number of leases.
@@ -277,7 +283,7 @@ impl Lessor {
         self.order.clear();
         self.checkpoints.clear();
         for lease in self.leases.values_mut() {
-            (lease.expiry, lease.checkpoint, lease.checkpoints_awaited) = (None, None, 0);
+            (lease.expiry, lease.revoke_retry, lease.checkpoint, lease.checkpoints_awaited) = (None, None, None, 0);
         }
     }
 
@@ -330,6 +336,7 @@ impl Lease {
             checkpoints_awaited: 0,
             is_from_file: false,
             expiry: None,
+            revoke_retry: None,
             checkpoint: None,
             keys: BTreeSet::new(),
         }
@@ -398,6 +405,14 @@ mod tests {
         assert_eq!(lessor.revoke(2), Ok(vec![]));
         assert_eq!(lessor.renew(2, now + seconds(6)), Renewal::NotFound);
         assert_eq!(lessor.revoke(2), Err(Error::LeaseNotFound));
+    }
+
+    #[test]
+    fn one_revoke_of_an_expired_lease_is_proposed_at_a_time() {
+        let (mut lessor, now) = primary();
+        lessor.grant(1, 10, now).unwrap();
+        let claims = [9, 10, 10, 16, 17].map(|at| lessor.claim_revoke(1, now + seconds(at), now + seconds(at + 7)));
+        assert_eq!(claims, [false, true, false, false, true]);
     }
 
     #[test]

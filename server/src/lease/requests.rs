@@ -130,15 +130,16 @@ impl Member {
         if self.is_alarm_raised(AlarmType::Corrupt) {
             return;
         }
+        let deadline = self.internal_deadline();
         let term = {
-            let lessor = self.lessor();
-            lessor.primary_term().filter(|_| lessor.has_expired(id, Instant::now()))
+            let mut lessor = self.lessor();
+            lessor.primary_term().filter(|_| lessor.claim_revoke(id, Instant::now(), deadline.at()))
         };
         if term.is_none() {
             return;
         }
         let request = InternalRaftRequest { lease_revoke: Some(LeaseRevokeRequest { id }), ..Default::default() };
-        let revoked = self.propose_with_term(&self.auth().root(), term, request, self.internal_deadline()).await;
+        let revoked = self.propose_with_term(&self.auth().root(), term, request, deadline).await;
         let lease = format_args!("{id:x}");
         match revoked {
             Ok(_) => {

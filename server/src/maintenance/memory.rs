@@ -100,6 +100,8 @@ pub(crate) struct MemoryLimit {
     keys: AtomicU64,
     /// The memory that an eviction can free, measured at the same times.
     values: AtomicU64,
+    /// The part of `keys` that the lease table takes.
+    leased_keys: AtomicU64,
 }
 
 impl MemoryLimit {
@@ -212,7 +214,9 @@ impl MemoryLimit {
             LoadedValues::All => LoadedValues::All,
             LoadedValues::Small { limit } => {
                 let staying = resident().unwrap_or(0).saturating_sub(self.values.load(Ordering::Relaxed));
-                LoadedValues::Small { limit: limit.min(self.part(SNAPSHOT_PERCENT).saturating_sub(staying)) }
+                // The snapshot's lease table is built after the check, and is probably as large as the current one.
+                let taken = staying + self.leased_keys.load(Ordering::Relaxed);
+                LoadedValues::Small { limit: limit.min(self.part(SNAPSHOT_PERCENT).saturating_sub(taken)) }
             }
         }
     }

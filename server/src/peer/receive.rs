@@ -94,7 +94,8 @@ pub(crate) struct SnapshotReceiver {
     memory: Arc<MemoryLimit>,
     /// The prepared snapshot, for the raft thread.
     prepared: Arc<Mutex<Option<PreparedSnapshot>>>,
-    receiving: tokio::sync::Mutex<()>,
+    /// Locked while a snapshot is received. True if no other one may follow.
+    receiving: tokio::sync::Mutex<bool>,
 }
 
 /// An error response: the status and its text.
@@ -129,7 +130,7 @@ impl SnapshotReceiver {
         let unsaved = |error: &dyn std::fmt::Display| {
             (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to save KV snapshot ({error})"))
         };
-        let Ok(_receiving) = self.receiving.try_lock() else {
+        let Some(mut is_closed) = self.receiving.try_lock().ok().filter(|is_closed| !**is_closed) else {
             return Err(unsaved(&"another snapshot is being received"));
         };
         let from = id_text(message.from());
@@ -141,10 +142,12 @@ impl SnapshotReceiver {
         let outcome = self.step(network, message).await;
         // Raft takes the snapshot if it installs it. Drop it otherwise.
         *self.prepared.lock() = None;
-        if outcome? == SnapshotOutcome::Processed {
-            drop(ManuallyDrop::into_inner(file));
+        match outcome {
+            Ok(SnapshotOutcome::Processed) => drop(ManuallyDrop::into_inner(file)),
+            // Raft has ended. Another snapshot at the same index would replace the file, and then remove it.
+            _ => *is_closed = true,
         }
-        Ok(())
+        outcome.map(drop)
     }
 
     async fn step(&self, network: &Network, message: Message) -> Result<SnapshotOutcome, ErrorResponse> {

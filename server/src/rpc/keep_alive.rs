@@ -24,6 +24,8 @@ use crate::{auth::Credentials, member::Member};
 const UNANSWERED_MAX: usize = 256;
 /// The same on another member, where each needs a connection to the leader.
 const FORWARDED_MAX: usize = 8;
+/// While a member has this many unanswered renewals, it forwards only one of each stream.
+pub(crate) const FORWARDED_RENEWALS_MAX: usize = 256;
 
 pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
     let credentials = Arc::new(Member::credentials(&request));
@@ -47,8 +49,10 @@ impl KeepAliveSession {
     /// Returns the next framed response, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            let unanswered_max =
-                if self.member.raft_status().leader == self.member.id() { UNANSWERED_MAX } else { FORWARDED_MAX };
+            let unanswered_max = match self.member.raft_status().leader == self.member.id() {
+                true => UNANSWERED_MAX,
+                false => FORWARDED_MAX.min(self.member.0.forwarded_renewals.available_permits() + 1),
+            };
             let Some(requests) = self.requests.as_mut().filter(|_| self.unanswered.len() < unanswered_max) else {
                 return self.unanswered.next().await.transpose();
             };
@@ -70,7 +74,9 @@ impl KeepAliveSession {
     fn renew(&self, id: i64) -> impl Future<Output = Result<Bytes, Status>> + use<> {
         let (member, credentials) = (self.member.clone(), Arc::clone(&self.credentials));
         let (header, deadline) = (Some(member.header()), member.internal_deadline());
+        let permit = Arc::clone(&member.0.forwarded_renewals).try_acquire_owned();
         async move {
+            let _permit = permit;
             let caller = member.identify(&credentials, deadline).await?;
             member.auth().authorize(&caller, |rights| {
                 rights.user()?;

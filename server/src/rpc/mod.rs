@@ -7,7 +7,7 @@ mod cluster;
 mod concurrency;
 mod election;
 mod health;
-mod keep_alive;
+pub(crate) mod keep_alive;
 mod kv;
 mod lease;
 mod local_client;

@@ -106,8 +106,12 @@ impl Reclaimer {
             self.evictor.measure();
             self.used_then = used;
         }
-        let keys = self.evictor.memory().keys + self.lessor.upgrade().map_or(0, |lessor| lessor.lock().key_memory());
-        self.limit.values.store(self.evictor.memory().values, Ordering::Relaxed);
+        let leased_keys = self.lessor.upgrade().map_or(0, |lessor| lessor.lock().key_memory());
+        let keys = self.evictor.memory().keys + leased_keys;
+        // In a smaller process, the last measurement may be old.
+        let values = if used >= self.limit.part(KEYS_HIGH_PERCENT) { self.evictor.memory().values } else { 0 };
+        self.limit.values.store(values, Ordering::Relaxed);
+        self.limit.leased_keys.store(leased_keys, Ordering::Relaxed);
         let is_stuck = self.short_since.is_some_and(|since| since.elapsed() >= SHORTAGE_MAX);
         let pressure = match keys {
             _ if is_stuck || keys >= self.limit.part(KEYS_FULL_PERCENT) => MemoryPressure::Full,

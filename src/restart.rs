@@ -1,0 +1,26 @@
+//! Starts this process again, for a member that needs all its memory to install a snapshot.
+
+use std::{
+    env,
+    ffi::OsStr,
+    io,
+    os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
+    path::Path,
+    process::Command,
+};
+
+/// The variable that the new process gets.
+const MARKER: &str = "RESTARTED_BY_FOREBAY";
+
+/// Replaces this process by a new one with the same ID, name and arguments. Returns only if that fails.
+pub fn exec() -> io::Error {
+    // The path may be a link such as `etcd`, which gives the process its name.
+    let path = Path::new(".").join(OsStr::from_bytes(rustix::param::linux_execfn().to_bytes()));
+    let mut arguments = env::args_os();
+    Command::new(path).arg0(arguments.next().unwrap_or_default()).args(arguments).env(MARKER, "1").exec()
+}
+
+/// Returns true if [`exec`] has started this process.
+pub fn has_happened() -> bool {
+    env::var_os(MARKER).is_some()
+}
