@@ -25,7 +25,7 @@ use crate::{record::Version, revision::Revision};
 
 /// Maximum number of open feeds of a stream, not counting lasting ones. If a client returns after a long time, its
 /// watchers are fed one after the other.
-const OPEN_MAX: usize = 64;
+const OPEN_MAX: usize = 16;
 
 /// Identifies a feed of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

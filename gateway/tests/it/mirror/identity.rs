@@ -79,6 +79,22 @@ async fn b33_a_revocation_reaches_new_reads_at_once_and_open_streams_within_a_se
 }
 
 #[tokio::test(start_paused = true)]
+async fn b33_the_checks_of_many_watched_keys_do_not_wait_for_each_other() {
+    let setup = with_auth().await;
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[KeyRange::all()])]);
+    let mut alice = setup.watch(Some("alice")).await;
+    for number in 0..1_000 {
+        let create = pb::WatchCreateRequest { key: number.to_string().into(), ..Default::default() };
+        assert!(alice.create(create).await.created);
+    }
+    setup.etcd.hold(true);
+    let before = setup.etcd.calls("Txn");
+    setup.until("the checks begin", || setup.etcd.calls("Txn") > before + 1).await;
+    let checks = setup.etcd.calls("Txn") - before;
+    assert!(checks >= 8, "one request checks 128 keys, but only {checks} are under way");
+}
+
+#[tokio::test(start_paused = true)]
 async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
     let setup = with_auth().await;
     setup.etcd.set_jwt_revision(5);

@@ -33,8 +33,10 @@ async fn b25_a_read_that_comes_during_a_round_waits_for_the_next_one() {
     // The round's revision was determined before this write. The response arrives after it.
     let written = setup.etcd.put("k", "v3");
     let late: Vec<_> = (0..10).map(|_| get(&setup)).collect();
-    sleep(Duration::from_millis(50)).await;
+    sleep(Duration::from_millis(10)).await;
     assert_eq!(rounds(), 1, "one round at a time");
+    sleep(Duration::from_millis(40)).await;
+    assert_eq!(rounds(), 2, "unless that round is late");
     setup.etcd.hold(false);
     assert!(revision(&early.await.unwrap()) >= 3);
     for late in late {
