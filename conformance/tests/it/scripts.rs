@@ -17,7 +17,7 @@ use crate::harness::tests;
 tests! {
     OwnCore a_member_serves_ten_times_more_data_than_memory =
         run("conformance/beyond_memory.py --members 1 --cycle 9 --duration 45", &[ETCD]);
-    Light a_snapshot_that_does_not_fit_beside_the_old_keys_is_installed_after_a_restart =
+    OwnCore a_snapshot_that_does_not_fit_beside_the_old_keys_is_installed_after_a_restart =
         run("conformance/large_snapshot.py", &[ETCD]);
     Heavy the_packages_work_in_a_minimal_debian = run("packaging/check.sh", &[Program("mmdebstrap"), Root]);
     OwnCore the_rules_of_http2_hold = run("conformance/h2spec.py", &[ETCD, Peer("tools/h2spec")]);
