@@ -2,8 +2,8 @@
 //!
 //! A [`Plan`](run::Plan) runs against one target. Its clients take requests from a [`pace`], which follows a
 //! [`schedule`] regardless of the responses. A [`meter`] counts each latency from the scheduled time. A
-//! [`Comparison`] alternates between several targets in one run, because results of separate runs are not comparable, even on the same
-//! machine.
+//! [`Comparison`] alternates between several targets in one run, because results of separate runs are not
+//! comparable, even on the same machine.
 
 pub mod abuse_sequence;
 pub mod assertion;

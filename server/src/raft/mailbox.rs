@@ -26,7 +26,7 @@ pub struct Proposal {
     pub term: Option<u64>,
 }
 
-/// What became of a snapshot from the leader.
+/// The outcome of a snapshot from the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotOutcome {
     /// It was installed or ignored.
