@@ -46,8 +46,10 @@ pub(super) struct ObjectBudget {
     /// Locked while the upstream counts, so that writes which arrive together share one count.
     pub(super) anonymous_count: tokio::sync::Mutex<()>,
     pub(super) count_with_token: tokio::sync::Mutex<()>,
-    /// The guard's state. Near the limit, a write locks it while it is under way.
+    /// The guard's state. A guarded write that must run alone locks it while it is under way.
     pub(super) guard_state: tokio::sync::Mutex<GuardState>,
+    /// Locked for reading by each guarded write that is under way beside others.
+    pub(super) concurrent_writes: tokio::sync::RwLock<()>,
 }
 
 /// The last known state of the guard, and when the upstream counted the objects; `None` at first.
@@ -55,11 +57,15 @@ pub(super) struct ObjectBudget {
 pub(super) struct GuardState(Option<(GuardedCount, Instant)>);
 
 /// The state of a budget at one revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct GuardedCount {
     /// The mod revision of the guard; 0 if it was never written.
     pub(super) mod_revision: i64,
-    /// The number of objects. It is an upper limit for as long as the guard does not change.
+    /// The version of the guard.
+    pub(super) version: i64,
+    /// The value of the guard; empty if it has none. Within an epoch, each version adds at most one object.
+    pub(super) epoch: Bytes,
+    /// The highest possible number of objects at that version.
     pub(super) objects: u64,
 }
 
@@ -76,19 +82,24 @@ impl GuardState {
         GuardState(Some((count, Instant::now())))
     }
 
-    pub(super) fn mod_revision(&self) -> i64 {
-        self.0.map_or(0, |(count, _)| count.mod_revision)
+    pub(super) fn count(&self) -> &GuardedCount {
+        &self.0.as_ref().expect("invariant: a guarded write follows a count").0
     }
 
-    /// Returns true if this number of keys fits for certain.
-    pub(super) fn has_room(&self, keys: usize, limit: u64) -> bool {
-        self.0.is_some_and(|(count, at)| count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX)
+    /// Returns true if this number of keys fits, by a fresh count that is later than `outdated`.
+    pub(super) fn has_room(&self, keys: usize, limit: u64, outdated: Option<Instant>) -> bool {
+        self.0.as_ref().is_some_and(|(count, at)| {
+            count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX && Some(*at) > outdated
+        })
     }
 
     /// Records a guarded write that creates at most this many objects. Returns the highest possible number of objects.
-    pub(super) fn written(&mut self, revision: i64, created: u64) -> u64 {
+    ///
+    /// A write that creates one object and keeps the epoch may be recorded before it is sent: it adds as much to the
+    /// version as to the objects, so later comparisons are right even if it fails.
+    pub(super) fn record_write(&mut self, epoch: Bytes, created: u64) -> u64 {
         let (count, _) = self.0.as_mut().expect("invariant: a guarded write follows a count");
-        *count = GuardedCount { mod_revision: revision, objects: count.objects + created };
+        *count = GuardedCount { version: count.version + 1, epoch, objects: count.objects + created, ..*count };
         count.objects
     }
 }
@@ -121,6 +132,7 @@ impl ObjectBudget {
             anonymous_count: tokio::sync::Mutex::default(),
             count_with_token: tokio::sync::Mutex::default(),
             guard_state: tokio::sync::Mutex::default(),
+            concurrent_writes: tokio::sync::RwLock::default(),
         }
     }
 
@@ -132,6 +144,11 @@ impl ObjectBudget {
     /// The prefix of these keys.
     pub(super) fn prefix(&self) -> &[u8] {
         &self.prefix
+    }
+
+    /// Returns true if a guarded write is under way, or is being prepared.
+    pub(super) fn has_guarded_writes(&self) -> bool {
+        self.guard_state.try_lock().is_err() || self.concurrent_writes.try_write().is_err()
     }
 
     /// The last count.

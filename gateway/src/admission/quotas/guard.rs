@@ -1,20 +1,24 @@
-//! Wraps a write in a txn that fails if another gateway has written to the same budgets since they were counted.
+//! Wraps a write in a txn that fails if other writes may have used up the room in its budgets since they were counted.
 //!
-//! The guard of a budget is a key without a value. Each such txn compares its mod revision and then writes it. If the
-//! comparison fails, the txn returns the current state, so the next attempt needs no separate read.
+//! Each such txn puts the guard of each budget, so the guard's version counts them. Its value is the *epoch*. A write
+//! of one key keeps the epoch, and a write of more keys begins a new one. So while the epoch is the same, the version
+//! tells how many objects can have been created since the count, and the txn compares it with the room.
+//!
+//! Gateways of earlier releases compare the mod revision and put an empty value. A guard without an epoch is therefore
+//! compared that way too. If a comparison fails, the txn returns the current state.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::grpc;
 use forebay_proto::{
     KeyRange,
     etcdserverpb::{
-        Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
-        TxnResponse,
+        Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
         compare::{CompareResult, CompareTarget, TargetUnion},
         request_op::Request,
         response_op::Response,
     },
     methods::Method,
+    mvccpb::KeyValue,
 };
 use prost::{Message as _, encoding};
 
@@ -37,9 +41,9 @@ pub(super) fn count_of(range: &KeyRange) -> RangeRequest {
     RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }
 }
 
-/// The operations that read a budget's state: the guard's mod revision and the count.
+/// The operations that read a budget's state: the guard and the count.
 fn read_guard_ops(budget: &ObjectBudget) -> [RequestOp; 2] {
-    let guard = RangeRequest { key: budget.guard.clone(), keys_only: true, ..RangeRequest::default() };
+    let guard = RangeRequest { key: budget.guard.clone(), ..RangeRequest::default() };
     [guard, count_of(&budget.range())].map(|range| RequestOp { request: Some(Request::RequestRange(range)) })
 }
 
@@ -89,38 +93,70 @@ pub(super) fn ranges(response: TxnResponse) -> Option<Vec<RangeResponse>> {
 }
 
 fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Option<GuardedCount> {
-    let mod_revision = ranges.next()?.kvs.first().map_or(0, |guard| guard.mod_revision);
-    Some(GuardedCount { mod_revision, objects: ranges.next()?.count.cast_unsigned() })
+    let KeyValue { mod_revision, version, value, .. } = ranges.next()?.kvs.pop().unwrap_or_default();
+    Some(GuardedCount { mod_revision, version, epoch: value, objects: ranges.next()?.count.cast_unsigned() })
 }
 
-/// The framed txn around a Put or a Txn. `guard_revisions` has the budgets and the mod revisions that their guards must
-/// have. The client's message is copied unchanged, with any fields of later releases.
-pub(super) fn wrap(method: &Method, message: &Bytes, guard_revisions: &[(&ObjectBudget, i64)]) -> Bytes {
+/// What a write does with the guard of one budget.
+pub(super) struct GuardUpdate<'a> {
+    pub(super) budget: &'a ObjectBudget,
+    counted: GuardedCount,
+    /// The objects that the write adds to the count, at most.
+    pub(super) created: u64,
+    /// The epoch that the write puts.
+    pub(super) epoch: Bytes,
+}
+
+impl<'a> GuardUpdate<'a> {
+    /// The update for a write that puts `keys` keys in the budget, of which `created` are not in the count.
+    pub(super) fn new(budget: &'a ObjectBudget, counted: GuardedCount, keys: usize, created: u64) -> GuardUpdate<'a> {
+        let epoch = match keys == 1 && !counted.epoch.is_empty() {
+            true => counted.epoch.clone(),
+            false => format!("{:016x}", rand::random::<u64>()).into(),
+        };
+        GuardUpdate { budget, counted, created, epoch }
+    }
+
+    /// Returns true if later writes can be sent before the outcome of this one is known.
+    pub(super) fn allows_concurrency(&self) -> bool {
+        self.created == 1 && self.epoch == self.counted.epoch
+    }
+
+    fn comparisons(&self) -> Vec<Compare> {
+        let (guard, counted) = (&self.budget.guard, &self.counted);
+        if counted.epoch.is_empty() {
+            let unchanged = TargetUnion::ModRevision(counted.mod_revision);
+            return vec![compare(guard, CompareTarget::Mod, CompareResult::Equal, unchanged)];
+        }
+        let room = self.budget.limit.saturating_sub(counted.objects + self.created);
+        let too_late = (counted.version + 1).saturating_add_unsigned(room);
+        vec![
+            compare(guard, CompareTarget::Value, CompareResult::Equal, TargetUnion::Value(counted.epoch.clone())),
+            compare(guard, CompareTarget::Version, CompareResult::Less, TargetUnion::Version(too_late)),
+        ]
+    }
+}
+
+fn compare(key: &Bytes, target: CompareTarget, result: CompareResult, operand: TargetUnion) -> Compare {
+    let (result, target) = (result.into(), target.into());
+    Compare { result, target, key: key.clone(), target_union: Some(operand), ..Compare::default() }
+}
+
+/// The framed txn around a Put or a Txn. The client's message is copied unchanged, with any fields of later releases.
+pub(super) fn wrap(method: &Method, message: &Bytes, updates: &[GuardUpdate<'_>]) -> Bytes {
     let mut guards = TxnRequest::default();
-    for (budget, mod_revision) in guard_revisions {
-        guards.compare.push(Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key: budget.guard.clone(),
-            target_union: Some(TargetUnion::ModRevision(*mod_revision)),
-            ..Compare::default()
-        });
-        let put = PutRequest { key: budget.guard.clone(), ..PutRequest::default() };
+    for update in updates {
+        guards.compare.extend(update.comparisons());
+        let put = PutRequest { key: update.budget.guard.clone(), value: update.epoch.clone(), ..PutRequest::default() };
         guards.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
-        guards.failure.extend(read_guard_ops(budget));
+        guards.failure.extend(read_guard_ops(update.budget));
     }
     with_operation(&guards, method, message)
 }
 
 /// The framed txn around a Put or a Txn that succeeds only if these keys exist.
 pub(super) fn wrap_update(method: &Method, message: &Bytes, keys: &[&Bytes]) -> Bytes {
-    let exists = |key: &&Bytes| Compare {
-        result: CompareResult::Greater.into(),
-        target: CompareTarget::Mod.into(),
-        key: (*key).clone(),
-        target_union: Some(TargetUnion::ModRevision(0)),
-        ..Compare::default()
-    };
+    let exists = |key: &&Bytes| compare(key, CompareTarget::Mod, CompareResult::Greater, TargetUnion::ModRevision(0));
     with_operation(&TxnRequest { compare: keys.iter().map(exists).collect(), ..TxnRequest::default() }, method, message)
 }
 
@@ -139,9 +175,9 @@ fn with_operation(txn: &TxnRequest, method: &Method, message: &Bytes) -> Bytes {
 /// The outcome of a guarded write.
 #[derive(Debug, PartialEq)]
 pub(super) enum GuardedOutcome {
-    /// The write succeeded. Contains its response and revision.
-    Written(Bytes, i64),
-    /// Another gateway wrote first. Contains the current state of each budget.
+    /// The write succeeded. Contains its response.
+    Written(Bytes),
+    /// Other writes came first. Contains the current state of each budget.
     Conflict(Vec<GuardedCount>),
 }
 
@@ -169,7 +205,6 @@ pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option
         _ => {}
     })?;
     let inner = inner?;
-    let revision = ResponseHeader::decode(header.clone()).ok()?.revision;
     // The inner response gets the header of the outer one, because its own is incomplete. All other fields are copied.
     let mut answer = BytesMut::with_capacity(inner.len() + header.len() + 8);
     encoding::bytes::encode(1, &header, &mut answer);
@@ -181,7 +216,7 @@ pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option
             answer.put_slice(&whole[..whole.len() - rest.len()]);
         }
     }
-    Some(GuardedOutcome::Written(answer.freeze(), revision))
+    Some(GuardedOutcome::Written(answer.freeze()))
 }
 
 fn each<'a>(message: &'a [u8], mut visit: impl FnMut(u32, FieldValue<'a>)) -> Option<()> {
@@ -194,7 +229,7 @@ fn each<'a>(message: &'a [u8], mut visit: impl FnMut(u32, FieldValue<'a>)) -> Op
 #[cfg(test)]
 mod tests {
     use forebay_edge::grpc::PREFIX;
-    use forebay_proto::etcdserverpb::PutResponse;
+    use forebay_proto::etcdserverpb::{PutResponse, ResponseHeader};
 
     use super::*;
 
@@ -203,9 +238,11 @@ mod tests {
         let put = PutRequest { key: "/q/a".into(), value: "v".into(), ..Default::default() };
         let budget = ObjectBudget::new("small", b"/q/", 10);
         let message = put.encode_to_vec().into();
-        let frame = wrap(Method::find("/etcdserverpb.KV/Put"), &message, &[(&budget, 41)]);
+        let updates = [GuardUpdate::new(&budget, GuardedCount { mod_revision: 41, ..Default::default() }, 1, 1)];
+        let frame = wrap(Method::find("/etcdserverpb.KV/Put"), &message, &updates);
         let txn = TxnRequest::decode(frame.slice(PREFIX..)).unwrap();
-        let guard = PutRequest { key: "forebay/quota/small:/q/".into(), ..Default::default() };
+        let guard =
+            PutRequest { key: "forebay/quota/small:/q/".into(), value: updates[0].epoch.clone(), ..Default::default() };
         let puts = [put, guard].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
         assert_eq!(txn.success, puts);
         let [compare] = &txn.compare[..] else { panic!("{txn:?}") };
@@ -232,12 +269,12 @@ mod tests {
             ],
         };
         let answer = unwrap(Method::find(TXN), &outer.encode_to_vec().into(), 1).unwrap();
-        let GuardedOutcome::Written(answer, 9) = answer else { panic!("{answer:?}") };
+        let GuardedOutcome::Written(answer) = answer else { panic!("{answer:?}") };
         assert_eq!(TxnResponse::decode(answer).unwrap(), TxnResponse { header: Some(header), ..inner });
         let counted = RangeResponse { count: 7, ..Default::default() };
         let responses = [RangeResponse::default(), counted].map(|range| op(Response::ResponseRange(range)));
         let overtaken = TxnResponse { header: Some(header), succeeded: false, responses: responses.into() };
         let answer = unwrap(Method::find(TXN), &overtaken.encode_to_vec().into(), 1).unwrap();
-        assert_eq!(answer, GuardedOutcome::Conflict(vec![GuardedCount { mod_revision: 0, objects: 7 }]));
+        assert_eq!(answer, GuardedOutcome::Conflict(vec![GuardedCount { objects: 7, ..Default::default() }]));
     }
 }

@@ -20,6 +20,7 @@ use futures::future::{BoxFuture, join_all};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time;
 
 use super::{page, policy};
@@ -40,8 +41,11 @@ struct Keys {
     revision: i64,
     keys: BTreeMap<Bytes, (i64, i64)>,
     versions: BTreeMap<Bytes, i64>,
+    values: BTreeMap<Bytes, Bytes>,
     /// The number of reads and writes that were denied.
     denied: usize,
+    /// If set, calls take random times, so they overtake each other.
+    jitter: Option<StdRng>,
 }
 
 impl Keys {
@@ -55,12 +59,18 @@ impl Keys {
     }
 
     fn holds(&self, compare: &Compare) -> bool {
+        if let Some(TargetUnion::Value(wanted)) = &compare.target_union {
+            assert_eq!((compare.target(), compare.result()), (CompareTarget::Value, CompareResult::Equal));
+            return self.values.get(&compare.key) == Some(wanted);
+        }
+        let version = self.versions.get(&compare.key).copied().unwrap_or_default();
         let found = self.within(&compare.key, &compare.range_end);
         let revisions = if found.is_empty() { vec![(0, 0)] } else { found.into_iter().map(|(_, at)| at).collect() };
         revisions.into_iter().all(|(created, modified)| {
             let (actual, wanted) = match (compare.target(), &compare.target_union) {
                 (CompareTarget::Create, Some(TargetUnion::CreateRevision(wanted))) => (created, *wanted),
                 (CompareTarget::Mod, Some(TargetUnion::ModRevision(wanted))) => (modified, *wanted),
+                (CompareTarget::Version, Some(TargetUnion::Version(wanted))) => (version, *wanted),
                 other => panic!("{other:?}"),
             };
             match compare.result() {
@@ -76,6 +86,7 @@ impl Keys {
         let at = self.keys.entry(put.key.clone()).or_insert((revision, revision));
         at.1 = revision;
         *self.versions.entry(put.key.clone()).or_default() += 1;
+        self.values.insert(put.key.clone(), put.value.clone());
         self.revision = revision;
         PutResponse { header: self.header(), prev_kv: None }
     }
@@ -86,6 +97,7 @@ impl Keys {
         for (key, _) in &deleted {
             self.keys.remove(key);
             self.versions.remove(key);
+            self.values.remove(key);
         }
         DeleteRangeResponse { header: self.header(), deleted: deleted.len() as i64, prev_kvs: Vec::new() }
     }
@@ -94,8 +106,9 @@ impl Keys {
         let found = self.within(&range.key, &range.range_end);
         let count = found.len() as i64;
         let record = |(key, (_, mod_revision))| {
+            let value = if range.keys_only { Bytes::new() } else { self.values[&key].clone() };
             let version = self.versions[&key];
-            KeyValue { key, mod_revision, version, ..Default::default() }
+            KeyValue { key, mod_revision, version, value, ..Default::default() }
         };
         let kvs = if range.count_only { Vec::new() } else { found.into_iter().map(record).collect() };
         RangeResponse { header: self.header(), kvs, count, ..Default::default() }
@@ -124,6 +137,11 @@ impl Keys {
 }
 
 impl TxnStore {
+    /// The time that a request or a response takes.
+    fn delay(&self) -> Duration {
+        Duration::from_millis(self.0.lock().jitter.as_mut().map_or(1, |random| random.random_range(1..8)))
+    }
+
     fn answer(&self, path: &str, message: Bytes) -> Response {
         let mut keys = self.0.lock();
         let next = keys.revision + 1;
@@ -152,9 +170,9 @@ impl Service for TxnStore {
                 store.0.lock().denied += 1;
                 return grpc::refuse(Error::PermissionDenied.into());
             }
-            time::sleep(Duration::from_millis(1)).await;
+            time::sleep(store.delay()).await;
             let response = store.answer(&path, message);
-            time::sleep(Duration::from_millis(1)).await;
+            time::sleep(store.delay()).await;
             response
         })
     }
@@ -223,14 +241,77 @@ async fn gateways_that_see_the_same_room_do_not_each_use_it_up() {
     let store = TxnStore::default();
     let gateways: Vec<_> = (0..4).map(|_| gateway(&store, objects(8000, ""))).collect();
     let writes = (0..120).map(|write| {
-        let put =
-            |key| RequestOp { request: Some(request_op::Request::RequestPut(put_of(&format!("/q/{write}/{key}")))) };
-        let txn = TxnRequest { success: (0..100).map(put).collect(), ..TxnRequest::default() };
+        let txn = puts_of(&(0..100).map(|key| format!("/q/{write}/{key}")).collect::<Vec<_>>());
         let api = gateways[write % 4].api();
-        async move { call(&api, request(TXN, txn.encode_to_vec())).await }
+        async move { call(&api, request(TXN, txn)).await }
     });
     join_all(writes).await;
     assert_eq!(store.0.lock().counted(), 8000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn creates_in_a_small_budget_do_not_wait_for_each_other() {
+    let store = TxnStore::default();
+    let gateways = [(); 2].map(|()| gateway(&store, objects(1000, "")));
+    let keys: Vec<String> = (0..900).map(|number| format!("/q/{number}")).collect();
+    let began = time::Instant::now();
+    let creates = keys.iter().zip(gateways.iter().cycle()).map(|(key, gateway)| kubernetes(gateway, key, 0));
+    assert!(join_all(creates).await.iter().all(|answer| answer.status().0 == 0));
+    assert!(began.elapsed() < Duration::from_millis(30), "{:?}", began.elapsed());
+    assert_eq!(store.0.lock().counted(), 900);
+}
+
+/// A txn that puts these keys.
+fn puts_of(keys: &[String]) -> Vec<u8> {
+    let put = |key: &String| RequestOp { request: Some(request_op::Request::RequestPut(put_of(key))) };
+    TxnRequest { success: keys.iter().map(put).collect(), ..TxnRequest::default() }.encode_to_vec()
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_order_of_creates_updates_and_deletes_exceeds_the_limit() {
+    const LIMIT: usize = 30;
+    for seed in 0..60 {
+        let store = TxnStore::default();
+        store.0.lock().jitter = Some(StdRng::seed_from_u64(seed));
+        // Writes without the permission for the guard are exact only at a single gateway.
+        let (gateway_count, user_share) = if seed % 3 == 0 { (1, 0.1) } else { (3, 0.0) };
+        let gateways: Vec<_> = (0..gateway_count).map(|_| gateway(&store, objects(LIMIT as u32, ""))).collect();
+        let running = gateways[0].clone();
+        let running = tokio::spawn(async move { running.run(None).await });
+        time::sleep(Duration::from_secs(1)).await;
+        let writer = async |number: u64| {
+            let mut random = StdRng::seed_from_u64(seed * 100 + number);
+            let mut highest = 0;
+            for _ in 0..15 {
+                let count = if random.random_bool(0.1) { 4 } else { 1 };
+                let first = random.random_range(0..100);
+                let mut keys: Vec<String> = (first..first + count).map(|key| format!("/q/{key}")).collect();
+                match random.random_range(0..10) {
+                    0..3 => {
+                        let delete = DeleteRangeRequest { key: keys.remove(0).into(), ..Default::default() };
+                        store.answer(DELETE, delete.encode_to_vec().into());
+                    }
+                    // A gateway of the first release counts, writes, and leaves the guard without a value.
+                    3 if gateway_count > 1 && store.0.lock().counted() + count <= LIMIT => {
+                        store.answer(TXN, puts_of(&keys).into());
+                        let guard = PutRequest { key: "forebay/quota/small:/q/".into(), ..Default::default() };
+                        store.answer(PUT, guard.encode_to_vec().into());
+                    }
+                    _ => {
+                        let mut request = request(TXN, puts_of(&keys));
+                        if random.random_bool(user_share) {
+                            request.headers_mut().insert("token", "alice".parse().unwrap());
+                        }
+                        call(&gateways[number as usize % gateway_count].api(), request).await;
+                    }
+                }
+                highest = highest.max(store.0.lock().counted());
+            }
+            highest
+        };
+        assert_eq!(join_all((0..24).map(writer)).await.into_iter().max(), Some(LIMIT), "seed {seed}");
+        running.abort();
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -41,10 +41,6 @@ fn percentile(target: &TargetReport, percent: f64) -> Option<f64> {
     (!latencies.0.is_empty()).then(|| milliseconds(latencies.percentile(percent)))
 }
 
-fn failed_share(target: &TargetReport) -> f64 {
-    target.all.all.failed_share()
-}
-
 fn share_of_sent(target: &TargetReport, count: u64) -> f64 {
     count as f64 / target.all.all.sent().max(1) as f64
 }
@@ -68,7 +64,7 @@ pub fn sentence(report: &Report) -> String {
             (target, format!("{way}, 99 % of {what} within {}{base}", time(time_99)))
         }
     };
-    match failed_share(target) {
+    match target.all.all.failed_share() {
         share if share > NOTABLE => format!("{text}, but {:.0} % of all requests fail.", share * 100.0),
         _ => format!("{text}."),
     }
@@ -92,7 +88,7 @@ pub fn facts(report: &Report) -> Vec<Fact> {
         each("Answers a second", &|target| {
             format!("{:.0}", target.all.all.answered() as f64 / target.all.seconds.max(1e-9))
         }),
-        each("Failed", &|target| of_all(failed_share(target))),
+        each("Failed", &|target| of_all(target.all.all.failed_share())),
         each("Sent late", &|target| of_all(share_of_sent(target, target.all.all.late))),
         once("Load", report.load.clone()),
         once("Date", report.date.clone()),
@@ -127,7 +123,7 @@ fn caveats(report: &Report) -> Vec<String> {
     if report.targets.iter().any(|target| is_local(&target.name)) {
         caveats.push("Clients and servers shared one machine.".to_owned());
     }
-    if report.targets.iter().any(|target| failed_share(target) > NOTABLE) {
+    if report.targets.iter().any(|target| target.all.all.failed_share() > NOTABLE) {
         caveats.push("Failed requests are not in the times, unless they timed out.".to_owned());
     }
     if report.targets.iter().all(|target| target.rounds.len() == 1) {

@@ -1,0 +1,222 @@
+//! Sends writes to object budgets that are near their limits, inside a txn with a [`guard`].
+//!
+//! Writes that create one object in each budget run at the same time. Any other write waits for those, and then runs
+//! alone. So does a count, which therefore includes all writes of this gateway.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use forebay_edge::{Response, grpc};
+use forebay_policies::quota::Resource;
+use forebay_proto::{Error, methods::Method};
+use futures::{FutureExt as _, future::join_all};
+use http::HeaderMap;
+use tokio::{
+    sync::MutexGuard,
+    time::{self, Instant},
+};
+
+use super::{
+    QuotaLayer,
+    budget::{CountedBudget, GuardState},
+    counting::{EarlyAnswer, QuotaCaller, in_time, invalid_response, status_response},
+    guard::{self, GuardUpdate, GuardedOutcome},
+    object_quotas::BudgetDemand,
+    undecided,
+};
+use crate::{
+    request::call::{Call, Handler},
+    response,
+};
+
+/// How often a write is tried because writes of other gateways came first.
+const ATTEMPTS: usize = 64;
+/// The first attempts may run beside other writes. Later ones run alone, which saves a count after each conflict.
+const CONCURRENT_ATTEMPTS: usize = 3;
+
+/// The budgets of a write, each with the lock of its state.
+type LockedBudgets<'a> = Vec<(&'a BudgetDemand<'a>, MutexGuard<'a, GuardState>)>;
+
+/// The result of one guarded txn.
+enum Attempt {
+    Decided(GuardedOutcome),
+    /// The upstream did nothing, and may accept the write alone.
+    GuardRefused,
+}
+
+impl<S: Handler> QuotaLayer<S> {
+    /// Sends a write that may create objects in budgets that are near their limits.
+    pub(super) async fn send_with_guards(
+        &self,
+        mut near: Vec<&BudgetDemand<'_>>,
+        upstream: &QuotaCaller<'_, S>,
+        call: Box<Call>,
+        until: Instant,
+    ) -> Result<Box<Response>, EarlyAnswer> {
+        // All writes lock budgets in the same order, so that two writes cannot wait for each other.
+        near.sort_by_key(|demand| Arc::as_ptr(&demand.budget).addr());
+        let mut locked = lock(&near, until).await?;
+        let (mut outdated, mut is_guard_refused) = (None, false);
+        for attempt in 0..ATTEMPTS {
+            let updates = self.plan_updates(&mut locked, outdated, upstream, until).await?;
+            if attempt < CONCURRENT_ATTEMPTS && !is_guard_refused && updates.iter().all(GuardUpdate::allows_concurrency)
+            {
+                let running = join_all(near.iter().map(|demand| demand.budget.concurrent_writes.read())).await;
+                record_write(&mut locked, &updates);
+                drop(locked);
+                outdated = Some(Instant::now());
+                match send(upstream, call.method, &updates).await? {
+                    Attempt::Decided(GuardedOutcome::Written(answer)) => return Ok(reply(&answer)),
+                    Attempt::Decided(GuardedOutcome::Conflict(_)) => {}
+                    Attempt::GuardRefused => is_guard_refused = true,
+                }
+                drop(running);
+                locked = lock(&near, until).await?;
+            } else {
+                wait_for_concurrent_writes(&locked, until).await?;
+                match send(upstream, call.method, &updates).await? {
+                    Attempt::Decided(GuardedOutcome::Written(answer)) => {
+                        record_write(&mut locked, &updates);
+                        return Ok(reply(&answer));
+                    }
+                    Attempt::Decided(GuardedOutcome::Conflict(counts)) => {
+                        let states = locked.iter_mut().zip(counts);
+                        states.for_each(|((_, state), count)| **state = GuardState::counted(count));
+                    }
+                    Attempt::GuardRefused => {
+                        // The write is sent without the guard, so another gateway's write may exceed the limit.
+                        locked.iter_mut().for_each(|(_, state)| **state = GuardState::default());
+                        return self.inner.handle(call).boxed().await.map_err(Err);
+                    }
+                }
+            }
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        Err(contended(near[0]))
+    }
+
+    /// Returns what the write does with each guard, or refuses it if it does not fit. A write whose keys exist is
+    /// guarded too, because they may be deleted before it arrives.
+    async fn plan_updates<'a>(
+        &self,
+        locked: &mut LockedBudgets<'a>,
+        outdated: Option<Instant>,
+        upstream: &QuotaCaller<'_, S>,
+        until: Instant,
+    ) -> Result<Vec<GuardUpdate<'a>>, EarlyAnswer> {
+        let has_room =
+            locked.iter().all(|(demand, state)| state.has_room(demand.keys.len(), demand.budget.limit, outdated));
+        let created = match has_room {
+            true => locked.iter().map(|(demand, _)| demand.keys.len() as u64).collect(),
+            false => self.recount(locked, upstream, until).await?,
+        };
+        let updates = locked.iter().zip(created).map(|((demand, state), created)| {
+            GuardUpdate::new(&demand.budget, state.count().clone(), demand.keys.len(), created)
+        });
+        Ok(updates.collect())
+    }
+
+    /// Reads the state of each budget, and refuses a write that does not fit. Returns the new objects in each.
+    async fn recount(
+        &self,
+        locked: &mut LockedBudgets<'_>,
+        upstream: &QuotaCaller<'_, S>,
+        until: Instant,
+    ) -> Result<Vec<u64>, EarlyAnswer> {
+        wait_for_concurrent_writes(locked, until).await?;
+        let budgets: Vec<_> = locked.iter().map(|(demand, _)| (&*demand.budget, &demand.keys[..])).collect();
+        let found = in_time(locked[0].0.quota, until, upstream.read_states(&budgets)).await?;
+        let mut all_created = Vec::new();
+        for ((demand, state), CountedBudget { guarded_count, existing }) in locked.iter_mut().zip(found) {
+            let (used, limit, created) =
+                (guarded_count.objects, demand.budget.limit, demand.keys.len() as u64 - existing);
+            **state = GuardState::counted(guarded_count);
+            demand.budget.count(used);
+            all_created.push(created);
+            if created > 0 && used + created > limit {
+                let exceeded = demand.quota.exceeded(Resource::Objects, demand.budget.prefix(), used, limit, created);
+                self.exceeded(demand.quota, &exceeded).map_err(|refusal| Ok(refusal.response()))?;
+            }
+        }
+        Ok(all_created)
+    }
+}
+
+async fn lock<'a>(near: &[&'a BudgetDemand<'a>], until: Instant) -> Result<LockedBudgets<'a>, EarlyAnswer> {
+    let mut locked = Vec::new();
+    for demand in near {
+        let state = time::timeout_at(until, demand.budget.guard_state.lock()).await;
+        locked.push((*demand, state.map_err(|_| contended(demand))?));
+    }
+    Ok(locked)
+}
+
+/// Waits until no other guarded write is under way. None can begin while the states are locked.
+async fn wait_for_concurrent_writes(locked: &LockedBudgets<'_>, until: Instant) -> Result<(), EarlyAnswer> {
+    for (demand, _) in locked {
+        drop(time::timeout_at(until, demand.budget.concurrent_writes.write()).await.map_err(|_| contended(demand))?);
+    }
+    Ok(())
+}
+
+fn record_write(locked: &mut LockedBudgets<'_>, updates: &[GuardUpdate<'_>]) {
+    for ((_, state), update) in locked.iter_mut().zip(updates) {
+        update.budget.count(state.record_write(update.epoch.clone(), update.created));
+    }
+}
+
+fn contended(demand: &BudgetDemand<'_>) -> EarlyAnswer {
+    Ok(undecided(demand.quota, "timed out behind other writes near its limit").response())
+}
+
+fn reply(message: &[u8]) -> Box<Response> {
+    grpc::reply(grpc::framed(message)).into()
+}
+
+async fn send(
+    upstream: &QuotaCaller<'_, impl Handler>,
+    method: &Method,
+    updates: &[GuardUpdate<'_>],
+) -> Result<Attempt, EarlyAnswer> {
+    send_wrapped(upstream, method, guard::wrap(method, &upstream.admitted.message, updates), updates.len()).await
+}
+
+/// Sends a write on the condition that its keys exist. Returns `None` if nothing was written for that reason, or
+/// because of the txn around it.
+pub(super) async fn send_as_update(
+    upstream: &QuotaCaller<'_, impl Handler>,
+    method: &Method,
+    keys: &[&Bytes],
+) -> Result<Option<Box<Response>>, EarlyAnswer> {
+    match send_wrapped(upstream, method, guard::wrap_update(method, &upstream.admitted.message, keys), 0).await? {
+        Attempt::Decided(GuardedOutcome::Written(answer)) => Ok(Some(reply(&answer))),
+        Attempt::Decided(GuardedOutcome::Conflict(_)) | Attempt::GuardRefused => Ok(None),
+    }
+}
+
+/// Sends the txn around a write. `budgets` is the number of its guards.
+async fn send_wrapped(
+    upstream: &QuotaCaller<'_, impl Handler>,
+    method: &Method,
+    txn: Bytes,
+    budgets: usize,
+) -> Result<Attempt, EarlyAnswer> {
+    let response = upstream.call(guard::TXN, txn).await.map_err(Err)?;
+    match response::unary_of_any_length(response).await.map_err(Err)? {
+        Ok((message, _)) => {
+            guard::unwrap(method, &message, budgets).map(Attempt::Decided).ok_or_else(|| Err(invalid_response()))
+        }
+        Err(status) if may_be_due_to_the_guard(&status) => Ok(Attempt::GuardRefused),
+        Err(status) => Err(Ok(status_response(status))),
+    }
+}
+
+/// Returns true if the upstream refused a guarded write before it did anything, and may accept the write alone. The
+/// guard makes it larger, may lie in a range that it deletes, and needs permissions of its own.
+fn may_be_due_to_the_guard(status: &HeaderMap) -> bool {
+    let text = response::status_text(status);
+    let errors = [Error::RequestTooLarge, Error::TooManyOps, Error::DuplicateKey, Error::PermissionDenied];
+    errors.iter().any(|error| text == error.message())
+}
