@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
-        WatchCreateRequest,
+        Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
+        TxnRequest, TxnResponse, WatchCreateRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         request_op::Request as Op,
@@ -109,7 +109,7 @@ pub(super) fn created(answer: &TxnResponse) -> i64 {
 }
 
 /// Waits until no key under `prefix` is older than `revision`.
-pub(super) async fn wait_for_those_before(caller: &LocalClient, prefix: &Bytes, revision: i64) -> Result<(), Status> {
+async fn wait_for_those_before(caller: &LocalClient, prefix: &Bytes, revision: i64) -> Result<(), Status> {
     let last = RangeRequest { max_create_revision: revision - 1, ..by_creation(prefix, SortOrder::Descend) };
     loop {
         let found = caller.range(&last).await?;
@@ -125,9 +125,9 @@ pub(super) async fn wait_for_those_before(caller: &LocalClient, prefix: &Bytes, 
 /// block the clients behind it.
 pub(super) struct WaitingKey {
     caller: LocalClient,
-    pub(super) key: Bytes,
+    key: Bytes,
     /// The key's create revision.
-    pub(super) created: i64,
+    created: i64,
     is_kept: bool,
     /// The runtime for deleting the key, because a call may be dropped on any thread.
     runtime: Handle,
@@ -136,6 +136,16 @@ pub(super) struct WaitingKey {
 impl WaitingKey {
     pub(super) fn new(caller: &LocalClient, key: Bytes, created: i64) -> WaitingKey {
         WaitingKey { caller: caller.clone(), key, created, is_kept: false, runtime: Handle::current() }
+    }
+
+    /// Waits until this key is the oldest under `prefix`, and returns the header of the read that confirms it.
+    ///
+    /// Returns `None` if the key was deleted meanwhile: by the end of its lease, or for an earlier call with the same
+    /// lease that was cancelled. The clients behind it then no longer wait for this one.
+    pub(super) async fn wait_until_first(&self, prefix: &Bytes) -> Result<Option<ResponseHeader>, Status> {
+        wait_for_those_before(&self.caller, prefix, self.created).await?;
+        let own = self.caller.range(&RangeRequest { key: self.key.clone(), ..Default::default() }).await?;
+        Ok(own.header.filter(|_| own.kvs.iter().any(|kv| kv.create_revision == self.created)))
     }
 
     /// Keeps the key when this value is dropped.

@@ -44,11 +44,11 @@ async fn win(caller: &LocalClient, request: CampaignRequest) -> Result<CampaignR
     {
         put_value(caller, &leader, request.value).await?;
     }
-    let waited = concurrency::wait_for_those_before(caller, &prefix, created).await;
+    let waited = waiting_key.wait_until_first(&prefix).await;
     // Delete the key only if the client stops waiting. After an error the key stays until its lease expires, as in
     // etcd.
     waiting_key.keep();
-    waited?;
+    waited?.ok_or_else(not_leader)?;
     Ok(CampaignResponse { header: stood.header, leader: Some(leader) })
 }
 
@@ -75,8 +75,12 @@ async fn put_value(caller: &LocalClient, leader: &LeaderKey, value: Bytes) -> Re
         .await?;
     match answer.succeeded {
         true => Ok(answer.header),
-        false => Err(Status::unknown("election: not leader")),
+        false => Err(not_leader()),
     }
+}
+
+fn not_leader() -> Status {
+    Status::unknown("election: not leader")
 }
 
 pub(super) async fn resign(member: &Member, request: Request) -> Result<Response, Status> {

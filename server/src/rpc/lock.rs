@@ -28,23 +28,18 @@ async fn acquire(caller: &LocalClient, request: &LockRequest) -> Result<LockResp
         .txn(&TxnRequest {
             compare: vec![concurrency::created_at(&key, 0)],
             success: vec![concurrency::put(&key, Bytes::new(), lease), owner()],
-            failure: vec![concurrency::get(own.clone()), owner()],
+            failure: vec![concurrency::get(own), owner()],
         })
         .await?;
     let created = concurrency::created(&taken);
     if concurrency::found(&taken, 1).is_none_or(|owner| owner.create_revision == created) {
         return Ok(LockResponse { header: taken.header, key });
     }
-    let waiting_key = WaitingKey::new(caller, key, created);
-    concurrency::wait_for_those_before(caller, &prefix, created).await?;
-    // The lease may have expired in the meantime, which deletes the key.
-    let left = caller.range(&own).await?;
-    let key = waiting_key.key.clone();
+    let waiting_key = WaitingKey::new(caller, key.clone(), created);
+    let header = waiting_key.wait_until_first(&prefix).await?;
     waiting_key.keep();
-    match left.kvs.is_empty() {
-        true => Err(Status::unknown("mutex: session is expired")),
-        false => Ok(LockResponse { header: left.header, key }),
-    }
+    let header = header.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+    Ok(LockResponse { header: Some(header), key })
 }
 
 pub(super) async fn unlock(member: &Member, request: Request) -> Result<Response, Status> {

@@ -121,6 +121,28 @@ async fn a_lock_whose_lease_ends_while_it_waits_is_not_taken() {
 }
 
 #[tokio::test]
+async fn a_waiter_whose_key_was_deleted_does_not_win_beside_the_next_one() {
+    let node = with_leases(3).await;
+    node.call::<CampaignResponse>(CAMPAIGN, &campaign(1, "v")).await.unwrap();
+    let mut second = waiting(&node, CAMPAIGN, &campaign(2, "v")).await;
+    let mut third = waiting(&node, CAMPAIGN, &campaign(3, "v")).await;
+    node.delete(delete("e/2")).await.unwrap();
+    node.delete(delete("e/1")).await.unwrap();
+    assert_eq!(third.next::<CampaignResponse>().await.unwrap().leader.unwrap().key, "e/3");
+    assert_eq!(refusal(second.next::<CampaignResponse>().await), (Code::Unknown, "election: not leader".to_owned()));
+
+    // A key that a retry has created again stands behind the others.
+    node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
+    let mut second = waiting(&node, LOCK, &lock(2)).await;
+    let mut third = waiting(&node, LOCK, &lock(3)).await;
+    node.delete(delete("l/2")).await.unwrap();
+    let _retry = waiting(&node, LOCK, &lock(2)).await;
+    node.delete(delete("l/1")).await.unwrap();
+    assert_eq!(third.next::<LockResponse>().await.unwrap().key, "l/3");
+    assert_eq!(refusal(second.next::<LockResponse>().await), (Code::Unknown, "mutex: session is expired".to_owned()));
+}
+
+#[tokio::test]
 async fn errors_of_internal_calls_keep_their_text_but_not_their_code() {
     let node = Node::start().await;
     let lost = (Code::Unknown, "etcdserver: requested lease not found".to_owned());
@@ -153,6 +175,18 @@ async fn an_observer_receives_each_leader_and_each_value() {
         (won.leader.unwrap().rev, bytes("two"))
     );
     assert_eq!(refusal(node.call::<ProclaimResponse>(PROCLAIM, &proclaim).await).1, "election: not leader");
+}
+
+#[tokio::test]
+async fn waiters_may_try_another_member_when_this_one_stops() {
+    let node = with_leases(2).await;
+    node.call::<LockResponse>(LOCK, &lock(1)).await.unwrap();
+    node.call::<CampaignResponse>(CAMPAIGN, &campaign(1, "v")).await.unwrap();
+    let waiters = [waiting(&node, LOCK, &lock(2)).await, waiting(&node, CAMPAIGN, &campaign(2, "v")).await];
+    node.member.drain();
+    for mut waiter in waiters {
+        assert_eq!(refusal(waiter.next_bytes().await), (Code::Unavailable, "etcdserver: server stopped".to_owned()));
+    }
 }
 
 #[tokio::test]
