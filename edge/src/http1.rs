@@ -1,8 +1,8 @@
 //! HTTP/1.1 for JSON clients, browsers and probes. A connection serves one request after another.
 //!
 //! The server accepts what Go's HTTP server accepts, because etcd uses that one; [`head`] parses requests as leniently.
-//! A client may half-close its connection after a request and still gets the response. An idle connection stays open
-//! until the listener closes it.
+//! A client may half-close its connection right after a request and still gets the response. If it closes later, it has
+//! given up, and its call is cancelled. An idle connection stays open until the listener closes it.
 
 mod head;
 mod input;
@@ -40,6 +40,9 @@ use crate::{Body, BoxError, rewind::Rewind};
 /// How long a response may take after the client has half-closed the connection. The client may be gone, and only
 /// sending a response would show this.
 const HALF_CLOSED: Duration = Duration::from_secs(10);
+/// How soon after its request a client must close its side for that to count as a half-close. A later close cancels the
+/// call, so that no lock goes to a client that has stopped waiting for it.
+const HALF_CLOSE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Unread bytes of a body that are read and dropped, so that the connection can serve another request.
 const UNWANTED_MAX: usize = 256 << 10;
 /// How long a client may take to send such a rest, or to read the last response before the connection is closed.
@@ -209,6 +212,8 @@ struct BodyReader<S> {
     is_expecting: bool,
     /// True if the handler has begun to read the body.
     is_wanted: bool,
+    /// When the connection first saw that the request is complete.
+    completed_at: Option<Instant>,
 }
 
 /// An event that the connection must handle while a response is being made.
@@ -217,11 +222,13 @@ enum ExchangeEvent {
     Continue,
     /// The client has half-closed the connection, or is gone.
     HalfClosed,
+    /// The client has stopped waiting.
+    Closed,
 }
 
 impl<S: AsyncRead + Unpin> OpenExchange<S> {
     fn new(input: Input<S>, is_expecting: bool) -> OpenExchange<S> {
-        let reading = BodyReader { input, is_expecting, is_wanted: false };
+        let reading = BodyReader { input, is_expecting, is_wanted: false, completed_at: None };
         OpenExchange { reading: Mutex::new(Some(reading)), connection: AtomicWaker::new() }
     }
 
@@ -236,14 +243,20 @@ impl<S: AsyncRead + Unpin> OpenExchange<S> {
     fn poll_event(&self, cx: &mut Context<'_>) -> Poll<io::Result<ExchangeEvent>> {
         self.connection.register(cx.waker());
         let mut reading = self.reading.lock();
-        let Some(BodyReader { input, is_expecting, is_wanted }) = reading.as_mut() else { return Poll::Pending };
+        let Some(BodyReader { input, is_expecting, is_wanted, completed_at }) = reading.as_mut() else {
+            return Poll::Pending;
+        };
         if *is_wanted && std::mem::take(is_expecting) {
             return Poll::Ready(Ok(ExchangeEvent::Continue));
         }
         if !input.is_over() {
             return Poll::Pending;
         }
-        input.poll_end(cx).map_ok(|()| ExchangeEvent::HalfClosed)
+        let completed_at = completed_at.get_or_insert_with(Instant::now);
+        input.poll_end(cx).map_ok(|()| match completed_at.elapsed() <= HALF_CLOSE_DELAY_MAX {
+            true => ExchangeEvent::HalfClosed,
+            false => ExchangeEvent::Closed,
+        })
     }
 }
 
@@ -256,7 +269,7 @@ impl<S: AsyncRead + Unpin> http_body::Body for UnreadBody<S> {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let mut reading = self.0.reading.lock();
-        let Some(BodyReader { input, is_expecting, is_wanted }) = reading.as_mut() else {
+        let Some(BodyReader { input, is_expecting, is_wanted, .. }) = reading.as_mut() else {
             return Poll::Ready(Some(Err("the request was answered before its body was read".into())));
         };
         if *is_expecting && !std::mem::replace(is_wanted, true) {
@@ -300,11 +313,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ResponseWait<'_, S> {
                 event = std::future::poll_fn(|cx| self.exchange.poll_event(cx)), if until.is_none() => match event? {
                     ExchangeEvent::Continue => self.output.send_continue().await?,
                     ExchangeEvent::HalfClosed => self.half_closed_until = Some(Instant::now() + HALF_CLOSED),
+                    ExchangeEvent::Closed => break,
                 },
-                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection"));
-                }
+                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => break,
             }
         }
+        Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the client closed the connection"))
     }
 }

@@ -87,6 +87,33 @@ async fn a_client_that_half_closes_gets_its_response() {
         assert_eq!(said_to(request).await, "HTTP/1.1 200 OK\ncontent-length: 0\n\n", "{request}");
     }
     // The server does not wait for ever, because the client may be gone.
+    let began = Instant::now();
+    assert_eq!(said_to("GET /never HTTP/1.1\r\n\r\n").await, "");
+    assert_eq!(began.elapsed().as_secs(), HALF_CLOSED.as_secs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_half_closes_after_a_slow_body_gets_its_response() {
+    let (client, server) = duplex(1 << 10);
+    let slow = async |request: Request<Body>| {
+        let body = request.into_body().collect().await.unwrap().to_bytes();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Response::new(Body::full(body))
+    };
+    let send = async |mut client: DuplexStream| {
+        client.write_all(b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\nh").await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        client.write_all(b"i").await.unwrap();
+        client.shutdown().await.unwrap();
+        until(&mut client, "\r\n\r\nhi").await
+    };
+    let leaving = Notify::new();
+    let (served, _) = tokio::join!(serve(server, b"", WAIT_MAX, &leaving, slow), send(client));
+    served.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_is_cancelled_as_soon_as_its_client_gives_up() {
     for path in ["/never", "/endless"] {
         let (mut client, serving, _leaving) = connect();
         client.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
@@ -95,7 +122,7 @@ async fn a_client_that_half_closes_gets_its_response() {
         drop(client);
         let began = Instant::now();
         serving.await.unwrap().unwrap_err();
-        assert!(began.elapsed() <= HALF_CLOSED);
+        assert_eq!(began.elapsed(), Duration::ZERO);
     }
 }
 
