@@ -1,7 +1,8 @@
 //! Shuts down the gateway without breaking open unary calls.
 //!
-//! This layer accepts no new calls, and lets unary calls finish. Streams have no end of their own, so the layer ends
-//! them, and their clients connect elsewhere. The listener tells clients to close their connections (GOAWAY).
+//! This layer accepts no new calls, and lets unary calls finish. Streams and waits for locks have no end of their own,
+//! so the layer ends them, and their clients connect elsewhere. The listener tells clients to close their connections
+//! (GOAWAY).
 
 use std::{
     pin::Pin,
@@ -15,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response};
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, future::BoxFuture};
 use http_body::{Frame, SizeHint};
 use tokio::{sync::watch, time};
 
@@ -27,6 +28,9 @@ use forebay_proto::methods::Shape;
 
 /// How often the shutdown checks whether calls are still open.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The time that a Lock or Campaign call has to finish. One that need not wait for other clients does so.
+const LOCK_GRACE: Duration = Duration::from_millis(250);
 
 /// Starts the shutdown. The layer and the gateway share it.
 #[derive(Clone, Debug)]
@@ -92,10 +96,14 @@ impl<S: Handler> Handler for DrainLayer<S> {
         if self.draining.is_closed.load(Ordering::SeqCst) {
             return Err(CallFailure::Draining);
         }
-        if call.method.shape == Shape::Unary {
+        let is_unary = call.method.shape == Shape::Unary;
+        if is_unary && !call.method.rpc.waits_for_clients() {
             return self.inner.handle(call).await;
         }
         let mut stop = self.draining.started();
+        if is_unary {
+            stop = stop.then(|()| time::sleep(LOCK_GRACE)).boxed();
+        }
         let response = tokio::select! {
             response = self.inner.handle(call) => response?,
             () = &mut stop => return Err(CallFailure::Stopped),

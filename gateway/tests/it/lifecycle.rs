@@ -247,6 +247,26 @@ async fn draining_finishes_calls_ends_streams_and_takes_nothing_new() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn draining_ends_a_wait_for_a_lock_and_finishes_a_lock_that_is_free() {
+    let setup = Setup::new(1).await;
+    let api = setup.gateway.api();
+    let lock = async |after_ms, action| {
+        sleep(Duration::from_millis(after_ms)).await;
+        setup.fakes[0].then(action);
+        call(&api, request("/v3lockpb.Lock/Lock", "")).await
+    };
+    let drain = async {
+        sleep(Duration::from_millis(20)).await;
+        setup.gateway.drain(Duration::from_secs(1)).await
+    };
+    let granted = FakeAction::Slow(Duration::from_millis(100), "granted");
+    let (waiting, free, has_ended) = tokio::join!(lock(0, FakeAction::Stall), lock(10, granted), drain);
+    assert_eq!(waiting.status(), (14, "etcdserver: server stopped".into()));
+    assert_eq!(free.messages, ["granted"]);
+    assert!(has_ended);
+}
+
+#[tokio::test(start_paused = true)]
 async fn draining_does_not_wait_for_ever() {
     let setup = Setup::new(1).await;
     setup.fakes[0].then(FakeAction::Stall);
