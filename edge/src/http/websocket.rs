@@ -4,7 +4,7 @@
 //! Web pages can use streams this way. They cannot set header fields, so the token may also come as a subprotocol or a
 //! cookie.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use ::http::{
     HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
@@ -19,7 +19,7 @@ use forebay_proto::json::Route;
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
@@ -41,6 +41,9 @@ const FORWARDED: [HeaderName; 4] = [ORIGIN, REFERER, HOST, USER_AGENT];
 
 /// The size of an idle connection's buffers. Larger messages use more memory while they are handled.
 const BUFFER_BYTES: usize = 4 << 10;
+
+/// How long a client may take to accept the Close frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns true if a request asks for an upgrade to a websocket.
 pub(super) fn is_upgrade(request: &Request) -> bool {
@@ -106,11 +109,11 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
         // holds.
         tokio::select! {
             () = receive(stream, values, one_value) => {}
-            () = memory.aborted() => {}
-            _ = answer(&shared, &path, call, &mut sink) => {
-                let _ = sink.close().await;
-            }
+            () = memory.aborted() => return,
+            _ = answer(&shared, &path, call, &mut sink) => {}
         }
+        // This also answers the client's Close frame. Without the answer, a browser reports an abnormal closure.
+        let _ = time::timeout(CLOSE_TIMEOUT, sink.close()).await;
     });
     Ok(response)
 }

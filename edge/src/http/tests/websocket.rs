@@ -62,6 +62,14 @@ async fn a_watch_takes_values_and_answers_lines() {
 }
 
 #[tokio::test]
+async fn a_close_frame_of_the_client_is_answered() {
+    let (front, _) = front();
+    let (mut socket, _) = open(&front, "/v3/watch", &[]).await.unwrap();
+    socket.close(None).await.unwrap();
+    assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))));
+}
+
+#[tokio::test]
 async fn a_unary_call_starts_when_its_value_has_arrived() {
     let (front, _) = front();
     let (mut socket, _) = open(&front, "/v3beta/kv/range", &[]).await.unwrap();
