@@ -8,17 +8,21 @@ use std::{
 use anyhow::Context as _;
 use forebay_edge::{Api, trace::TracedApi};
 use opentelemetry::{KeyValue, trace::TracerProvider as _};
-use opentelemetry_otlp::{SpanExporter as OtlpExporter, WithExportConfig as _};
+use opentelemetry_otlp::{SpanExporter as OtlpExporter, WithTonicConfig as _};
 use opentelemetry_sdk::{
     Resource,
     error::OTelSdkResult,
     trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter},
 };
+use tonic::transport::Endpoint;
 
 use crate::{flags::tracing::TracingFlags, version::FOREBAY_VERSION};
 
 /// How long a role waits at its end for the export of the last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the collector may take to answer.
+const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Traces the calls of a process. Does nothing if tracing is off.
 pub struct Traces(Option<SdkTracerProvider>);
@@ -27,7 +31,11 @@ impl Traces {
     /// Starts the export with these settings.
     pub fn start(flags: Option<&TracingFlags>) -> anyhow::Result<Traces> {
         let Some(flags) = flags else { return Ok(Traces(None)) };
-        let otlp = OtlpExporter::builder().with_tonic().with_endpoint(&flags.url);
+        let collector = Endpoint::from_shared(flags.url.clone()).context("--distributed-tracing-address")?;
+        // Pings find a connection whose collector has gone silent, so that the next export opens a new one.
+        let collector = collector.connect_timeout(COLLECTOR_TIMEOUT).timeout(COLLECTOR_TIMEOUT);
+        let collector = collector.http2_keep_alive_interval(COLLECTOR_TIMEOUT).keep_alive_timeout(COLLECTOR_TIMEOUT);
+        let otlp = OtlpExporter::builder().with_tonic().with_channel(collector.connect_lazy());
         let otlp = otlp.build().context("--distributed-tracing-address")?;
         let fraction = f64::from(flags.per_million) / 1_000_000.0;
         let mut resource = Resource::builder()

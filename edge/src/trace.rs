@@ -68,12 +68,7 @@ impl Span {
 
     /// Extends the span until the whole response was sent.
     pub fn until_end(self, response: Response) -> Response {
-        let mut ending = CallEnd { span: self, code: Code::Cancelled };
-        if let Some(code) = grpc::code(response.headers()) {
-            ending.code = code;
-            return response;
-        }
-        response.map(|inner| Body::new(TracedBody { inner, ending: Some(ending) }))
+        CallEnd::of(self).after(response)
     }
 }
 
@@ -133,7 +128,8 @@ impl Service for TracedApi {
             return self.api.call(request);
         }
         let answer = within(span.0.clone(), async move { self.api.call(request).await });
-        async move { span.until_end(answer.await) }.boxed()
+        let ending = CallEnd::of(span);
+        async move { ending.after(answer.await) }.boxed()
     }
 }
 
@@ -145,6 +141,21 @@ fn within<F: Future>(parent_context: TraceContext, future: F) -> impl Future<Out
 struct CallEnd {
     span: Span,
     code: Code,
+}
+
+impl CallEnd {
+    fn of(span: Span) -> CallEnd {
+        CallEnd { span, code: Code::Cancelled }
+    }
+
+    /// Ends the call when the whole response was sent.
+    fn after(mut self, response: Response) -> Response {
+        if let Some(code) = grpc::code(response.headers()) {
+            self.code = code;
+            return response;
+        }
+        response.map(|inner| Body::new(TracedBody { inner, ending: Some(self) }))
+    }
 }
 
 impl Drop for CallEnd {
@@ -333,13 +344,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_dropped_call_ends_its_span_as_cancelled() {
-        let (tracer, ended) = tracer(1.0);
-        let api = Api::new(TracedApi::new(Api::new(ServiceWithChildSpans::default()), tracer));
-        let request = ::http::Request::post("/etcdserverpb.KV/Put").body(Body::empty()).unwrap();
-        drop(api.call(request).await);
-        let spans = ended.0.lock().clone();
-        let call = spans.last().expect("it ended");
-        assert!(call.attributes.contains(&KeyValue::new("rpc.grpc.status_code", Code::Cancelled as i64)), "{call:?}");
+        for has_response in [false, true] {
+            let (tracer, ended) = tracer(1.0);
+            let api = TracedApi::new(Api::new(ServiceWithChildSpans::default()), tracer);
+            let response = api.call(::http::Request::post("/etcdserverpb.KV/Put").body(Body::empty()).unwrap());
+            match has_response {
+                true => drop(response.await),
+                false => drop(response),
+            }
+            let spans = ended.0.lock().clone();
+            let call = spans.last().expect("it ended");
+            assert!(
+                call.attributes.contains(&KeyValue::new("rpc.grpc.status_code", Code::Cancelled as i64)),
+                "{call:?}"
+            );
+        }
     }
 
     #[test]
