@@ -130,12 +130,12 @@ const OVERVIEW: Board = Board {
         Row {
             title: "Requests",
             panels: &[
-                stack("Calls", "reqps", &[q(
-                    "sum by (grpc_method) (rate(grpc_server_started_total{@}[$__rate_interval])) > 0", "{{grpc_method}}")],
-                    "Calls that began, by method. One method far above its usual rate is a client that misbehaves."),
+                lines("Calls", "reqps", &[q(
+                    "sum by (job, grpc_method) (rate(grpc_server_started_total{@}[$__rate_interval])) > 0", "{{job}} {{grpc_method}}")],
+                    "Calls that began, by job and method. A forwarded call counts at the gateway and at the member. One method far above its usual rate is a client that misbehaves."),
                 lines("Failed calls", "reqps", &[q(
-                    r#"sum by (grpc_method, grpc_code) (rate(grpc_server_handled_total{@,grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[$__rate_interval]))"#,
-                    "{{grpc_method}} {{grpc_code}}")],
+                    r#"sum by (job, grpc_method, grpc_code) (rate(grpc_server_handled_total{@,grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[$__rate_interval]))"#,
+                    "{{job}} {{grpc_method}} {{grpc_code}}")],
                     "Calls that ended in an error that is not the client's business. ResourceExhausted is a policy or a quota.").high(1.0, 10.0),
                 lines("99th percentile of unary calls", "s", &[q(
                     r#"histogram_quantile(0.99, sum by (le, grpc_method) (rate(grpc_server_handling_seconds_bucket{@,grpc_type="unary"}[$__rate_interval])))"#,
