@@ -18,6 +18,12 @@ use crate::{
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The client addresses of each member that the gateway may use. One that has never started has none.
+struct MemberAddresses {
+    voters: Vec<Vec<Address>>,
+    learners: Vec<Vec<Address>>,
+}
+
 /// Follows the member list until the future is dropped. Returns early if the list must not be followed.
 pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient) {
     let mut is_following = sync.is_explicit;
@@ -32,17 +38,19 @@ pub(crate) async fn run(sync: EndpointSync, pool: &Pool, client: &GatewayClient)
         let used: Vec<Address> = health.iter().map(|(address, _)| address.clone()).collect();
         let connected: Vec<Address> =
             health.into_iter().filter_map(|(address, health)| health.map(|_| address)).collect();
-        match current_voters(client, &used).await {
+        match current_members(client, &used).await {
             // The list came over a connection that was made since. Nothing is known about its endpoint yet.
             Ok(_) if !is_following && connected.is_empty() => {}
-            Ok(voters) if !is_following && !are_members(&connected, &voters) => {
+            Ok(MemberAddresses { voters, learners })
+                if !is_following && !are_members(&connected, &[&voters[..], &learners].concat()) =>
+            {
                 tracing::info!(
                     "the endpoints are not the members' advertised URLs, so the gateway does not follow the member \
                      list; --endpoints-auto-sync-interval=5s would follow it"
                 );
                 return;
             }
-            Ok(voters) => {
+            Ok(MemberAddresses { voters, .. }) => {
                 is_following = true;
                 let mut wanted = if sync.is_explicit { voters.concat() } else { one_of_each(&used, &voters) };
                 let mut seen = HashSet::new();
@@ -66,11 +74,11 @@ fn is_refusal(status: &Status) -> bool {
     [Error::UserEmpty, Error::PermissionDenied].iter().any(|error| error.message() == status.message())
 }
 
-/// Returns the voters. A quorum confirms the list only if it would change the endpoints, because a linearizable read
+/// Returns the members. A quorum confirms the list only if it would change the endpoints, because a linearizable read
 /// that begins just as the quorum is lost delays the reads of clients.
-async fn current_voters(client: &GatewayClient, used: &[Address]) -> Result<Vec<Vec<Address>>, Status> {
-    let local = voters(client, used, false).await?;
-    if covers_exactly(used, &local) { Ok(local) } else { voters(client, used, true).await }
+async fn current_members(client: &GatewayClient, used: &[Address]) -> Result<MemberAddresses, Status> {
+    let local = members(client, used, false).await?;
+    if covers_exactly(used, &local.voters) { Ok(local) } else { members(client, used, true).await }
 }
 
 /// Returns true if the endpoints lead to every voter that has an address, and to nothing else.
@@ -79,12 +87,14 @@ fn covers_exactly(used: &[Address], voters: &[Vec<Address>]) -> bool {
     are_members(used, voters) && voters.iter().all(is_covered)
 }
 
-/// The client addresses of each voter that the gateway may use. One that has never started has none.
-async fn voters(client: &GatewayClient, used: &[Address], linearizable: bool) -> Result<Vec<Vec<Address>>, Status> {
+async fn members(client: &GatewayClient, used: &[Address], linearizable: bool) -> Result<MemberAddresses, Status> {
     let listed: MemberListResponse = client.unary(MEMBER_LIST, &MemberListRequest { linearizable }, TIMEOUT).await?;
-    let voters = listed.members.iter().filter(|member| !member.is_learner);
     let usable = |url: &String| url.parse().ok().filter(|address| may_use(address, used));
-    Ok(voters.map(|member| member.client_ur_ls.iter().filter_map(usable).collect()).collect())
+    let addresses = |is_learner: bool| {
+        let members = listed.members.iter().filter(|member| member.is_learner == is_learner);
+        members.map(|member| member.client_ur_ls.iter().filter_map(usable).collect()).collect()
+    };
+    Ok(MemberAddresses { voters: addresses(false), learners: addresses(true) })
 }
 
 /// Returns false for a new Unix socket, because its member may be on another machine. Also returns false for an address
@@ -94,10 +104,10 @@ fn may_use(address: &Address, used: &[Address]) -> bool {
     used.contains(address) || address.socket.is_none() && keeps_tls
 }
 
-/// Returns true if each endpoint is the advertised address of exactly one voter. That is not so for a load balancer, or
-/// for another gateway, which lists its own address for all voters.
-fn are_members(connected: &[Address], voters: &[Vec<Address>]) -> bool {
-    connected.iter().all(|address| voters.iter().filter(|voter| voter.contains(address)).count() == 1)
+/// Returns true if each endpoint is the advertised address of exactly one member. That is not so for a load balancer, or
+/// for another gateway, which lists its own address for all members.
+fn are_members(connected: &[Address], members: &[Vec<Address>]) -> bool {
+    connected.iter().all(|address| members.iter().filter(|member| member.contains(address)).count() == 1)
 }
 
 /// One address of each voter: the one in use, or else one with the same scheme.

@@ -14,19 +14,20 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Starts a gateway with the endpoint `a`, whose cluster has members at these URLs. The endpoint restarts just when the
-/// gateway first asks for the member list. Returns the gateway's endpoints some intervals later.
-async fn endpoints_after_a_restart(urls: &[&str]) -> Vec<String> {
-    let member = |url: &&str| Member { client_ur_ls: vec![(*url).to_owned()], ..Member::default() };
-    let list = MemberListResponse { members: urls.iter().map(member).collect(), ..MemberListResponse::default() };
+/// Starts a gateway for a cluster with members at these URLs. The endpoint `a` restarts just when the gateway first asks
+/// for the member list. Returns the gateway's endpoints some intervals later.
+async fn endpoints_after_a_restart(endpoints: &str, voters: &[&str], learner: Option<&str>) -> Vec<String> {
+    let member = |url: &str, is_learner| Member { client_ur_ls: vec![url.to_owned()], is_learner, ..Member::default() };
+    let members = voters.iter().map(|url| member(url, false)).chain(learner.map(|url| member(url, true))).collect();
+    let list = MemberListResponse { members, ..MemberListResponse::default() };
     let list = &*String::from_utf8(list.encode_to_vec()).expect("short fields are ASCII").leak();
-    let fakes = [1, 2].map(FakeMember::new);
-    for fake in fakes.iter().cycle().take(100) {
+    let fakes = [1, 2, 3].map(FakeMember::new);
+    for fake in fakes.iter().cycle().take(150) {
         fake.then(FakeAction::Answer(list));
     }
     let endpoint_sync = Some(EndpointSync { interval: INTERVAL, is_explicit: false });
     let config = Config { endpoint_sync, ..Config::default() };
-    let (gateway, pool, _) = remote_gateway(&config, "a", 1, Arc::new(FakeConnector(fakes.to_vec())));
+    let (gateway, pool, _) = remote_gateway(&config, endpoints, 1, Arc::new(FakeConnector(fakes.to_vec())));
     let restart = async {
         sleep(INTERVAL - Duration::from_millis(100)).await;
         fakes[0].set_up(false);
@@ -43,11 +44,17 @@ async fn endpoints_after_a_restart(urls: &[&str]) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn a_load_balancer_that_restarts_is_not_bypassed() {
-    assert_eq!(endpoints_after_a_restart(&["http://b:2379"]).await, ["http://a:2379"]);
+    assert_eq!(endpoints_after_a_restart("a", &["http://b:2379"], None).await, ["http://a:2379"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_restarts_still_leads_to_the_others() {
     let members = ["http://a:2379", "http://b:2379"];
-    assert_eq!(endpoints_after_a_restart(&members).await, members);
+    assert_eq!(endpoints_after_a_restart("a", &members, None).await, members);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_among_the_endpoints_is_replaced_by_the_voters() {
+    let voters = ["http://a:2379", "http://c:2379"];
+    assert_eq!(endpoints_after_a_restart("a,b", &voters, Some("http://b:2379")).await, voters);
 }
