@@ -176,6 +176,11 @@ pub(crate) fn status_text(headers: &HeaderMap) -> String {
     Status::from_header_map(headers).map(|status| status.message().to_owned()).unwrap_or_default()
 }
 
+/// Returns whether a status is a learner's refusal of a call. Its code depends on the release of etcd.
+pub(crate) fn is_from_learner(headers: &HeaderMap) -> bool {
+    status_text(headers) == Error::NotSupportedForLearner.message()
+}
+
 /// Returns whether a status has etcd's text for an overloaded member.
 pub(crate) fn is_overload(headers: &HeaderMap) -> bool {
     status_text(headers) == Error::TooManyRequests.message()

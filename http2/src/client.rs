@@ -65,6 +65,8 @@ struct CallQueue {
     is_full: AtomicBool,
     /// True if the server's settings have arrived.
     has_begun: AtomicBool,
+    /// The number of reads from the socket that returned data.
+    reads: AtomicUsize,
     /// Wakes the task that waits in [`Sender::begun`] or [`Sender::closed`].
     on_change: AtomicWaker,
 }
@@ -113,6 +115,11 @@ impl Sender {
     /// Returns true if a new request would wait until another one ends.
     pub fn is_full(&self) -> bool {
         self.0.is_full.load(Ordering::Relaxed)
+    }
+
+    /// A number that changes whenever anything arrives from the server.
+    pub fn reads(&self) -> usize {
+        self.0.reads.load(Ordering::Relaxed)
     }
 
     /// Returns true if the connection accepts no more requests.
@@ -228,6 +235,7 @@ pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSe
         streams_max: AtomicUsize::new(wire.streams_max()),
         is_full: AtomicBool::new(false),
         has_begun: AtomicBool::new(false),
+        reads: AtomicUsize::new(0),
         on_change: AtomicWaker::new(),
     });
     let streams = Streams::new(CALLERS + 1);
@@ -465,7 +473,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if !made_progress && !self.wire.is_overfull() {
                 match self.wire.poll_read(cx)? {
                     Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-                    Poll::Ready(_) => made_progress = true,
+                    Poll::Ready(_) => {
+                        self.callers.reads.fetch_add(1, Ordering::Relaxed);
+                        made_progress = true;
+                    }
                     Poll::Pending => {}
                 }
             }

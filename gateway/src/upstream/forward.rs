@@ -93,7 +93,7 @@ impl Pool {
         let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
         let read = if self.may_hedge(method) { upload.take_whole() } else { None };
         upload.rewind();
-        let mut tried = TriedEndpoints::default();
+        let (mut tried, mut learners) = (TriedEndpoints::default(), TriedEndpoints::default());
         let mut waiting_since = None;
         let mut failure = None;
         loop {
@@ -111,9 +111,9 @@ impl Pool {
                     if Instant::now() >= until {
                         return Err(failure.unwrap_or_else(|| self.never_sent(method, reason)));
                     }
-                    let waits = reason == NoConnection::Endpoint && tried == TriedEndpoints::default();
+                    let waits = reason == NoConnection::Endpoint && tried == learners;
                     pool.changed(until, if waits { pool.hold } else { ROUND_PAUSE }).await;
-                    tried = TriedEndpoints::default();
+                    tried = learners;
                     continue;
                 }
             };
@@ -159,6 +159,14 @@ impl Pool {
                         endpoint.liveness.avoid(OVERLOADED_FOR);
                     }
                     pool.metrics.retried("overloaded");
+                }
+                ExchangeError::Learner(refusal) => {
+                    tried.add(&endpoint);
+                    learners.add(&endpoint);
+                    if learners.has_all(&pool.endpoints.load()) || !upload.rewind() {
+                        return Ok(refusal);
+                    }
+                    pool.metrics.retried("refused");
                 }
                 ExchangeError::Lost(error) => {
                     tried.add(&endpoint);

@@ -94,8 +94,8 @@ struct Inner {
     shut: AtomicBool,
     /// Maximum number of open streams on each connection.
     streams_max: AtomicU32,
-    /// Changed to stop all responses on the connections that are open, pings included.
-    frozen: watch::Sender<()>,
+    /// Changed to stop all responses on open connections, pings included. The value is the number of the oldest one.
+    frozen: watch::Sender<usize>,
     /// How long the member takes to answer a leader check.
     check_delay: Mutex<Duration>,
     acts: Mutex<VecDeque<FakeAction>>,
@@ -121,7 +121,7 @@ impl FakeMember {
             mute: AtomicBool::new(false),
             shut: AtomicBool::new(false),
             streams_max: AtomicU32::new(STREAMS_MAX),
-            frozen: watch::Sender::new(()),
+            frozen: watch::Sender::new(0),
             check_delay: Mutex::default(),
             acts: Mutex::default(),
             seen: Mutex::default(),
@@ -169,7 +169,12 @@ impl FakeMember {
 
     /// Stops all responses on the present connections, for good. New connections are served.
     pub(crate) fn freeze(&self) {
-        self.0.frozen.send_replace(());
+        self.0.frozen.send_replace(0);
+    }
+
+    /// Stops all responses on the newest connection, as if a load balancer had sent only that one to a frozen member.
+    pub(crate) fn freeze_newest_connection(&self) {
+        self.0.frozen.send_replace(self.connections() - 1);
     }
 
     pub(crate) fn set_check_delay(&self, delay: Duration) {
@@ -209,7 +214,7 @@ impl FakeMember {
         if !self.0.up.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        self.0.connections.fetch_add(1, Ordering::SeqCst);
+        let number = self.0.connections.fetch_add(1, Ordering::SeqCst);
         let (near, far) = tokio::io::duplex(1 << 20);
         let fake = self.clone();
         let mut cut = self.0.cut.subscribe();
@@ -217,14 +222,14 @@ impl FakeMember {
         tokio::spawn(async move {
             let _open = open;
             tokio::select! {
-                () = fake.serve(far) => {}
+                () = fake.serve(far, number) => {}
                 _ = cut.changed() => {}
             }
         });
         Ok(near)
     }
 
-    async fn serve(&self, io: DuplexStream) {
+    async fn serve(&self, io: DuplexStream, number: usize) {
         if self.0.shut.load(Ordering::SeqCst) {
             return;
         }
@@ -239,7 +244,9 @@ impl FakeMember {
         let mut frozen = self.0.frozen.subscribe();
         loop {
             tokio::select! {
-                _ = frozen.changed() => return std::future::pending().await,
+                _ = frozen.changed() => if number >= *frozen.borrow() {
+                    return std::future::pending().await;
+                },
                 () = drop_connection.notified() => return,
                 accepted = connection.accept() => {
                     let Some(Ok((request, respond))) = accepted else { return };

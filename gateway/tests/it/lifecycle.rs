@@ -133,6 +133,52 @@ async fn the_streams_of_clients_leave_a_frozen_member_and_only_that() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn streams_leave_a_frozen_connection_only_if_the_endpoint_answers_on_another() {
+    for is_whole_endpoint in [false, true] {
+        let setup = Setup::new(1).await;
+        let fake = &setup.fakes[0];
+        fake.then(FakeAction::Echo);
+        let (_writer, mut watch) = echoed_watch(&setup.gateway.api()).await;
+        sleep(Duration::from_secs(60)).await;
+        match is_whole_endpoint {
+            true => fake.freeze(),
+            false => fake.freeze_newest_connection(),
+        }
+        let ended = timeout(Duration::from_secs(3), watch.next()).await;
+        assert_eq!(ended.is_ok(), !is_whole_endpoint);
+        if !is_whole_endpoint {
+            assert_eq!(watch.status().0, 14);
+            fake.then(FakeAction::Echo);
+            echoed_watch(&setup.gateway.api()).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_a_learner_refuses_waits_for_a_voter() {
+    let refusal = || FakeAction::Status(9, "etcdserver: rpc not supported for learner");
+    for path in [PUT, RANGE] {
+        let setup = Setup::new(2).await;
+        let [voter, learner] = &setup.fakes[..] else { unreachable!() };
+        learner.set_status(|status| status.is_learner = true);
+        sleep(Duration::from_secs(6)).await;
+        voter.set_up(false);
+        sleep(Duration::from_millis(10)).await;
+        learner.then(refusal());
+        let restart = async {
+            sleep(Duration::from_secs(1)).await;
+            voter.set_up(true);
+        };
+        let api = setup.gateway.api();
+        let (answer, ()) = tokio::join!(call(&api, request(path, "r")), restart);
+        assert_eq!((answer.status().0, learner.received().len(), voter.received().len()), (0, 1, 1), "{path}");
+    }
+    let only_learner = Setup::new(1).await;
+    only_learner.fakes[0].then(refusal());
+    assert_eq!(call(&only_learner.gateway.api(), request(PUT, "p")).await.status().0, 9);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_idle_connection_stays_open() {
     let setup = Setup::new(1).await;
     sleep(Duration::from_secs(600)).await;

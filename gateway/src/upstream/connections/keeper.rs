@@ -13,6 +13,7 @@ use super::{
     ConnectionSet,
     connect_error::ConnectError,
     connection::{Connection, ConnectionDriver},
+    frozen::wait_until_frozen,
     lifecycle::{
         ConnectionId, ConnectionLifecycle, ConnectionLimits, ConnectionPhase, ConnectionPurpose, LifecycleAction,
     },
@@ -199,6 +200,7 @@ impl ConnectionTask {
                 tokio::select! {
                     () = self.serve(&connection, driving) => {}
                     () = connection.host.gone.notified() => {}
+                    () = wait_until_frozen(&connection) => {}
                 }
                 connection.retire();
                 (connection.has_served(), None)

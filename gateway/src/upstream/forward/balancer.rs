@@ -36,6 +36,10 @@ impl TriedEndpoints {
         self.0 & (1 << endpoint.index) != 0
     }
 
+    pub(super) fn has_all(self, endpoints: &[Arc<Endpoint>]) -> bool {
+        endpoints.iter().all(|endpoint| self.has(endpoint))
+    }
+
     /// Adds all endpoints but the one that answered last. If all members seem silent, the gateway or its network has
     /// probably paused, and that must not send calls to a member which has been gone for long.
     fn with_all_but_the_last_heard(mut self, endpoints: &[Arc<Endpoint>]) -> TriedEndpoints {

@@ -5,6 +5,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use forebay_proto::methods::{Effect, Method, Scope};
 use futures::{FutureExt as _, future::BoxFuture};
 use http::request;
 use http_body::Frame;
-use tokio::time::Instant;
+use tokio::time::{self, Instant};
 use tonic::{Code, Status};
 
 use super::{receive_window::ReceiveWindow, request_head::outbound, unread_responses::UnreadResponse, upload::Upload};
@@ -35,6 +36,8 @@ pub(crate) enum ExchangeError {
     Refused,
     /// The member did not propose the write, because it has too much to apply. This is its response.
     Overloaded(Box<Response>),
+    /// The member is a learner, and does not serve this call. This is its response.
+    Learner(Box<Response>),
     /// The stream broke. The upstream may have carried out the call.
     Lost(BoxError),
     /// The call is over and is not sent again: the client's side ended it, or the response was an HTTP error.
@@ -46,7 +49,7 @@ impl ExchangeError {
     pub(crate) fn without_retry(self) -> Result<Box<Response>, CallFailure> {
         match self {
             ExchangeError::Unsent | ExchangeError::Refused => Err(CallFailure::Unreachable),
-            ExchangeError::Overloaded(refusal) => Ok(refusal),
+            ExchangeError::Overloaded(refusal) | ExchangeError::Learner(refusal) => Ok(refusal),
             ExchangeError::Lost(error) => Err(CallFailure::Broken(error)),
             ExchangeError::Ended(failure) => Err(failure),
         }
@@ -104,7 +107,7 @@ pub(crate) async fn exchange(
                 ExchangeError::Refused => metrics.refused.inc(),
                 ExchangeError::Lost(_) => metrics.broken.inc(),
                 ExchangeError::Unsent => metrics.unsent.inc(),
-                ExchangeError::Overloaded(_) | ExchangeError::Ended(_) => {}
+                ExchangeError::Overloaded(_) | ExchangeError::Learner(_) | ExchangeError::Ended(_) => {}
             }
             return Err((end, upload));
         }
@@ -119,6 +122,9 @@ pub(crate) async fn exchange(
     let code = grpc::code(&head.headers);
     if code == Some(Code::Unknown) && method.rpc.is_one_proposal() && response::is_overload(&head.headers) {
         return Err((ExchangeError::Overloaded(Response::from_parts(head, Body::empty()).into()), upload));
+    }
+    if code.is_some_and(|code| code != Code::Ok) && response::is_from_learner(&head.headers) {
+        return Err((ExchangeError::Learner(Response::from_parts(head, Body::empty()).into()), upload));
     }
     upload.settle();
     if code.is_none() && head.status != http::StatusCode::OK {
@@ -152,14 +158,19 @@ fn move_signal(
         return (method.effect == Effect::Stream).then(|| connection.endpoint.liveness.add_client_stream().boxed());
     };
     let (connection, is_cluster_scope) = (Arc::clone(connection), *scope == Scope::Cluster);
+    let grace = if method.is_keep_alive() { RENEWAL_GRACE } else { Duration::ZERO };
     let moved = async move {
         tokio::select! {
-            () = connection.retired() => {}
+            () = connection.retired().then(|()| time::sleep(grace)) => {}
             () = connection.endpoint.liveness.left(), if is_cluster_scope => {}
         }
     };
     Some(moved.boxed())
 }
+
+/// How long a stream of renewals stays on a retired connection, so that those under way get their responses. A load
+/// balancer may retire each connection after a few calls.
+const RENEWAL_GRACE: Duration = Duration::from_millis(250);
 
 /// Error text of a stream that has to be opened again elsewhere.
 const MOVED: &str = "the stream must move: its member is stopping, or another member is healthier";
