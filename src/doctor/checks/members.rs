@@ -39,9 +39,8 @@ struct DownMember {
     host: String,
 }
 
-/// Returns the voters that are down. Members report which peers they reach, and gateways which members. The
-/// longer list is used, because either may know members that the other does not.
-fn down_members(facts: &Facts, voters: usize) -> Vec<DownMember> {
+/// Returns the members that their peers do not reach.
+fn unreached_members(facts: &Facts) -> Vec<&Member> {
     let members: BTreeMap<u64, &Member> =
         facts.endpoints.iter().flat_map(|endpoint| &endpoint.members).map(|member| (member.id, member)).collect();
     let mut unreached: BTreeSet<u64> = facts.endpoints.iter().flat_map(Endpoint::unreached_peers).collect();
@@ -53,7 +52,13 @@ fn down_members(facts: &Facts, voters: usize) -> Vec<DownMember> {
     }
     unreached.retain(|id| !reached.contains(id) && statuses(facts).all(|(_, status)| status.member_id != *id));
     // etcd's metrics still have members that were removed, so only those in the list count.
-    let listed = unreached.iter().filter_map(|id| members.get(id)).filter(|member| !member.is_learner);
+    unreached.iter().filter_map(|id| members.get(id).copied()).collect()
+}
+
+/// Returns the voters that are down. Members report which peers they reach, and gateways which members. The
+/// longer list is used, because either may know members that the other does not.
+fn down_members(facts: &Facts, voters: usize) -> Vec<DownMember> {
+    let listed = unreached_members(facts).into_iter().filter(|member| !member.is_learner);
     let by_peers: Vec<DownMember> =
         listed.map(|member| DownMember { name: member.name.clone(), host: member.host.clone() }).collect();
     let (connected, lost) = upstream_urls(facts);
@@ -137,9 +142,12 @@ fn quorum(facts: &Facts) -> Option<Finding> {
             let id = *endpoint.unreached_peers().first()?;
             Some(format!("{} does not reach member {id:x}, which is down or was removed", endpoint.url))
         };
-        let next = facts.access.doctor_as_root(&all(facts));
+        let (next, status_table) = (facts.access.doctor_as_root(&all(facts)), ctl(facts, "endpoint status -w table"));
         return Some(match facts.endpoints.iter().find_map(unreached) {
             Some(evidence) => warn("members", evidence, next),
+            None if statuses(facts).next().is_some() && statuses(facts).all(|(_, status)| status.is_learner) => {
+                skip("members", "a learner does not show the list of members; add a voter to --endpoints", status_table)
+            }
             None => skip("members", "no endpoint shows the list of members", next),
         });
     };
@@ -168,6 +176,10 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         fail("members", format!("{} and {} list different members", list.url, other.url), next)
     } else if let Some(member) = unstarted {
         warn("members", format!("member {:x} was added and never started", member.id), next)
+    } else if let Some(learner) = unreached_members(facts).into_iter().find(|member| member.is_learner) {
+        let evidence =
+            format!("the learner {} is down; it cannot be promoted, and may keep another from joining", learner.name);
+        warn("members", evidence, on_host(&learner.host, SERVICES))
     } else if let Some(member) = silent.first().filter(|_| answered.len() > 1) {
         // etcd still counts a peer as active while that process is frozen.
         let evidence = format!("{} does not answer, although other voters do; it may hang", member.name);
@@ -176,7 +188,9 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         let evidence = format!("{voters} voters tolerate the loss of {tolerated}, no more than {} would", voters - 1);
         warn("members", evidence, next)
     } else {
-        pass("members", format!("{voters} voters tolerate the loss of {tolerated}{}", coverage(facts)))
+        let learners = list.members.iter().filter(|member| member.is_learner);
+        let learners: String = learners.map(|learner| format!("; {} is a learner", learner.name)).collect();
+        pass("members", format!("{voters} voters tolerate the loss of {tolerated}{}{learners}", coverage(facts)))
     })
 }
 

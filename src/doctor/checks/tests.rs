@@ -212,6 +212,27 @@ fn a_member_that_others_do_not_reach_is_down_unless_it_answers() {
 }
 
 #[test]
+fn a_learner_is_named_and_one_that_is_down_is_a_warning() {
+    let with_learner = |is_active: u8| {
+        found("members", |facts| {
+            facts.endpoints.truncate(1);
+            facts.endpoints[0].members.truncate(2);
+            facts.endpoints[0].members[1].is_learner = true;
+            let page = format!("etcd_network_active_peers{{Local=\"1\",Remote=\"2\"}} {is_active}\n");
+            facts.endpoints[0].page = Some(MetricsPage::parse(&page));
+        })
+    };
+    assert_eq!(with_learner(1), pass("members", "1 voters tolerate the loss of 0; m2 is a learner"));
+    let down = with_learner(0);
+    assert!(down.verdict == CheckStatus::Warn && down.evidence.starts_with("the learner m2 is down"), "{down:?}");
+    let at_learner = found("members", |facts| {
+        status(facts).is_learner = true;
+        facts.endpoints = vec![Endpoint { members: Vec::new(), ..facts.endpoints.remove(1) }];
+    });
+    assert!(at_learner.evidence.ends_with("add a voter to --endpoints"), "{at_learner:?}");
+}
+
+#[test]
 fn a_member_that_was_down_before_the_others_started_is_down() {
     let seen_by_m1 = |active: &[u64], leader: u64| {
         found("members", |facts| {
