@@ -408,8 +408,8 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             return;
         }
         if (now.term, now.leader) != (before.term, before.leader) {
-            // The current round was lost with the old leader or term.
-            self.reads.abandon_round();
+            // The open rounds were lost with the old leader or term.
+            self.reads.abandon_rounds();
         }
         if now.leader != 0 && now.leader != before.leader {
             self.metrics.leader_changes_seen.inc();

@@ -1,7 +1,8 @@
 //! Groups linearizable reads into rounds. One read index serves all reads of a round.
 //!
 //! A round serves only the reads that were waiting when it began. A later read may have to see a write that is newer
-//! than the read index of the round, so it waits for the next round. Only one round is in progress at a time.
+//! than the read index of the round, so it waits for the next round. The next round begins when the one before has
+//! ended, or is late.
 
 use std::{
     collections::VecDeque,
@@ -10,14 +11,15 @@ use std::{
 
 use super::mailbox::ReadWaiter;
 
-/// The time after which a round without a response is replaced by a new one. The request or the response may be lost,
-/// and a new round gets a new read index.
+/// The time after which a round without a response is followed by a new one, because the request or the response may be
+/// lost. The late round stays open, because a distant leader answers every round late.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct ReadIndexRounds {
     waiting: Vec<ReadWaiter>,
-    round: Option<Round>,
+    /// Rounds without a read index, in order. All but the last are late.
+    open: VecDeque<Round>,
     /// Rounds that have their read index, in order. They wait until that index is applied.
     confirmed: VecDeque<(u64, Vec<ReadWaiter>)>,
     /// The context of the next round. No other member uses the same contexts, and neither did this member before its
@@ -34,7 +36,7 @@ struct Round {
 
 impl ReadIndexRounds {
     pub(super) fn new(first_context: u64) -> Self {
-        Self { waiting: Vec::new(), round: None, confirmed: VecDeque::new(), next_context: first_context }
+        Self { waiting: Vec::new(), open: VecDeque::new(), confirmed: VecDeque::new(), next_context: first_context }
     }
 
     /// Adds reads to the next round.
@@ -44,7 +46,7 @@ impl ReadIndexRounds {
 
     /// The number of reads without a read index.
     pub(super) fn len(&self) -> usize {
-        self.waiting.len() + self.round.as_ref().map_or(0, |round| round.waiters.len())
+        self.waiting.len() + self.open.iter().map(|round| round.waiters.len()).sum::<usize>()
     }
 
     /// Removes reads whose clients no longer wait.
@@ -54,40 +56,36 @@ impl ReadIndexRounds {
 
     /// Returns true if reads are waiting and no round is in progress.
     pub(super) fn wants_round(&self) -> bool {
-        self.round.is_none() && !self.waiting.is_empty()
+        self.open.is_empty() && !self.waiting.is_empty()
     }
 
     /// Begins a round if reads are waiting and no other round is in progress. Returns the context for the request to
     /// raft.
     pub(super) fn begin(&mut self, now: Instant) -> Option<u64> {
-        if self.round.as_ref().is_some_and(|round| now >= round.began + RETRY_AFTER) {
-            self.abandon_round();
-        }
-        if self.round.is_some() || self.waiting.is_empty() {
+        if self.open.back().is_some_and(|round| now < round.began + RETRY_AFTER) {
             return None;
         }
         self.remove_cancelled();
-        if self.waiting.is_empty() {
+        // A round without reads of its own stays for the reads of earlier rounds.
+        while self.open.pop_front_if(|round| round.waiters.iter().all(ReadWaiter::is_gone)).is_some() {}
+        if self.waiting.is_empty() && self.open.is_empty() {
             return None;
         }
         let context = self.next_context;
         self.next_context += 1;
-        self.round = Some(Round { context, began: now, waiters: std::mem::take(&mut self.waiting) });
+        self.open.push_back(Round { context, began: now, waiters: std::mem::take(&mut self.waiting) });
         Some(context)
     }
 
-    /// Ends the current round, and moves its reads to the next one. Call this when the response can no longer come.
-    pub(super) fn abandon_round(&mut self) {
-        if let Some(round) = self.round.take() {
-            self.waiting.extend(round.waiters);
-        }
+    /// Ends the open rounds, and moves their reads to the next one. Call this when no response can come any more.
+    pub(super) fn abandon_rounds(&mut self) {
+        self.waiting.extend(self.open.drain(..).flat_map(|round| round.waiters));
     }
 
-    /// Records the read index for the round with this context. Responses for earlier rounds are ignored.
+    /// Records the read index for the round with this context. It also serves the reads of earlier rounds.
     pub(super) fn confirm(&mut self, context: u64, index: u64) {
-        if let Some(round) = self.round.take_if(|round| round.context == context) {
-            self.confirmed.push_back((index, round.waiters));
-        }
+        let Some(position) = self.open.iter().position(|round| round.context == context) else { return };
+        self.confirmed.extend(self.open.drain(..=position).map(|round| (index, round.waiters)));
     }
 
     /// Releases the reads whose index is applied.
@@ -139,12 +137,30 @@ mod tests {
         assert_eq!(reads.begin(began), Some(10));
         assert_eq!(reads.begin(began + RETRY_AFTER / 2), None);
         assert_eq!(reads.begin(began + RETRY_AFTER), Some(11));
-        reads.confirm(10, 3);
-        reads.answer(9);
-        assert!(answer.try_recv().is_err(), "the answer to the first question is stale");
         reads.confirm(11, 8);
+        reads.answer(7);
+        assert!(answer.try_recv().is_err(), "not applied yet");
         reads.answer(9);
         assert_eq!(answer.try_recv(), Ok(9));
+    }
+
+    #[test]
+    fn a_late_response_serves_the_reads_of_its_round_and_no_later_ones() {
+        let mut reads = ReadIndexRounds::new(10);
+        let ((early, mut early_answer), (late, mut late_answer)) = (read_waiter(), read_waiter());
+        let began = start();
+        for (waiter, after, context) in [(early, Duration::ZERO, 10), (late, RETRY_AFTER, 11)] {
+            reads.join([waiter].into_iter());
+            assert_eq!(reads.begin(began + after), Some(context));
+        }
+        reads.confirm(10, 3);
+        reads.answer(9);
+        assert_eq!(early_answer.try_recv(), Ok(9));
+        assert!(late_answer.try_recv().is_err(), "the index may be older than this read");
+        reads.abandon_rounds();
+        reads.confirm(11, 4);
+        reads.answer(9);
+        assert!(late_answer.try_recv().is_err(), "the round was abandoned");
     }
 
     #[test]
