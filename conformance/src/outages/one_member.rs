@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forebay_proto::etcdserverpb::WatchResponse;
-use futures::future::try_join_all;
+use forebay_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, WatchResponse, lease_client::LeaseClient};
+use futures::{future::try_join_all, stream};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Streaming};
 
@@ -25,6 +25,19 @@ async fn event_or_resumable_end(mut events: Streaming<WatchResponse>) -> anyhow:
         Ok(response) => ensure!(response.is_some_and(|response| !response.events.is_empty()), "it ends silently"),
         Err(status) => ensure!(status.code() == Code::Unavailable && status.message() != NO_LEADER.1, "{status}"),
     }
+    Ok(())
+}
+
+/// Freezes the leader just before a follower gets a renewal. The follower must ask the next leader.
+pub async fn renew_while_the_leader_is_frozen(kind: TargetKind) -> anyhow::Result<()> {
+    let mut cluster = start_cluster(kind, Outage::Frozen).await?;
+    let leader = cluster.leader().await?;
+    let mut leases = LeaseClient::new(cluster.members[(leader + 1) % 3].channel.clone());
+    leases.lease_grant(LeaseGrantRequest { id: 1, ttl: 60 }).await?;
+    fail(&mut cluster, &[leader], Outage::Frozen)?;
+    let mut responses = leases.lease_keep_alive(stream::iter([LeaseKeepAliveRequest { id: 1 }])).await?.into_inner();
+    let renewed = responses.message().await?.context("the stream has ended")?;
+    ensure!(renewed.ttl == 60, "{renewed:?}");
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use forebay_conformance::{
     outages::{
         Outage,
         membership::{beside_another_cluster, remove_the_leader, replace_a_follower},
-        one_member::fail_one_member,
+        one_member::{fail_one_member, renew_while_the_leader_is_frozen},
         quorum::{lose_quorum, read_without_a_quorum},
     },
     peers::Release,
@@ -30,6 +30,8 @@ tests! {
     Light the_leader_of_etcd_3_5_stops = leader_fails(TargetKind::Etcd(Release::V3_5), Outage::Stopping);
     Light the_leader_of_etcd_3_7_freezes = leader_fails(TargetKind::Etcd(Release::V3_7), Outage::Frozen);
     Light the_leader_of_ours_is_killed = leader_fails(TargetKind::Server, Outage::Killed);
+    Light a_renewal_at_a_follower_of_ours_reaches_the_next_leader =
+        run(TargetKind::Server, renew_while_the_leader_is_frozen);
     Light a_follower_of_ours_stops = follower_fails(TargetKind::Server, Outage::Stopping);
     Light the_gateways_own_reads_do_not_delay_the_error_of_a_get =
         run(TargetKind::Etcd(Release::V3_7), read_without_a_quorum);

@@ -106,7 +106,7 @@ impl Member {
 
     /// Sends a request to the leader, trying each of its peer URLs once.
     ///
-    /// Returns `None` if no URL answers or if this member is now the leader. The caller should then check again who
+    /// Returns `None` if no URL answers, or if another member is now the leader. The caller should then check again who
     /// leads. Fails if the deadline has passed.
     pub(crate) async fn ask_leader(
         &self,
@@ -124,7 +124,13 @@ impl Member {
             headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/protobuf"));
             headers.extend(token.map(|token| (http::header::AUTHORIZATION, token.clone())));
             let pending = self.0.peers.client().fetch(url, Method::POST, path, headers, Body::full(body.clone()), left);
-            match pending.await {
+            let answer = tokio::select! {
+                biased;
+                answer = pending => answer,
+                // A leader that is frozen or cut off neither answers nor closes its connection.
+                () = self.leader_replaced(leader) => return Ok(None),
+            };
+            match answer {
                 Ok(answer) => return Ok(Some(answer)),
                 Err(error) => tracing::debug!(url, path, %error, "failed to ask the leader"),
             }
@@ -141,6 +147,16 @@ impl Member {
         }
         tokio::time::sleep(FORWARD_PAUSE).await;
         Ok(None)
+    }
+
+    /// Waits until this member knows another leader.
+    async fn leader_replaced(&self, leader: u64) {
+        loop {
+            tokio::time::sleep(FORWARD_PAUSE).await;
+            if ![0, leader].contains(&self.raft_status().leader) {
+                return;
+            }
+        }
     }
 
     /// Proposes a membership change and waits until it is applied.
