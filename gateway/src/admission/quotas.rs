@@ -11,6 +11,7 @@ mod byte_counts;
 mod byte_quotas;
 mod counting;
 mod guard;
+mod guard_value;
 mod guarded_writes;
 mod object_quotas;
 mod object_sizes;

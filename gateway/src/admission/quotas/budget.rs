@@ -15,6 +15,8 @@ use forebay_proto::KeyRange;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::guard_value::GuardValue;
+
 /// The usage of a budget.
 #[derive(Clone, Debug)]
 pub(crate) struct BudgetUsage {
@@ -57,15 +59,14 @@ pub(super) struct ObjectBudget {
 pub(super) struct GuardState(Option<(GuardedCount, Instant)>);
 
 /// The state of a budget at one revision.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct GuardedCount {
     /// The mod revision of the guard; 0 if it was never written.
     pub(super) mod_revision: i64,
     /// The version of the guard.
     pub(super) version: i64,
-    /// The value of the guard; empty if it has none. Within an epoch, each version adds at most one object.
-    pub(super) epoch: Bytes,
-    /// The highest possible number of objects at that version.
+    pub(super) value: Option<GuardValue>,
+    /// The highest possible number of objects at that version and value.
     pub(super) objects: u64,
 }
 
@@ -82,24 +83,25 @@ impl GuardState {
         GuardState(Some((count, Instant::now())))
     }
 
-    pub(super) fn count(&self) -> &GuardedCount {
-        &self.0.as_ref().expect("invariant: a guarded write follows a count").0
+    pub(super) fn count(&self) -> GuardedCount {
+        self.0.expect("invariant: a guarded write follows a count").0
     }
 
     /// Returns true if this number of keys fits, by a fresh count that is later than `outdated`.
     pub(super) fn has_room(&self, keys: usize, limit: u64, outdated: Option<Instant>) -> bool {
-        self.0.as_ref().is_some_and(|(count, at)| {
-            count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX && Some(*at) > outdated
+        self.0.is_some_and(|(count, at)| {
+            count.objects + keys as u64 <= limit && at.elapsed() < COUNT_AGE_MAX && Some(at) > outdated
         })
     }
 
     /// Records a guarded write that creates at most this many objects. Returns the highest possible number of objects.
     ///
-    /// A write that creates one object and keeps the epoch may be recorded before it is sent: it adds as much to the
+    /// A write that creates one object and keeps the value may be recorded before it is sent: it adds as much to the
     /// version as to the objects, so later comparisons are right even if it fails.
-    pub(super) fn record_write(&mut self, epoch: Bytes, created: u64) -> u64 {
+    pub(super) fn record_write(&mut self, value: GuardValue, created: u64) -> u64 {
         let (count, _) = self.0.as_mut().expect("invariant: a guarded write follows a count");
-        *count = GuardedCount { version: count.version + 1, epoch, objects: count.objects + created, ..*count };
+        *count =
+            GuardedCount { version: count.version + 1, value: Some(value), objects: count.objects + created, ..*count };
         count.objects
     }
 }

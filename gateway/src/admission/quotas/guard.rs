@@ -1,10 +1,10 @@
 //! Wraps a write in a txn that fails if other writes may have used up the room in its budgets since they were counted.
 //!
-//! Each such txn puts the guard of each budget, so the guard's version counts them. Its value is the *epoch*. A write
-//! of one key keeps the epoch, and a write of more keys begins a new one. So while the epoch is the same, the version
-//! tells how many objects can have been created since the count, and the txn compares it with the room.
+//! Each such txn puts the guard of each budget, so the guard's version counts them. A write of several keys also adds
+//! the further keys to the [`GuardValue`]. Both tell how many objects can have been created since the count, and the txn
+//! compares them with the room.
 //!
-//! Gateways of earlier releases compare the mod revision and put an empty value. A guard without an epoch is therefore
+//! Gateways of earlier releases compare the mod revision and put an empty value. A guard without a value is therefore
 //! compared that way too. If a comparison fails, the txn returns the current state.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -22,7 +22,10 @@ use forebay_proto::{
 };
 use prost::{Message as _, encoding};
 
-use super::budget::{CountedBudget, GuardedCount, ObjectBudget};
+use super::{
+    budget::{CountedBudget, GuardedCount, ObjectBudget},
+    guard_value::GuardValue,
+};
 use crate::protobuf::{FieldValue, fields, next_field};
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -94,7 +97,12 @@ pub(super) fn ranges(response: TxnResponse) -> Option<Vec<RangeResponse>> {
 
 fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Option<GuardedCount> {
     let KeyValue { mod_revision, version, value, .. } = ranges.next()?.kvs.pop().unwrap_or_default();
-    Some(GuardedCount { mod_revision, version, epoch: value, objects: ranges.next()?.count.cast_unsigned() })
+    Some(GuardedCount {
+        mod_revision,
+        version,
+        value: GuardValue::parse(&value),
+        objects: ranges.next()?.count.cast_unsigned(),
+    })
 }
 
 /// What a write does with the guard of one budget.
@@ -103,37 +111,53 @@ pub(super) struct GuardUpdate<'a> {
     counted: GuardedCount,
     /// The objects that the write adds to the count, at most.
     pub(super) created: u64,
-    /// The epoch that the write puts.
-    pub(super) epoch: Bytes,
+    /// The guard's value after the write, if no other write has changed it.
+    pub(super) value: GuardValue,
 }
 
 impl<'a> GuardUpdate<'a> {
     /// The update for a write that puts `keys` keys in the budget, of which `created` are not in the count.
     pub(super) fn new(budget: &'a ObjectBudget, counted: GuardedCount, keys: usize, created: u64) -> GuardUpdate<'a> {
-        let epoch = match keys == 1 && !counted.epoch.is_empty() {
-            true => counted.epoch.clone(),
-            false => format!("{:016x}", rand::random::<u64>()).into(),
-        };
-        GuardUpdate { budget, counted, created, epoch }
+        let value = counted.value.map_or_else(GuardValue::of_new_epoch, |value| value.plus(keys as u64 - 1));
+        GuardUpdate { budget, counted, created, value }
+    }
+
+    fn keeps_value(&self) -> bool {
+        self.counted.value == Some(self.value)
     }
 
     /// Returns true if later writes can be sent before the outcome of this one is known.
     pub(super) fn allows_concurrency(&self) -> bool {
-        self.created == 1 && self.epoch == self.counted.epoch
+        self.created == 1 && self.keeps_value()
     }
 
     fn comparisons(&self) -> Vec<Compare> {
         let (guard, counted) = (&self.budget.guard, &self.counted);
-        if counted.epoch.is_empty() {
+        let Some(value) = counted.value else {
             let unchanged = TargetUnion::ModRevision(counted.mod_revision);
             return vec![compare(guard, CompareTarget::Mod, CompareResult::Equal, unchanged)];
-        }
+        };
         let room = self.budget.limit.saturating_sub(counted.objects + self.created);
-        let too_late = (counted.version + 1).saturating_add_unsigned(room);
+        let value_is = |result, operand| compare(guard, CompareTarget::Value, result, TargetUnion::Value(operand));
+        let versions_within = |room| {
+            let too_late = TargetUnion::Version((counted.version + 1).saturating_add_unsigned(room));
+            compare(guard, CompareTarget::Version, CompareResult::Less, too_late)
+        };
+        if !self.keeps_value() {
+            return vec![value_is(CompareResult::Equal, value.encode()), versions_within(room)];
+        }
+        // etcd cannot compare a sum, so the value and the version each get half of the room.
+        let (least, too_high) = (value.before_epoch(), value.plus(room / 2 + 1).encode());
         vec![
-            compare(guard, CompareTarget::Value, CompareResult::Equal, TargetUnion::Value(counted.epoch.clone())),
-            compare(guard, CompareTarget::Version, CompareResult::Less, TargetUnion::Version(too_late)),
+            value_is(CompareResult::Greater, least),
+            value_is(CompareResult::Less, too_high),
+            versions_within(room - room / 2),
         ]
+    }
+
+    fn put(&self) -> PutRequest {
+        let value = if self.keeps_value() { Bytes::new() } else { self.value.encode() };
+        PutRequest { key: self.budget.guard.clone(), value, ignore_value: self.keeps_value(), ..PutRequest::default() }
     }
 }
 
@@ -147,8 +171,7 @@ pub(super) fn wrap(method: &Method, message: &Bytes, updates: &[GuardUpdate<'_>]
     let mut guards = TxnRequest::default();
     for update in updates {
         guards.compare.extend(update.comparisons());
-        let put = PutRequest { key: update.budget.guard.clone(), value: update.epoch.clone(), ..PutRequest::default() };
-        guards.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
+        guards.success.push(RequestOp { request: Some(Request::RequestPut(update.put())) });
         guards.failure.extend(read_guard_ops(update.budget));
     }
     with_operation(&guards, method, message)
@@ -241,8 +264,11 @@ mod tests {
         let updates = [GuardUpdate::new(&budget, GuardedCount { mod_revision: 41, ..Default::default() }, 1, 1)];
         let frame = wrap(Method::find("/etcdserverpb.KV/Put"), &message, &updates);
         let txn = TxnRequest::decode(frame.slice(PREFIX..)).unwrap();
-        let guard =
-            PutRequest { key: "forebay/quota/small:/q/".into(), value: updates[0].epoch.clone(), ..Default::default() };
+        let guard = PutRequest {
+            key: "forebay/quota/small:/q/".into(),
+            value: updates[0].value.encode(),
+            ..Default::default()
+        };
         let puts = [put, guard].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
         assert_eq!(txn.success, puts);
         let [compare] = &txn.compare[..] else { panic!("{txn:?}") };

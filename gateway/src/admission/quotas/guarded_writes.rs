@@ -113,7 +113,7 @@ impl<S: Handler> QuotaLayer<S> {
             false => self.recount(locked, upstream, until).await?,
         };
         let updates = locked.iter().zip(created).map(|((demand, state), created)| {
-            GuardUpdate::new(&demand.budget, state.count().clone(), demand.keys.len(), created)
+            GuardUpdate::new(&demand.budget, state.count(), demand.keys.len(), created)
         });
         Ok(updates.collect())
     }
@@ -163,7 +163,7 @@ async fn wait_for_concurrent_writes(locked: &LockedBudgets<'_>, until: Instant) 
 
 fn record_write(locked: &mut LockedBudgets<'_>, updates: &[GuardUpdate<'_>]) {
     for ((_, state), update) in locked.iter_mut().zip(updates) {
-        update.budget.count(state.record_write(update.epoch.clone(), update.created));
+        update.budget.count(state.record_write(update.value, update.created));
     }
 }
 

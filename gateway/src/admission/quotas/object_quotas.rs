@@ -3,12 +3,13 @@
 //! Far from its limit, a quota only needs a count of the objects now and then. Near the limit, each write that may
 //! create an object is sent inside a txn with a guard ([`super::guard`]). A guard is a key of the gateway for one
 //! budget, which every such txn compares and writes. The upstream puts these txns in order, and each one succeeds only
-//! if those before it have left room. So writes through gateways meet the limit exactly. A crash leaves nothing to
+//! if those before it have left room. So guarded writes meet the limit exactly. A crash leaves nothing to
 //! repair, because the count is the number of keys. A write that cannot create an object needs no guard.
 //!
 //! A budget is near its limit when less than a tenth of the limit is free, or fewer than [`MARGIN`] objects. So a small
 //! budget is always near. Far from the limit, each gateway uses only a part of the room between two counts, so
-//! [`GATEWAYS_MAX`] of them cannot exceed it together. Writes that bypass the gateways are counted, but not limited.
+//! [`GATEWAYS_MAX`] of them cannot exceed it together, unless their writes are delayed until others have used up the
+//! margin. Writes that bypass the gateways are counted, but not limited.
 
 use std::sync::Arc;
 
@@ -123,7 +124,7 @@ impl<S: Handler> QuotaLayer<S> {
             return;
         }
         let Ok(found) = upstream.read_states(&[(&demand.budget, &demand.keys)]).await else { return };
-        let [CountedBudget { guarded_count, existing }] = &found[..] else { return };
+        let [CountedBudget { guarded_count, existing }] = found[..] else { return };
         let (created, limit) = (demand.keys.len() as u64 - existing, demand.budget.limit);
         demand.budget.count(guarded_count.objects);
         if created > 0 && guarded_count.objects + created > limit {

@@ -1,6 +1,6 @@
 //! Object quotas, against a store that evaluates txns.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Ordering, collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_edge::{Request, Response, Service, grpc};
@@ -48,6 +48,15 @@ struct Keys {
     jitter: Option<StdRng>,
 }
 
+fn is_result(compare: &Compare, order: Ordering) -> bool {
+    match compare.result() {
+        CompareResult::Equal => order.is_eq(),
+        CompareResult::Less => order.is_lt(),
+        CompareResult::Greater => order.is_gt(),
+        CompareResult::NotEqual => order.is_ne(),
+    }
+}
+
 impl Keys {
     fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { cluster_id: 1, revision: self.revision, ..Default::default() })
@@ -60,8 +69,8 @@ impl Keys {
 
     fn holds(&self, compare: &Compare) -> bool {
         if let Some(TargetUnion::Value(wanted)) = &compare.target_union {
-            assert_eq!((compare.target(), compare.result()), (CompareTarget::Value, CompareResult::Equal));
-            return self.values.get(&compare.key) == Some(wanted);
+            assert_eq!(compare.target(), CompareTarget::Value);
+            return self.values.get(&compare.key).is_some_and(|value| is_result(compare, value.cmp(wanted)));
         }
         let version = self.versions.get(&compare.key).copied().unwrap_or_default();
         let found = self.within(&compare.key, &compare.range_end);
@@ -73,12 +82,7 @@ impl Keys {
                 (CompareTarget::Version, Some(TargetUnion::Version(wanted))) => (version, *wanted),
                 other => panic!("{other:?}"),
             };
-            match compare.result() {
-                CompareResult::Equal => actual == wanted,
-                CompareResult::Less => actual < wanted,
-                CompareResult::Greater => actual > wanted,
-                other => panic!("{other:?}"),
-            }
+            is_result(compare, actual.cmp(&wanted))
         })
     }
 
@@ -86,7 +90,9 @@ impl Keys {
         let at = self.keys.entry(put.key.clone()).or_insert((revision, revision));
         at.1 = revision;
         *self.versions.entry(put.key.clone()).or_default() += 1;
-        self.values.insert(put.key.clone(), put.value.clone());
+        if !put.ignore_value {
+            self.values.insert(put.key.clone(), put.value.clone());
+        }
         self.revision = revision;
         PutResponse { header: self.header(), prev_kv: None }
     }
@@ -259,6 +265,26 @@ async fn creates_in_a_small_budget_do_not_wait_for_each_other() {
     assert!(join_all(creates).await.iter().all(|answer| answer.status().0 == 0));
     assert!(began.elapsed() < Duration::from_millis(30), "{:?}", began.elapsed());
     assert_eq!(store.0.lock().counted(), 900);
+}
+
+#[tokio::test(start_paused = true)]
+async fn txns_of_several_keys_at_another_gateway_do_not_delay_single_creates() {
+    let store = TxnStore::default();
+    let [ours, other] = [(); 2].map(|()| gateway(&store, objects(5000, "")));
+    let txns = async {
+        for number in 0.. {
+            call(&other.api(), request(TXN, puts_of(&[format!("/q/a{number}"), format!("/q/b{number}")]))).await;
+        }
+    };
+    let creates = async {
+        time::sleep(Duration::from_millis(20)).await;
+        let keys: Vec<String> = (0..500).map(|number| format!("/q/{number}")).collect();
+        time::timeout(Duration::from_millis(10), join_all(keys.iter().map(|key| kubernetes(&ours, key, 0)))).await
+    };
+    tokio::select! {
+        () = txns => unreachable!(),
+        answers = creates => assert!(answers.unwrap().iter().all(|answer| answer.status().0 == 0)),
+    }
 }
 
 /// A txn that puts these keys.
