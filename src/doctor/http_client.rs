@@ -162,6 +162,10 @@ async fn exchange_over<S: AsyncRead + AsyncWrite + Unpin>(
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
         Err(error) => return Err(error.into()),
     }
+    // An HTTP/2 server begins with a short SETTINGS frame.
+    if matches!(received[..], [0, 0, _, 4, 0, 0, 0, 0, 0, ..]) {
+        bail!("it speaks only HTTP/2, as some load balancers do; the doctor needs the address of a member or gateway");
+    }
     let text = String::from_utf8_lossy(&received);
     let (head, body) = text.split_once("\r\n\r\n").context("the response is not HTTP")?;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("the response is not HTTP")?;
@@ -173,6 +177,15 @@ mod tests {
     use forebay_edge::tls::{Protocol, ServerVerification};
 
     use super::*;
+
+    #[tokio::test]
+    async fn an_endpoint_that_speaks_only_http_2_is_named_as_such() {
+        let (near, mut far) = tokio::io::duplex(100);
+        far.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap();
+        far.shutdown().await.unwrap();
+        let error = exchange_over(near, "GET /health HTTP/1.0\r\n\r\n").await.unwrap_err();
+        assert!(error.to_string().starts_with("it speaks only HTTP/2"), "{error}");
+    }
 
     #[test]
     fn an_endpoint_is_a_url_or_a_host_and_a_port() {
