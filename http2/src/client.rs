@@ -67,6 +67,8 @@ struct CallQueue {
     has_begun: AtomicBool,
     /// The number of reads from the socket that returned data.
     reads: AtomicUsize,
+    /// See [`Sender::request_reply`].
+    wants_reply: AtomicBool,
     /// Wakes the task that waits in [`Sender::begun`] or [`Sender::closed`].
     on_change: AtomicWaker,
 }
@@ -120,6 +122,13 @@ impl Sender {
     /// A number that changes whenever anything arrives from the server.
     pub fn reads(&self) -> usize {
         self.0.reads.load(Ordering::Relaxed)
+    }
+
+    /// Makes a working server send something, which changes [`Sender::reads`]. This needs no free stream. It uses
+    /// empty settings, because gRPC servers end a connection that pings often.
+    pub fn request_reply(&self) {
+        self.0.wants_reply.store(true, Ordering::Relaxed);
+        self.0.slot.wake_by_ref();
     }
 
     /// Returns true if the connection accepts no more requests.
@@ -236,6 +245,7 @@ pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSe
         is_full: AtomicBool::new(false),
         has_begun: AtomicBool::new(false),
         reads: AtomicUsize::new(0),
+        wants_reply: AtomicBool::new(false),
         on_change: AtomicWaker::new(),
     });
     let streams = Streams::new(CALLERS + 1);
@@ -426,6 +436,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Does the pending work of a slot.
     fn poll_stream(&mut self, slot: usize) {
         if slot == CALLERS {
+            if self.callers.wants_reply.load(Ordering::Relaxed) {
+                self.callers.wants_reply.store(false, Ordering::Relaxed);
+                self.wire.write_empty_settings();
+            }
             return self.start_queued_calls();
         }
         let waker = self.ready_streams.waker(slot);

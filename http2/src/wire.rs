@@ -566,6 +566,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.write(PING, 0, 0, &PING_PAYLOAD);
     }
 
+    /// Sends settings that change nothing. The peer must acknowledge them.
+    pub(crate) fn write_empty_settings(&mut self) {
+        self.write(SETTINGS, 0, 0, &[]);
+    }
+
     /// Sends GOAWAY: no stream above `last` will be processed.
     pub(crate) fn go_away(&mut self, last: u32, ConnectionFault(reason, text): ConnectionFault) {
         let payload = [&last.to_be_bytes()[..], &reason.0.to_be_bytes(), text.as_bytes()].concat();

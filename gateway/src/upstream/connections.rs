@@ -5,16 +5,16 @@
 //! - `lifecycle` decides when connections are opened and closed, and `keeper` does that.
 //! - `connector` opens a socket. If that fails, `connect_error` explains why.
 //! - `host` is one IP address of an endpoint. `address_change` leaves it when the member has moved.
-//! - `frozen` finds a single connection that no longer answers.
+//! - `watchdog` replaces a single connection whose member is frozen or has no leader.
 
 pub(super) mod address_change;
 pub(super) mod connect_error;
 pub(super) mod connection;
 pub(super) mod connector;
-mod frozen;
 pub(super) mod host;
 pub(super) mod keeper;
 pub(super) mod lifecycle;
+mod watchdog;
 
 use std::sync::{
     Arc,
@@ -155,11 +155,6 @@ impl ConnectionSet {
     /// Returns whether short calls are sent on a connection.
     pub(super) fn is_regular(&self, connection: &Arc<Connection>) -> bool {
         self.regular.load().iter().any(|listed| Arc::ptr_eq(listed, connection))
-    }
-
-    /// Returns the connections for short calls.
-    fn regular(&self) -> Arc<Vec<Arc<Connection>>> {
-        self.regular.load_full()
     }
 
     /// Returns the connections that take new calls, the regular ones first.

@@ -14,8 +14,8 @@ use super::{
     },
     forward::{receive_window::WidenedWindows, unread_responses::UnreadResponses},
     health::{
-        EndpointHealth, EndpointRank, cluster_check::ClusterCheck, liveness::MemberLiveness, round_trip::RoundTrip,
-        state_log::LoggedStates,
+        EndpointHealth, EndpointRank, cluster_check::ClusterCheck, hidden_members::HiddenMembers,
+        liveness::MemberLiveness, round_trip::RoundTrip, state_log::LoggedStates,
     },
 };
 use crate::metrics::EndpointMetrics;
@@ -29,6 +29,7 @@ pub(super) struct Endpoint {
     pub(super) address: Address,
     pub(super) metrics: EndpointMetrics,
     pub(super) liveness: MemberLiveness,
+    pub(super) hidden_members: HiddenMembers,
     pub(super) round_trip: RoundTrip,
     pub(super) widened: WidenedWindows,
     pub(super) hosts: UpstreamHosts,
@@ -67,6 +68,7 @@ impl Endpoint {
             connections: ConnectionSet::new(metrics.connections.clone()),
             metrics,
             liveness: MemberLiveness::default(),
+            hidden_members: HiddenMembers::default(),
             round_trip: RoundTrip::default(),
             widened: WidenedWindows::default(),
             hosts: UpstreamHosts::default(),
@@ -168,15 +170,20 @@ impl Endpoint {
 
     /// Records the cluster of a new connection, and waits until it is decided which cluster is used.
     pub(super) async fn check_cluster(&self, health: &EndpointHealth) {
+        self.hidden_members.record_member(health.member_id);
         self.cluster.record(self.index, health.cluster_id);
         self.cluster.first_decision().await;
     }
 
     /// Records the result of a probe.
     pub(super) fn record_health(&self, health: EndpointHealth) {
+        self.hidden_members.record_member(health.member_id);
         self.cluster.record(self.index, health.cluster_id);
-        if health.rank == EndpointRank::Good {
-            self.connect_error.store(None);
+        match health.rank {
+            EndpointRank::Good => self.connect_error.store(None),
+            // The probe has met a bad member behind a load balancer, and others work.
+            EndpointRank::Leaderless | EndpointRank::Doubtful if self.hidden_members.any_has_leader() => return,
+            _ => {}
         }
         self.liveness.probed(&health);
         self.health.store(Arc::new(health));

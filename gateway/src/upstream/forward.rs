@@ -18,7 +18,7 @@ mod balancer;
 mod crash_guard;
 pub(super) mod direct_call;
 pub(super) mod exchange;
-mod hedging;
+pub(super) mod hedging;
 pub(super) mod receive_window;
 pub(super) mod removal;
 mod request_head;
@@ -119,7 +119,11 @@ impl Pool {
             };
             let (end, endpoint) = if let Some(message) = &read {
                 let read = HedgedRead { method, head: &head, message, deadline: call.deadline, start_index };
-                match pool.send_hedged(read, slot, tried).await {
+                let sent = match pool.endpoints.load().len() {
+                    1 => pool.send_repeated(read, slot, 0),
+                    _ => pool.send_hedged(read, slot, tried),
+                };
+                match sent.await {
                     Ok(response) => return Ok(response),
                     Err(broken) => broken,
                 }
@@ -185,7 +189,8 @@ impl Pool {
     fn may_hedge(&self, method: &Method) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
-        is_harmless && self.0.endpoints.load().len() > 1
+        let endpoints = self.0.endpoints.load();
+        is_harmless && (endpoints.len() > 1 || endpoints.iter().any(|only| only.hidden_members.are_several()))
     }
 
     /// Returns the error for a call that was never sent.

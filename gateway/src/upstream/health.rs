@@ -3,9 +3,11 @@
 //! - `probe` asks the endpoint every few seconds. `cluster_check` detects endpoints of another cluster.
 //! - `leader_check` detects unusable members between probes, and `liveness` records them. `stream_watchdog` ends the
 //!   streams at those members.
+//! - `hidden_members` detects an endpoint that leads to several members.
 //! - `state_log` limits the log lines about all this.
 
 pub(super) mod cluster_check;
+pub(super) mod hidden_members;
 pub(super) mod leader_check;
 pub(super) mod liveness;
 pub(super) mod probe;
@@ -54,10 +56,12 @@ pub struct EndpointHealth {
     pub status: Option<Arc<StatusResponse>>,
     /// The ID of the member's cluster; 0 if it is unknown.
     pub(super) cluster_id: u64,
+    /// The ID of the member; 0 if it is unknown.
+    pub(super) member_id: u64,
 }
 
 impl EndpointHealth {
     pub(super) fn of(rank: EndpointRank) -> EndpointHealth {
-        EndpointHealth { rank, status: None, cluster_id: 0 }
+        EndpointHealth { rank, status: None, cluster_id: 0, member_id: 0 }
     }
 }

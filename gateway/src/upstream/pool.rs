@@ -8,14 +8,19 @@ use std::{
 use arc_swap::ArcSwapOption;
 use forebay_proto::etcdserverpb::StatusResponse;
 use http::HeaderValue;
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+};
 
 use super::{
     Address, Connector, EndpointHealth,
     config::PoolConfig,
     endpoint::Endpoint,
     endpoint_list::{EndpointContext, EndpointList},
-    forward::{removal::LeaderTransfer, retry_budget::RetryBudget, unread_responses::UnreadResponses},
+    forward::{
+        hedging::REPEATED_MAX, removal::LeaderTransfer, retry_budget::RetryBudget, unread_responses::UnreadResponses,
+    },
 };
 use crate::{gateway_id::GatewayId, metrics::Metrics};
 
@@ -35,6 +40,8 @@ pub(super) struct PoolState {
     pub(super) chosen: AtomicUsize,
     pub(super) changed: watch::Sender<()>,
     pub(super) retry_budget: RetryBudget,
+    /// See [`REPEATED_MAX`].
+    pub(super) repeated_reads: Semaphore,
     pub(super) leader_transfer: LeaderTransfer,
     pub(super) metrics: Metrics,
     pub(super) hold: Duration,
@@ -75,6 +82,7 @@ impl Pool {
             chosen: AtomicUsize::new(0),
             changed,
             retry_budget: RetryBudget::default(),
+            repeated_reads: Semaphore::new(REPEATED_MAX),
             leader_transfer: LeaderTransfer::default(),
             metrics,
             hold,

@@ -12,6 +12,7 @@ mod forwarding;
 mod gateways;
 mod keep_alive;
 mod lifecycle;
+mod load_balancers;
 mod logins;
 mod mirror;
 mod real;

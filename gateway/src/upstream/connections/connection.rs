@@ -35,6 +35,7 @@ pub(crate) struct Connection {
     reserved: AtomicUsize,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
+    abandoned: watch::Sender<bool>,
 }
 
 impl Connection {
@@ -61,6 +62,7 @@ impl Connection {
             reserved: AtomicUsize::new(0),
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
+            abandoned: watch::Sender::new(false),
         };
         (Arc::new(connection), driver)
     }
@@ -77,6 +79,17 @@ impl Connection {
     pub(crate) async fn retired(&self) {
         // Waiting cannot fail, because the sender lives in `self`.
         let _ = self.retired.subscribe().wait_for(|retired| *retired).await;
+    }
+
+    /// Retires the connection, and ends the watch and keep-alive streams of clients on it.
+    pub(crate) fn abandon(&self) {
+        self.retire();
+        self.abandoned.send_replace(true);
+    }
+
+    /// Waits until the connection is abandoned.
+    pub(crate) async fn abandoned(&self) {
+        let _ = self.abandoned.subscribe().wait_for(|abandoned| *abandoned).await;
     }
 
     /// Records any response, also to a probe or a leader check.

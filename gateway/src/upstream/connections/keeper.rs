@@ -13,10 +13,10 @@ use super::{
     ConnectionSet,
     connect_error::ConnectError,
     connection::{Connection, ConnectionDriver},
-    frozen::wait_until_frozen,
     lifecycle::{
         ConnectionId, ConnectionLifecycle, ConnectionLimits, ConnectionPhase, ConnectionPurpose, LifecycleAction,
     },
+    watchdog::watch_over,
 };
 use crate::upstream::{
     Connector,
@@ -200,7 +200,7 @@ impl ConnectionTask {
                 tokio::select! {
                     () = self.serve(&connection, driving) => {}
                     () = connection.host.gone.notified() => {}
-                    () = wait_until_frozen(&connection) => {}
+                    () = watch_over(&connection) => {}
                 }
                 connection.retire();
                 (connection.has_served(), None)

@@ -31,6 +31,9 @@ const PARALLEL_ATTEMPTS_MAX: usize = 4;
 /// earlier attempts wait for their timeouts.
 const ATTEMPTS_MAX: usize = 12;
 
+/// How long a draining connection keeps its place if calls need it for a new connection.
+const DRAINING_MIN: Duration = Duration::from_secs(60);
+
 /// Number of a connection. An endpoint never uses a number twice.
 pub(crate) type ConnectionId = u64;
 
@@ -199,8 +202,12 @@ impl ConnectionLifecycle {
     /// Returns what to do now. Call this again after doing it, and after each report.
     pub(crate) fn next(&mut self, now: Instant, rng: &mut impl Rng) -> LifecycleAction {
         let late = |connection: &&TrackedConnection| self.deadline(connection).is_some_and(|deadline| deadline <= now);
-        if let Some(&TrackedConnection { id, phase, .. }) =
-            self.connections.iter().find(late).or_else(|| self.draining_at_stopping_endpoint())
+        if let Some(&TrackedConnection { id, phase, .. }) = self
+            .connections
+            .iter()
+            .find(late)
+            .or_else(|| self.draining_at_stopping_endpoint())
+            .or_else(|| self.draining_in_the_way(now))
         {
             self.ended(id, false, now, rng);
             return LifecycleAction::Abandon(id, phase);
@@ -237,15 +244,7 @@ impl ConnectionLifecycle {
 
     /// Returns when the next attempt begins; `None` if none is needed or too many are under way.
     fn due(&self, now: Instant) -> Option<Instant> {
-        let is_additional = |connection: &&TrackedConnection| {
-            matches!(
-                connection.phase,
-                ConnectionPhase::Ready(ConnectionPurpose::Additional)
-                    | ConnectionPhase::Draining(ConnectionPurpose::Additional)
-            )
-        };
-        let room = self.bounds.additional_max.saturating_sub(self.connections.iter().filter(is_additional).count());
-        let missing = self.lacks_regular() + self.wanted.min(room);
+        let missing = self.lacks_regular() + self.wanted.min(self.room_for_additional());
         let opening = || self.connections.iter().filter(|connection| connection.is_opening());
         if missing == 0 || opening().count() >= ATTEMPTS_MAX {
             return None;
@@ -266,6 +265,17 @@ impl ConnectionLifecycle {
             ConnectionPhase::Handshaking => Some(connection.since + self.bounds.handshake_timeout),
             _ => None,
         }
+    }
+
+    fn room_for_additional(&self) -> usize {
+        let is_additional = |connection: &&TrackedConnection| {
+            matches!(
+                connection.phase,
+                ConnectionPhase::Ready(ConnectionPurpose::Additional)
+                    | ConnectionPhase::Draining(ConnectionPurpose::Additional)
+            )
+        };
+        self.bounds.additional_max.saturating_sub(self.connections.iter().filter(is_additional).count())
     }
 
     fn lacks_regular(&self) -> usize {
@@ -300,6 +310,20 @@ impl ConnectionLifecycle {
             return None;
         }
         self.connections.iter().find(is_draining)
+    }
+
+    /// Finds the oldest draining connection, if calls wait for a new one and there is no room for it.
+    ///
+    /// A load balancer may retire a connection every hour, and a single watch keeps each of them open.
+    fn draining_in_the_way(&self, now: Instant) -> Option<&TrackedConnection> {
+        if self.wanted == 0 || self.room_for_additional() > 0 {
+            return None;
+        }
+        let is_old = |connection: &&TrackedConnection| {
+            connection.phase == ConnectionPhase::Draining(ConnectionPurpose::Additional)
+                && now - connection.since >= DRAINING_MIN
+        };
+        self.connections.iter().find(is_old)
     }
 
     /// Handles a ready connection that has ended or takes no new calls.

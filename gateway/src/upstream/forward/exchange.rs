@@ -155,7 +155,16 @@ fn move_signal(
     own: Option<&OwnStream>,
 ) -> Option<BoxFuture<'static, ()>> {
     let Some(OwnStream(scope)) = own else {
-        return (method.effect == Effect::Stream).then(|| connection.endpoint.liveness.add_client_stream().boxed());
+        return (method.effect == Effect::Stream).then(|| {
+            let (moved, connection) = (connection.endpoint.liveness.add_client_stream(), Arc::clone(connection));
+            let either = async move {
+                tokio::select! {
+                    () = moved => {}
+                    () = connection.abandoned() => {}
+                }
+            };
+            either.boxed()
+        });
     };
     let (connection, is_cluster_scope) = (Arc::clone(connection), *scope == Scope::Cluster);
     let grace = if method.is_keep_alive() { RENEWAL_GRACE } else { Duration::ZERO };

@@ -1,4 +1,6 @@
 //! Sends a read to a second member as well, if the first one is of no use or takes too long.
+//!
+//! Behind a load balancer, the gateway cannot choose the member. It sends the read to the same endpoint again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,6 +39,9 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const LATE: Duration = Duration::from_millis(300);
 /// Maximum number of keys that a small read asks for.
 const SMALL_MAX: i64 = 100;
+/// Maximum number of reads under way that repeat another one at a load balancer. If all its members are slow, they only
+/// add load.
+pub(crate) const REPEATED_MAX: usize = 64;
 
 /// A read that can be sent to several members, because it changes nothing and its request is completely buffered.
 #[derive(Clone, Copy)]
@@ -53,16 +58,31 @@ impl HedgedRead<'_> {
     /// Returns whether the read costs another member very little. A large read may be late only because its member is
     /// still working on it.
     fn is_small(&self) -> bool {
+        self.is_no_range_or(|range| {
+            range.range_end.is_empty() || range.count_only || (1..=SMALL_MAX).contains(&range.limit)
+        })
+    }
+
+    fn is_no_range_or(&self, condition: impl FnOnce(RangeRequest) -> bool) -> bool {
         let message = self.message.get(grpc::PREFIX..).unwrap_or_default();
-        self.method.rpc != Rpc::Range
-            || RangeRequest::decode(message).is_ok_and(|range| {
-                range.range_end.is_empty() || range.count_only || (1..=SMALL_MAX).contains(&range.limit)
-            })
+        self.method.rpc != Rpc::Range || RangeRequest::decode(message).is_ok_and(condition)
     }
 }
 
 /// The response to a read, or the error and the endpoint that failed.
 type HedgedReadResult = Result<Box<Response>, (ExchangeError, Arc<Endpoint>)>;
+
+/// Returns the first response, or the last error.
+async fn first_response(
+    first: impl Future<Output = HedgedReadResult> + Unpin,
+    second: BoxFuture<'_, HedgedReadResult>,
+) -> HedgedReadResult {
+    match future::select(first, second).await {
+        Either::Left((Err(_), second)) => second.await,
+        Either::Right((Err(_), first)) => first.await,
+        Either::Left((answered, _)) | Either::Right((answered, _)) => answered,
+    }
+}
 
 impl PoolState {
     /// Sends a read to a member, and also to another one if the first is slow or of no use. If all of them fail,
@@ -83,11 +103,35 @@ impl PoolState {
                 other = self.wait_for_hedge(&endpoint, read, tried) => other,
             };
             self.metrics.retried("silent");
-            match future::select(first, self.send_hedged(read, other, tried)).await {
-                Either::Left((Err(_), second)) => second.await,
-                Either::Right((Err(_), first)) => first.await,
-                Either::Left((answered, _)) | Either::Right((answered, _)) => answered,
-            }
+            first_response(first, self.send_hedged(read, other, tried)).await
+        }
+        .boxed()
+    }
+
+    /// Sends a read to a load balancer. While a read of one key is late, it is sent again, after longer and longer
+    /// pauses. `repeats` is how often that was done.
+    pub(super) fn send_repeated<'a>(
+        &'a self,
+        read: HedgedRead<'a>,
+        slot: ConnectionSlot,
+        repeats: u32,
+    ) -> BoxFuture<'a, HedgedReadResult> {
+        async move {
+            let endpoint = Arc::clone(&slot.connection.endpoint);
+            let mut first = std::pin::pin!(self.send(read, slot));
+            let repeat = async {
+                time::sleep(endpoint.round_trip.extend(CHECK_INTERVAL * 2_u32.pow(repeats))).await;
+                let is_cheap = read.is_no_range_or(|range| range.range_end.is_empty());
+                let permit = is_cheap.then(|| self.repeated_reads.acquire())?.await;
+                Some((permit, endpoint.connections.pick()?))
+            };
+            let (_permit, again) = tokio::select! {
+                biased;
+                answered = &mut first => return answered,
+                Some(repeat) = repeat => repeat,
+            };
+            self.metrics.retried("silent");
+            first_response(first, self.send_repeated(read, again, repeats + 1)).await
         }
         .boxed()
     }

@@ -96,6 +96,20 @@ pub(crate) async fn read_report(result: Result<Box<Response>, CallFailure>) -> L
     }
 }
 
+/// Returns the report of the member behind one connection, if it can be asked and answers in time.
+pub(crate) async fn connection_report(connection: &Arc<Connection>) -> LeaderReport {
+    if connection.sender.is_full() || connection.sender.is_closed() {
+        return LeaderReport::Unknown;
+    }
+    let slot = ConnectionSlot { connection: Arc::clone(connection), permit: None };
+    let check = async { read_report(send(slot, *leader_check()).await).await };
+    let report = time::timeout(connection.endpoint.round_trip.extend(SILENCE_MAX), check).await;
+    if report == Ok(LeaderReport::HasLeader) {
+        connection.endpoint.hidden_members.record_leader();
+    }
+    report.unwrap_or(LeaderReport::Unknown)
+}
+
 /// Sends a leader check on this connection, and returns when it has a response or has failed.
 pub(crate) async fn wait_for_any_response(connection: &Arc<Connection>) {
     let _ = send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *leader_check()).await;

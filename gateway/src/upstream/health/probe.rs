@@ -10,8 +10,8 @@ use forebay_edge::{Body, Response, grpc};
 use forebay_proto::{
     Error,
     etcdserverpb::{
-        RangeRequest, RangeResponse, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        RangeRequest, RangeResponse, ResponseHeader, StatusRequest, StatusResponse, WatchCreateRequest, WatchRequest,
+        WatchResponse, watch_request::RequestUnion,
     },
     methods::{HEALTH_CHECK, Method, RANGE, STATUS, WATCH},
 };
@@ -74,16 +74,16 @@ pub(crate) async fn probe(connection: &Arc<Connection>, via: &http::HeaderValue)
                 (false, 0) => EndpointRank::Leaderless,
                 (false, _) => EndpointRank::Good,
             };
-            let cluster_id = status.header.as_ref().map_or(0, |header| header.cluster_id);
-            EndpointHealth { rank, status: Some(Arc::new(status)), cluster_id }
+            let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
+            EndpointHealth { rank, status: Some(Arc::new(status)), cluster_id, member_id }
         }
         Err(status) if is_loop(&status) => EndpointHealth::of(EndpointRank::Ourselves),
         Err(status) if status.code() == Code::Unavailable => EndpointHealth::of(EndpointRank::Doubtful),
         // With auth enabled, a member returns its status only to authenticated users.
         Err(status) if status.message() == Error::UserEmpty.message() => {
-            let (cluster_id, rank) =
-                tokio::join!(cluster_by_refusal(connection, via), rank_by_refusal(connection, via));
-            EndpointHealth { rank, status: None, cluster_id: cluster_id.unwrap_or(0) }
+            let (header, rank) = tokio::join!(header_by_refusal(connection, via), rank_by_refusal(connection, via));
+            let ResponseHeader { cluster_id, member_id, .. } = header.unwrap_or_default();
+            EndpointHealth { rank, status: None, cluster_id, member_id }
         }
         // The member responds. Its refusal to return a status is no reason to avoid it.
         Err(_) => EndpointHealth::of(EndpointRank::Good),
@@ -109,13 +109,13 @@ async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) 
     }
 }
 
-/// Finds the cluster of a member by a watch without a user. Its refusal is the only one that has a response header.
-async fn cluster_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> Option<u64> {
+/// Finds the IDs of a member and its cluster by a watch without a user. Its refusal is the only one that has a response header.
+async fn header_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> Option<ResponseHeader> {
     let create = WatchCreateRequest { key: "\0".into(), ..Default::default() };
     let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut responses = ResponseReader::new(call(connection, WATCH, &watch, via).await.ok()?);
     let ResponsePart::Message(refusal) = responses.next().await.ok()? else { return None };
-    Some(decode::<WatchResponse>(refusal).ok()?.header?.cluster_id)
+    decode::<WatchResponse>(refusal).ok()?.header
 }
 
 fn is_loop(status: &Status) -> bool {

@@ -307,3 +307,17 @@ fn a_draining_connection_stays_unless_the_endpoint_refuses_new_ones() {
         assert_eq!(simulation.in_phase(ConnectionPhase::Draining(ConnectionPurpose::Additional)), left, "{mode:?}");
     }
 }
+
+#[test]
+fn connections_that_drain_for_ever_leave_room_for_a_new_one() {
+    let mut simulation = Simulation::new(1);
+    let ready = ConnectionPhase::Ready(ConnectionPurpose::Additional);
+    for hour in 0..3 * BOUNDS.additional_max {
+        simulation.machine.want(1);
+        simulation.run(ms(5_000));
+        let new = simulation.machine.connections.iter().find(|connection| connection.phase == ready);
+        simulation.report(new.unwrap_or_else(|| panic!("no connection in hour {hour}")).id, ms(1), Report::Draining);
+        simulation.run(Duration::from_secs(3600));
+    }
+    assert_eq!(simulation.in_phase(ConnectionPhase::Draining(ConnectionPurpose::Additional)), BOUNDS.additional_max);
+}

@@ -1,0 +1,108 @@
+//! Replaces a connection that is of no use while others to the same endpoint work.
+//!
+//! Behind a TCP load balancer, each connection leads to a member of its own, which may be frozen or cut off from its
+//! peers. One connection carries the watches and lease renewals of all clients. A keepalive ping would find a frozen
+//! member only after the leases have expired, and a member that is cut off never.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::sleep;
+
+use super::connection::Connection;
+use crate::upstream::health::{
+    leader_check::connection_report,
+    liveness::{LeaderReport, SILENCE_MAX},
+    stream_watchdog::STREAM_INTERVAL,
+};
+
+/// How long a connection may take to reply before it counts as frozen.
+const REPLY_MAX: Duration = Duration::from_millis(800);
+/// How long the open calls of a frozen connection get after it was retired, because its member may merely have paused.
+const OPEN_CALLS_GRACE: Duration = Duration::from_secs(1);
+/// How often each connection is asked for its leader, if the endpoint leads to several members.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of checks in a row that must find no leader. An HTTP/2 load balancer sends only some to a bad member.
+const LEADERLESS_CHECKS: usize = 7;
+
+/// Retires the connection if it becomes useless. Returns if its open calls must end too.
+pub(super) async fn watch_over(connection: &Arc<Connection>) {
+    let replace_if_leaderless = async {
+        wait_until_leaderless(connection).await;
+        tracing::warn!(endpoint = %connection.endpoint.address, "replacing a connection to a member without a leader");
+        connection.abandon();
+        pending().await
+    };
+    tokio::select! {
+        () = replace_if_frozen(connection) => {}
+        () = replace_if_leaderless => {}
+    }
+}
+
+async fn replace_if_frozen(connection: &Connection) {
+    let (sender, endpoint) = (&connection.sender, &connection.endpoint);
+    loop {
+        let reads = sender.reads();
+        let is_silent = || sender.reads() == reads;
+        sleep(STREAM_INTERVAL).await;
+        // Probes are enough for the regular connections to a single member.
+        let is_watched = !connection.is_idle() || (endpoint.hidden_members.are_several() && !sender.is_closed());
+        if !is_watched || !is_silent() {
+            continue;
+        }
+        sender.request_reply();
+        sleep(endpoint.round_trip.extend(SILENCE_MAX)).await;
+        if is_silent() {
+            sleep(REPLY_MAX - SILENCE_MAX).await;
+        }
+        if is_silent() && other_connection_replies(connection).await && is_silent() {
+            tracing::warn!(endpoint = %endpoint.address, "replacing a connection that does not answer");
+            connection.retire();
+            sleep(OPEN_CALLS_GRACE).await;
+            // Short calls stay: their connection may be silent because it sends a large write over a slow link.
+            if is_silent() && !connection.is_idle() {
+                return;
+            }
+        }
+    }
+}
+
+/// Returns false if the whole endpoint is silent, because a new connection would not help then. It always takes the
+/// full time, because a member that resumes does not reply on all connections at the same moment.
+async fn other_connection_replies(connection: &Connection) -> bool {
+    let all = connection.endpoint.connections.all();
+    let reads = || all.iter().map(|any| any.sender.reads()).collect::<Vec<_>>();
+    let before = reads();
+    all.iter().for_each(|any| any.sender.request_reply());
+    sleep(connection.endpoint.round_trip.extend(SILENCE_MAX)).await;
+    reads() != before
+}
+
+/// Waits until the connection's member has no leader, while that of another connection has one.
+async fn wait_until_leaderless(connection: &Arc<Connection>) {
+    // A new connection has few streams to lose, so one check is enough.
+    let mut checks = 1;
+    loop {
+        if connection.endpoint.hidden_members.are_several() && stays_leaderless(connection, checks).await {
+            let others = connection.endpoint.connections.all();
+            let reports = join_all(others.iter().map(connection_report)).await;
+            if reports.contains(&LeaderReport::HasLeader) && stays_leaderless(connection, 1).await {
+                return;
+            }
+        }
+        checks = LEADERLESS_CHECKS;
+        sleep(LEADER_CHECK_INTERVAL).await;
+    }
+}
+
+async fn stays_leaderless(connection: &Arc<Connection>, checks: usize) -> bool {
+    for check in 0..checks {
+        if check > 0 {
+            sleep(SILENCE_MAX).await;
+        }
+        if connection_report(connection).await != LeaderReport::Leaderless {
+            return false;
+        }
+    }
+    true
+}

@@ -1,0 +1,123 @@
+//! A gateway whose only endpoint leads to several members.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use forebay_gateway::{
+    Config, Gateway,
+    upstream::{Address, Connector, EndpointRank, OpenedStream, Pool},
+};
+use forebay_proto::{
+    etcdserverpb::{RangeRequest, ResponseHeader},
+    methods::RANGE,
+};
+use futures::future::{BoxFuture, ready};
+use prost::Message as _;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    client::{PUT, call, echoed_watch, request},
+    fake::{FakeAction, FakeMember, Setup},
+    gateways::remote_gateway,
+};
+
+/// A TCP load balancer. It gives connections to its members in turn.
+struct RoundRobin {
+    members: Vec<FakeMember>,
+    next: AtomicUsize,
+}
+
+impl Connector for RoundRobin {
+    fn resolve(&self, _: &Address) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
+    fn open(&self, _: &Address, _: Vec<SocketAddr>) -> BoxFuture<'static, io::Result<OpenedStream>> {
+        let member = &self.members[self.next.fetch_add(1, Ordering::Relaxed) % self.members.len()];
+        Box::pin(ready(member.accept().map(|io| OpenedStream::plain(io, None))))
+    }
+}
+
+fn set_id(member: &FakeMember, member_id: u64) {
+    member.set_status(|status| status.header = Some(ResponseHeader { cluster_id: 1, member_id, ..Default::default() }));
+}
+
+/// Starts a gateway whose regular connections lead to the first two of three members. The next one goes to the third.
+async fn behind_tcp_balancer() -> (Gateway, Pool, [FakeMember; 3]) {
+    let members = [1, 2, 3].map(FakeMember::new);
+    members.iter().zip(1..).for_each(|(member, id)| set_id(member, id));
+    let balancer = RoundRobin { members: members.to_vec(), next: AtomicUsize::new(0) };
+    let (gateway, pool, _) = remote_gateway(&Config::default(), "a", 2, Arc::new(balancer));
+    sleep(Duration::from_secs(1)).await;
+    (gateway, pool, members)
+}
+
+fn rank(pool: &Pool) -> EndpointRank {
+    pool.health()[0].1.as_ref().expect("it is connected").rank
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_leave_a_member_without_a_leader_only_if_another_has_one() {
+    let (gateway, pool, members) = behind_tcp_balancer().await;
+    members[2].then(FakeAction::Echo);
+    let (_writer, mut watch) = echoed_watch(&gateway.api()).await;
+    members.iter().for_each(|member| member.set_status(|status| status.leader = 0));
+    assert!(timeout(Duration::from_secs(60), watch.next()).await.is_err(), "it stays");
+    assert_eq!(rank(&pool), EndpointRank::Leaderless);
+
+    members[..2].iter().for_each(|member| member.set_status(|status| status.leader = 1));
+    let ended = timeout(Duration::from_secs(4), watch.next()).await.expect("it ends");
+    assert_eq!((ended, watch.status().0), (None, 14));
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_leave_a_member_that_is_frozen_or_has_no_leader() {
+    for is_frozen in [false, true] {
+        let (gateway, pool, members) = behind_tcp_balancer().await;
+        match is_frozen {
+            true => members[0].freeze(),
+            false => members[0].set_status(|status| status.leader = 0),
+        }
+        sleep(Duration::from_millis(if is_frozen { 2_500 } else { 4_000 })).await;
+        for _ in 0..40 {
+            let put = timeout(Duration::from_millis(100), call(&gateway.api(), request(PUT, "p"))).await;
+            assert_eq!((put.expect("it is answered").status().0, rank(&pool)), (0, EndpointRank::Good));
+            sleep(Duration::from_millis(250)).await;
+        }
+        assert!(members[0].received().is_empty(), "frozen: {is_frozen}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_bad_probe_does_not_make_a_load_balancer_unhealthy() {
+    let (_gateway, pool, members) = behind_tcp_balancer().await;
+    members[..2].iter().for_each(|member| member.set_status(|status| status.is_learner = true));
+    members[2].set_up(false);
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(rank(&pool), EndpointRank::Good);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_read_of_one_key_is_repeated_only_at_a_load_balancer() {
+    let get = RangeRequest { key: "a".into(), ..Default::default() };
+    let list = RangeRequest { range_end: "b".into(), limit: 1, ..get.clone() };
+    for (read, ids, sent) in [(&get, [1, 2], 3), (&get, [1, 1], 1), (&list, [1, 2], 1)] {
+        let setup = Setup::new(1).await;
+        let balancer = &setup.fakes[0];
+        for id in ids {
+            set_id(balancer, id);
+            sleep(Duration::from_secs(6)).await;
+        }
+        balancer.then(FakeAction::Stall).then(FakeAction::Stall);
+        let api = setup.gateway.api();
+        let answer = timeout(Duration::from_secs(1), call(&api, request(RANGE, read.encode_to_vec()))).await;
+        assert_eq!((answer.is_ok(), balancer.received().len()), (sent == 3, sent), "{read:?} at {ids:?}");
+    }
+}
