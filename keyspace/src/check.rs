@@ -79,6 +79,11 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     operations(request, max_ops)?;
     WrittenKeys::by(&request.success)?;
     WrittenKeys::by(&request.failure)?;
+    no_ignore_after_delete(request)
+}
+
+/// The part of [`txn`] that etcd lacks, and without which it crashes.
+pub fn no_ignore_after_delete(request: &TxnRequest) -> Result<(), Error> {
     check_ignore_after_delete(&request.success, &mut None)?;
     check_ignore_after_delete(&request.failure, &mut None)
 }

@@ -133,9 +133,10 @@ fn range(request: &RangeRequest) -> Result<(), Status> {
     }
 }
 
-/// Ranges with an unknown sort target crash etcd 3.4 within a txn as well.
+/// Ranges with an unknown sort target crash etcd 3.4 within a txn as well. All releases crash on a put that keeps the
+/// value or lease of a key that the txn has deleted.
 fn txn(request: &TxnRequest) -> Result<(), Status> {
-    match ranges_are_sortable(request) {
+    match ranges_are_sortable(request) && check::no_ignore_after_delete(request).is_ok() {
         true => Ok(()),
         false => Ok(check::txn(request, usize::MAX)?),
     }
@@ -156,7 +157,10 @@ fn ranges_are_sortable(request: &TxnRequest) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::authpb::Permission;
+    use forebay_proto::{
+        authpb::Permission,
+        etcdserverpb::{DeleteRangeRequest, PutRequest},
+    };
     use http_body_util::BodyExt as _;
 
     use super::*;
@@ -179,6 +183,18 @@ mod tests {
             Err(CallFailure::Refused(status)) => Err(status.message().to_owned()),
             Err(failure) => panic!("{failure}"),
         }
+    }
+
+    #[tokio::test]
+    async fn a_txn_may_not_keep_the_value_of_a_key_that_it_has_deleted() {
+        let delete = DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), ..Default::default() };
+        let put = PutRequest { key: "b".into(), ignore_value: true, ..Default::default() };
+        let ops = [request_op::Request::RequestPut(put), request_op::Request::RequestDeleteRange(delete)];
+        let mut txn =
+            TxnRequest { success: ops.map(|op| RequestOp { request: Some(op) }).into(), ..Default::default() };
+        assert_eq!(sent(TXN, txn.encode_to_vec()).await, Ok(txn.encode_to_vec()));
+        txn.success.reverse();
+        assert_eq!(sent(TXN, txn.encode_to_vec()).await, Err("etcdserver: key not found".to_owned()));
     }
 
     #[tokio::test]
