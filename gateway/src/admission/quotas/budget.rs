@@ -61,6 +61,8 @@ pub(super) struct GuardState(Option<(GuardedCount, Instant)>);
 /// The state of a budget at one revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct GuardedCount {
+    /// The revision of the count.
+    pub(super) revision: i64,
     /// The mod revision of the guard; 0 if it was never written.
     pub(super) mod_revision: i64,
     /// The version of the guard.

@@ -126,7 +126,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
     }
 
     /// Reads the counts, the guards, and which of the keys exist. If this needs more than one txn, a write in between
-    /// changes the guard, so the guarded write fails and is tried again.
+    /// changes the guard, so it counts against the room.
     pub(super) async fn read_states(
         &self,
         budgets: &[(&ObjectBudget, &[&Bytes])],

@@ -97,11 +97,14 @@ pub(super) fn ranges(response: TxnResponse) -> Option<Vec<RangeResponse>> {
 
 fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Option<GuardedCount> {
     let KeyValue { mod_revision, version, value, .. } = ranges.next()?.kvs.pop().unwrap_or_default();
+    let RangeResponse { header, count, .. } = ranges.next()?;
+    let revision = header.map_or(0, |header| header.revision);
     Some(GuardedCount {
+        revision,
         mod_revision,
         version,
         value: GuardValue::parse(&value),
-        objects: ranges.next()?.count.cast_unsigned(),
+        objects: count.cast_unsigned(),
     })
 }
 
@@ -118,7 +121,7 @@ pub(super) struct GuardUpdate<'a> {
 impl<'a> GuardUpdate<'a> {
     /// The update for a write that puts `keys` keys in the budget, of which `created` are not in the count.
     pub(super) fn new(budget: &'a ObjectBudget, counted: GuardedCount, keys: usize, created: u64) -> GuardUpdate<'a> {
-        let value = counted.value.map_or_else(GuardValue::of_new_epoch, |value| value.plus(keys as u64 - 1));
+        let value = counted.value.map_or(GuardValue::first(counted.revision), |value| value.plus(keys as u64 - 1));
         GuardUpdate { budget, counted, created, value }
     }
 
@@ -147,12 +150,7 @@ impl<'a> GuardUpdate<'a> {
             return vec![value_is(CompareResult::Equal, value.encode()), versions_within(room)];
         }
         // etcd cannot compare a sum, so the value and the version each get half of the room.
-        let (least, too_high) = (value.before_epoch(), value.plus(room / 2 + 1).encode());
-        vec![
-            value_is(CompareResult::Greater, least),
-            value_is(CompareResult::Less, too_high),
-            versions_within(room - room / 2),
-        ]
+        vec![value_is(CompareResult::Greater, value.plus(room / 2 + 1).encode()), versions_within(room - room / 2)]
     }
 
     fn put(&self) -> PutRequest {
@@ -188,10 +186,10 @@ fn with_operation(txn: &TxnRequest, method: &Method, message: &Bytes) -> Bytes {
     let mut inner = BytesMut::with_capacity(message.len() + 16);
     encoding::bytes::encode(op, message, &mut inner);
     let inner = inner.freeze();
-    // The client's operation comes first, so its response is the first one too.
     let mut outer = BytesMut::with_capacity(inner.len() + 256);
-    encoding::bytes::encode(SUCCESS, &inner, &mut outer);
     txn.encode(&mut outer).expect("BytesMut grows as needed");
+    // The client's operation must come last. It may delete a guard, and a later put with `ignore_value` crashes etcd.
+    encoding::bytes::encode(SUCCESS, &inner, &mut outer);
     grpc::framed(&outer)
 }
 
@@ -206,11 +204,11 @@ pub(super) enum GuardedOutcome {
 
 /// Reads the response to [`wrap`] or [`wrap_update`]. `budgets` is the number of budgets.
 pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option<GuardedOutcome> {
-    let (mut header, mut succeeded, mut first) = (Bytes::new(), false, None);
+    let (mut header, mut succeeded, mut last) = (Bytes::new(), false, None);
     each(message, |tag, value| match (tag, value) {
         (1, FieldValue::Bytes(bytes)) => header = message.slice_ref(bytes),
         (2, FieldValue::Varint(flag)) => succeeded = flag != 0,
-        (3, FieldValue::Bytes(bytes)) if first.is_none() => first = Some(message.slice_ref(bytes)),
+        (3, FieldValue::Bytes(bytes)) => last = Some(message.slice_ref(bytes)),
         _ => {}
     })?;
     if !succeeded {
@@ -221,7 +219,7 @@ pub(super) fn unwrap(method: &Method, message: &Bytes, budgets: usize) -> Option
             .map(GuardedOutcome::Conflict);
     }
     let op = if method.path == TXN { TXN_OP } else { PUT_OP };
-    let response = first?;
+    let response = last?;
     let mut inner = None;
     each(&response, |tag, value| match value {
         FieldValue::Bytes(bytes) if tag == op => inner = Some(response.slice_ref(bytes)),
@@ -269,7 +267,7 @@ mod tests {
             value: updates[0].value.encode(),
             ..Default::default()
         };
-        let puts = [put, guard].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
+        let puts = [guard, put].map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
         assert_eq!(txn.success, puts);
         let [compare] = &txn.compare[..] else { panic!("{txn:?}") };
         assert_eq!((compare.result(), compare.target()), (CompareResult::Equal, CompareTarget::Mod));
@@ -290,8 +288,8 @@ mod tests {
             header: Some(header),
             succeeded: true,
             responses: vec![
-                op(Response::ResponseTxn(inner.clone())),
                 op(Response::ResponsePut(PutResponse::default())),
+                op(Response::ResponseTxn(inner.clone())),
             ],
         };
         let answer = unwrap(Method::find(TXN), &outer.encode_to_vec().into(), 1).unwrap();

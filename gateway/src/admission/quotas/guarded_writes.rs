@@ -64,17 +64,22 @@ impl<S: Handler> QuotaLayer<S> {
                 let running = join_all(near.iter().map(|demand| demand.budget.concurrent_writes.read())).await;
                 record_write(&mut locked, &updates);
                 drop(locked);
-                outdated = Some(Instant::now());
+                let sent_at = Instant::now();
                 match send(upstream, call.method, &updates).await? {
                     Attempt::Decided(GuardedOutcome::Written(answer)) => return Ok(reply(&answer)),
-                    Attempt::Decided(GuardedOutcome::Conflict(_)) => {}
+                    Attempt::Decided(GuardedOutcome::Conflict(_)) => outdated = Some(sent_at),
                     Attempt::GuardRefused => is_guard_refused = true,
                 }
                 drop(running);
                 locked = lock(&near, until).await?;
             } else {
                 wait_for_concurrent_writes(&locked, until).await?;
-                match send(upstream, call.method, &updates).await? {
+                let result = if is_guard_refused {
+                    Attempt::GuardRefused
+                } else {
+                    send(upstream, call.method, &updates).await?
+                };
+                match result {
                     Attempt::Decided(GuardedOutcome::Written(answer)) => {
                         record_write(&mut locked, &updates);
                         return Ok(reply(&answer));

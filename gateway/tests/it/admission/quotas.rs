@@ -87,6 +87,7 @@ impl Keys {
     }
 
     fn put(&mut self, put: &PutRequest, revision: i64) -> PutResponse {
+        assert!(!put.ignore_value || self.keys.contains_key(&put.key), "etcd would crash");
         let at = self.keys.entry(put.key.clone()).or_insert((revision, revision));
         at.1 = revision;
         *self.versions.entry(put.key.clone()).or_default() += 1;
@@ -133,7 +134,9 @@ impl Keys {
                 request_op::Request::RequestPut(put) => response_op::Response::ResponsePut(self.put(put, revision)),
                 request_op::Request::RequestRange(range) => response_op::Response::ResponseRange(self.range(range)),
                 request_op::Request::RequestTxn(txn) => response_op::Response::ResponseTxn(self.txn(txn, revision)),
-                other => panic!("{other:?}"),
+                request_op::Request::RequestDeleteRange(delete) => {
+                    response_op::Response::ResponseDeleteRange(self.delete(delete))
+                }
             };
             ResponseOp { response: Some(response) }
         });
@@ -285,6 +288,18 @@ async fn txns_of_several_keys_at_another_gateway_do_not_delay_single_creates() {
         () = txns => unreachable!(),
         answers = creates => assert!(answers.unwrap().iter().all(|answer| answer.status().0 == 0)),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guarded_txn_may_delete_its_own_guard() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(2, ""));
+    assert_eq!(put(&gateway, "/q/a").await.status().0, 0);
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), ..Default::default() };
+    let ops = [request_op::Request::RequestDeleteRange(delete), request_op::Request::RequestPut(put_of("/q/b"))];
+    let txn = TxnRequest { success: ops.map(|op| RequestOp { request: Some(op) }).into(), ..Default::default() };
+    assert_eq!(call(&gateway.api(), request(TXN, txn.encode_to_vec())).await.status().0, 0);
+    assert_eq!((put(&gateway, "/q/c").await.status().0, store.0.lock().counted()), (8, 2));
 }
 
 /// A txn that puts these keys.
