@@ -102,7 +102,11 @@ impl<S: Handler> Handler for DrainLayer<S> {
         }
         let mut stop = self.draining.started();
         if is_unary {
-            stop = stop.then(|()| time::sleep(LOCK_GRACE)).boxed();
+            return tokio::select! {
+                biased;
+                response = self.inner.handle(call) => response,
+                () = stop.then(|()| time::sleep(LOCK_GRACE)) => Err(CallFailure::Stopped),
+            };
         }
         let response = tokio::select! {
             response = self.inner.handle(call) => response?,

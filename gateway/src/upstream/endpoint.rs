@@ -168,8 +168,11 @@ impl Endpoint {
         connect_error.diagnose(connector, &self.address).await
     }
 
-    /// Records the cluster of a new connection, and waits until it is decided which cluster is used.
+    /// Records the member and cluster of a new connection, and waits until it is decided which cluster is used.
     pub(super) async fn check_cluster(&self, health: &EndpointHealth) {
+        if self.connections.all().is_empty() {
+            self.hidden_members.forget();
+        }
         self.hidden_members.record_member(health.member_id);
         self.cluster.record(self.index, health.cluster_id);
         self.cluster.first_decision().await;

@@ -120,7 +120,7 @@ impl Pool {
             let (end, endpoint) = if let Some(message) = &read {
                 let read = HedgedRead { method, head: &head, message, deadline: call.deadline, start_index };
                 let sent = match pool.endpoints.load().len() {
-                    1 => pool.send_repeated(read, slot, 0),
+                    1 => pool.send_repeated(read, slot),
                     _ => pool.send_hedged(read, slot, tried),
                 };
                 match sent.await {

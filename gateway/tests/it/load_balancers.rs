@@ -18,7 +18,7 @@ use forebay_proto::{
     etcdserverpb::{RangeRequest, ResponseHeader},
     methods::RANGE,
 };
-use futures::future::{BoxFuture, ready};
+use futures::future::{BoxFuture, join_all, ready};
 use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
@@ -98,10 +98,51 @@ async fn calls_leave_a_member_that_is_frozen_or_has_no_leader() {
 #[tokio::test(start_paused = true)]
 async fn one_bad_probe_does_not_make_a_load_balancer_unhealthy() {
     let (_gateway, pool, members) = behind_tcp_balancer().await;
-    members[..2].iter().for_each(|member| member.set_status(|status| status.is_learner = true));
-    members[2].set_up(false);
+    members[0].set_status(|status| status.is_learner = true);
+    // The learner's probe ends after that of the voter.
+    members[0].set_check_delay(Duration::from_millis(50));
     sleep(Duration::from_secs(6)).await;
     assert_eq!(rank(&pool), EndpointRank::Good);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_replaced_is_not_taken_for_a_load_balancer() {
+    let setup = Setup::new(1).await;
+    let member = &setup.fakes[0];
+    for id in [1, 2] {
+        member.set_up(false);
+        set_id(member, id);
+        sleep(Duration::from_secs(1)).await;
+        member.set_up(true);
+        sleep(Duration::from_secs(6)).await;
+    }
+    member.set_status(|status| status.is_learner = true);
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(rank(&setup.pool), EndpointRank::Doubtful);
+}
+
+/// Starts a gateway whose endpoint answers probes as these members, one after the other.
+async fn after_probes_of(ids: [u64; 2]) -> Setup {
+    let fake = FakeMember::new(1);
+    fake.set_streams_max(1000);
+    let setup = Setup::start(vec![fake], Config::default());
+    for id in ids {
+        set_id(&setup.fakes[0], id);
+        sleep(Duration::from_secs(6)).await;
+    }
+    setup
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeats_that_stall_do_not_use_up_the_limit_for_repeats() {
+    let setup = after_probes_of([1, 2]).await;
+    for _ in 0..400 {
+        setup.fakes[0].then(FakeAction::Stall);
+    }
+    let api = setup.gateway.api();
+    let get = |key: u8| RangeRequest { key: vec![key].into(), ..Default::default() }.encode_to_vec();
+    let reads = join_all((0..200).map(|key| call(&api, request(RANGE, get(key)))));
+    assert!(timeout(Duration::from_secs(5), reads).await.unwrap().iter().all(|answer| answer.status().0 == 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,12 +150,8 @@ async fn a_late_read_of_one_key_is_repeated_only_at_a_load_balancer() {
     let get = RangeRequest { key: "a".into(), ..Default::default() };
     let list = RangeRequest { range_end: "b".into(), limit: 1, ..get.clone() };
     for (read, ids, sent) in [(&get, [1, 2], 3), (&get, [1, 1], 1), (&list, [1, 2], 1)] {
-        let setup = Setup::new(1).await;
+        let setup = after_probes_of(ids).await;
         let balancer = &setup.fakes[0];
-        for id in ids {
-            set_id(balancer, id);
-            sleep(Duration::from_secs(6)).await;
-        }
         balancer.then(FakeAction::Stall).then(FakeAction::Stall);
         let api = setup.gateway.api();
         let answer = timeout(Duration::from_secs(1), call(&api, request(RANGE, read.encode_to_vec()))).await;

@@ -59,8 +59,8 @@ impl ReadIndexRounds {
         self.open.is_empty() && !self.waiting.is_empty()
     }
 
-    /// Begins a round if reads are waiting and no other round is in progress. Returns the context for the request to
-    /// raft.
+    /// Begins a round if any read has no read index, unless the last round is still in time. Returns the context for
+    /// the request to raft.
     pub(super) fn begin(&mut self, now: Instant) -> Option<u64> {
         if self.open.back().is_some_and(|round| now < round.began + RETRY_AFTER) {
             return None;

@@ -35,7 +35,7 @@ pub(crate) struct Connection {
     reserved: AtomicUsize,
     has_served: AtomicBool,
     retired: watch::Sender<bool>,
-    abandoned: watch::Sender<bool>,
+    must_move_client_streams: watch::Sender<bool>,
 }
 
 impl Connection {
@@ -62,7 +62,7 @@ impl Connection {
             reserved: AtomicUsize::new(0),
             has_served: AtomicBool::new(false),
             retired: watch::Sender::new(false),
-            abandoned: watch::Sender::new(false),
+            must_move_client_streams: watch::Sender::new(false),
         };
         (Arc::new(connection), driver)
     }
@@ -81,15 +81,14 @@ impl Connection {
         let _ = self.retired.subscribe().wait_for(|retired| *retired).await;
     }
 
-    /// Retires the connection, and ends the watch and keep-alive streams of clients on it.
-    pub(crate) fn abandon(&self) {
-        self.retire();
-        self.abandoned.send_replace(true);
+    /// Ends the watch and keep-alive streams of clients, which then open them again.
+    pub(crate) fn move_client_streams(&self) {
+        self.must_move_client_streams.send_replace(true);
     }
 
-    /// Waits until the connection is abandoned.
-    pub(crate) async fn abandoned(&self) {
-        let _ = self.abandoned.subscribe().wait_for(|abandoned| *abandoned).await;
+    /// Waits until the streams of clients must move.
+    pub(crate) async fn client_streams_moved(&self) {
+        let _ = self.must_move_client_streams.subscribe().wait_for(|must_move| *must_move).await;
     }
 
     /// Records any response, also to a probe or a leader check.

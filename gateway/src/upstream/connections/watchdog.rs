@@ -24,13 +24,16 @@ const OPEN_CALLS_GRACE: Duration = Duration::from_secs(1);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of checks in a row that must find no leader. An HTTP/2 load balancer sends only some to a bad member.
 const LEADERLESS_CHECKS: usize = 7;
+/// The number of connections that are asked for comparison. Without a quorum, each connection asks again and again.
+const COMPARED_MAX: usize = 4;
 
 /// Retires the connection if it becomes useless. Returns if its open calls must end too.
 pub(super) async fn watch_over(connection: &Arc<Connection>) {
     let replace_if_leaderless = async {
         wait_until_leaderless(connection).await;
         tracing::warn!(endpoint = %connection.endpoint.address, "replacing a connection to a member without a leader");
-        connection.abandon();
+        connection.retire();
+        connection.move_client_streams();
         pending().await
     };
     tokio::select! {
@@ -85,7 +88,7 @@ async fn wait_until_leaderless(connection: &Arc<Connection>) {
     loop {
         if connection.endpoint.hidden_members.are_several() && stays_leaderless(connection, checks).await {
             let others = connection.endpoint.connections.all();
-            let reports = join_all(others.iter().map(connection_report)).await;
+            let reports = join_all(others.iter().take(COMPARED_MAX).map(connection_report)).await;
             if reports.contains(&LeaderReport::HasLeader) && stays_leaderless(connection, 1).await {
                 return;
             }

@@ -160,7 +160,7 @@ fn move_signal(
             let either = async move {
                 tokio::select! {
                     () = moved => {}
-                    () = connection.abandoned() => {}
+                    () = connection.client_streams_moved() => {}
                 }
             };
             either.boxed()

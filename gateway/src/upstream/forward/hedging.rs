@@ -72,18 +72,6 @@ impl HedgedRead<'_> {
 /// The response to a read, or the error and the endpoint that failed.
 type HedgedReadResult = Result<Box<Response>, (ExchangeError, Arc<Endpoint>)>;
 
-/// Returns the first response, or the last error.
-async fn first_response(
-    first: impl Future<Output = HedgedReadResult> + Unpin,
-    second: BoxFuture<'_, HedgedReadResult>,
-) -> HedgedReadResult {
-    match future::select(first, second).await {
-        Either::Left((Err(_), second)) => second.await,
-        Either::Right((Err(_), first)) => first.await,
-        Either::Left((answered, _)) | Either::Right((answered, _)) => answered,
-    }
-}
-
 impl PoolState {
     /// Sends a read to a member, and also to another one if the first is slow or of no use. If all of them fail,
     /// returns the last error.
@@ -103,37 +91,47 @@ impl PoolState {
                 other = self.wait_for_hedge(&endpoint, read, tried) => other,
             };
             self.metrics.retried("silent");
-            first_response(first, self.send_hedged(read, other, tried)).await
+            match future::select(first, self.send_hedged(read, other, tried)).await {
+                Either::Left((Err(_), second)) => second.await,
+                Either::Right((Err(_), first)) => first.await,
+                Either::Left((answered, _)) | Either::Right((answered, _)) => answered,
+            }
         }
         .boxed()
     }
 
-    /// Sends a read to a load balancer. While a read of one key is late, it is sent again, after longer and longer
-    /// pauses. `repeats` is how often that was done.
+    /// Sends a read to a load balancer, and repeats it if it is late.
     pub(super) fn send_repeated<'a>(
         &'a self,
         read: HedgedRead<'a>,
         slot: ConnectionSlot,
-        repeats: u32,
     ) -> BoxFuture<'a, HedgedReadResult> {
         async move {
             let endpoint = Arc::clone(&slot.connection.endpoint);
-            let mut first = std::pin::pin!(self.send(read, slot));
-            let repeat = async {
-                time::sleep(endpoint.round_trip.extend(CHECK_INTERVAL * 2_u32.pow(repeats))).await;
-                let is_cheap = read.is_no_range_or(|range| range.range_end.is_empty());
-                let permit = is_cheap.then(|| self.repeated_reads.acquire())?.await;
-                Some((permit, endpoint.connections.pick()?))
-            };
-            let (_permit, again) = tokio::select! {
+            tokio::select! {
                 biased;
-                answered = &mut first => return answered,
-                Some(repeat) = repeat => repeat,
-            };
-            self.metrics.retried("silent");
-            first_response(first, self.send_repeated(read, again, repeats + 1)).await
+                answered = self.send(read, slot) => answered,
+                Some(response) = self.repeat(read, &endpoint) => Ok(response),
+            }
         }
         .boxed()
+    }
+
+    /// Sends a late read of one key until it is answered. Each attempt gets more time, and replaces the one before.
+    async fn repeat(&self, read: HedgedRead<'_>, endpoint: &Endpoint) -> Option<Box<Response>> {
+        let mut patience = CHECK_INTERVAL;
+        time::sleep(endpoint.round_trip.extend(patience)).await;
+        let is_cheap = read.is_no_range_or(|range| range.range_end.is_empty());
+        let _permit = is_cheap.then(|| self.repeated_reads.acquire())?.await;
+        loop {
+            patience = (patience * 2).min(CHECK_INTERVAL_MAX);
+            let until = Instant::now() + endpoint.round_trip.extend(patience);
+            self.metrics.retried("silent");
+            if let Ok(Ok(response)) = time::timeout_at(until, self.send(read, endpoint.connections.pick()?)).await {
+                return Some(response);
+            }
+            time::sleep_until(until).await;
+        }
     }
 
     async fn send(

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a member's confirmation of its leader speaks for the whole endpoint.
-const LEADER_VALID_FOR: Duration = Duration::from_secs(4);
+const ANY_LEADER_VALID_FOR: Duration = Duration::from_secs(4);
 
 /// What is known about the members behind one endpoint.
 #[derive(Debug, Default)]
@@ -30,6 +30,13 @@ impl HiddenMembers {
         }
     }
 
+    /// Forgets all members. Call this if no connection is left, because the member may have been replaced.
+    pub(crate) fn forget(&self) {
+        self.last_member_id.store(0, Ordering::Relaxed);
+        self.are_several.store(false, Ordering::Relaxed);
+        *self.leader_confirmed_at.lock() = None;
+    }
+
     pub(crate) fn are_several(&self) -> bool {
         self.are_several.load(Ordering::Relaxed)
     }
@@ -41,6 +48,6 @@ impl HiddenMembers {
 
     /// Returns true if one of several members has just had a leader.
     pub(crate) fn any_has_leader(&self) -> bool {
-        self.leader_confirmed_at.lock().is_some_and(|at| at.elapsed() < LEADER_VALID_FOR)
+        self.leader_confirmed_at.lock().is_some_and(|at| at.elapsed() < ANY_LEADER_VALID_FOR)
     }
 }
