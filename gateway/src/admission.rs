@@ -58,7 +58,6 @@ use self::{
 };
 pub use self::{
     config::AdmissionConfig,
-    identity::OwnCall,
     policy_file::{PolicyError, PolicyFile},
 };
 use crate::{operator::admin_token::AdminToken, own_calls::gateway_client::GatewayClient, reporting::Reporter};

@@ -24,7 +24,7 @@ mod response;
 mod stack;
 pub mod upstream;
 
-pub use admission::{Admission, AdmissionConfig, OwnCall, PolicyError, PolicyFile};
+pub use admission::{Admission, AdmissionConfig, PolicyError, PolicyFile};
 pub use config::{Config, EndpointSync, MAX_MESSAGE_BYTES};
 pub use gateway::Gateway;
 pub use gateway_id::GatewayId;
@@ -35,4 +35,5 @@ pub use operator::{
 };
 pub use probes::GatewayProbes;
 pub use registration::Registration;
+pub use request::call::OwnCall;
 pub use upstream::{KEEPALIVE_MIN, PoolConfig, Upstream};

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use crate::{
     Gateway, Upstream,
-    admission::OwnCall,
+    request::call::OwnCall,
     response,
     upstream::{Address, EndpointRank, Pool},
 };

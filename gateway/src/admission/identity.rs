@@ -26,6 +26,7 @@ use moka::{policy::EvictionPolicy, sync::Cache};
 use crate::{
     operator::admin_token::AdminToken,
     own_calls::identity::{TOKEN, token_field},
+    request::call::OwnCall,
 };
 
 /// The metadata key in which a gateway sends the client's name to the next gateway, which must trust it.
@@ -44,11 +45,6 @@ pub(crate) struct Identities {
     hasher: RandomState,
     users: Cache<TokenId, Arc<str>>,
 }
-
-/// Marks a call that this process makes itself, for example for its health page. No limit applies to it, so that health
-/// can always be reported.
-#[derive(Clone, Copy, Debug)]
-pub struct OwnCall;
 
 /// The parts of a policy that are about client names.
 #[derive(Clone, Debug, Default)]

@@ -63,6 +63,11 @@ fn is_canonical(path: &str) -> bool {
     !service.is_empty() && !method.is_empty() && service.bytes().all(is_service) && method.bytes().all(is_word)
 }
 
+/// Marks a call that this process makes itself, for example for its health page. No limit applies to it, so that health
+/// can always be reported.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnCall;
+
 /// Request extension that marks a stream which the gateway opened for itself.
 ///
 /// The stream is broken when its connection is retired, because a member that stops waits for its streams to end. A

@@ -47,7 +47,7 @@ use super::{
 };
 use crate::{
     own_calls::identity::CallerIdentity,
-    request::call::{Call, CallFailure},
+    request::call::{Call, CallFailure, OwnCall},
 };
 
 /// How long a call that may last waits for another connection.
@@ -91,7 +91,11 @@ impl Pool {
         pool.retry_budget.earn();
         // Calls without facts from admission are the gateway's own.
         let (is_own, start_index) = (call.admitted.is_none(), pool.next_start_index());
-        let read = if self.may_hedge(method) { upload.take_whole() } else { None };
+        let read = if self.may_hedge(method, || is_own || head.extensions.get::<OwnCall>().is_some()) {
+            upload.take_whole()
+        } else {
+            None
+        };
         upload.rewind();
         let (mut tried, mut learners) = (TriedEndpoints::default(), TriedEndpoints::default());
         let mut waiting_since = None;
@@ -186,11 +190,12 @@ impl Pool {
     }
 
     /// Returns whether there are several members and the call may be sent to more than one.
-    fn may_hedge(&self, method: &Method) -> bool {
+    fn may_hedge(&self, method: &Method, is_own: impl FnOnce() -> bool) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
         let endpoints = self.0.endpoints.load();
-        is_harmless && (endpoints.len() > 1 || endpoints.iter().any(|only| only.hidden_members.are_several()))
+        is_harmless
+            && (endpoints.len() > 1 || (endpoints.iter().any(|only| only.hidden_members.are_several()) && is_own()))
     }
 
     /// Returns the error for a call that was never sent.

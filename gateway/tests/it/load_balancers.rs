@@ -11,7 +11,7 @@ use std::{
 };
 
 use forebay_gateway::{
-    Config, Gateway,
+    Config, Gateway, OwnCall,
     upstream::{Address, Connector, EndpointRank, OpenedStream, Pool},
 };
 use forebay_proto::{
@@ -23,7 +23,7 @@ use prost::Message as _;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    client::{PUT, call, echoed_watch, request},
+    client::{CallResult, PUT, call, echoed_watch, request},
     fake::{FakeAction, FakeMember, Setup},
     gateways::remote_gateway,
 };
@@ -133,28 +133,41 @@ async fn after_probes_of(ids: [u64; 2]) -> Setup {
     setup
 }
 
+/// Reads as the gateway does for its health pages.
+async fn own_read(setup: &Setup, read: &RangeRequest) -> CallResult {
+    let mut request = request(RANGE, read.encode_to_vec());
+    request.extensions_mut().insert(OwnCall);
+    call(&setup.gateway.api(), request).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn repeats_that_stall_do_not_use_up_the_limit_for_repeats() {
     let setup = after_probes_of([1, 2]).await;
     for _ in 0..400 {
         setup.fakes[0].then(FakeAction::Stall);
     }
-    let api = setup.gateway.api();
-    let get = |key: u8| RangeRequest { key: vec![key].into(), ..Default::default() }.encode_to_vec();
-    let reads = join_all((0..200).map(|key| call(&api, request(RANGE, get(key)))));
+    let get = RangeRequest { key: "a".into(), ..Default::default() };
+    let reads = join_all((0..200).map(|_| own_read(&setup, &get)));
     assert!(timeout(Duration::from_secs(5), reads).await.unwrap().iter().all(|answer| answer.status().0 == 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_read_of_one_key_is_repeated_only_at_a_load_balancer() {
+async fn only_small_reads_of_the_gateway_are_repeated_and_only_at_a_load_balancer() {
     let get = RangeRequest { key: "a".into(), ..Default::default() };
     let list = RangeRequest { range_end: "b".into(), limit: 1, ..get.clone() };
-    for (read, ids, sent) in [(&get, [1, 2], 3), (&get, [1, 1], 1), (&list, [1, 2], 1)] {
+    for (read, is_own, ids, sent) in
+        [(&get, true, [1, 2], 3), (&get, true, [1, 1], 1), (&list, true, [1, 2], 1), (&get, false, [1, 2], 1)]
+    {
         let setup = after_probes_of(ids).await;
         let balancer = &setup.fakes[0];
         balancer.then(FakeAction::Stall).then(FakeAction::Stall);
-        let api = setup.gateway.api();
-        let answer = timeout(Duration::from_secs(1), call(&api, request(RANGE, read.encode_to_vec()))).await;
-        assert_eq!((answer.is_ok(), balancer.received().len()), (sent == 3, sent), "{read:?} at {ids:?}");
+        let answer = async {
+            match is_own {
+                true => own_read(&setup, read).await,
+                false => call(&setup.gateway.api(), request(RANGE, read.encode_to_vec())).await,
+            }
+        };
+        let is_answered = timeout(Duration::from_secs(1), answer).await.is_ok();
+        assert_eq!((is_answered, balancer.received().len()), (sent == 3, sent), "{read:?}, {is_own}, {ids:?}");
     }
 }

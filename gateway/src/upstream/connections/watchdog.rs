@@ -18,8 +18,9 @@ use crate::upstream::health::{
 
 /// How long a connection may take to reply before it counts as frozen.
 const REPLY_MAX: Duration = Duration::from_millis(800);
-/// How long the open calls of a frozen connection get after it was retired, because its member may merely have paused.
-const OPEN_CALLS_GRACE: Duration = Duration::from_secs(1);
+/// How long the streams of clients stay on a frozen connection after it was retired, because its member may merely have
+/// paused.
+const CLIENT_STREAMS_GRACE: Duration = Duration::from_secs(1);
 /// How often each connection is asked for its leader, if the endpoint leads to several members.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of checks in a row that must find no leader. An HTTP/2 load balancer sends only some to a bad member.
@@ -27,22 +28,22 @@ const LEADERLESS_CHECKS: usize = 7;
 /// The number of connections that are asked for comparison. Without a quorum, each connection asks again and again.
 const COMPARED_MAX: usize = 4;
 
-/// Retires the connection if it becomes useless. Returns if its open calls must end too.
+/// Retires the connection if it becomes useless, and moves its watches and keep-alives. Other open calls stay, because a
+/// client that waits for a lock would lose its place. This never returns.
 pub(super) async fn watch_over(connection: &Arc<Connection>) {
-    let replace_if_leaderless = async {
-        wait_until_leaderless(connection).await;
-        tracing::warn!(endpoint = %connection.endpoint.address, "replacing a connection to a member without a leader");
-        connection.retire();
-        connection.move_client_streams();
-        pending().await
-    };
     tokio::select! {
-        () = replace_if_frozen(connection) => {}
-        () = replace_if_leaderless => {}
+        () = retire_if_frozen(connection) => {}
+        () = wait_until_leaderless(connection) => {
+            tracing::warn!(endpoint = %connection.endpoint.address, "replacing a connection to a member without a leader");
+            connection.retire();
+        }
     }
+    connection.move_client_streams();
+    pending::<()>().await;
 }
 
-async fn replace_if_frozen(connection: &Connection) {
+/// Returns if the connection stays silent after it was retired.
+async fn retire_if_frozen(connection: &Connection) {
     let (sender, endpoint) = (&connection.sender, &connection.endpoint);
     loop {
         let reads = sender.reads();
@@ -61,9 +62,8 @@ async fn replace_if_frozen(connection: &Connection) {
         if is_silent() && other_connection_replies(connection).await && is_silent() {
             tracing::warn!(endpoint = %endpoint.address, "replacing a connection that does not answer");
             connection.retire();
-            sleep(OPEN_CALLS_GRACE).await;
-            // Short calls stay: their connection may be silent because it sends a large write over a slow link.
-            if is_silent() && !connection.is_idle() {
+            sleep(CLIENT_STREAMS_GRACE).await;
+            if is_silent() {
                 return;
             }
         }

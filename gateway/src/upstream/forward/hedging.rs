@@ -1,6 +1,7 @@
 //! Sends a read to a second member as well, if the first one is of no use or takes too long.
 //!
-//! Behind a load balancer, the gateway cannot choose the member. It sends the read to the same endpoint again.
+//! Behind a load balancer, the gateway cannot choose the member. It sends its own reads to the same endpoint again,
+//! because all reads of the mirror depend on them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -117,7 +118,7 @@ impl PoolState {
         .boxed()
     }
 
-    /// Sends a late read of one key until it is answered. Each attempt gets more time, and replaces the one before.
+    /// Sends a late read that is no list until it is answered. Each attempt gets more time, and replaces the one before.
     async fn repeat(&self, read: HedgedRead<'_>, endpoint: &Endpoint) -> Option<Box<Response>> {
         let mut patience = CHECK_INTERVAL;
         time::sleep(endpoint.round_trip.extend(patience)).await;
