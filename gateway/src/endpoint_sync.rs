@@ -104,8 +104,8 @@ fn may_use(address: &Address, used: &[Address]) -> bool {
     used.contains(address) || address.socket.is_none() && keeps_tls
 }
 
-/// Returns true if each endpoint is the advertised address of exactly one member. That is not so for a load balancer, or
-/// for another gateway, which lists its own address for all members.
+/// Returns true if each endpoint is the advertised address of exactly one member. That is not so for a load balancer,
+/// or for another gateway, which lists its own address for all members.
 fn are_members(connected: &[Address], members: &[Vec<Address>]) -> bool {
     connected.iter().all(|address| members.iter().filter(|member| member.contains(address)).count() == 1)
 }

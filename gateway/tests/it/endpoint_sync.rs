@@ -14,8 +14,8 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Starts a gateway for a cluster with members at these URLs. The endpoint `a` restarts just when the gateway first asks
-/// for the member list. Returns the gateway's endpoints some intervals later.
+/// Starts a gateway for a cluster with members at these URLs. The endpoint `a` restarts just when the gateway first
+/// asks for the member list. Returns the gateway's endpoints some intervals later.
 async fn endpoints_after_a_restart(endpoints: &str, voters: &[&str], learner: Option<&str>) -> Vec<String> {
     let member = |url: &str, is_learner| Member { client_ur_ls: vec![url.to_owned()], is_learner, ..Member::default() };
     let members = voters.iter().map(|url| member(url, false)).chain(learner.map(|url| member(url, true))).collect();

@@ -1,8 +1,8 @@
 //! Wraps a write in a txn that fails if other writes may have used up the room in its budgets since they were counted.
 //!
 //! Each such txn puts the guard of each budget, so the guard's version counts them. A write of several keys also adds
-//! the further keys to the [`GuardValue`]. Both tell how many objects can have been created since the count, and the txn
-//! compares them with the room.
+//! the further keys to the [`GuardValue`]. Both tell how many objects can have been created since the count, and the
+//! txn compares them with the room.
 //!
 //! Gateways of earlier releases compare the mod revision and put an empty value. A guard without a value is therefore
 //! compared that way too. If a comparison fails, the txn returns the current state.

@@ -3,8 +3,8 @@
 //! Far from its limit, a quota only needs a count of the objects now and then. Near the limit, each write that may
 //! create an object is sent inside a txn with a guard ([`super::guard`]). A guard is a key of the gateway for one
 //! budget, which every such txn compares and writes. The upstream puts these txns in order, and each one succeeds only
-//! if those before it have left room. So guarded writes meet the limit exactly. A crash leaves nothing to
-//! repair, because the count is the number of keys. A write that cannot create an object needs no guard.
+//! if those before it have left room. So guarded writes meet the limit exactly. A crash leaves nothing to repair,
+//! because the count is the number of keys. A write that cannot create an object needs no guard.
 //!
 //! A budget is near its limit when less than a tenth of the limit is free, or fewer than [`MARGIN`] objects. So a small
 //! budget is always near. Far from the limit, each gateway uses only a part of the room between two counts, so

@@ -28,8 +28,8 @@ const LEADERLESS_CHECKS: usize = 7;
 /// The number of connections that are asked for comparison. Without a quorum, each connection asks again and again.
 const COMPARED_MAX: usize = 4;
 
-/// Retires the connection if it becomes useless, and moves its watches and keep-alives. Other open calls stay, because a
-/// client that waits for a lock would lose its place. This never returns.
+/// Retires the connection if it becomes useless, and moves its watches and keep-alives. Other open calls stay, because
+/// a client that waits for a lock would lose its place. This never returns.
 pub(super) async fn watch_over(connection: &Arc<Connection>) {
     tokio::select! {
         () = retire_if_frozen(connection) => {}

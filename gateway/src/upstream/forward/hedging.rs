@@ -118,7 +118,8 @@ impl PoolState {
         .boxed()
     }
 
-    /// Sends a late read that is no list until it is answered. Each attempt gets more time, and replaces the one before.
+    /// Sends a late read that is no list until it is answered. Each attempt gets more time, and replaces the one
+    /// before.
     async fn repeat(&self, read: HedgedRead<'_>, endpoint: &Endpoint) -> Option<Box<Response>> {
         let mut patience = CHECK_INTERVAL;
         time::sleep(endpoint.round_trip.extend(patience)).await;

@@ -109,7 +109,8 @@ async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) 
     }
 }
 
-/// Finds the IDs of a member and its cluster by a watch without a user. Its refusal is the only one that has a response header.
+/// Finds the IDs of a member and its cluster by a watch without a user. Its refusal is the only one that has a response
+/// header.
 async fn header_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> Option<ResponseHeader> {
     let create = WatchCreateRequest { key: "\0".into(), ..Default::default() };
     let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
