@@ -173,15 +173,18 @@ impl Endpoint {
         if self.connections.all().is_empty() {
             self.hidden_members.forget();
         }
+        self.record_ids(health);
+        self.cluster.first_decision().await;
+    }
+
+    fn record_ids(&self, health: &EndpointHealth) {
         self.hidden_members.record_member(health.member_id);
         self.cluster.record(self.index, health.cluster_id);
-        self.cluster.first_decision().await;
     }
 
     /// Records the result of a probe.
     pub(super) fn record_health(&self, health: EndpointHealth) {
-        self.hidden_members.record_member(health.member_id);
-        self.cluster.record(self.index, health.cluster_id);
+        self.record_ids(&health);
         match health.rank {
             EndpointRank::Good => self.connect_error.store(None),
             // The probe has met a bad member behind a load balancer, and others work.

@@ -189,13 +189,16 @@ impl Pool {
         }
     }
 
-    /// Returns whether there are several members and the call may be sent to more than one.
+    /// Returns whether the call may be sent to more than one member. Behind a load balancer, that holds only for the
+    /// gateway's own calls.
     fn may_hedge(&self, method: &Method, is_own: impl FnOnce() -> bool) -> bool {
         let is_harmless =
             method.effect == Effect::Read && method.shape == Shape::Unary && method.scope == Scope::Cluster;
-        let endpoints = self.0.endpoints.load();
         is_harmless
-            && (endpoints.len() > 1 || (endpoints.iter().any(|only| only.hidden_members.are_several()) && is_own()))
+            && match &self.0.endpoints.load()[..] {
+                [only] => only.hidden_members.are_several() && is_own(),
+                endpoints => endpoints.len() > 1,
+            }
     }
 
     /// Returns the error for a call that was never sent.

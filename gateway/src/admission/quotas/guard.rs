@@ -108,7 +108,7 @@ fn next_guarded_count(ranges: &mut impl Iterator<Item = RangeResponse>) -> Optio
     })
 }
 
-/// What a write does with the guard of one budget.
+/// The comparisons and the put that a write adds for the guard of one budget.
 pub(super) struct GuardUpdate<'a> {
     pub(super) budget: &'a ObjectBudget,
     counted: GuardedCount,

@@ -102,7 +102,7 @@ impl<S: Handler> QuotaLayer<S> {
         Err(contended(near[0]))
     }
 
-    /// Returns what the write does with each guard, or refuses it if it does not fit. A write whose keys exist is
+    /// Returns the update of each guard, or refuses the write if it does not fit. A write whose keys exist is
     /// guarded too, because they may be deleted before it arrives.
     async fn plan_updates<'a>(
         &self,

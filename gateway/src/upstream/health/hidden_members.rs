@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// How long a member's confirmation of its leader speaks for the whole endpoint.
 const ANY_LEADER_VALID_FOR: Duration = Duration::from_secs(4);
 
-/// What is known about the members behind one endpoint.
+/// The members behind one endpoint, as probes and leader checks have shown them.
 #[derive(Debug, Default)]
 pub(crate) struct HiddenMembers {
     /// The member that answered the last probe; 0 at first.

@@ -101,8 +101,7 @@ pub(crate) async fn connection_report(connection: &Arc<Connection>) -> LeaderRep
     if connection.sender.is_full() || connection.sender.is_closed() {
         return LeaderReport::Unknown;
     }
-    let slot = ConnectionSlot { connection: Arc::clone(connection), permit: None };
-    let check = async { read_report(send(slot, *leader_check()).await).await };
+    let check = async { read_report(send_check(connection).await).await };
     let report = time::timeout(connection.endpoint.round_trip.extend(SILENCE_MAX), check).await;
     if report == Ok(LeaderReport::HasLeader) {
         connection.endpoint.hidden_members.record_leader();
@@ -112,7 +111,11 @@ pub(crate) async fn connection_report(connection: &Arc<Connection>) -> LeaderRep
 
 /// Sends a leader check on this connection, and returns when it has a response or has failed.
 pub(crate) async fn wait_for_any_response(connection: &Arc<Connection>) {
-    let _ = send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *leader_check()).await;
+    let _ = send_check(connection).await;
+}
+
+async fn send_check(connection: &Arc<Connection>) -> Result<Box<Response>, CallFailure> {
+    send(ConnectionSlot { connection: Arc::clone(connection), permit: None }, *leader_check()).await
 }
 
 /// Creates the smallest call there is.
