@@ -8,7 +8,10 @@ use std::{
 use anyhow::Context as _;
 use forebay_edge::{Api, trace::TracedApi};
 use opentelemetry::{KeyValue, trace::TracerProvider as _};
-use opentelemetry_otlp::{SpanExporter as OtlpExporter, WithTonicConfig as _};
+use opentelemetry_otlp::{
+    OTEL_EXPORTER_OTLP_TIMEOUT, OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, OTEL_EXPORTER_OTLP_TRACES_TIMEOUT,
+    SpanExporter as OtlpExporter, WithTonicConfig as _,
+};
 use opentelemetry_sdk::{
     Resource,
     error::OTelSdkResult,
@@ -21,9 +24,6 @@ use crate::{flags::tracing::TracingFlags, version::FOREBAY_VERSION};
 /// How long a role waits at its end for the export of the last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the collector may take to answer.
-const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Traces the calls of a process. Does nothing if tracing is off.
 pub struct Traces(Option<SdkTracerProvider>);
 
@@ -33,8 +33,9 @@ impl Traces {
         let Some(flags) = flags else { return Ok(Traces(None)) };
         let collector = Endpoint::from_shared(flags.url.clone()).context("--distributed-tracing-address")?;
         // Pings find a connection whose collector has gone silent, so that the next export opens a new one.
-        let collector = collector.connect_timeout(COLLECTOR_TIMEOUT).timeout(COLLECTOR_TIMEOUT);
-        let collector = collector.http2_keep_alive_interval(COLLECTOR_TIMEOUT).keep_alive_timeout(COLLECTOR_TIMEOUT);
+        let timeout = collector_timeout();
+        let collector = collector.connect_timeout(timeout).timeout(timeout);
+        let collector = collector.http2_keep_alive_interval(timeout).keep_alive_timeout(timeout);
         let otlp = OtlpExporter::builder().with_tonic().with_channel(collector.connect_lazy());
         let otlp = otlp.build().context("--distributed-tracing-address")?;
         let fraction = f64::from(flags.per_million) / 1_000_000.0;
@@ -67,6 +68,14 @@ impl Traces {
             let _ = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await;
         }
     }
+}
+
+/// Returns how long the collector may take to answer. The library applies these variables only to its own channels.
+fn collector_timeout() -> Duration {
+    [OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, OTEL_EXPORTER_OTLP_TIMEOUT]
+        .into_iter()
+        .find_map(|name| std::env::var(name).ok()?.parse().ok().filter(|&millis| millis > 0))
+        .map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis)
 }
 
 /// The exporter. If the collector is unreachable, spans are lost and a warning is logged, but no call fails.

@@ -21,6 +21,9 @@ const TRIES: usize = 5;
 /// If a role's directory has a file of this name, its CAs take the place of the system's.
 pub const SYSTEM_CAS: &str = "system.pem";
 
+/// If a role's directory has a file of this name, each `NAME=value` line is a variable of its environment.
+pub const ENVIRONMENT: &str = "environment";
+
 /// A running role. It is killed on drop.
 pub struct Role {
     child: Child,
@@ -179,6 +182,7 @@ pub fn forebay(dir: &Path, words: &str) -> Result<String, String> {
 fn run(log: &Path, (role, scheme, args): &(String, String, Vec<String>)) -> (Child, u16) {
     let (port, dir) = (free_port(), log.parent().expect("a log is in a directory"));
     let system_cas = Some(dir.join(SYSTEM_CAS)).filter(|path| path.exists());
+    let environment = fs::read_to_string(dir.join(ENVIRONMENT)).unwrap_or_default();
     let child = Command::new(program())
         .arg(role)
         .arg(format!("--listen-client-urls={scheme}://127.0.0.1:{port}"))
@@ -188,6 +192,7 @@ fn run(log: &Path, (role, scheme, args): &(String, String, Vec<String>)) -> (Chi
         .current_dir(dir)
         .env_clear()
         .envs(system_cas.map(|path| ("SSL_CERT_FILE", path)))
+        .envs(environment.lines().filter_map(|line| line.split_once('=')))
         .stdout(Stdio::null())
         .stderr(fs::File::create(log).unwrap())
         .spawn()

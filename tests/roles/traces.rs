@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
-use crate::role::{Role, single_member_flags};
+use crate::role::{ENVIRONMENT, Role, single_member_flags};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const CLIENT: &str = "b7ad6b7169203331";
@@ -71,11 +71,14 @@ fn hex(bytes: &[u8]) -> String {
 /// Starts a collector. Returns its address and the received spans.
 async fn collector() -> (String, watch::Receiver<Vec<ExportedSpan>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    (listener.local_addr().unwrap().to_string(), collect_at(listener))
+}
+
+fn collect_at(listener: TcpListener) -> watch::Receiver<Vec<ExportedSpan>> {
     let (sender, seen) = watch::channel(Vec::new());
     let service = TraceServiceServer::new(Collector(Arc::new(sender)));
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener)));
-    (address, seen)
+    seen
 }
 
 fn tracing(collector: &str, name: &str) -> Vec<String> {
@@ -158,4 +161,29 @@ async fn gateway_and_member_have_separate_spans_in_one_process() {
         assert_eq!(path_to_root(&mut seen, part).await, expected(&way));
     }
     assert_eq!(path_to_root(&mut seen, "wait for a seat").await[1..], expected(&outside)[2..]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_collector_is_left_after_the_timeout_from_the_environment() {
+    let dir = tempfile::tempdir().unwrap();
+    let environment = "OTEL_EXPORTER_OTLP_TIMEOUT=300\nOTEL_BSP_SCHEDULE_DELAY=50\n";
+    std::fs::write(dir.path().join(ENVIRONMENT), environment).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let args = [single_member_flags(&dir.path().join("data")), tracing(&address, "member")].concat();
+    let server = Role::start_plain(dir.path(), "server", &args);
+
+    call(&server, "/v3/kv/put", "01").await;
+    let _silent = listener.accept().await.unwrap();
+    let seen = collect_at(listener);
+    let until_exported = async {
+        while seen.borrow().is_empty() {
+            call(&server, "/v3/kv/put", "01").await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    // With the default timeout, the first export alone takes 10 s.
+    let exported = tokio::time::timeout(Duration::from_secs(9), until_exported).await;
+    assert!(exported.is_ok(), "{}", server.log_text());
+    assert!(server.log_text().contains("cannot send spans to the collector"), "{}", server.log_text());
 }
