@@ -8,6 +8,7 @@ use axum::{
     extract::{Query, State},
 };
 use forebay_proto::etcdserverpb::AlarmType;
+use futures::future::join_all;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
@@ -153,14 +154,14 @@ impl Metrics {
         }
     }
 
-    /// Handles `/livez` and `/readyz`. All checks run, even after one has failed.
+    /// Handles `/livez` and `/readyz`. All checks run at once, so that two that time out take no longer than one.
     async fn checks(&self, probes: &dyn Probes, checks: Checks, query: &QueryPairs) -> Response {
         let excluded = if checks.whole { values(query, "exclude") } else { HashSet::new() };
         let mut report = String::new();
         let mut failed = false;
-        for check in checks.checks.iter().filter(|check| !excluded.contains(check.name())) {
-            let name = check.name();
-            let (line, status) = match check.run(probes).await {
+        let included = checks.checks.iter().filter(|check| !excluded.contains(check.name()));
+        for (name, result) in join_all(included.map(async |check| (check.name(), check.run(probes).await))).await {
+            let (line, status) = match result {
                 Ok(()) => (format!("[+]{name} ok\n"), "success"),
                 Err(reason) => (format!("[-]{name} failed: {reason}\n"), "error"),
             };

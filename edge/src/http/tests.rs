@@ -6,7 +6,10 @@ mod json;
 mod streams;
 mod websocket;
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use ::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use forebay_proto::{
@@ -132,6 +135,7 @@ pub(super) struct FakeProbes {
     auth: bool,
     error_shape: ErrorShape,
     linearizable: Result<(), Status>,
+    read_time: Duration,
     registry: Registry,
 }
 
@@ -154,7 +158,7 @@ impl Probes for FakeProbes {
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Status>> {
         let answer = if serializable { Ok(()) } else { self.linearizable.clone() };
-        std::future::ready(answer).boxed()
+        tokio::time::sleep(self.read_time).map(|()| answer).boxed()
     }
 
     fn error_shape(&self) -> ErrorShape {
@@ -183,6 +187,7 @@ impl Default for FakeProbes {
             auth: false,
             error_shape: ErrorShape::Current,
             linearizable: Ok(()),
+            read_time: Duration::ZERO,
             registry: Registry::new(),
         }
     }

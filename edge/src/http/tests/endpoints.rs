@@ -84,6 +84,15 @@ async fn every_check_runs_and_says_why_it_failed() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn slow_checks_run_at_the_same_time() {
+    let read_time = Duration::from_secs(5);
+    let (front, _) = front_with(HttpOptions::default(), FakeProbes { read_time, ..FakeProbes::default() });
+    let began = tokio::time::Instant::now();
+    assert_eq!(ask(&front, get("/readyz")).await.body, "ok\n");
+    assert_eq!(began.elapsed(), read_time);
+}
+
 #[tokio::test]
 async fn version_and_variables_are_printed_as_etcd_prints_them() {
     let (front, _) = front();
