@@ -14,7 +14,7 @@ use prometheus::{
 };
 
 pub(crate) use self::{
-    by_kind::{HistogramsByKind, HistogramsByOutcome, RequestKind},
+    by_kind::{HistogramsByKind, HistogramsByOutcome, RequestKind, RequestTimer},
     clients::ClientRequests,
 };
 

@@ -4,8 +4,6 @@ mod limits;
 pub(crate) mod release_differences;
 pub(crate) mod waiters;
 
-use std::time::Instant;
-
 use bytes::Bytes;
 use forebay_proto::{
     Error,
@@ -79,8 +77,7 @@ impl Member {
         mut request: InternalRaftRequest,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Outcome, Status>> + Send + use<'a> {
-        let start = Instant::now();
-        let kind = RequestKind::of(&request);
+        let timer = self.0.metrics.request_seconds.start_timer(RequestKind::of(&request));
         let id = self.0.ids.next();
         request.header = Some(caller.header(id));
         let data = check_limits(&request, caller, &self.0.auth, self.0.config.max_request_bytes)
@@ -103,7 +100,7 @@ impl Member {
                     Box::pin(self.propose_within_quotas(&request, id, data, deadline)).await?
                 }
             };
-            self.0.metrics.request_seconds.observe(kind, applied.is_some(), start.elapsed());
+            timer.end(applied.is_some());
             self.outcome(applied, deadline)
         }
     }

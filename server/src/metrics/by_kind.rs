@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, OnceLock},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use forebay_proto::etcdserverpb::InternalRaftRequest;
@@ -154,6 +154,33 @@ impl HistogramsByKind {
         let made = || vec.with_label_values(&[kind.name(), outcome(success)]);
         cells[kind as usize][usize::from(success)].get_or_init(made).observe(took.as_secs_f64());
     }
+
+    /// Starts to measure a request.
+    pub(crate) fn start_timer(&self, kind: RequestKind) -> RequestTimer<'_> {
+        RequestTimer { histograms: self, kind, start: Instant::now(), succeeded: false }
+    }
+}
+
+/// Records the duration of a request when it is dropped, so that a request whose client gives up counts as failed.
+pub(crate) struct RequestTimer<'h> {
+    histograms: &'h HistogramsByKind,
+    kind: RequestKind,
+    start: Instant,
+    succeeded: bool,
+}
+
+impl RequestTimer<'_> {
+    /// Records the outcome, and returns how long the request took.
+    pub(crate) fn end(mut self, succeeded: bool) -> Duration {
+        self.succeeded = succeeded;
+        self.start.elapsed()
+    }
+}
+
+impl Drop for RequestTimer<'_> {
+    fn drop(&mut self) {
+        self.histograms.observe(self.kind, self.succeeded, self.start.elapsed());
+    }
 }
 
 /// A histogram for each outcome.
@@ -193,5 +220,16 @@ mod tests {
         let families = registry.gather();
         let labels: Vec<_> = families[0].get_metric()[0].get_label().iter().map(|label| label.value()).collect();
         assert_eq!(labels, ["false", "LeaseRevoke"]);
+    }
+
+    #[test]
+    fn a_request_that_is_given_up_counts_as_failed() {
+        let options = HistogramOpts::new("seconds", "For nobody.");
+        let seconds = HistogramsByKind::register(&Registry::new(), options, "type").unwrap();
+        let count = |success| seconds.0.vec.with_label_values(&["Put", success]).get_sample_count();
+        drop(seconds.start_timer(RequestKind::Put));
+        assert_eq!((count("true"), count("false")), (0, 1));
+        seconds.start_timer(RequestKind::Put).end(true);
+        assert_eq!((count("true"), count("false")), (1, 1));
     }
 }

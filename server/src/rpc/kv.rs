@@ -25,7 +25,7 @@ use crate::{
     auth::Caller,
     maintenance::alarms::{put_cost, txn_cost},
     member::{Deadline, Member, task_failed},
-    metrics::RequestKind,
+    metrics::{RequestKind, RequestTimer},
     propose::release_differences,
 };
 
@@ -85,20 +85,17 @@ fn measure(member: &Member, range: &RangeRequest) -> Result<RangeResult, Error> 
 /// A read request, measured from its arrival.
 struct ReadTimer<'m> {
     member: &'m Member,
-    kind: RequestKind,
-    start: Instant,
-    succeeded: bool,
+    timer: RequestTimer<'m>,
 }
 
 impl ReadTimer<'_> {
     fn begin(member: &Member, kind: RequestKind) -> ReadTimer<'_> {
-        ReadTimer { member, kind, start: Instant::now(), succeeded: false }
+        ReadTimer { member, timer: member.metrics().request_seconds.start_timer(kind) }
     }
 
     /// Records that the request was successful, and logs it if it was slow.
-    fn end(mut self, prefix: &str, request: &dyn Display, response: &dyn Display) {
-        self.succeeded = true;
-        let (took, expected) = (self.start.elapsed(), self.member.config().warning_apply_duration);
+    fn end(self, prefix: &str, request: &dyn Display, response: &dyn Display) {
+        let (took, expected) = (self.timer.end(true), self.member.config().warning_apply_duration);
         if took > expected {
             self.member.metrics().apply.slow.inc();
             tracing::warn!(
@@ -110,12 +107,6 @@ impl ReadTimer<'_> {
                 "apply request took too long"
             );
         }
-    }
-}
-
-impl Drop for ReadTimer<'_> {
-    fn drop(&mut self) {
-        self.member.metrics().request_seconds.observe(self.kind, self.succeeded, self.start.elapsed());
     }
 }
 
