@@ -41,6 +41,8 @@ pub(super) struct ObjectBudget {
     pub(super) guard: Bytes,
     pub(super) limit: u64,
     count: Mutex<Option<(u64, Instant)>>,
+    /// The last count that a guarded write has asked for, and when it asked.
+    exact_count: Mutex<Option<(GuardedCount, Instant)>>,
     /// Objects of writes that were sent without a guard and have no response yet.
     pending: AtomicU64,
     /// Objects of such writes that the last count may lack.
@@ -131,6 +133,7 @@ impl ObjectBudget {
             guard: guard.freeze(),
             limit,
             count: Mutex::default(),
+            exact_count: Mutex::default(),
             pending: AtomicU64::new(0),
             uncounted: AtomicU64::new(0),
             anonymous_count: tokio::sync::Mutex::default(),
@@ -172,6 +175,17 @@ impl ObjectBudget {
         let pending = self.pending.load(Ordering::Relaxed);
         self.uncounted.store(pending, Ordering::Relaxed);
         objects + pending
+    }
+
+    /// Records the count that a guarded write has asked for at this time.
+    pub(super) fn count_exactly(&self, count: GuardedCount, asked_at: Instant) {
+        *self.exact_count.lock() = Some((count, asked_at));
+        self.count(count.objects);
+    }
+
+    /// Returns a count that was asked for after this time. It includes all writes that had ended by then.
+    pub(super) fn exact_count_after(&self, time: Instant) -> Option<GuardedCount> {
+        self.exact_count.lock().filter(|(_, asked_at)| *asked_at > time).map(|(count, _)| count)
     }
 
     /// Records a count that is good enough to show, but not to decide about a write.

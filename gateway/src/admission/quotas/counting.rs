@@ -84,7 +84,7 @@ impl<S: Handler> QuotaCaller<'_, S> {
     ) -> Result<M, ReadFailure> {
         match (self.read_as_client(path, request).await, self.gateway_client) {
             (Err(ReadFailure::Status(status)), Some(own)) if grpc::code(&status) == Some(Code::PermissionDenied) => {
-                self.count_existing(keys).await?;
+                self.count_existing(keys, guard::LATEST).await?;
                 own.unary(path, request, OWN_READ_MAX).await.map_err(|_| ReadFailure::Status(status))
             }
             (read, _) => read,
@@ -108,10 +108,10 @@ impl<S: Handler> QuotaCaller<'_, S> {
         Ok(budget.count(response.count.cast_unsigned()))
     }
 
-    /// Returns how many of these keys exist.
-    pub(super) async fn count_existing(&self, keys: &[&Bytes]) -> Result<i64, ReadFailure> {
+    /// Returns how many of these keys exist at a revision.
+    pub(super) async fn count_existing(&self, keys: &[&Bytes], revision: i64) -> Result<i64, ReadFailure> {
         let mut existing = 0;
-        for txn in guard::read_keys(keys) {
+        for txn in guard::read_keys(keys, revision) {
             let ranges = guard::ranges(self.read_as_client(guard::TXN, &txn).await?).ok_or_else(invalid_response)?;
             existing += ranges.iter().map(|range| range.count).sum::<i64>();
         }

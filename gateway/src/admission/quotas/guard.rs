@@ -38,6 +38,9 @@ const SUCCESS: u32 = 2;
 const PUT_OP: u32 = 2;
 const TXN_OP: u32 = 4;
 
+/// The revision with which a request reads the present state.
+pub(super) const LATEST: i64 = 0;
+
 /// The request that counts the keys in a range.
 pub(super) fn count_of(range: &KeyRange) -> RangeRequest {
     let (key, range_end) = key_and_range_end(range);
@@ -58,16 +61,19 @@ pub(super) fn key_and_range_end(range: &KeyRange) -> (Bytes, Bytes) {
 
 /// The txns that read the state of each budget, and which of its keys exist.
 pub(super) fn read_states(budgets: &[(&ObjectBudget, &[&Bytes])]) -> Vec<TxnRequest> {
-    in_txns(budgets.iter().flat_map(|(budget, keys)| read_guard_ops(budget).into_iter().chain(count_key_ops(keys))))
+    in_txns(
+        budgets.iter().flat_map(|(budget, keys)| read_guard_ops(budget).into_iter().chain(count_key_ops(keys, LATEST))),
+    )
 }
 
-/// The txns that read which of these keys exist.
-pub(super) fn read_keys(keys: &[&Bytes]) -> Vec<TxnRequest> {
-    in_txns(count_key_ops(keys))
+/// The txns that read which of these keys exist at a revision.
+pub(super) fn read_keys(keys: &[&Bytes], revision: i64) -> Vec<TxnRequest> {
+    in_txns(count_key_ops(keys, revision))
 }
 
-fn count_key_ops(keys: &[&Bytes]) -> impl Iterator<Item = RequestOp> {
-    keys.iter().map(|key| RequestOp { request: Some(Request::RequestRange(count_of(&KeyRange::Key((*key).clone())))) })
+fn count_key_ops(keys: &[&Bytes], revision: i64) -> impl Iterator<Item = RequestOp> {
+    let count = move |key: &&Bytes| RangeRequest { revision, ..count_of(&KeyRange::Key((*key).clone())) };
+    keys.iter().map(move |key| RequestOp { request: Some(Request::RequestRange(count(key))) })
 }
 
 fn in_txns(ops: impl Iterator<Item = RequestOp>) -> Vec<TxnRequest> {

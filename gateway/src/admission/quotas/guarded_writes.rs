@@ -1,7 +1,8 @@
 //! Sends writes to object budgets that are near their limits, inside a txn with a [`guard`].
 //!
 //! Writes that create one object in each budget run at the same time. Any other write waits for those, and then runs
-//! alone. So does a count, which therefore includes all writes of this gateway.
+//! alone. So does a count, which therefore includes all writes of this gateway. If it finds the budget full, the writes
+//! that waited for it are refused together.
 
 use std::sync::Arc;
 
@@ -55,7 +56,7 @@ impl<S: Handler> QuotaLayer<S> {
     ) -> Result<Box<Response>, EarlyAnswer> {
         // All writes lock budgets in the same order, so that two writes cannot wait for each other.
         near.sort_by_key(|demand| Arc::as_ptr(&demand.budget).addr());
-        let mut locked = lock(&near, until).await?;
+        let mut locked = self.lock_unless_full(&near, upstream, until).await?;
         let (mut outdated, mut is_guard_refused) = (None, false);
         for attempt in 0..ATTEMPTS {
             let updates = self.plan_updates(&mut locked, outdated, upstream, until).await?;
@@ -71,7 +72,7 @@ impl<S: Handler> QuotaLayer<S> {
                     Attempt::GuardRefused => is_guard_refused = true,
                 }
                 drop(running);
-                locked = lock(&near, until).await?;
+                locked = self.lock_unless_full(&near, upstream, until).await?;
             } else {
                 wait_for_concurrent_writes(&locked, until).await?;
                 let result = if is_guard_refused {
@@ -100,6 +101,39 @@ impl<S: Handler> QuotaLayer<S> {
             }
         }
         Err(contended(near[0]))
+    }
+
+    /// Locks the budgets. Refuses the write instead if another write has counted meanwhile, and this one would not have
+    /// fitted then. Otherwise, a burst at a full budget would be counted one write at a time.
+    async fn lock_unless_full<'a>(
+        &self,
+        near: &[&'a BudgetDemand<'a>],
+        upstream: &QuotaCaller<'_, S>,
+        until: Instant,
+    ) -> Result<LockedBudgets<'a>, EarlyAnswer> {
+        let waiting_since = Instant::now();
+        let locked = lock(near, until).await?;
+        let full = near.iter().find_map(|demand| {
+            let count = demand.budget.exact_count_after(waiting_since)?;
+            (count.objects + demand.keys.len() as u64 > demand.budget.limit).then_some((demand, count))
+        });
+        let Some((demand, count)) = full else { return Ok(locked) };
+        drop(locked);
+        // If this read fails, for example after a compaction, the write counts for itself.
+        if let Ok(Ok(existing)) = time::timeout_at(until, upstream.count_existing(&demand.keys, count.revision)).await {
+            self.check_room(demand, count.objects, existing.cast_unsigned())?;
+        }
+        lock(near, until).await
+    }
+
+    /// Refuses a write that does not fit if `existing` of its keys exist. Returns how many objects it creates.
+    fn check_room(&self, demand: &BudgetDemand<'_>, used: u64, existing: u64) -> Result<u64, EarlyAnswer> {
+        let (limit, created) = (demand.budget.limit, demand.keys.len() as u64 - existing);
+        if created > 0 && used + created > limit {
+            let exceeded = demand.quota.exceeded(Resource::Objects, demand.budget.prefix(), used, limit, created);
+            self.exceeded(demand.quota, &exceeded).map_err(|refusal| Ok(refusal.response()))?;
+        }
+        Ok(created)
     }
 
     /// Returns the update of each guard, or refuses the write if it does not fit. A write whose keys exist is
@@ -132,18 +166,13 @@ impl<S: Handler> QuotaLayer<S> {
     ) -> Result<Vec<u64>, EarlyAnswer> {
         wait_for_concurrent_writes(locked, until).await?;
         let budgets: Vec<_> = locked.iter().map(|(demand, _)| (&*demand.budget, &demand.keys[..])).collect();
+        let asked_at = Instant::now();
         let found = in_time(locked[0].0.quota, until, upstream.read_states(&budgets)).await?;
         let mut all_created = Vec::new();
         for ((demand, state), CountedBudget { guarded_count, existing }) in locked.iter_mut().zip(found) {
-            let (used, limit, created) =
-                (guarded_count.objects, demand.budget.limit, demand.keys.len() as u64 - existing);
             **state = GuardState::counted(guarded_count);
-            demand.budget.count(used);
-            all_created.push(created);
-            if created > 0 && used + created > limit {
-                let exceeded = demand.quota.exceeded(Resource::Objects, demand.budget.prefix(), used, limit, created);
-                self.exceeded(demand.quota, &exceeded).map_err(|refusal| Ok(refusal.response()))?;
-            }
+            demand.budget.count_exactly(guarded_count, asked_at);
+            all_created.push(self.check_room(demand, guarded_count.objects, existing)?);
         }
         Ok(all_created)
     }

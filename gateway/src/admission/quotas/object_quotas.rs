@@ -24,6 +24,7 @@ use super::{
     QuotaLayer, SHADOW_MAX,
     budget::{CountedBudget, ObjectBudget},
     counting::{EarlyAnswer, QuotaCaller, in_time},
+    guard::LATEST,
     guarded_writes::send_as_update,
 };
 use crate::{
@@ -108,7 +109,7 @@ impl<S: Handler> QuotaLayer<S> {
         let keys: Vec<&Bytes> = near.iter().flat_map(|demand| demand.keys.iter().copied()).collect();
         if kubernetes_write.is_none()
             && near.iter().any(|demand| demand.budget.has_guarded_writes())
-            && in_time(near[0].quota, until, upstream.count_existing(&keys)).await? == keys.len() as i64
+            && in_time(near[0].quota, until, upstream.count_existing(&keys, LATEST)).await? == keys.len() as i64
             && let Some(response) = send_as_update(upstream, call.method, &keys).await?
         {
             return Ok(response);

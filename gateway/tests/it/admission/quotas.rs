@@ -271,6 +271,26 @@ async fn creates_in_a_small_budget_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_burst_at_a_full_budget_is_refused_together() {
+    let store = TxnStore::default();
+    let gateway = gateway(&store, objects(1, ""));
+    assert_eq!(put(&gateway, "/q/old").await.status().0, 0);
+    let keys: Vec<String> = (0..400).map(|number| format!("/q/{number}")).collect();
+    let began = time::Instant::now();
+    let creates = join_all(keys.iter().map(|key| kubernetes(&gateway, key, 0)));
+    let (refused, again) = tokio::join!(creates, kubernetes(&gateway, "/q/old", 0));
+    for answer in refused {
+        assert!(answer.status().1.starts_with("forebay: quota small exceeded: 1 of 1"), "{:?}", answer.status());
+    }
+    assert_eq!(again.status().0, 0, "a create of an existing key gets etcd's answer");
+    assert!(began.elapsed() < Duration::from_millis(30), "{:?}", began.elapsed());
+
+    let delete = DeleteRangeRequest { key: "/q/old".into(), ..Default::default() };
+    call(&gateway.api(), request(DELETE, delete.encode_to_vec())).await;
+    assert_eq!(kubernetes(&gateway, "/q/new", 0).await.status().0, 0, "an earlier count refuses nothing");
+}
+
+#[tokio::test(start_paused = true)]
 async fn txns_of_several_keys_at_another_gateway_do_not_delay_single_creates() {
     let store = TxnStore::default();
     let [ours, other] = [(); 2].map(|()| gateway(&store, objects(5000, "")));
