@@ -5,6 +5,7 @@
 //! calls to the same `Api`, so both protocols behave alike.
 
 mod body;
+pub mod dial;
 pub mod grpc;
 pub mod http;
 mod http1;

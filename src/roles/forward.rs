@@ -8,10 +8,13 @@ use std::{
     time::Duration,
 };
 
-use forebay_edge::tls::{ClientOptions, Connector, Protocol, ServerVerification};
+use forebay_edge::{
+    dial,
+    tls::{ClientOptions, Connector, Protocol, ServerVerification},
+};
 use parking_lot::Mutex;
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, lookup_host},
     time::{self, Instant},
 };
 
@@ -70,7 +73,7 @@ async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
 impl Endpoints {
     async fn serve(self: Arc<Self>, mut client: TcpStream) {
         let Some(mut endpoint) = self.connect().await else { return };
-        let _ = (client.set_nodelay(true), endpoint.set_nodelay(true));
+        let _ = client.set_nodelay(true);
         if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut endpoint).await {
             tracing::debug!(%error, "a forwarded connection failed");
         }
@@ -84,8 +87,7 @@ impl Endpoints {
         let (inactive, active): (Vec<&Endpoint>, Vec<&Endpoint>) =
             candidates.partition(|endpoint| endpoint.inactive_until.lock().is_some_and(|until| now < until));
         for endpoint in active.into_iter().chain(inactive) {
-            let connected = time::timeout(CONNECT_MAX, TcpStream::connect(&endpoint.address)).await;
-            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            match connect(&endpoint.address).await {
                 Ok(stream) => {
                     if endpoint.inactive_until.lock().take().is_some() {
                         tracing::info!(address = endpoint.address, "activated");
@@ -102,6 +104,12 @@ impl Endpoints {
         }
         None
     }
+}
+
+/// Connects to `host:port`. The lookup has the system's time limits, which allow for a name server that is down.
+async fn connect(address: &str) -> io::Result<TcpStream> {
+    let found: Vec<_> = lookup_host(address).await?.collect();
+    Ok(time::timeout(CONNECT_MAX, dial::connect(&found, None)).await??.0)
 }
 
 /// Returns the configured endpoints, or those from DNS that have a valid certificate for the domain.
@@ -133,9 +141,6 @@ async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<String>> {
 }
 
 async fn verify_certificate(connector: &Connector, address: &str) -> io::Result<()> {
-    let handshake = time::timeout(CONNECT_MAX, async {
-        let stream = TcpStream::connect(address).await?;
-        connector.connect(stream, address).await.map(drop)
-    });
-    handshake.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    let stream = connect(address).await?;
+    time::timeout(CONNECT_MAX, connector.connect(stream, address)).await?.map(drop)
 }

@@ -4,8 +4,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use tokio::{net::lookup_host, time::timeout};
 
-/// How long a name may take to resolve.
-const RESOLVE_MAX: Duration = Duration::from_secs(5);
+/// How long a name may take to resolve. The system waits five seconds for each name server that is down.
+const RESOLVE_MAX: Duration = Duration::from_secs(15);
 
 /// Returns true if both lists name the same ports, in any order.
 pub(super) async fn are_same(ours: &[String], theirs: &[String]) -> bool {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, io, net::IpAddr, os::fd::AsFd, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Body, tls::Connector};
+use forebay_edge::{Body, dial, tls::Connector};
 use forebay_storage::snap::{MemberRecord, members_from_json};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::{
@@ -15,10 +15,11 @@ use rustix::net::sockopt::set_tcp_user_timeout;
 use serde::Deserialize;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpSocket, TcpStream, UnixStream, lookup_host},
+    net::UnixStream,
 };
 
 use super::{
+    addresses::PeerAddresses,
     codec::{BodyReader, StreamError},
     identity::{CLUSTER_ID, id_of, text_of},
     idle_connections::IdleConnections,
@@ -38,6 +39,7 @@ pub(crate) struct PeerClient {
     timeouts: Timeouts,
     /// The source address of connections. `None` lets the system choose.
     from: Option<IpAddr>,
+    addresses: PeerAddresses,
     idle: IdleConnections,
 }
 
@@ -108,7 +110,7 @@ impl ClientError {
 impl PeerClient {
     /// Creates a client. It can use https URLs only if there is a `tls` connector.
     pub(crate) fn new(tls: Option<Connector>, timeouts: Timeouts, from: Option<IpAddr>) -> PeerClient {
-        PeerClient { tls, timeouts, from, idle: IdleConnections::default() }
+        PeerClient { tls, timeouts, from, addresses: PeerAddresses::default(), idle: IdleConnections::default() }
     }
 
     /// The longest silence after which a stream is closed.
@@ -177,12 +179,8 @@ impl PeerClient {
     async fn connect(&self, address: &PeerAddress, tls: Option<&Connector>) -> Result<SendRequest<Body>, ClientError> {
         match address {
             PeerAddress::Tcp { host, port } => {
-                let stream = match self.from {
-                    None => TcpStream::connect((&**host, *port)).await,
-                    Some(from) => connect_from(from, host, *port).await,
-                };
-                let stream = stream.map_err(failed)?;
-                stream.set_nodelay(true).map_err(failed)?;
+                let addresses = self.addresses.resolve(host, *port).await.map_err(failed)?;
+                let (stream, _) = dial::connect(&addresses, self.from).await.map_err(failed)?;
                 self.timeouts.bound(&stream).map_err(failed)?;
                 handshake(Box::new(stream), tls, host).await
             }
@@ -226,23 +224,6 @@ async fn handshake(
     let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(failed)?;
     tokio::spawn(connection);
     Ok(sender)
-}
-
-/// Connects from the local address `from` to an address of `host` of the same IP version.
-async fn connect_from(from: IpAddr, host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(
-        io::ErrorKind::AddrNotAvailable,
-        format!("{host} has no address of the same IP version as {from}"),
-    );
-    for address in lookup_host((host, port)).await?.filter(|address| address.is_ipv4() == from.is_ipv4()) {
-        let socket = if from.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        socket.bind((from, 0).into())?;
-        match socket.connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
 }
 
 pub(super) fn body_error(error: StreamError) -> ClientError {
@@ -322,7 +303,7 @@ mod tests {
     use rustix::net::sockopt::tcp_user_timeout;
     use tokio::{
         io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-        net::TcpListener,
+        net::{TcpListener, TcpStream},
     };
 
     use super::*;
@@ -359,16 +340,5 @@ mod tests {
         for connection in ["0", "0", "1", "1", "2"] {
             assert_eq!(client.get(&url, "/", IO_TIMEOUT).await.unwrap().text(), connection);
         }
-    }
-
-    #[tokio::test]
-    async fn connections_come_from_the_address_that_was_set() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let own: IpAddr = [127, 0, 0, 7].into();
-        let (accepted, connected) = tokio::join!(listener.accept(), connect_from(own, "127.0.0.1", port));
-        assert_eq!((accepted.unwrap().1.ip(), connected.is_ok()), (own, true));
-        let other = connect_from("::1".parse().unwrap(), "127.0.0.1", port).await;
-        assert_eq!(other.unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
     }
 }

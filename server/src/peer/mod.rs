@@ -17,6 +17,7 @@
 //! Sending never waits: messages that do not fit into a queue are dropped, and reported to raft. Raft gets only
 //! messages that are for this member and not from a removed one.
 
+mod addresses;
 mod calls;
 mod client;
 pub mod codec;

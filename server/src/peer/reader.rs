@@ -7,6 +7,7 @@ use forebay_edge::Body;
 use forebay_proto::raftpb::MessageType;
 use http::{HeaderValue, Method, StatusCode};
 use hyper::body::Incoming;
+use tokio::time::Instant;
 
 use super::{
     client::{ClientError, IO_TIMEOUT},
@@ -19,8 +20,8 @@ use crate::version::Version;
 
 /// The pause between two attempts to connect.
 const REDIAL: Duration = Duration::from_millis(100);
-/// The number of failures in a row after which a warning is logged.
-const FAILURES_BEFORE_WARNING: u32 = 50;
+/// How long all attempts must fail before a warning is logged.
+const WARN_AFTER: Duration = Duration::from_secs(5);
 /// The oldest release that supports these streams.
 const STREAMS_SINCE: Version = Version { major: 2, minor: 1, patch: 0 };
 
@@ -30,14 +31,15 @@ const STREAMS_SINCE: Version = Version { major: 2, minor: 1, patch: 0 };
 /// machine or network does not refuse connections; they time out.
 pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
     let mut was_there = false;
-    let mut failures = 0;
+    let mut warn_at = Some(Instant::now() + WARN_AFTER);
     loop {
         let url = link.url();
         match dial(&link, &url, kind).await {
             Ok(body) => {
                 link.activate();
-                (was_there, failures) = (true, 0);
+                was_there = true;
                 let ended = take(&link, kind, body).await;
+                warn_at = Some(Instant::now() + WARN_AFTER);
                 tracing::debug!(remote_peer_id = id_text(link.id), stream = kind.name(), %ended, "a stream has ended");
                 if !matches!(ended, StreamError::Ended) {
                     link.deactivate(ended);
@@ -52,8 +54,7 @@ pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
                 if error.is_refused() && std::mem::take(&mut was_there) {
                     link.network.raft.gone(link.id);
                 }
-                failures += 1;
-                if failures == FAILURES_BEFORE_WARNING && kind == StreamKind::Message {
+                if warn_at.take_if(|at| *at <= Instant::now()).is_some() && kind == StreamKind::Message {
                     tracing::warn!(remote_peer_id = id_text(link.id), url, %error, "cannot reach a member; still trying");
                 }
                 link.try_next_url();

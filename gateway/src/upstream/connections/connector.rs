@@ -2,12 +2,12 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use forebay_edge::tls;
+use forebay_edge::{dial, tls};
 use futures::future::BoxFuture;
 use http::uri::Scheme;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, UnixStream},
+    net::UnixStream,
 };
 
 use crate::upstream::Address;
@@ -80,17 +80,8 @@ async fn open_plain(endpoint: &Address, found: Vec<SocketAddr>) -> io::Result<Op
     if let Some(path) = &endpoint.socket {
         return Ok(OpenedStream::plain(UnixStream::connect(path).await?, None));
     }
-    let mut last_error = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
-    for address in found {
-        match TcpStream::connect(address).await {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                return Ok(OpenedStream::plain(stream, Some(address)));
-            }
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
+    let (stream, address) = dial::connect(&found, None).await?;
+    Ok(OpenedStream::plain(stream, Some(address)))
 }
 
 impl Connector for PlainConnector {
