@@ -11,12 +11,12 @@ mod checks;
 mod command;
 mod data_dir;
 mod facts;
-mod http_client;
 pub mod identify;
 pub mod live;
 mod log;
 mod machine;
 mod metrics_page;
+mod target;
 mod text;
 
 use std::{fmt::Write as _, path::PathBuf};
@@ -26,7 +26,7 @@ use forebay_edge::tls::{ClientOptions, KeyPair};
 use self::{
     checks::{CheckStatus, Finding},
     facts::{Access, Facts},
-    http_client::Target,
+    target::Target,
     text::absolute,
 };
 use crate::{

@@ -15,6 +15,7 @@ pub mod discovery;
 pub mod doctor;
 pub mod flags;
 pub mod help;
+mod http_client;
 pub mod logging;
 pub mod manual;
 mod notify;

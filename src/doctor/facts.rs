@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use super::{
     data_dir::DataDir,
-    http_client::Target,
     log::LogSummary,
     machine::{Machine, this_machine},
     metrics_page::MetricsPage,
+    target::Target,
 };
 
 /// Number of timed reads on each endpoint.
@@ -166,7 +166,15 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
     // A URL such as localhost may lead to another member from here.
     let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
     others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
-    endpoints.extend(others);
+    // An endpoint of a gateway may be another gateway.
+    while !others.is_empty() {
+        let mut further: Vec<String> = others.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect();
+        endpoints.append(&mut others);
+        further.sort_unstable();
+        further.dedup();
+        further.retain(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
+        others = ask_members(further.iter().filter_map(|url| find(url)).collect()).await;
+    }
     endpoints
 }
 
@@ -413,5 +421,10 @@ mod tests {
         let urls: Vec<&String> = endpoints.iter().map(|endpoint| &endpoint.url).collect();
         assert_eq!(urls, [&gateway, &member]);
         assert_eq!(endpoints[1].unreached_peers(), [3]);
+
+        let sidecar = serve(series(&gateway, 1)).await;
+        let endpoints = ask(&[find(&sidecar).expect("a URL")], find, "").await;
+        let urls: Vec<&String> = endpoints.iter().map(|endpoint| &endpoint.url).collect();
+        assert_eq!(urls[..3], [&sidecar, &gateway, &member], "the doctor follows a chain of gateways");
     }
 }

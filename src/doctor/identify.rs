@@ -5,7 +5,7 @@ use std::time::Duration;
 use forebay_edge::tls::ClientOptions;
 use serde_json::Value;
 
-use super::{http_client::Target, live};
+use super::{live, target::Target};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 

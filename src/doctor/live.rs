@@ -27,8 +27,8 @@ use tokio::time::{self, Instant};
 use super::{
     checks::{self, CheckStatus, Finding},
     facts::{self, Facts},
-    http_client::Target,
     machine::this_machine,
+    target::Target,
 };
 
 /// The path of the findings.

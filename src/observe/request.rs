@@ -1,81 +1,104 @@
-//! Sends one HTTP request to a gateway. HTTP/1.0 is enough, because there the response ends with the connection.
+//! Queries a gateway's operator API, for commands that run without an async runtime.
 
 use std::{
-    io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::{TcpStream, ToSocketAddrs as _},
+    error::Error as _,
+    io::{self, BufReader, Read},
     time::Duration,
 };
 
+use anyhow::Context as _;
+use bytes::{Buf as _, Bytes};
+use forebay_edge::{Body, dial};
+use http::{
+    Method, StatusCode,
+    header::{AUTHORIZATION, HOST},
+};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
 use serde::Deserialize;
+use tokio::{net::lookup_host, runtime::Runtime, time::timeout};
 
-use crate::flags::Problem;
+use crate::{flags::Problem, http_client};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a gateway may take to accept a connection, and for each part of a response.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a gateway may take to try a policy.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
+const TIMED_OUT: &str = "timed out";
 
 /// Sends a GET and returns the whole response.
 pub(super) fn get(endpoint: &str, page: &str) -> Result<String, Problem> {
-    let mut reader = exchange(endpoint, "GET", page, "", CONNECT_TIMEOUT)?;
-    let mut text = String::new();
-    reader.read_to_string(&mut text).map_err(|error| failed(endpoint, &error.to_string()))?;
-    Ok(text)
+    let body = exchange(endpoint, Method::GET, page, "", TIMEOUT)?;
+    io::read_to_string(body).map_err(|error| failed(endpoint, &error.to_string()))
 }
-
-/// How long a gateway may take to try a policy.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a POST and returns the whole response.
 pub(super) fn post(endpoint: &str, page: &str, text: &str) -> Result<String, Problem> {
-    let mut reader = exchange(endpoint, "POST", page, text, TRIAL_TIMEOUT)?;
-    let mut answer = String::new();
-    reader.read_to_string(&mut answer).map_err(|error| failed(endpoint, &error.to_string()))?;
-    Ok(answer)
+    let body = exchange(endpoint, Method::POST, page, text, TRIAL_TIMEOUT)?;
+    io::read_to_string(body).map_err(|error| failed(endpoint, &error.to_string()))
 }
 
-/// Sends a GET and returns the response as a stream.
-pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<TcpStream>, Problem> {
-    let reader = exchange(endpoint, "GET", page, "", CONNECT_TIMEOUT)?;
-    reader.get_ref().set_read_timeout(None).map_err(|error| failed(endpoint, &error.to_string()))?;
-    Ok(reader)
+/// Sends a GET and returns the response as a stream, which may be silent for any time.
+pub(super) fn stream(endpoint: &str, page: &str) -> Result<BufReader<impl Read>, Problem> {
+    let body = exchange(endpoint, Method::GET, page, "", TIMEOUT)?;
+    Ok(BufReader::new(BlockingBody { silence_max: Duration::MAX, ..body }))
 }
 
-fn exchange(
-    endpoint: &str,
-    method: &str,
-    page: &str,
-    body: &str,
-    timeout: Duration,
-) -> Result<BufReader<TcpStream>, Problem> {
-    let mut addresses = endpoint.to_socket_addrs().map_err(|error| failed(endpoint, &error.to_string()))?;
-    let address = addresses.next().ok_or_else(|| failed(endpoint, "the host name has no address"))?;
-    let exchange = || {
-        let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-        stream.set_read_timeout(Some(timeout))?;
-        let length = body.len();
-        write!(stream, "{method} /forebay/v1/{page} HTTP/1.0\r\nHost: {address}\r\n")?;
-        write!(stream, "Content-Length: {length}\r\n{}\r\n{body}", authorization())?;
-        let mut reader = BufReader::new(stream);
-        let mut status = String::new();
-        reader.read_line(&mut status)?;
-        let mut header = String::from("-");
-        while !header.trim().is_empty() {
-            header.clear();
-            reader.read_line(&mut header)?;
+fn exchange(endpoint: &str, method: Method, page: &str, text: &str, limit: Duration) -> Result<BlockingBody, Problem> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Problem::new(error.to_string()))?;
+    let response = runtime.block_on(async {
+        let found: Vec<_> = lookup_host(endpoint).await?.collect();
+        let (connection, address) = timeout(TIMEOUT, dial::connect(&found, None)).await.context(TIMED_OUT)??;
+        let request = http::Request::builder().method(method).uri(format!("/forebay/v1/{page}"));
+        let mut request = request.header(HOST, address.to_string());
+        if let Some(authorization) = authorization() {
+            request = request.header(AUTHORIZATION, authorization);
         }
-        Ok((status, reader))
-    };
-    let (status, mut reader) = exchange().map_err(|error: std::io::Error| failed(endpoint, &error.to_string()))?;
-    if status.split(' ').nth(1) == Some("200") {
-        return Ok(reader);
+        let request = request.body(Body::full(text.to_owned()))?;
+        timeout(limit, http_client::send(Box::new(connection), request)).await.context(TIMED_OUT)?
+    });
+    let (head, body) = response.map_err(|error| failed(endpoint, &error.to_string()))?.into_parts();
+    let body = BlockingBody { body, received: Bytes::new(), silence_max: limit, runtime };
+    if head.status == StatusCode::OK {
+        return Ok(body);
     }
-    let mut text = String::new();
-    let _ = reader.read_to_string(&mut text);
-    Err(with_hint(format!("{endpoint} answered {} {}", status.trim(), text.trim())))
+    let text = io::read_to_string(body).unwrap_or_default();
+    Err(with_hint(format!("{endpoint} answered {:?} {} {}", head.version, head.status, text.trim())))
 }
 
-/// Returns the header with the admin token, or nothing if `FOREBAY_ADMIN_TOKEN` is not set.
-pub(crate) fn authorization() -> String {
-    let token = std::env::var("FOREBAY_ADMIN_TOKEN").unwrap_or_default();
-    if token.is_empty() { token } else { format!("Authorization: Bearer {}\r\n", token.trim()) }
+/// The body of a response, with the runtime that drives its connection.
+struct BlockingBody {
+    body: Incoming,
+    /// Data that has arrived and was not read yet.
+    received: Bytes,
+    silence_max: Duration,
+    runtime: Runtime,
+}
+
+impl Read for BlockingBody {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.received.is_empty() {
+            match self.runtime.block_on(async { timeout(self.silence_max, self.body.frame()).await })? {
+                Some(Ok(frame)) => self.received = frame.into_data().unwrap_or_default(),
+                Some(Err(error)) if !is_closed(&error) => return Err(io::Error::other(error)),
+                _ => return Ok(0),
+            }
+        }
+        (&mut self.received).reader().read(buffer)
+    }
+}
+
+/// Returns true if the gateway has closed the connection within a response, as it does when it stops.
+fn is_closed(error: &hyper::Error) -> bool {
+    let cause = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    cause.is_some_and(|cause| cause.kind() == io::ErrorKind::UnexpectedEof)
+}
+
+/// Returns the value of the `Authorization` header, if `FOREBAY_ADMIN_TOKEN` is set.
+pub(crate) fn authorization() -> Option<String> {
+    let token = std::env::var("FOREBAY_ADMIN_TOKEN").ok().filter(|token| !token.is_empty())?;
+    Some(format!("Bearer {}", token.trim()))
 }
 
 fn failed(endpoint: &str, error: &str) -> Problem {
