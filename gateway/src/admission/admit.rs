@@ -8,6 +8,7 @@ use forebay_policies::{Charge, ChargeDecision, Client, Cost, Request, Rpc};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
 use tokio::time::{self, Instant};
+use tonic::Status;
 
 use super::{
     ActivePolicy, Admission, AdmissionState,
@@ -21,7 +22,10 @@ use super::{
     watches,
 };
 use crate::{
-    own_calls::identity::CallerIdentity,
+    own_calls::{
+        caller::{HAS_NAMESPACES, MIRROR},
+        identity::CallerIdentity,
+    },
     request::{
         admitted::{AdmittedRequest, WaitTimes, attributes},
         call::{Call, CallFailure, Handler},
@@ -97,6 +101,9 @@ impl<S: Handler> AdmitLayer<S> {
             },
         };
         let policy = shared.active_policy.load_full();
+        if !policy.policy.namespaces.is_empty() && call.request.headers().contains_key(MIRROR) {
+            return Err(CallFailure::Refused(Status::failed_precondition(HAS_NAMESPACES)).into());
+        }
         let (mut client, token) =
             shared.identities.identify(&mut call.request, &policy.identity_rules, shared.admin_token.as_ref());
         let mut began = call.arrived_at;

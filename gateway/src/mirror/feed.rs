@@ -15,8 +15,8 @@
 //! - Loading the history takes too long: the keys are listed at the current revision instead. The mirror has served
 //!   nothing yet.
 //! - The mirror lags for too long: it is listed again. Then watches continue where they were.
-//! - Auth is enabled and the gateway has no user, or the keys do not fit: there is no mirror. Its streams end, and
-//!   clients resume them at the upstream.
+//! - Auth is enabled and the gateway has no user, the upstream has namespaces, or the keys do not fit: there is no
+//!   mirror. Its streams end, and clients resume them at the upstream.
 //! - The mirror's file fails: its streams end, and the keys are listed into a new file. If that fails too, the mirror
 //!   does without a file.
 //!
@@ -170,7 +170,7 @@ impl MirrorFeed {
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
                 FeedError::Unauthorised(_) if listed => {}
-                FeedError::Unauthorised(_) | FeedError::TooOld => {
+                FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
                     self.drop_mirror();
                     self.state.set_unavailable();
                     time::sleep(PAUSE_MISCONFIGURED).await;

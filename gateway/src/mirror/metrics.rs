@@ -9,12 +9,13 @@ use prometheus::{
 };
 
 /// Reasons why a mirror is rebuilt, as `FeedError::reason` returns them.
-const REBUILDS: [&str; 21] = [
+const REBUILDS: [&str; 22] = [
     "file",
     "unreachable",
     "unauthorised",
     "too_large",
     "too_old",
+    "namespaces",
     "compacted",
     "audit",
     "late",

@@ -89,7 +89,7 @@ impl MirrorState {
             };
             MirrorState {
                 quorum_reads: QuorumReadBatcher::new(
-                    caller.clone(),
+                    caller.for_mirror(),
                     Arc::clone(&rollback_detector),
                     report_rollback,
                     metrics.clone(),

@@ -9,7 +9,7 @@ use forebay_proto::{
     etcdserverpb::TxnRequest,
     methods::{Effect, METHODS, Method, Rpc, Scope},
 };
-use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
+use http::{HeaderMap, HeaderName, HeaderValue, header::CONTENT_TYPE};
 use prost::Message;
 use tokio::time::{self, Instant};
 use tonic::{Code, Status};
@@ -25,6 +25,12 @@ use crate::{
 /// value can be as large as the upstream's own limit, which an operator may have raised.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
+/// Metadata key of the quorum reads of a mirror. A gateway with namespaces refuses them, because the mirror would show
+/// one view of the keys to all its clients.
+pub(crate) const MIRROR: HeaderName = HeaderName::from_static("forebay-mirror");
+/// Error text of that refusal.
+pub(crate) const HAS_NAMESPACES: &str = "forebay: a gateway with namespaces cannot be mirrored";
+
 /// A txn that only reads, so it may be sent again. The table's row is for txns of clients, which may write.
 static READ_ONLY_TXN: Method = Method { effect: Effect::Read, ..METHODS[Rpc::Txn as usize] };
 
@@ -33,17 +39,23 @@ static READ_ONLY_TXN: Method = Method { effect: Effect::Read, ..METHODS[Rpc::Txn
 pub(crate) struct UpstreamCaller {
     upstream: Upstream,
     requires_leader: bool,
+    is_mirror: bool,
 }
 
 impl UpstreamCaller {
     pub(crate) fn new(upstream: Upstream) -> UpstreamCaller {
-        UpstreamCaller { upstream, requires_leader: false }
+        UpstreamCaller { upstream, requires_leader: false, is_mirror: false }
     }
 
     /// Returns a caller that requires a leader, or not. A member without one refuses the calls of such a caller at
     /// once, and ends its streams.
     pub(crate) fn with_leader_required(&self, requires_leader: bool) -> UpstreamCaller {
-        UpstreamCaller { upstream: self.upstream.clone(), requires_leader }
+        UpstreamCaller { requires_leader, ..self.clone() }
+    }
+
+    /// Returns a caller whose calls carry the metadata [`MIRROR`].
+    pub(crate) fn for_mirror(&self) -> UpstreamCaller {
+        UpstreamCaller { is_mirror: true, ..self.clone() }
     }
 
     pub(crate) fn upstream(&self) -> &Upstream {
@@ -127,6 +139,9 @@ impl UpstreamCaller {
     ) -> Result<ResponseReader, CallFailure> {
         if self.requires_leader {
             request.headers_mut().insert(grpc::HAS_LEADER, HeaderValue::from_static("true"));
+        }
+        if self.is_mirror {
+            request.headers_mut().insert(MIRROR, HeaderValue::from_static("true"));
         }
         let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
         Ok(ResponseReader::with_limit(response, MESSAGE_BYTES_MAX))

@@ -2,10 +2,13 @@
 
 use forebay_keyspace::mirror::Desync;
 use forebay_proto::Error;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{file::FileError, watch_protocol::ProtocolViolation};
-use crate::{monotonic_reads::rollback_detector::Rollback, own_calls::identity::denial};
+use crate::{
+    monotonic_reads::rollback_detector::Rollback,
+    own_calls::{caller::HAS_NAMESPACES, identity::denial},
+};
 
 /// Reason why there is no mirror at the moment.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +28,9 @@ pub(crate) enum FeedError {
     /// The upstream's progress notifications are not reliable enough to mirror only some of its keys.
     #[error("the upstream is too old to mirror only some prefixes; upgrade it to at least 3.4.25 or 3.5.8")]
     TooOld,
+    /// The upstream is a gateway that shows its clients different keys.
+    #[error("the upstream is a gateway with namespaces; start this gateway with --mirror=off")]
+    Namespaces,
     /// The upstream has compacted the next revision.
     #[error("the upstream has compacted the next revision that the mirror needs")]
     Compacted,
@@ -57,6 +63,7 @@ impl FeedError {
             FeedError::TooLarge => "too_large",
             FeedError::File(_) => "file",
             FeedError::TooOld => "too_old",
+            FeedError::Namespaces => "namespaces",
             FeedError::Compacted => "compacted",
             FeedError::Fault(fault) => fault.reason(),
             FeedError::Desync(desync) => desync.reason(),
@@ -70,11 +77,12 @@ impl FeedError {
 }
 
 impl From<Status> for FeedError {
-    /// Classifies the status of a failed call.
+    /// Classifies the status of a failed call. Only its text counts, because etcd's grpc-proxy loses the code.
     fn from(status: Status) -> FeedError {
-        match status.code() {
-            Code::OutOfRange if status.message() == Error::Compacted.message() => FeedError::Compacted,
-            _ if denial(status.message()).is_some() => FeedError::Unauthorised(status),
+        match status.message() {
+            HAS_NAMESPACES => FeedError::Namespaces,
+            text if text == Error::Compacted.message() => FeedError::Compacted,
+            text if denial(text).is_some() => FeedError::Unauthorised(status),
             _ => FeedError::Unreachable(status),
         }
     }
@@ -83,6 +91,11 @@ impl From<Status> for FeedError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_compaction_is_recognized_without_its_code() {
+        assert!(matches!(Status::unknown(Error::Compacted.message()).into(), FeedError::Compacted));
+    }
 
     #[test]
     fn a_denial_is_recognized_in_a_call_and_in_a_cancelled_watch() {

@@ -423,7 +423,7 @@ impl WatchTail<'_> {
                 Ok(())
             }
             FeedError::Unauthorised(_) if self.log_in_again().await => Ok(()),
-            FeedError::Unauthorised(status) => Err(FeedError::Unauthorised(status).into()),
+            end @ (FeedError::Unauthorised(_) | FeedError::Namespaces) => Err(end.into()),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
             FeedError::Unreachable(status) if status.code() == Code::Unavailable => Ok(()),
             _ => {

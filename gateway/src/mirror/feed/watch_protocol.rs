@@ -36,7 +36,7 @@ pub(super) enum WatchError {
 pub(crate) enum ProtocolViolation {
     #[error("the watch response has a different cluster ID")]
     Cluster,
-    #[error("the watch of all keys skipped a revision")]
+    #[error("the watch of all keys skipped a revision; if the upstream has a namespace, use --mirror=off")]
     Gap,
     #[error("watch events are not in revision order")]
     Order,

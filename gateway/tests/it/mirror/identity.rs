@@ -213,3 +213,32 @@ async fn without_a_user_of_its_own_the_gateway_mirrors_nothing_once_auth_is_enab
     setup.until("the mirror is gone", || setup.metric("forebay_mirror_serving", "") == 0.0).await;
     assert_eq!(value(&setup.range(&get("k"), Some("alice")).await.unwrap()), "v2", "by the upstream");
 }
+
+#[tokio::test(start_paused = true)]
+async fn b33_a_gateway_is_not_mirrored_while_it_has_namespaces() {
+    let etcd = FakeEtcd::new();
+    etcd.put("k", "outside");
+    etcd.put("team/k", "inside");
+    let (central, _) = local_gateway(&Config::default(), etcd.clone());
+    let config = Config { mirror: Some(MirrorConfig::default()), ..Config::default() };
+    let (sidecar, registry) = local_gateway(&config, central.api());
+    let setup = Setup { etcd, api: sidecar.api(), _gateway: sidecar, registry };
+    setup.serving().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+
+    let namespaces = "  namespaces:\n    - {name: team, subjects: ['*'], prefix: team/}\n";
+    central.admission().set_policy(crate::admission::policy(namespaces));
+    assert_eq!(value(&setup.get("k").await), "inside");
+    assert_eq!(stream.try_next().await.unwrap_err().0, 14, "the client resumes its watch at the upstream");
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.put("k", "foreign");
+    setup.etcd.put("team/k", "own");
+    assert_eq!(stream.events(1).await, ["5 k own"]);
+    assert!(setup.metric("forebay_mirror_rebuilds_total", "namespaces") >= 1.0);
+
+    central.admission().set_policy(AdmissionConfig::default().policy);
+    setup.serving().await;
+    assert_eq!(value(&setup.get("k").await), "foreign");
+}
