@@ -159,13 +159,18 @@ async fn the_renewals_of_one_stream_share_their_waits_and_are_answered_in_order(
         let answered: Vec<_> = responses.iter().map(|response| (response.id, response.ttl > 0)).collect();
         assert_eq!((answered, status.code()), (ids.iter().map(|&id| (id, id == 1)).collect(), tonic::Code::Ok));
     };
-    let ids: Vec<i64> = (0..2_000).map(|n| n % 3).collect();
+    let ids: Vec<i64> = (0..2_000).map(|n| if n % 3 == 0 { 1 } else { n + 1 }).collect();
     renew(&cluster.nodes[(leader + 1) % 3], &ids[..100]).await;
     // A round that confirms the leadership sends a heartbeat of more than 20 bytes to each follower.
     let sent = || cluster.nodes[leader].metric("etcd_network_peer_sent_bytes_total");
     let before = sent();
     renew(&cluster.nodes[leader], &ids).await;
     assert!(sent() - before < 20.0 * ids.len() as f64, "{} bytes for {} renewals", sent() - before, ids.len());
+
+    let renewed = || cluster.nodes[leader].metric("etcd_debugging_lease_renewed_total");
+    let before = renewed();
+    renew(&cluster.nodes[(leader + 1) % 3], &[1; 2_000]).await;
+    assert!(renewed() - before < 500.0, "{} renewals for requests that waited together", renewed() - before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
