@@ -128,7 +128,8 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             return Ok(Some(until.min(self.next_tick)));
         }
         self.write_commit()?;
-        Ok(Some(self.next_tick))
+        let next_round_at = self.reads.next_round_at().filter(|_| self.can_start_read_round());
+        Ok(Some(next_round_at.map_or(self.next_tick, |at| at.min(self.next_tick))))
     }
 
     /// Takes a turn with the current content of the mailbox.

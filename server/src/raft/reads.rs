@@ -2,7 +2,7 @@
 //!
 //! A round serves only the reads that were waiting when it began. A later read may have to see a write that is newer
 //! than the read index of the round, so it waits for the next round. The next round begins when the one before has
-//! ended, or is late.
+//! ended, or is slow.
 
 use std::{
     collections::VecDeque,
@@ -11,6 +11,8 @@ use std::{
 
 use super::mailbox::ReadWaiter;
 
+/// How long new reads wait for the last round to end. With distant members, they would otherwise take twice as long.
+const OVERLAP_AFTER: Duration = Duration::from_millis(50);
 /// The time after which a round without a response is followed by a new one, because the request or the response may be
 /// lost. The late round stays open, because a distant leader answers every round late.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -18,7 +20,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct ReadIndexRounds {
     waiting: Vec<ReadWaiter>,
-    /// Rounds without a read index, in order. All but the last are late.
+    /// Rounds without a read index, in order.
     open: VecDeque<Round>,
     /// Rounds that have their read index, in order. They wait until that index is applied.
     confirmed: VecDeque<(u64, Vec<ReadWaiter>)>,
@@ -59,10 +61,15 @@ impl ReadIndexRounds {
         self.open.is_empty() && !self.waiting.is_empty()
     }
 
+    /// Returns when the next round may begin, if one is open.
+    pub(super) fn next_round_at(&self) -> Option<Instant> {
+        Some(self.open.back()?.began + if self.waiting.is_empty() { RETRY_AFTER } else { OVERLAP_AFTER })
+    }
+
     /// Begins a round if any read has no read index, unless the last round is still in time. Returns the context for
     /// the request to raft.
     pub(super) fn begin(&mut self, now: Instant) -> Option<u64> {
-        if self.open.back().is_some_and(|round| now < round.began + RETRY_AFTER) {
+        if self.next_round_at().is_some_and(|at| now < at) {
             return None;
         }
         self.remove_cancelled();
@@ -86,6 +93,8 @@ impl ReadIndexRounds {
     pub(super) fn confirm(&mut self, context: u64, index: u64) {
         let Some(position) = self.open.iter().position(|round| round.context == context) else { return };
         self.confirmed.extend(self.open.drain(..=position).map(|round| (index, round.waiters)));
+        // The retries of these rounds are not needed any more.
+        while self.open.pop_front_if(|round| round.waiters.is_empty()).is_some() {}
     }
 
     /// Releases the reads whose index is applied.
@@ -112,10 +121,11 @@ mod tests {
         let mut reads = ReadIndexRounds::new(10);
         let (early, mut early_answer) = read_waiter();
         reads.join([early].into_iter());
-        assert_eq!(reads.begin(start()), Some(10));
+        let began = start();
+        assert_eq!(reads.begin(began), Some(10));
         let (late, mut late_answer) = read_waiter();
         reads.join([late].into_iter());
-        assert_eq!(reads.begin(start()), None, "one round at a time");
+        assert_eq!(reads.begin(began), None, "one round at a time");
         reads.confirm(10, 5);
         reads.answer(4);
         assert!(early_answer.try_recv().is_err(), "not applied yet");
@@ -161,6 +171,23 @@ mod tests {
         reads.confirm(11, 4);
         reads.answer(9);
         assert!(late_answer.try_recv().is_err(), "the round was abandoned");
+    }
+
+    #[test]
+    fn a_new_read_waits_neither_long_for_a_slow_round_nor_for_the_retry_of_an_answered_one() {
+        let mut reads = ReadIndexRounds::new(10);
+        let [(first, _first), (second, _second), (third, _third)] = [(); 3].map(|()| read_waiter());
+        let began = start();
+        reads.join([first].into_iter());
+        assert_eq!(reads.begin(began), Some(10));
+        reads.join([second].into_iter());
+        assert_eq!(reads.next_round_at(), Some(began + OVERLAP_AFTER));
+        assert_eq!(reads.begin(began + OVERLAP_AFTER), Some(11));
+        let retried = began + OVERLAP_AFTER + RETRY_AFTER;
+        assert_eq!((reads.next_round_at(), reads.begin(retried)), (Some(retried), Some(12)));
+        reads.confirm(11, 5);
+        reads.join([third].into_iter());
+        assert_eq!(reads.begin(retried), Some(13));
     }
 
     #[test]
