@@ -13,7 +13,7 @@
 use bytes::Bytes;
 use forebay_proto::raftpb;
 use raft::{
-    Config, RawNode, SnapshotStatus, StateRole,
+    Config, ProgressState, RawNode, SnapshotStatus, StateRole,
     eraftpb::{Entry, Message, MessageType},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
@@ -282,13 +282,27 @@ impl Node {
         }
         let mut inner = self.raw.ready();
         Some(Ready {
-            send: inner.take_messages().iter().map(message_from_library).collect(),
+            send: self.outgoing(inner.take_messages()),
             snapshot: (!inner.snapshot().is_empty()).then(|| snapshot_from_library(inner.snapshot())),
             hard_state: inner.hs().map(hard_state_from_library),
             entries: inner.entries().iter().map(entry_from_library).collect(),
             sync: inner.must_sync(),
             inner,
         })
+    }
+
+    /// Converts the library's messages, and shortens appends that probe a follower's log.
+    ///
+    /// The library repeats such an append after each heartbeat until it is answered, which would fill a slow link with
+    /// copies. One entry has to stay, because the probing ends only when the follower acknowledges something new.
+    fn outgoing(&self, mut messages: Vec<Message>) -> Vec<raftpb::Message> {
+        let is_probed = |id| self.raw.raft.prs().get(id).is_some_and(|progress| progress.state == ProgressState::Probe);
+        for message in &mut messages {
+            if message.get_msg_type() == MessageType::MsgAppend && message.entries.len() > 1 && is_probed(message.to) {
+                message.entries.truncate(1);
+            }
+        }
+        messages.iter().map(message_from_library).collect()
     }
 
     /// Reports that everything in `ready` is persisted, and that its messages are sent.
@@ -311,7 +325,7 @@ impl Node {
         }
         let context = |bytes: Vec<u8>| bytes.try_into().ok().map(u64::from_be_bytes);
         AfterPersist {
-            send: send.iter().map(message_from_library).collect(),
+            send: self.outgoing(send),
             apply: apply.iter().map(entry_from_library).collect(),
             commit: light.commit_index(),
             reads: reads.into_iter().filter_map(|read| Some((context(read.request_ctx)?, read.index))).collect(),

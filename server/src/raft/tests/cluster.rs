@@ -73,6 +73,32 @@ fn a_follower_hands_proposals_and_reads_to_the_leader() {
 }
 
 #[test]
+fn a_follower_that_is_slow_to_answer_a_probe_does_not_get_the_log_again_and_again() {
+    let mut cluster = Cluster::new(&[1, 2, 3], 7);
+    let leader = cluster.elect();
+    let follower = leader % 3 + 1;
+    let away = cluster.members.remove(&follower).unwrap();
+    (0..50).for_each(|number| cluster.propose(leader, &number.to_string()).unwrap());
+    cluster.member(leader).node.unreachable(follower);
+    cluster.members.insert(follower, away);
+    let mut delayed = Vec::new();
+    for _ in 0..5 {
+        cluster.member(leader).node.tick();
+        cluster.work(leader);
+        while let Some(message) = cluster.network.pop() {
+            match message.r#type() {
+                MessageType::MsgApp => delayed.push(message),
+                _ => cluster.deliver(message),
+            }
+        }
+    }
+    assert_eq!(delayed.iter().map(|append| append.entries.len()).collect::<Vec<_>>(), [1; 5]);
+    cluster.network = delayed;
+    cluster.settle();
+    assert_eq!(values(&cluster, follower).len(), 50);
+}
+
+#[test]
 fn a_leader_cut_off_confirms_no_reads_and_steps_down() {
     let mut cluster = Cluster::new(&[1, 2, 3], 7);
     let leader = cluster.elect();
