@@ -41,7 +41,7 @@ impl Member {
     ) -> Result<Option<ApplyResult>, Status> {
         loop {
             // The quotas may be removed while the members do not agree on them.
-            if !self.0.quotas.applies_to(request) {
+            if !self.0.quotas.applies_to(request) || self.is_led_by_etcd() {
                 let proposal = Proposal { id, data, term: None };
                 return self.wait_for(id, deadline, |raft| raft.propose(proposal)).await;
             }
@@ -148,6 +148,7 @@ impl Member {
         data: Bytes,
         deadline: Deadline,
     ) -> Result<Option<Option<ApplyResult>>, Status> {
+        let term = self.raft_status().term;
         let mut applied = self.0.waiters.register(id, deadline.at());
         let (body, left) = (Body::full(data.clone()), deadline.left(Instant::now()));
         let headers = self.0.peers.identity().headers();
@@ -177,6 +178,8 @@ impl Member {
             // The leader is an etcd member, which enforces no quotas.
             Ok(answer) if answer.status == StatusCode::NOT_FOUND => {
                 forget();
+                let is_still_leader = self.leader_url().as_deref() == Some(url);
+                self.0.quotas.state.lock().etcd_leader_term = is_still_leader.then_some(term);
                 let propose = Proposal { id, data, term: None };
                 return self.wait_for(id, deadline, |raft| raft.propose(propose)).await.map(Some);
             }
@@ -184,6 +187,12 @@ impl Member {
             Err(error) => tracing::debug!(url, %error, "no response from the leader to a forwarded proposal"),
         }
         Ok(Some(applied.await.ok()))
+    }
+
+    /// Returns true if the leader is known to be an etcd member. Asking it would cost each write a round trip.
+    fn is_led_by_etcd(&self) -> bool {
+        let term = self.raft_status().term;
+        self.0.quotas.state.lock().etcd_leader_term == Some(term)
     }
 
     /// The peer URL of the leader, if another member leads.
