@@ -17,7 +17,7 @@ use forebay_edge::{
 };
 use forebay_gateway::{
     OwnCall,
-    upstream::{self, Address, Io, PlainConnector, TlsConnector},
+    upstream::{self, Address, PlainConnector, TlsConnector},
 };
 use http::{
     Method,
@@ -32,6 +32,9 @@ use crate::{http_client, observe};
 
 /// The longest response that is read. Metrics pages are much shorter.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
+
+/// The beginning of the error for a name that DNS does not resolve in time.
+pub(super) const UNRESOLVED: &str = "cannot resolve the name";
 
 /// An endpoint to query.
 #[derive(Clone)]
@@ -131,31 +134,36 @@ impl Target {
         body: String,
     ) -> anyhow::Result<HttpResponse> {
         let mut request = http::Request::builder().method(method).uri(path);
-        let exchange = async {
-            let (address, connector) = match &self.route {
-                Route::Network { address, connector } => (address, connector),
-                Route::Process(http) => return within(http, request, body).await,
-            };
-            if let Some(authorization) = authorization {
-                request = request.header(AUTHORIZATION, authorization);
+        let late = || format!("no answer within {:?}", self.timeout);
+        let (address, connector) = match &self.route {
+            Route::Network { address, connector } => (address, connector),
+            Route::Process(http) => {
+                return timeout(self.timeout, within(http, request, body)).await.ok().with_context(late)?;
             }
-            let request = request.header(HOST, address.authority.as_str()).body(Body::full(body))?;
-            read(http_client::send(self.open(address, &**connector).await?, request).await?).await
         };
-        timeout(self.timeout, exchange).await.with_context(|| format!("no answer within {:?}", self.timeout))?
+        if let Some(authorization) = authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let request = request.header(HOST, address.authority.as_str()).body(Body::full(body))?;
+        let found = self.resolve(address).await.context(UNRESOLVED)?;
+        let exchange = async {
+            let opened = connector.open(address, found).await?;
+            self.first_connection.get_or_init(|| (opened.peer, opened.certificate));
+            read(http_client::send(opened.io, request).await?).await
+        };
+        timeout(self.timeout, exchange).await.ok().with_context(late)?
     }
 
-    /// Opens a connection. The name is resolved only for the first one: all requests must reach the same member, and a
-    /// slow name server must not count as its latency.
-    async fn open(&self, address: &Address, connector: &dyn upstream::Connector) -> io::Result<Box<dyn Io>> {
-        let found = match (self.first_connection.get(), &address.socket, address.authority.port_u16()) {
+    /// Returns the endpoint's IP addresses. The name is resolved only for the first connection: all requests must reach
+    /// the same member, and a slow name server must not count as its latency.
+    async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
+        Ok(match (self.first_connection.get(), &address.socket, address.authority.port_u16()) {
             (Some((peer, _)), ..) => peer.iter().copied().collect(),
-            (None, None, Some(port)) => lookup_host((self.host.as_str(), port)).await?.collect(),
+            (None, None, Some(port)) => {
+                timeout(self.timeout, lookup_host((self.host.as_str(), port))).await??.collect()
+            }
             _ => Vec::new(),
-        };
-        let opened = connector.open(address, found).await?;
-        self.first_connection.get_or_init(|| (opened.peer, opened.certificate));
-        Ok(opened.io)
+        })
     }
 }
 

@@ -6,8 +6,9 @@ use forebay_server::{membership::releases, version::Version};
 
 use super::{Finding, all, ctl, fail, pass, skip, skip_without_metrics, statuses, warn};
 use crate::doctor::{
-    command::on_host,
+    command::{on_host, shell},
     facts::{Endpoint, Facts, Member, host},
+    target::UNRESOLVED,
 };
 
 pub(super) fn running(facts: &Facts) -> Finding {
@@ -17,7 +18,13 @@ pub(super) fn running(facts: &Facts) -> Finding {
         let why = first.silent.as_deref().unwrap_or_default();
         let evidence = format!("{} of {total} do not answer; {}: {why}", silent.len(), first.url);
         let is_about_tls = ["certificate", "fatal alert", "is not HTTP"].iter().any(|word| why.contains(word));
-        let next = if is_about_tls { facts.access.handshake(&first.url) } else { on_host(host(&first.url), SERVICES) };
+        let next = if why.starts_with(UNRESOLVED) {
+            format!("getent hosts {}", shell(host(&first.url)))
+        } else if is_about_tls {
+            facts.access.handshake(&first.url)
+        } else {
+            on_host(host(&first.url), SERVICES)
+        };
         return fail("running", evidence, next);
     }
     match facts.endpoints.iter().find(|endpoint| endpoint.health.0 != 200) {

@@ -10,6 +10,7 @@ use crate::doctor::{
     log::LogSummary,
     machine::Machine,
     metrics_page::MetricsPage,
+    target::UNRESOLVED,
 };
 
 const FINE: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.008\"} 100\n\
@@ -58,7 +59,8 @@ fn found(check: &str, change: impl FnOnce(&mut Facts)) -> Finding {
 fn assert_can_be_pasted(command: &str) {
     let read = std::process::Command::new("sh").args(["-n", "-c", command]).output().expect("a shell");
     assert!(read.status.success(), "{command}: {}", String::from_utf8_lossy(&read.stderr));
-    let programs = ["forebay ", "curl ", "systemctl ", "ssh ", "journalctl ", "grep ", "ls ", "df ", "top ", "vmstat "];
+    let programs =
+        ["forebay ", "curl ", "systemctl ", "ssh ", "journalctl ", "grep ", "ls ", "df ", "top ", "vmstat ", "getent "];
     let begins = ["file=", "printf ", "sudo forebay ", "FOREBAY_ADMIN_TOKEN="];
     assert!(programs.iter().chain(&begins).any(|begin| command.starts_with(begin)), "{command} is no command");
     let placeholders = ["REVISION", "PASSWORD", "HOST", "FILE", "NAME", "BACKUP", "DIR", "URL"];
@@ -142,6 +144,8 @@ fn a_member_that_is_down_unhealthy_or_alone_is_found() {
     assert_eq!(verdict("leader", |facts| status(facts).leader = Some(2)), CheckStatus::Fail);
     let expired = |facts: &mut Facts| facts.endpoints[1].silent = Some("invalid peer certificate: expired".to_owned());
     assert_eq!(found("running", expired).next.as_deref(), Some("curl -sv https://10.0.0.2:2379/health"));
+    let unresolved = |facts: &mut Facts| facts.endpoints[1].silent = Some(format!("{UNRESOLVED}: no such host"));
+    assert_eq!(found("running", unresolved).next.as_deref(), Some("getent hosts 10.0.0.2"));
     let locked_out = |facts: &mut Facts| facts.endpoints[1].refused = Some("user name is empty".to_owned());
     assert!(found("api", locked_out).next.expect("a command").contains("--user"));
 }
