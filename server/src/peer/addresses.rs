@@ -1,12 +1,13 @@
-//! Resolves the host names of other members, and uses their last addresses while DNS is slow or down.
+//! Resolves the host names of other members, also while DNS is slow or down.
 //!
-//! A former address does no harm, because each request to a member names the cluster that it is meant for.
+//! A former address is never used, because another member may have it now, and many requests do not name the member
+//! that they are meant for. The address of an open stream is safe: the member there has accepted its ID.
 
 use std::{
     collections::HashMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -17,67 +18,106 @@ use futures::{
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
-/// How long a lookup may take before the last addresses are used instead.
+/// How long a lookup may take before the address of an open stream is used instead.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// A lookup that runs in a task of its own. So its result is kept even if it takes longer than any caller waits.
-type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, Arc<io::Error>>>>;
+/// A host name and a port.
+type HostPort = (String, u16);
 
-/// The addresses of other members, by host and port. Clones share them.
+/// The addresses of other members. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct PeerAddresses(Arc<Mutex<HashMap<(String, u16), HostState>>>);
+pub(super) struct PeerAddresses(Arc<Mutex<HashMap<HostPort, HostState>>>);
 
+#[derive(Default)]
 struct HostState {
-    /// The result of the last successful lookup; empty at first.
-    last: Vec<SocketAddr>,
-    lookup: Lookup,
-    lookup_began: Instant,
+    lookup: Option<Lookup>,
+    streams: Vec<Weak<SocketAddr>>,
+}
+
+/// A lookup that runs in a task of its own. It may take longer than its caller waits, and then serves the next one.
+#[derive(Clone)]
+struct Lookup {
+    began: Instant,
+    /// The result, and when it arrived.
+    end: Shared<BoxFuture<'static, (LookupResult, Instant)>>,
+}
+
+type LookupResult = Result<Vec<SocketAddr>, Arc<io::Error>>;
+
+/// The address of an open stream. Drop it when the stream ends.
+pub(super) struct StreamAddress {
+    _address: Arc<SocketAddr>,
 }
 
 impl PeerAddresses {
-    /// Returns the addresses of a host. The caller limits the time.
-    pub(super) async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-        if let Ok(ip) = host.parse::<IpAddr>() {
-            return Ok(vec![(ip, port).into()]);
+    /// Returns the addresses that DNS has for a host. The caller limits the time.
+    pub(super) async fn look_up(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        match host.parse::<IpAddr>() {
+            Ok(ip) => Ok(vec![(ip, port).into()]),
+            Err(_) => self.lookup(host, port, system_lookup(host, port)).result().await,
         }
-        let name = (host.to_owned(), port);
-        self.resolve_with(name.clone(), async move { Ok(tokio::net::lookup_host(name).await?.collect()) }).await
     }
 
-    /// Starts `lookup`, unless one for this name is under way: each occupies a thread, and cannot be cancelled.
-    async fn resolve_with(
-        &self,
-        name: (String, u16),
-        lookup: impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
-    ) -> io::Result<Vec<SocketAddr>> {
-        let (last, lookup, began) = {
-            let mut hosts = self.0.lock();
-            let state = match hosts.remove(&name) {
-                None => HostState::start(Vec::new(), lookup),
-                Some(state) => match state.lookup.peek() {
-                    None => state,
-                    Some(result) => HostState::start(result.clone().unwrap_or(state.last), lookup),
-                },
-            };
-            let found = (state.last.clone(), state.lookup.clone(), state.lookup_began);
-            hosts.insert(name, state);
-            found
-        };
-        if last.is_empty() {
-            return lookup.await.map_err(|error| io::Error::new(error.kind(), error));
+    /// Like [`PeerAddresses::look_up`], but returns the address of an open stream if DNS is slow or fails.
+    pub(super) async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        match host.parse::<IpAddr>() {
+            Ok(ip) => Ok(vec![(ip, port).into()]),
+            Err(_) => self.resolve_with(host, port, system_lookup(host, port)).await,
         }
-        Ok(time::timeout_at(began + LOOKUP_WAIT_MAX, lookup).await.ok().and_then(Result::ok).unwrap_or(last))
+    }
+
+    /// Records that the member at this address has accepted a stream.
+    pub(super) fn add_stream(&self, host: &str, port: u16, address: SocketAddr) -> StreamAddress {
+        let mut hosts = self.0.lock();
+        let (streams, address) = (&mut hosts.entry((host.to_owned(), port)).or_default().streams, Arc::new(address));
+        streams.retain(|stream| stream.strong_count() > 0);
+        streams.push(Arc::downgrade(&address));
+        StreamAddress { _address: address }
+    }
+
+    async fn resolve_with(&self, host: &str, port: u16, query: Query) -> io::Result<Vec<SocketAddr>> {
+        let lookup = self.lookup(host, port, query);
+        if let Ok(Ok(found)) = time::timeout_at(lookup.began + LOOKUP_WAIT_MAX, lookup.clone().result()).await {
+            return Ok(found);
+        }
+        let of_stream = self.0.lock()[&(host.to_owned(), port)].streams.iter().rev().find_map(Weak::upgrade);
+        match of_stream.map(|address| *address) {
+            Some(address) => Ok(vec![address]),
+            None => lookup.result().await,
+        }
+    }
+
+    /// Starts `query`, unless the last lookup is still of use. Each occupies a thread, and cannot be cancelled.
+    fn lookup(&self, host: &str, port: u16, query: Query) -> Lookup {
+        let mut hosts = self.0.lock();
+        let lookup = &mut hosts.entry((host.to_owned(), port)).or_default().lookup;
+        lookup.take_if(|lookup| lookup.is_outdated());
+        lookup.get_or_insert_with(|| Lookup::start(query)).clone()
     }
 }
 
-impl HostState {
-    fn start(
-        last: Vec<SocketAddr>,
-        lookup: impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
-    ) -> HostState {
-        let lookup = lookup.map(|result| result.map_err(Arc::new)).boxed().shared();
-        tokio::spawn(lookup.clone());
-        HostState { last, lookup, lookup_began: Instant::now() }
+/// A request to DNS that has not begun.
+type Query = BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
+
+fn system_lookup(host: &str, port: u16) -> Query {
+    tokio::net::lookup_host((host.to_owned(), port)).map(|found| Ok(found?.collect())).boxed()
+}
+
+impl Lookup {
+    fn start(query: Query) -> Lookup {
+        let end = query.map(|result| (result.map_err(Arc::new), Instant::now())).boxed().shared();
+        let began = Instant::now();
+        tokio::spawn(end.clone());
+        Lookup { began, end }
+    }
+
+    /// Returns true if the lookup has failed, or its result is older than the time that it took.
+    fn is_outdated(&self) -> bool {
+        self.end.peek().is_some_and(|(result, ended)| result.is_err() || ended.elapsed() >= *ended - self.began)
+    }
+
+    async fn result(self) -> io::Result<Vec<SocketAddr>> {
+        self.end.await.0.map_err(|error| io::Error::new(error.kind(), error))
     }
 }
 
@@ -87,12 +127,14 @@ mod tests {
 
     const SLOW: Duration = Duration::from_secs(6);
 
+    fn at(port: u16) -> SocketAddr {
+        ([127, 0, 0, 1], port).into()
+    }
+
     /// Resolves a name whose lookup would return this port after this time, or fail without one.
     async fn port_of(addresses: &PeerAddresses, after: Duration, port: Option<u16>) -> Option<u16> {
-        let lookup = time::sleep(after).map(move |()| {
-            port.map(|port| vec![([127, 0, 0, 1], port).into()]).ok_or_else(|| io::Error::other("no such name"))
-        });
-        Some(addresses.resolve_with(("member".to_owned(), 2380), lookup).await.ok()?[0].port())
+        let query = time::sleep(after).map(move |()| Ok(vec![at(port.ok_or(io::ErrorKind::NotFound)?)]));
+        Some(addresses.resolve_with("member", 2380, query.boxed()).await.ok()?[0].port())
     }
 
     #[tokio::test(start_paused = true)]
@@ -100,19 +142,29 @@ mod tests {
         let addresses = PeerAddresses::default();
         assert!(time::timeout(SLOW / 2, port_of(&addresses, SLOW, Some(1))).await.is_err());
         time::sleep(SLOW).await;
-        let began = Instant::now();
         assert_eq!(port_of(&addresses, SLOW, Some(2)).await, Some(1));
-        assert_eq!(port_of(&addresses, SLOW, Some(3)).await, Some(1));
-        assert_eq!(began.elapsed(), LOOKUP_WAIT_MAX, "only the first caller waits for a slow lookup");
         time::sleep(SLOW).await;
-        assert_eq!(port_of(&addresses, SLOW, Some(4)).await, Some(2));
+        assert_eq!(port_of(&addresses, SLOW, Some(3)).await, Some(3));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_address_is_used_at_once_and_kept_while_lookups_fail() {
+    async fn only_the_address_of_an_open_stream_stands_in_for_a_failed_lookup() {
         let addresses = PeerAddresses::default();
-        for (found, used) in [(None, None), (Some(1), Some(1)), (Some(2), Some(2)), (None, Some(2)), (None, Some(2))] {
+        let stream = addresses.add_stream("member", 2380, at(1));
+        for (found, used) in [(None, Some(1)), (Some(2), Some(2)), (None, Some(1))] {
             assert_eq!(port_of(&addresses, Duration::ZERO, found).await, used);
         }
+        drop(stream);
+        assert_eq!(port_of(&addresses, Duration::ZERO, None).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_an_open_stream_only_the_first_caller_waits_for_a_slow_lookup() {
+        let (addresses, began) = (PeerAddresses::default(), Instant::now());
+        let _stream = addresses.add_stream("member", 2380, at(1));
+        for _ in 0..3 {
+            assert_eq!(port_of(&addresses, SLOW, Some(2)).await, Some(1));
+        }
+        assert_eq!(began.elapsed(), LOOKUP_WAIT_MAX);
     }
 }

@@ -1,6 +1,12 @@
 //! The HTTP/1.1 client for requests to other members.
 
-use std::{collections::BTreeMap, io, net::IpAddr, os::fd::AsFd, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    os::fd::AsFd,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use forebay_edge::{Body, dial, tls::Connector};
@@ -19,7 +25,7 @@ use tokio::{
 };
 
 use super::{
-    addresses::PeerAddresses,
+    addresses::{PeerAddresses, StreamAddress},
     codec::{BodyReader, StreamError},
     identity::{CLUSTER_ID, id_of, text_of},
     idle_connections::IdleConnections,
@@ -132,6 +138,27 @@ impl PeerClient {
         self.open(base).await?.send_request(request).await.map_err(failed)
     }
 
+    /// Asks for a stream of raft messages. The caller limits the time.
+    ///
+    /// The name is always looked up, because the member may have moved while another stream still looks open.
+    pub(super) async fn open_stream(
+        &self,
+        base: &str,
+        path: &str,
+        headers: HeaderMap,
+    ) -> Result<(Response<Incoming>, Option<StreamAddress>), ClientError> {
+        let request = request(base, Method::GET, path, headers, Body::empty())?;
+        let (url, tls) = self.parse(base)?;
+        let PeerAddress::Tcp { host, port } = &url.address else {
+            return Ok((self.open(base).await?.send_request(request).await.map_err(failed)?, None));
+        };
+        let found = self.addresses.look_up(host, *port).await.map_err(failed)?;
+        let (mut connection, address) = self.connect_tcp(&found, tls, host).await?;
+        let response = connection.send_request(request).await.map_err(failed)?;
+        let address = (response.status() == StatusCode::OK).then(|| self.addresses.add_stream(host, *port, address));
+        Ok((response, address))
+    }
+
     /// Sends a request, on an idle connection if there is one, and reads the whole response. All of it must take at
     /// most `limit`.
     pub(crate) async fn fetch(
@@ -169,20 +196,35 @@ impl PeerClient {
     /// Opens a connection. It is closed when it is dropped and no response is being read, or when the caller drops a
     /// request.
     async fn open(&self, base: &str) -> Result<SendRequest<Body>, ClientError> {
+        let (url, tls) = self.parse(base)?;
+        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
+        connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))?
+    }
+
+    /// Parses a URL, and returns the TLS connector for it.
+    fn parse(&self, base: &str) -> Result<(PeerUrl, Option<&Connector>), ClientError> {
         let refused = || ClientError::Url(base.to_owned());
         let url = PeerUrl::parse(base).ok_or_else(refused)?;
         let tls = url.is_tls.then(|| self.tls.as_ref().ok_or_else(refused)).transpose()?;
-        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
-        connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))?
+        Ok((url, tls))
+    }
+
+    async fn connect_tcp(
+        &self,
+        addresses: &[SocketAddr],
+        tls: Option<&Connector>,
+        host: &str,
+    ) -> Result<(SendRequest<Body>, SocketAddr), ClientError> {
+        let (stream, address) = dial::connect(addresses, self.from).await.map_err(failed)?;
+        self.timeouts.bound(&stream).map_err(failed)?;
+        Ok((handshake(Box::new(stream), tls, host).await?, address))
     }
 
     async fn connect(&self, address: &PeerAddress, tls: Option<&Connector>) -> Result<SendRequest<Body>, ClientError> {
         match address {
             PeerAddress::Tcp { host, port } => {
-                let addresses = self.addresses.resolve(host, *port).await.map_err(failed)?;
-                let (stream, _) = dial::connect(&addresses, self.from).await.map_err(failed)?;
-                self.timeouts.bound(&stream).map_err(failed)?;
-                handshake(Box::new(stream), tls, host).await
+                let found = self.addresses.resolve(host, *port).await.map_err(failed)?;
+                Ok(self.connect_tcp(&found, tls, host).await?.0)
             }
             PeerAddress::Socket(path) => {
                 let stream = UnixStream::connect(path).await.map_err(failed)?;

@@ -3,13 +3,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_edge::Body;
 use forebay_proto::raftpb::MessageType;
-use http::{HeaderValue, Method, StatusCode};
+use http::{HeaderValue, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use super::{
+    addresses::StreamAddress,
     client::{ClientError, IO_TIMEOUT},
     codec::{BodyReader, Decoder, StreamError, StreamKind},
     id_text,
@@ -35,7 +35,7 @@ pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
     loop {
         let url = link.url();
         match dial(&link, &url, kind).await {
-            Ok(body) => {
+            Ok((body, _address)) => {
                 link.activate();
                 was_there = true;
                 let ended = take(&link, kind, body).await;
@@ -65,14 +65,15 @@ pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
     }
 }
 
-async fn dial(link: &Link, url: &str, kind: StreamKind) -> Result<Incoming, ClientError> {
+async fn dial(link: &Link, url: &str, kind: StreamKind) -> Result<(Incoming, Option<StreamAddress>), ClientError> {
     let network = &link.network;
     let path = format!("/raft/stream/{}/{}", kind.name(), id_text(network.identity.member_id));
     let mut headers = network.identity.headers();
     headers.insert(RAFT_TO, HeaderValue::from_str(&id_text(link.id)).expect("an id is header text"));
-    let dialling = network.client.send(url, Method::GET, &path, headers, Body::empty());
+    let dialling = network.client.open_stream(url, &path, headers);
     let dialled = tokio::time::timeout(IO_TIMEOUT, dialling).await;
-    let (parts, body) = dialled.map_err(|_| ClientError::Timeout(IO_TIMEOUT))??.into_parts();
+    let (response, address) = dialled.map_err(|_| ClientError::Timeout(IO_TIMEOUT))??;
+    let (parts, body) = response.into_parts();
     if parts.status != StatusCode::OK {
         let text = BodyReader::new(body, IO_TIMEOUT).all(4 << 10).await.unwrap_or_default();
         return Err(ClientError::Status(parts.status, String::from_utf8_lossy(&text).trim_end().to_owned()));
@@ -82,7 +83,7 @@ async fn dial(link: &Link, url: &str, kind: StreamKind) -> Result<Incoming, Clie
     let version =
         version.ok_or_else(|| ClientError::InvalidResponse("the peer's version does not support streams".into()))?;
     network.record_release(link.id, version);
-    Ok(body)
+    Ok((body, address))
 }
 
 /// Passes received messages on to raft until the stream ends.
