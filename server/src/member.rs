@@ -74,6 +74,8 @@ pub(crate) struct MemberInner {
     pub(crate) snapshots: Arc<Semaphore>,
     /// Has permits while streams may forward several lease renewals at once.
     pub(crate) forwarded_renewals: Arc<Semaphore>,
+    /// Limits the streams that have thousands of unanswered lease renewals.
+    pub(crate) long_renewal_queues: Arc<Semaphore>,
     pub(crate) stopping: Drain,
     /// Notified repeatedly while there is no leader, once that has lasted for a long time.
     pub(crate) leader_lost: watch::Sender<()>,

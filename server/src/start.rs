@@ -54,7 +54,7 @@ use crate::{
     propose::waiters::{RequestIds, Waiters},
     quotas::Quotas,
     raft::{self, RaftMetrics},
-    rpc::keep_alive::FORWARDED_RENEWALS_MAX,
+    rpc::keep_alive::{FORWARDED_RENEWALS_MAX, LONG_QUEUES_MAX},
     stop::{record_end, watch_raft},
 };
 
@@ -267,6 +267,7 @@ pub async fn start_on(
         maintenance: Arc::new(Semaphore::new(MAINTENANCE_MAX)),
         snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
         forwarded_renewals: Arc::new(Semaphore::new(FORWARDED_RENEWALS_MAX)),
+        long_renewal_queues: Arc::new(Semaphore::new(LONG_QUEUES_MAX)),
         stopping: Drain::default(),
         leader_lost: watch::Sender::default(),
         failed,

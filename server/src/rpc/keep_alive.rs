@@ -9,6 +9,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     sync::{Arc, OnceLock},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -22,12 +23,17 @@ use futures::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
 use crate::{auth::Credentials, member::Member};
 
 /// The most unanswered requests of one stream.
-const UNANSWERED_MAX: usize = 8192;
+const UNANSWERED_MAX: usize = 256;
+/// The same for a stream that has a permit for a long queue, which takes up to a megabyte.
+const LONG_QUEUE: usize = 8192;
+/// The number of these permits.
+pub(crate) const LONG_QUEUES_MAX: usize = 16;
 /// The most running renewals of one stream on the leader.
 const RUNNING_MAX: usize = 256;
 /// The same on another member, where each needs a connection to the leader.
@@ -45,6 +51,7 @@ pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
         unanswered: VecDeque::new(),
         queue: VecDeque::new(),
         queued: HashMap::new(),
+        long_queue: None,
         running: FuturesUnordered::new(),
     };
     let responses =
@@ -52,8 +59,22 @@ pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
     grpc::respond(Body::grpc_stream(responses))
 }
 
-/// The framed response of a renewal, once it has ended. All requests that the renewal serves share it.
-type ResponseSlot = Arc<OnceLock<Result<Bytes, Status>>>;
+/// The result of a renewal, once it has ended. All requests that the renewal serves share it.
+type ResponseSlot = Arc<OnceLock<Result<Box<Renewed>, Status>>>;
+
+struct Renewed {
+    response: LeaseKeepAliveResponse,
+    at: Instant,
+}
+
+impl Renewed {
+    /// Returns the response with the TTL that is left, because clients count it from when they receive it. Returns
+    /// `None` if nothing is left. A TTL of 0 would be wrong then, because another stream may have renewed the lease.
+    fn response_at(&self, now: Instant) -> Option<LeaseKeepAliveResponse> {
+        let ttl = self.response.ttl - now.saturating_duration_since(self.at).as_secs().cast_signed();
+        (ttl > 0 || self.response.ttl <= 0).then(|| LeaseKeepAliveResponse { ttl: ttl.max(0), ..self.response })
+    }
+}
 
 struct KeepAliveSession {
     member: Member,
@@ -66,6 +87,7 @@ struct KeepAliveSession {
     queue: VecDeque<i64>,
     /// The slots of these renewals.
     queued: HashMap<i64, ResponseSlot>,
+    long_queue: Option<OwnedSemaphorePermit>,
     running: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
@@ -74,10 +96,11 @@ impl KeepAliveSession {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             self.begin_renewals();
-            if let Some(slot) = self.unanswered.pop_front_if(|slot| slot.get().is_some()) {
-                return slot.get().cloned().transpose();
+            if let Some(response) = self.pop_response()? {
+                return Ok(Some(grpc::encode(&response)));
             }
-            let Some(requests) = self.requests.as_mut().filter(|_| self.unanswered.len() < UNANSWERED_MAX) else {
+            let has_room = self.make_room();
+            let Some(requests) = self.requests.as_mut().filter(|_| has_room) else {
                 match self.running.next().await {
                     Some(()) => continue,
                     None => return Ok(None),
@@ -95,6 +118,37 @@ impl KeepAliveSession {
                 Err(status) => self.end_with(status),
             }
         }
+    }
+
+    /// Returns the response to the oldest request if it is ready.
+    fn pop_response(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
+        let Some(result) = self.unanswered.front().and_then(|slot| slot.get()) else { return Ok(None) };
+        let renewed = result.as_ref().map_err(Status::clone)?;
+        let Some(response) = renewed.response_at(Instant::now()) else {
+            if self.long_queue.is_some() {
+                // The queue is longer than the leases last. The client opens a new stream for those that are left.
+                return Err(Error::Timeout.into());
+            }
+            let (id, slot) = (renewed.response.id, ResponseSlot::default());
+            self.unanswered[0] = Arc::clone(&slot);
+            self.begin(id, slot);
+            return Ok(None);
+        };
+        self.unanswered.pop_front();
+        if self.unanswered.len() < UNANSWERED_MAX / 2 && self.long_queue.take().is_some() {
+            self.unanswered.shrink_to_fit();
+            self.queue.shrink_to_fit();
+            self.queued.shrink_to_fit();
+        }
+        Ok(Some(response))
+    }
+
+    /// Returns true if another request may be read.
+    fn make_room(&mut self) -> bool {
+        if self.unanswered.len() >= UNANSWERED_MAX && self.long_queue.is_none() {
+            self.long_queue = Arc::clone(&self.member.0.long_renewal_queues).try_acquire_owned().ok();
+        }
+        self.unanswered.len() < if self.long_queue.is_some() { LONG_QUEUE } else { UNANSWERED_MAX }
     }
 
     /// Adds a request. It does not join a running renewal, because its client may count the TTL from now.
@@ -116,9 +170,13 @@ impl KeepAliveSession {
             if self.member.is_draining() {
                 slot.get_or_init(|| Err(Error::Stopped.into()));
             } else {
-                self.running.push(self.renew(id).map(move |response| _ = slot.set(response)).boxed());
+                self.begin(id, slot);
             }
         }
+    }
+
+    fn begin(&mut self, id: i64, slot: ResponseSlot) {
+        self.running.push(self.renew(id).map(move |result| _ = slot.set(result)).boxed());
     }
 
     fn running_max(&self) -> usize {
@@ -129,7 +187,7 @@ impl KeepAliveSession {
     }
 
     /// Renews one lease. The header is created first, so that its revision is not newer than the renewal.
-    fn renew(&self, id: i64) -> impl Future<Output = Result<Bytes, Status>> + use<> {
+    fn renew(&self, id: i64) -> impl Future<Output = Result<Box<Renewed>, Status>> + use<> {
         let (member, credentials) = (self.member.clone(), Arc::clone(&self.credentials));
         let (header, deadline) = (Some(member.header()), member.internal_deadline());
         let permit = Arc::clone(&member.0.forwarded_renewals).try_acquire_owned();
@@ -141,7 +199,7 @@ impl KeepAliveSession {
                 rights.write_lease(id, &member.lessor())
             })?;
             let ttl = member.renew(id, deadline).await?;
-            Ok(grpc::encode(&LeaseKeepAliveResponse { header, id, ttl }))
+            Ok(Box::new(Renewed { response: LeaseKeepAliveResponse { header, id, ttl }, at: Instant::now() }))
         }
     }
 
@@ -153,5 +211,22 @@ impl KeepAliveSession {
         }
         self.requests = None;
         self.unanswered.push_back(Arc::new(OnceLock::from(Err(status))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_response_that_had_to_wait_promises_only_what_is_left_of_the_ttl() {
+        let ttl_after = |ttl, millis| {
+            let renewed = Renewed { response: LeaseKeepAliveResponse { header: None, id: 1, ttl }, at: Instant::now() };
+            renewed.response_at(renewed.at + Duration::from_millis(millis)).map(|response| response.ttl)
+        };
+        assert_eq!([900, 4_900, 5_000].map(|millis| ttl_after(5, millis)), [Some(5), Some(1), None]);
+        assert_eq!(ttl_after(0, 9_000), Some(0), "a lease that is gone");
     }
 }
