@@ -296,9 +296,13 @@ impl Node {
     /// The library repeats such an append after each heartbeat until it is answered, which would fill a slow link with
     /// copies. One entry has to stay, because the probing ends only when the follower acknowledges something new.
     fn outgoing(&self, mut messages: Vec<Message>) -> Vec<raftpb::Message> {
-        let is_probed = |id| self.raw.raft.prs().get(id).is_some_and(|progress| progress.state == ProgressState::Probe);
+        // A follower that has lost the end of its log needs more than one entry to acknowledge something new.
+        let is_probe = |message: &Message| {
+            let progress = self.raw.raft.prs().get(message.to);
+            progress.is_some_and(|progress| progress.state == ProgressState::Probe && message.index >= progress.matched)
+        };
         for message in &mut messages {
-            if message.get_msg_type() == MessageType::MsgAppend && message.entries.len() > 1 && is_probed(message.to) {
+            if message.get_msg_type() == MessageType::MsgAppend && message.entries.len() > 1 && is_probe(message) {
                 message.entries.truncate(1);
             }
         }

@@ -11,7 +11,7 @@ use std::{
 
 use super::mailbox::ReadWaiter;
 
-/// How long new reads wait for the last round to end. With distant members, they would otherwise take twice as long.
+/// How long new reads wait for the last round to end. Without a limit, a read across regions would wait for two rounds.
 const OVERLAP_AFTER: Duration = Duration::from_millis(50);
 /// The time after which a round without a response is followed by a new one, because the request or the response may be
 /// lost. The late round stays open, because a distant leader answers every round late.
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(reads.begin(began), Some(10));
         let (late, mut late_answer) = read_waiter();
         reads.join([late].into_iter());
-        assert_eq!(reads.begin(began), None, "one round at a time");
+        assert_eq!(reads.begin(began), None, "the first round is not slow yet");
         reads.confirm(10, 5);
         reads.answer(4);
         assert!(early_answer.try_recv().is_err(), "not applied yet");

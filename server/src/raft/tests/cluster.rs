@@ -99,6 +99,18 @@ fn a_follower_that_is_slow_to_answer_a_probe_does_not_get_the_log_again_and_agai
 }
 
 #[test]
+fn a_follower_that_has_lost_acknowledged_entries_gets_them_again() {
+    let mut cluster = Cluster::new(&[1, 2, 3], 7);
+    let leader = cluster.elect();
+    let follower = leader % 3 + 1;
+    (0..10).for_each(|number| cluster.propose(leader, &number.to_string()).unwrap());
+    cluster.members.insert(follower, Member::new(follower, &[1, 2, 3], 7));
+    cluster.member(leader).node.unreachable(follower);
+    cluster.propose(leader, "next").unwrap();
+    assert_eq!(values(&cluster, follower).len(), 11);
+}
+
+#[test]
 fn a_leader_cut_off_confirms_no_reads_and_steps_down() {
     let mut cluster = Cluster::new(&[1, 2, 3], 7);
     let leader = cluster.elect();
