@@ -174,7 +174,7 @@ async fn a_silent_collector_is_left_after_the_timeout_from_the_environment() {
     let server = Role::start_plain(dir.path(), "server", &args);
 
     call(&server, "/v3/kv/put", "01").await;
-    let _silent = listener.accept().await.unwrap();
+    let _silent = tokio::time::timeout(Duration::from_secs(60), listener.accept()).await.expect("an export").unwrap();
     let seen = collect_at(listener);
     let until_exported = async {
         while seen.borrow().is_empty() {

@@ -166,10 +166,11 @@ impl<S: Handler> PagedListLayer<S> {
     }
 }
 
-/// The head for the requests of the pages. It is the client's head without the timeout, because other clients may wait
-/// for the same list.
+/// The head for the requests of the pages. It is the client's head without the timeout and the mark of a mirror,
+/// because other clients may wait for the same list.
 fn page_head(mut head: request::Parts) -> request::Parts {
     head.headers.remove(forebay_edge::grpc::TIMEOUT);
+    head.headers.remove(crate::own_calls::caller::MIRROR);
     head
 }
 

@@ -78,8 +78,8 @@ struct QuotaState {
     settled: u64,
     /// The term in which the pending writes in the ledger were admitted.
     term: u64,
-    /// The last term whose leader was found to be an etcd member.
-    etcd_leader_term: Option<u64>,
+    /// The last term whose leader was found to be an etcd member, and when.
+    etcd_leader: Option<(u64, std::time::Instant)>,
 }
 
 impl Quotas {

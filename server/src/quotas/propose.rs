@@ -1,6 +1,6 @@
 //! Proposes requests to which quotas apply. The leader decides about them; other members forward them to the leader.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use forebay_edge::Body;
@@ -21,6 +21,9 @@ pub(crate) const PROPOSE: &str = "/forebay/propose";
 /// The statuses of proposals that are refused and will never be applied.
 const REFUSED: [StatusCode; 3] =
     [StatusCode::SERVICE_UNAVAILABLE, StatusCode::BAD_REQUEST, StatusCode::PRECONDITION_FAILED];
+
+/// How long a leader that did not know [`PROPOSE`] is not asked again. The response may have been that of a proxy.
+const ETCD_LEADER_VALID_FOR: Duration = Duration::from_secs(2);
 
 /// The leader's decision about a proposal from another member.
 pub(crate) enum ForwardedProposal {
@@ -179,7 +182,7 @@ impl Member {
             Ok(answer) if answer.status == StatusCode::NOT_FOUND => {
                 forget();
                 let is_still_leader = self.leader_url().as_deref() == Some(url);
-                self.0.quotas.state.lock().etcd_leader_term = is_still_leader.then_some(term);
+                self.0.quotas.state.lock().etcd_leader = is_still_leader.then(|| (term, Instant::now()));
                 let propose = Proposal { id, data, term: None };
                 return self.wait_for(id, deadline, |raft| raft.propose(propose)).await.map(Some);
             }
@@ -191,8 +194,9 @@ impl Member {
 
     /// Returns true if the leader is known to be an etcd member. Asking it would cost each write a round trip.
     fn is_led_by_etcd(&self) -> bool {
-        let term = self.raft_status().term;
-        self.0.quotas.state.lock().etcd_leader_term == Some(term)
+        let (status, found) = (self.raft_status(), self.0.quotas.state.lock().etcd_leader);
+        status.leader != 0
+            && found.is_some_and(|(term, at)| term == status.term && at.elapsed() < ETCD_LEADER_VALID_FOR)
     }
 
     /// The peer URL of the leader, if another member leads.

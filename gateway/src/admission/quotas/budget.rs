@@ -178,7 +178,7 @@ impl ObjectBudget {
     }
 
     /// Records the count that a guarded write has asked for at this time.
-    pub(super) fn count_exactly(&self, count: GuardedCount, asked_at: Instant) {
+    pub(super) fn record_exact_count(&self, count: GuardedCount, asked_at: Instant) {
         *self.exact_count.lock() = Some((count, asked_at));
         self.count(count.objects);
     }

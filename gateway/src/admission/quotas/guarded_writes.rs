@@ -171,7 +171,7 @@ impl<S: Handler> QuotaLayer<S> {
         let mut all_created = Vec::new();
         for ((demand, state), CountedBudget { guarded_count, existing }) in locked.iter_mut().zip(found) {
             **state = GuardState::counted(guarded_count);
-            demand.budget.count_exactly(guarded_count, asked_at);
+            demand.budget.record_exact_count(guarded_count, asked_at);
             all_created.push(self.check_room(demand, guarded_count.objects, existing)?);
         }
         Ok(all_created)

@@ -42,6 +42,8 @@ struct Keys {
     keys: BTreeMap<Bytes, (i64, i64)>,
     versions: BTreeMap<Bytes, i64>,
     values: BTreeMap<Bytes, Bytes>,
+    /// The deleted keys, each with the revisions at which it existed.
+    deleted: Vec<(Bytes, std::ops::Range<i64>)>,
     /// The number of reads and writes that were denied.
     denied: usize,
     /// If set, calls take random times, so they overtake each other.
@@ -101,7 +103,8 @@ impl Keys {
     fn delete(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         let deleted = self.within(&delete.key, &delete.range_end);
         self.revision += i64::from(!deleted.is_empty());
-        for (key, _) in &deleted {
+        for (key, (created, _)) in &deleted {
+            self.deleted.push((key.clone(), *created..self.revision));
             self.keys.remove(key);
             self.versions.remove(key);
             self.values.remove(key);
@@ -111,7 +114,9 @@ impl Keys {
 
     fn range(&self, range: &RangeRequest) -> RangeResponse {
         let found = self.within(&range.key, &range.range_end);
-        let count = found.len() as i64;
+        let existed =
+            |(key, revisions): &&(Bytes, std::ops::Range<_>)| *key == range.key && revisions.contains(&range.revision);
+        let count = (found.len() + self.deleted.iter().filter(existed).count()) as i64;
         let record = |(key, (_, mod_revision))| {
             let value = if range.keys_only { Bytes::new() } else { self.values[&key].clone() };
             let version = self.versions[&key];
@@ -288,6 +293,23 @@ async fn a_burst_at_a_full_budget_is_refused_together() {
     let delete = DeleteRangeRequest { key: "/q/old".into(), ..Default::default() };
     call(&gateway.api(), request(DELETE, delete.encode_to_vec())).await;
     assert_eq!(kubernetes(&gateway, "/q/new", 0).await.status().0, 0, "an earlier count refuses nothing");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_to_a_full_budget_is_not_refused_because_its_key_is_deleted_meanwhile() {
+    for millis in 0..10 {
+        let store = TxnStore::default();
+        let gateway = gateway(&store, objects(1, ""));
+        put(&gateway, "/q/old").await;
+        let delete = async {
+            time::sleep(Duration::from_millis(millis)).await;
+            store.0.lock().delete(&DeleteRangeRequest { key: "/q/old".into(), ..Default::default() });
+        };
+        let writes = join_all(["/q/a", "/q/b", "/q/old"].map(|key| kubernetes(&gateway, key, 0)));
+        let (answers, ()) = tokio::join!(writes, delete);
+        // Another write may have taken the free place.
+        assert!(answers.iter().any(|answer| answer.status().0 == 0), "deleted after {millis} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]
