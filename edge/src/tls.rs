@@ -4,6 +4,7 @@
 //! So a renewed certificate, another authority or a new revocation list applies from the next handshake on. If a
 //! changed file cannot be used, this is logged, and the previous content stays in use.
 
+mod address_check;
 mod certificates;
 mod client;
 mod handshake_failure;
@@ -22,10 +23,11 @@ use std::{io, path::PathBuf};
 
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
+pub use address_check::ReverseLookup;
 pub use certificates::warnings;
 pub use client::{ClientOptions, Connector, ServerVerification};
 pub use handshake_failure::HandshakeFailure;
-pub use identity::{AllowedCertificates, ReverseLookup};
+pub use identity::AllowedCertificates;
 pub use protocol::{Protocol, Version};
 pub use self_signed::self_signed;
 pub use server::{Acceptor, ClientVerification, ServerOptions};

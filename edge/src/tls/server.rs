@@ -11,8 +11,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
-    Error, KeyPair, Protocol, TlsPeer, certificates,
-    identity::{self, AllowedCertificates, ReverseLookup},
+    Error, KeyPair, Protocol, TlsPeer,
+    address_check::{AddressCheck, ReverseLookup},
+    certificates,
+    identity::{self, AllowedCertificates},
     reload::ReloadedFromFiles,
     revocation::{RevocationLists, RevokedCertificates},
     trust::TrustedCertificates,
@@ -123,13 +125,13 @@ impl ServerOptions {
 #[derive(Clone)]
 pub struct Acceptor {
     config: Arc<ReloadedFromFiles<ServerConfig>>,
-    check_address: Option<ReverseLookup>,
+    check_address: Option<AddressCheck>,
 }
 
 impl Acceptor {
     /// Creates an acceptor. It reads the files once, so that errors are reported at start.
     pub fn new(options: ServerOptions) -> Result<Acceptor, Error> {
-        let (check_address, revoked) = (options.check_address, options.revocation_lists()?);
+        let (check_address, revoked) = (options.check_address.map(AddressCheck::new), options.revocation_lists()?);
         let config = ReloadedFromFiles::new(options.paths(), move || options.build(revoked.clone()))?;
         Ok(Acceptor { config: Arc::new(config), check_address })
     }
@@ -142,12 +144,12 @@ impl Acceptor {
         let stream = TlsAcceptor::from(self.config.get()).accept(stream).await.map_err(super::with_advice)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
         if let Some(certificate) = &certificate
-            && let Some(reverse_lookup) = self.check_address
-            && !identity::is_valid_for_address(certificate, from.ip(), reverse_lookup).await
+            && let Some(check) = &self.check_address
+            && !check.allows(certificate, from.ip()).await
         {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
-                format!("the certificate is not valid for the peer's address {}", from.ip()),
+                format!("the certificate is not valid for the peer's address {}; check its names in DNS", from.ip()),
             ));
         }
         let common_name = certificate.as_ref().and_then(identity::common_name);
