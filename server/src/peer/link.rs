@@ -30,6 +30,7 @@ use super::{
     id_text,
     outgoing::{SendError, StreamSlot},
     peers::Network,
+    probing::probe,
     reader,
 };
 use crate::raft::SnapshotData;
@@ -38,8 +39,6 @@ use crate::raft::SnapshotData;
 const PIPELINE_WAITING_MAX: usize = 64;
 /// The maximum number of pipeline requests in progress at the same time.
 const PIPELINE_CONNECTIONS: usize = 4;
-/// The interval for measuring the round-trip time to a member.
-const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// The size of the pieces in which a db is read, and the maximum number of pieces waiting to be sent.
 const CHUNK: usize = 128 << 10;
 const CHUNKS_AHEAD: usize = 8;
@@ -301,17 +300,4 @@ async fn post_snapshot(link: &Arc<Link>, message: Message, mut db: Box<dyn Snaps
     let (parts, body) = answer.into_parts();
     let text = BodyReader::new(body, IO_TIMEOUT).all(4 << 10).await.map_err(body_error)?;
     accepted(link, parts.status, String::from_utf8_lossy(&text).trim_end())
-}
-
-/// Measures the round-trip time to the member.
-async fn probe(link: Arc<Link>) {
-    let mut ticks = tokio::time::interval(PROBE_INTERVAL);
-    loop {
-        ticks.tick().await;
-        let began = Instant::now();
-        if link.network.client.get(&link.url(), "/raft/probing", IO_TIMEOUT).await.is_ok() {
-            let seconds = began.elapsed().as_secs_f64();
-            link.network.metrics.round_trip_seconds.with_label_values(&[&id_text(link.id)]).observe(seconds);
-        }
-    }
 }

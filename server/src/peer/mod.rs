@@ -27,6 +27,7 @@ mod link;
 mod metrics;
 mod outgoing;
 mod peers;
+mod probing;
 mod reader;
 mod receive;
 mod service;

@@ -1,6 +1,6 @@
 //! Serves the requests of other members on the peer port.
 
-use std::{sync::Arc, time::SystemTime};
+use std::sync::Arc;
 
 use forebay_edge::{Body, Request, Response, Service};
 use forebay_proto::raftpb::{Message, MessageType};
@@ -60,7 +60,7 @@ impl PeerService {
         let answered = match &path[..] {
             "/raft" => self.post(request).await,
             "/raft/snapshot" => self.snapshot(request).await,
-            "/raft/probing" => Ok(json(format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", rfc3339(SystemTime::now())))),
+            "/raft/probing" => Ok(json(super::probing::response())),
             "/version" => Ok(json(versions(member))),
             "/members" => Ok(json(members(member))),
             path if path.starts_with("/raft/stream/") => self.stream(path, request.headers()),
@@ -217,35 +217,4 @@ fn refuse((status, text): ErrorResponse) -> Response {
     let mut response = json(format!("{{\"message\":\"{text}\"}}"));
     *response.status_mut() = status;
     response
-}
-
-/// Formats a time in UTC as Go does in JSON.
-fn rfc3339(time: SystemTime) -> String {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let (days, seconds) = (since.as_secs() / 86_400, since.as_secs() % 86_400);
-    // In this calculation, years begin in March, so that a leap day is the last day of its year.
-    let shifted = days + 719_468;
-    let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let (month, next_year) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    let year = era * 400 + year_of_era + next_year;
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:09}Z", since.subsec_nanos())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::time::Duration;
-
-    #[test]
-    fn times_are_formatted_as_in_go() {
-        let at = |seconds| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
-        assert_eq!(at(0), "1970-01-01T00:00:00.000000000Z");
-        assert_eq!(at(951_782_400), "2000-02-29T00:00:00.000000000Z");
-        assert_eq!(at(1_795_392_000 + 3_661), "2026-11-23T01:01:01.000000000Z");
-    }
 }
