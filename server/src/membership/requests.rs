@@ -65,6 +65,10 @@ impl Member {
     ) -> Result<(), Status> {
         peer_urls.iter_mut().for_each(|url| *url = url.trim().to_owned());
         check_peer_urls(&peer_urls)?;
+        if id == 0 {
+            // Raft would take the change for one that was cancelled.
+            return Err(Error::MemberNotFound.into());
+        }
         // etcd before 3.5.31 replaces the member's whole record, so a learner must stay marked as one.
         let is_learner = self.0.cluster.current().members.iter().any(|member| member.id == id && member.is_learner);
         let member = MemberRecord { id, peer_urls, is_learner, ..MemberRecord::default() };

@@ -97,11 +97,15 @@ pub(super) async fn downgrade(member: &Member, request: Request) -> Result<Respo
 }
 
 pub(super) async fn alarm(member: &Member, request: Request) -> Result<Response, Status> {
-    let (parts, alarm) = rights::unary::<AlarmRequest>(member, request).await?;
+    let (parts, mut alarm) = rights::unary::<AlarmRequest>(member, request).await?;
     let deadline = member.deadline(&parts.headers)?;
     let caller = member.caller(&parts, deadline).await?;
     if alarm.action != alarm_request::AlarmAction::Get as i32 {
         member.auth().authorize(&caller, |rights| rights.admin())?;
+    }
+    if alarm.action == alarm_request::AlarmAction::Activate as i32 && alarm.alarm == AlarmType::None as i32 {
+        // Both actions do nothing without a type, except in etcd 3.4, which may crash on the first.
+        alarm.set_action(alarm_request::AlarmAction::Deactivate);
     }
     let request = InternalRaftRequest { alarm: Some(alarm), ..Default::default() };
     let Outcome::Alarm(alarms) = member.propose(&caller, request, deadline).await? else {

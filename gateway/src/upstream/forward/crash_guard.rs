@@ -15,12 +15,13 @@ use forebay_proto::{
     },
     methods::{Method, RANGE},
 };
+use forebay_storage::db::KEY_MAX;
 use http::Uri;
 use prost::Message as _;
 use tonic::Status;
 
 use crate::{
-    protobuf::is_whole,
+    protobuf::{FieldValue, fields, is_whole},
     request::{
         buffered_request::{self, BufferedRequest},
         call::{Call, CallFailure},
@@ -31,6 +32,8 @@ use crate::{
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const GRANT: &str = "/etcdserverpb.Auth/RoleGrantPermission";
+const ROLE_ADD: &str = "/etcdserverpb.Auth/RoleAdd";
+const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 
@@ -40,7 +43,7 @@ pub(super) fn may_crash_etcd(call: &Call, message_bytes_max: usize) -> bool {
     let path = call.method.path;
     let harmless =
         || call.request.body().message(message_bytes_max).is_some_and(|message| check_message(path, message).is_ok());
-    matches!(path, ALARM | GRANT | RANGE | TXN) && !harmless()
+    matches!(path, ALARM | GRANT | RANGE | ROLE_ADD | TXN | USER_ADD) && !harmless()
 }
 
 /// Returns the call if it is harmless, and otherwise the error for the client.
@@ -102,16 +105,36 @@ fn check_message(path: &str, message: Bytes) -> Result<(), Status> {
             RangeRequest::decode(message.clone()).map_or_else(|error| undecoded(&error), |request| range(&request))
         }
         TXN => decode_txn(message.clone()).map_or_else(|error| undecoded(&error), |request| txn(&request)),
+        ROLE_ADD => name("role", &message).unwrap_or_else(|| undecoded(&"invalid protobuf")),
+        USER_ADD => name("user", &message).unwrap_or_else(|| undecoded(&"invalid protobuf")),
         _ => Ok(()),
     }
 }
 
-/// An unknown action crashes etcd 3.4 to 3.7. Activating an unknown type of alarm crashes etcd 3.5.
+/// The name of a new user or role is a key in the db file. All releases crash if it is too long for that. The message
+/// is not decoded, because etcd accepts passwords that are not UTF-8. Returns `None` if it cannot be read.
+fn name(kind: &str, message: &[u8]) -> Option<Result<(), Status>> {
+    let mut len = 0;
+    fields(message, |tag, value| {
+        if let (1, FieldValue::Bytes(name)) = (tag, value) {
+            len = name.len();
+        }
+        Some(())
+    })?;
+    let text = || format!("forebay: a {kind} name has at most {KEY_MAX} bytes, this one has {len}");
+    Some(if len <= KEY_MAX { Ok(()) } else { Err(Status::invalid_argument(text())) })
+}
+
+/// An unknown action crashes etcd 3.4 to 3.7. Activating an unknown type of alarm crashes etcd 3.5, and activating one
+/// without type and member etcd 3.4.
 fn alarm(request: &AlarmRequest) -> Result<(), Status> {
     match AlarmAction::try_from(request.action) {
         Err(_) => Err(Status::invalid_argument(format!("unknown alarm action {}", request.action))),
         Ok(AlarmAction::Activate) if AlarmType::try_from(request.alarm).is_err() => {
             Err(Status::invalid_argument(format!("unknown alarm type {}", request.alarm)))
+        }
+        Ok(AlarmAction::Activate) if request.alarm() == AlarmType::None && request.member_id == 0 => {
+            Err(Status::invalid_argument("forebay: an alarm needs a type or a member"))
         }
         Ok(_) => Ok(()),
     }
@@ -159,7 +182,7 @@ fn ranges_are_sortable(request: &TxnRequest) -> bool {
 mod tests {
     use forebay_proto::{
         authpb::Permission,
-        etcdserverpb::{DeleteRangeRequest, PutRequest},
+        etcdserverpb::{AuthRoleAddRequest, DeleteRangeRequest, PutRequest},
     };
     use http_body_util::BodyExt as _;
 
@@ -195,6 +218,20 @@ mod tests {
         assert_eq!(sent(TXN, txn.encode_to_vec()).await, Ok(txn.encode_to_vec()));
         txn.success.reverse();
         assert_eq!(sent(TXN, txn.encode_to_vec()).await, Err("etcdserver: key not found".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_name_or_an_alarm_that_is_no_valid_key_of_the_db_file_is_refused() {
+        let add = |len| AuthRoleAddRequest { name: "n".repeat(len) }.encode_to_vec();
+        for (path, kind) in [(ROLE_ADD, "role"), (USER_ADD, "user")] {
+            assert_eq!(sent(path, add(32_768)).await, Ok(add(32_768)));
+            let refused = format!("forebay: a {kind} name has at most 32768 bytes, this one has 32769");
+            assert_eq!(sent(path, [add(1), add(32_769)].concat()).await, Err(refused));
+        }
+        let binary_password = [add(1), vec![0x12, 1, 0xff]].concat();
+        assert_eq!(sent(USER_ADD, binary_password.clone()).await, Ok(binary_password));
+        let empty = AlarmRequest { action: AlarmAction::Activate.into(), ..Default::default() }.encode_to_vec();
+        assert_eq!(sent(ALARM, empty).await, Err("forebay: an alarm needs a type or a member".to_owned()));
     }
 
     #[tokio::test]
