@@ -44,7 +44,8 @@ const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 enum Link {
     /// Not connected. Contains the reason why the last attempt failed.
     Down(Option<String>),
-    Up(Channel),
+    /// Connected since this time.
+    Up(Channel, Instant),
 }
 
 /// The connections of a client.
@@ -74,14 +75,14 @@ impl Links {
     /// Returns the next working connection and its number. Waits if there is none.
     pub(super) async fn ready(&self, until: Option<Instant>) -> Result<(usize, Channel), Error> {
         let mut states = self.states.clone();
-        let any = states.wait_for(|states| states.iter().any(|link| matches!(link, Link::Up(_))));
+        let any = states.wait_for(|states| states.iter().any(|link| matches!(link, Link::Up(..))));
         match within(until, any).await {
             Ok(Ok(states)) => {
                 let count = states.len();
                 for _ in 0..count {
                     let at = self.turn.get() % count;
                     self.turn.set(at + 1);
-                    if let Link::Up(channel) = &states[at] {
+                    if let Link::Up(channel, _) = &states[at] {
                         return Ok((at, channel.clone()));
                     }
                 }
@@ -101,10 +102,17 @@ impl Links {
         }
     }
 
-    /// Reports a broken connection.
+    /// Reports a broken connection. Old connections to the other endpoints are replaced too, and their open calls go on.
+    /// If a NAT has dropped this one, it has dropped those as well, and trying each would take a keepalive timeout.
     pub(super) fn lost(&self, at: usize) {
-        self.sender.send_modify(|states| states[at] = Link::Down(None));
-        self.lost[at].notify_one();
+        self.sender.send_modify(|states| {
+            for (other, link) in states.iter_mut().enumerate() {
+                if other == at || matches!(link, Link::Up(_, since) if since.elapsed() >= KEEPALIVE_TIME_MIN) {
+                    *link = Link::Down(None);
+                    self.lost[other].notify_one();
+                }
+            }
+        });
     }
 
     /// Returns the reasons why there is no connection, with one line for each endpoint that has one.
@@ -112,7 +120,7 @@ impl Links {
         let states = self.states.borrow();
         let reasons = states.iter().filter_map(|link| match link {
             Link::Down(why) => why.clone(),
-            Link::Up(_) => None,
+            Link::Up(..) => None,
         });
         let reasons: Vec<String> = reasons.collect();
         (!reasons.is_empty()).then(|| reasons.join("\n"))
@@ -139,7 +147,7 @@ async fn keep(
                 pause = PAUSES.0;
                 // Several requests may have reported the previous connection as broken. Ignore these reports.
                 let _ = lost.notified().now_or_never();
-                states.send_modify(|states| states[at] = Link::Up(channel));
+                states.send_modify(|states| states[at] = Link::Up(channel, Instant::now()));
                 let paused = sleep(RECONNECT_INTERVAL_MIN);
                 let closed = async {
                     reports.recv().await;
