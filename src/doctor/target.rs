@@ -157,12 +157,10 @@ impl Target {
     /// Returns the endpoint's IP addresses. The name is resolved only for the first connection: all requests must reach
     /// the same member, and a slow name server must not count as its latency.
     async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
-        Ok(match (self.first_connection.get(), &address.socket, address.authority.port_u16()) {
-            (Some((peer, _)), ..) => peer.iter().copied().collect(),
-            (None, None, Some(port)) => {
-                timeout(self.timeout, lookup_host((self.host.as_str(), port))).await??.collect()
-            }
-            _ => Vec::new(),
+        Ok(match self.first_connection.get() {
+            Some((peer, _)) => peer.iter().copied().collect(),
+            None if address.socket.is_some() => Vec::new(),
+            None => timeout(self.timeout, lookup_host(address.host_and_port())).await??.collect(),
         })
     }
 }

@@ -57,6 +57,13 @@ impl Address {
         }
     }
 
+    /// Returns host and port in the form for the resolver. A URL has brackets around an IPv6 address, and escapes the
+    /// percent sign before its zone.
+    pub fn host_and_port(&self) -> (String, u16) {
+        let host = self.authority.host().trim_matches(['[', ']']).replacen("%25", "%", 1);
+        (host, self.authority.port_u16().unwrap_or_default())
+    }
+
     /// Makes the address of a Unix socket from the text after `unix:` or `unixs:`. Returns `None` if it has no path.
     fn of_socket(scheme: Scheme, text: &str) -> Option<Address> {
         let socket = PathBuf::from(text.strip_prefix("//").unwrap_or(text));
@@ -108,6 +115,12 @@ impl fmt::Display for Address {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_resolver_gets_an_ipv6_address_with_its_zone() {
+        let address: Address = "http://[fe80::1%25eth0]".parse().unwrap();
+        assert_eq!(address.host_and_port(), ("fe80::1%eth0".to_owned(), 2379));
+    }
 
     #[test]
     fn endpoints_are_read_as_etcdctl_writes_them() {

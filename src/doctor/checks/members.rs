@@ -120,6 +120,14 @@ pub(super) fn members(facts: &Facts) -> Vec<Finding> {
 /// Checks that all endpoints follow one leader.
 fn leader(facts: &Facts) -> Option<Finding> {
     let next = ctl(facts, "endpoint status -w table");
+    let clusters =
+        || statuses(facts).map(|(endpoint, status)| (&endpoint.url, status.cluster_id)).filter(|(_, id)| *id != 0);
+    let endpoints_of = |cluster: u64| clusters().filter(|(_, id)| *id == cluster).count();
+    if let Some((url, rare)) = clusters().min_by_key(|(_, id)| endpoints_of(*id))
+        && let Some((other_url, other)) = clusters().find(|(_, id)| *id != rare)
+    {
+        return Some(fail("leader", format!("{url} belongs to cluster {rare:x}, but {other_url} to {other:x}"), next));
+    }
     let known = || statuses(facts).filter_map(|(endpoint, status)| Some((&endpoint.url, status.leader?, status.term)));
     if let Some((url, ..)) = known().find(|(_, leader, _)| *leader == 0) {
         return Some(fail("leader", format!("{url} has no leader and accepts no writes"), next));

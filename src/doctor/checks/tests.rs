@@ -142,6 +142,13 @@ fn a_member_that_is_down_unhealthy_or_alone_is_found() {
     assert_eq!(verdict("running", sick), CheckStatus::Fail);
     assert_eq!(verdict("leader", |facts| status(facts).leader = Some(0)), CheckStatus::Fail);
     assert_eq!(verdict("leader", |facts| status(facts).leader = Some(2)), CheckStatus::Fail);
+    let foreign = |facts: &mut Facts| {
+        for (endpoint, cluster_id) in facts.endpoints.iter_mut().zip([0xf, 0xa, 0xa]) {
+            endpoint.status.as_mut().expect("a status").cluster_id = cluster_id;
+        }
+    };
+    let evidence = found("leader", foreign).evidence;
+    assert!(evidence.starts_with("http://10.0.0.1:2379 belongs to cluster f, but"), "{evidence}");
     let expired = |facts: &mut Facts| facts.endpoints[1].silent = Some("invalid peer certificate: expired".to_owned());
     assert_eq!(found("running", expired).next.as_deref(), Some("curl -sv https://10.0.0.2:2379/health"));
     let unresolved = |facts: &mut Facts| facts.endpoints[1].silent = Some(format!("{UNRESOLVED}: no such host"));

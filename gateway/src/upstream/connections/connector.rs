@@ -42,9 +42,9 @@ pub trait Connector: Send + Sync + 'static {
         if address.socket.is_some() {
             return Box::pin(async { Ok(Vec::new()) });
         }
-        let authority = address.authority.clone();
+        let host_and_port = address.host_and_port();
         Box::pin(async move {
-            let mut found: Vec<_> = tokio::net::lookup_host(authority.as_str()).await?.collect();
+            let mut found: Vec<_> = tokio::net::lookup_host(host_and_port).await?.collect();
             if !found.is_empty() {
                 // A name may stand for several members. Each attempt begins with a random one. So all of them are used,
                 // and a member that does not serve cannot keep the gateway from the others.
