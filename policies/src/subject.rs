@@ -187,7 +187,12 @@ impl FromStr for Network {
         let address: IpAddr = address.parse().map_err(|_| malformed())?;
         let most = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.map_or(Ok(most), |bits| bits.parse::<u8>().map_err(|_| malformed()))?;
-        if bits > most { Err(malformed()) } else { Ok(Network { address, bits }) }
+        match address.to_canonical() {
+            _ if bits > most => Err(malformed()),
+            // Clients with an IPv4 address that is mapped to IPv6 count as IPv4.
+            mapped if mapped != address && bits >= 96 => Ok(Network { address: mapped, bits: bits - 96 }),
+            _ => Ok(Network { address, bits }),
+        }
     }
 }
 
@@ -202,6 +207,13 @@ crate::serde_text::as_text!(Subject, Network);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_ipv4_network_may_be_written_as_ipv6() {
+        for (mapped, plain) in [("::ffff:10.1.0.2", "10.1.0.2"), ("::ffff:10.0.0.0/104", "10.0.0.0/8")] {
+            assert_eq!(mapped.parse::<Network>(), plain.parse());
+        }
+    }
 
     fn ip(text: &str) -> IpAddr {
         text.parse().expect("an address")
