@@ -140,7 +140,8 @@ impl Reporter {
     fn count(&self, policy: &Policy, request: &Request<'_>, sums: RequestSums, duration: Option<Duration>) {
         let name = request.client.name(&policy.identity);
         let folder = prefix::folder(request.key(), ACCOUNT_DEPTH);
-        let sums = RequestSums { bytes: sums.bytes + HTTP2_OVERHEAD_BYTES, ..sums };
+        let bytes = if sums.refused > 0 { sums.bytes } else { sums.bytes.max(request.scanned.bytes) };
+        let sums = RequestSums { bytes: bytes + HTTP2_OVERHEAD_BYTES, ..sums };
         self.accounting.lock().record(name, folder, request.rpc, sums, duration);
     }
 

@@ -4,7 +4,7 @@
 //! comparable, with the weights of TiDB's request units. One unit is 8 reads, 64 KiB read, 1 write, 1 KiB written,
 //! 1,000 scanned keys, or 500 watches that receive a write.
 
-use crate::{RangeContent, Request, Rpc, Work};
+use crate::{RangeContent, Request, Rpc, ScannedObjects, Work};
 
 /// The cost of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +41,15 @@ impl ExpectedObjects {
         actual.objects == self.objects
             && count.is_none_or(|count| count == self.objects)
             && mean.abs_diff(self.object_bytes) <= self.object_bytes / 16
+    }
+}
+
+impl ScannedObjects {
+    /// Adds a range with this number of objects. Their size is the one that was learned, or else a usual one.
+    pub fn add_range(&mut self, objects: u64, learned: Option<ExpectedObjects>) {
+        let object_bytes = learned.map(|learned| learned.object_bytes).filter(|bytes| *bytes > 0);
+        self.objects = self.objects.saturating_add(objects);
+        self.bytes = self.bytes.saturating_add(objects.saturating_mul(object_bytes.unwrap_or(UNKNOWN_OBJECT_BYTES)));
     }
 }
 
@@ -124,9 +133,10 @@ impl Cost {
             _ => 0,
         };
         let (written, watchers) = if writes > 0 { (request.bytes, u64::from(request.watchers)) } else { (0, 0) };
-        let reading = 125 + (u128::from(actual.bytes) * 1_000 / (64 << 10)) as u64;
+        let read = actual.bytes.max(request.scanned.bytes);
+        let reading = 125 + (u128::from(read) * 1_000 / (64 << 10)) as u64;
         let writing = writes * 1_000 + (u128::from(written) * 1_000 / (1 << 10)) as u64 + watchers * WATCHER_UNITS;
-        let load = actual.bytes.saturating_add(written);
+        let load = read.saturating_add(written);
         let wide = load.div_ceil(SEAT_BYTES).max(1).saturating_add(watchers / SEAT_WATCHERS);
         let seats = wide.min(u64::from(SEATS_MAX)) as u32;
         Cost { objects: actual.objects, load, units: reading.saturating_add(writing).saturating_add(walked), seats }

@@ -169,6 +169,7 @@ impl Explanation<'_> {
             limits.request_bytes.map(|bytes| format!("{bytes} per request")),
             limits.ops.map(|ops| format!("{ops} operations per txn")),
             limits.objects.map(|objects| format!("{objects} objects per range")),
+            limits.txn_objects.map(|objects| format!("{objects} objects per txn")),
         ];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
         writeln!(f, "{name:<10}{} for {of}", parts.join("; "))

@@ -56,7 +56,7 @@ spec:
     - name: others
       matchingPrecedence: 9000
       match: {}
-      limits: {requests: 200/s, burst: 1000, load: 50MiB/s, loadBurst: 200MiB, watches: 1000}
+      limits: {requests: 200/s, burst: 1000, load: 50MiB/s, loadBurst: 200MiB, txnObjects: 500k, watches: 1000}
   quotas:
     # Objects of one namespace that are never deleted: finished jobs, endless events, secrets of failed installations.
     - {name: events, prefix: /registry/events/, per: segment(4), hard: {objects: 50k}}

@@ -53,7 +53,7 @@ pub use crate::{
     limits::{Accounts, Charge, ChargeDecision, Limit, LimitRefusal, Receipt, Share},
     policy::{Codel, HardLimits, Level, LevelId, Limits, Match, Namespace, Policy, Quota, Rule, RuleId},
     recording::Recording,
-    request::{RangeContent, Request},
+    request::{RangeContent, Request, ScannedObjects},
     sizes::SizeEstimates,
     subject::{ADMIN_LISTENER, Network, Subject},
     watch_counts::WatchCounts,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use crate::{
-    Cost, Limits, OnLimit, Policy, Request, RequestClass, Rule, RuleId, Scope, Work,
+    Cost, Limits, OnLimit, Policy, Request, RequestClass, Rpc, Rule, RuleId, Scope, Work,
     bucket::{Bucket, RateLimit},
     units::{Quantity, Rate},
 };
@@ -24,10 +24,11 @@ pub enum Limit {
     RequestBytes,
     Ops,
     Objects,
+    TxnObjects,
 }
 
 impl Limit {
-    pub const ALL: [Limit; 8] = [
+    pub const ALL: [Limit; 9] = [
         Limit::Requests,
         Limit::Load,
         Limit::Concurrency,
@@ -36,6 +37,7 @@ impl Limit {
         Limit::RequestBytes,
         Limit::Ops,
         Limit::Objects,
+        Limit::TxnObjects,
     ];
 
     /// The key in the policy file.
@@ -49,6 +51,7 @@ impl Limit {
             Limit::RequestBytes => "requestBytes",
             Limit::Ops => "ops",
             Limit::Objects => "objects",
+            Limit::TxnObjects => "txnObjects",
         }
     }
 }
@@ -350,6 +353,11 @@ impl ChargeRequest<'_> {
             && too_many(limits.objects.map(|objects| objects.0), self.cost.objects)
         {
             return Err((Limit::Objects, None));
+        }
+        if self.request.rpc == Rpc::Txn
+            && too_many(limits.txn_objects.map(|objects| objects.0), self.request.scanned.objects)
+        {
+            return Err((Limit::TxnObjects, None));
         }
         let fresh;
         let account = match account {

@@ -118,6 +118,9 @@ pub struct Limits {
     /// Maximum number of objects in the response to a range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub objects: Option<Quantity>,
+    /// Maximum number of objects that a txn may read in its ranges, see [`Request::scanned`](crate::Request::scanned).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub txn_objects: Option<Quantity>,
 }
 
 impl Limits {

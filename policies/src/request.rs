@@ -27,6 +27,16 @@ pub struct Request<'a> {
     pub elects: bool,
     /// Number of open watches that receive the written changes, see [`WatchCounts`](crate::WatchCounts).
     pub watchers: u32,
+    /// The objects that etcd reads whatever it returns: the ranges of compares, sorted and filtered ranges, and a txn's
+    /// ranges without a limit. Ranges of unknown size are left out.
+    pub scanned: ScannedObjects,
+}
+
+/// The number and the total size of objects that a request reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScannedObjects {
+    pub objects: u64,
+    pub bytes: u64,
 }
 
 impl<'a> Request<'a> {
@@ -43,6 +53,7 @@ impl<'a> Request<'a> {
             answer: RangeContent::Objects,
             elects: false,
             watchers: 0,
+            scanned: ScannedObjects::default(),
         }
     }
 

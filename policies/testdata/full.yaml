@@ -47,6 +47,7 @@ spec:
         requestBytes: 512KiB
         ops: 64
         objects: 500k
+        txnObjects: 1M
       total: {requests: 50/s}
       onLimit: Paginate
       scope: Cluster

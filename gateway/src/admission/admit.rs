@@ -134,7 +134,7 @@ impl<S: Handler> AdmitLayer<S> {
         let (wait, receipt) = match charge.verdict {
             ChargeDecision::Pass(wait, receipt) => (wait, receipt),
             ChargeDecision::Refuse(refused) => {
-                let refusal = Refusal::by_limit(&active_policy.policy, &refused, cost);
+                let refusal = Refusal::by_limit(&active_policy.policy, &refused, &admitted.request(), cost);
                 let response = shared.reporter.refuse(&admitted, &refusal, began);
                 if refused.retry_after.is_none() {
                     // The refusal is delayed. The more oversized data a client sends, the longer it waits.
@@ -213,7 +213,9 @@ impl<S: Handler> AdmitLayer<S> {
             (None, None) => {}
         }
         let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
-        let request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
+        let mut request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
+        let scanned = summary.as_ref().map(|summary| shared.scanned(&request, summary)).unwrap_or_default();
+        request.scanned = scanned;
         let expected = rpc.answers_objects().then(|| shared.expected(&request, summary.as_ref())).flatten();
         let cost = Cost::predict(&request, expected);
         let class = policy.policy.classify(&request, &cost);
@@ -224,6 +226,7 @@ impl<S: Handler> AdmitLayer<S> {
             summary,
             message: message.unwrap_or_default(),
             watchers,
+            scanned,
             class,
             waits: WaitTimes::default(),
             wait_max: super::wait_limit(call.arrived_at, call.deadline),

@@ -1,6 +1,6 @@
 //! Estimates how many objects a request covers, and how large they are.
 
-use forebay_policies::{ExpectedObjects, Request};
+use forebay_policies::{ExpectedObjects, Request, ScannedObjects};
 
 use super::AdmissionState;
 use crate::{mirror::FilledMirror, request::summary::RequestSummary};
@@ -15,6 +15,19 @@ impl AdmissionState {
             return learned;
         }
         self.mirrored_count(request).map(|objects| ExpectedObjects::counted(objects, learned)).or(learned)
+    }
+
+    /// Estimates the ranges that etcd reads completely. Unlike a list, a range of unknown size counts as empty: each
+    /// lock is such a range.
+    pub(crate) fn scanned(&self, request: &Request<'_>, summary: &RequestSummary) -> ScannedObjects {
+        let mut scanned = ScannedObjects::default();
+        for &index in &summary.scanned {
+            let range = Request { keys: &summary.keys[index..=index], ..request.clone() };
+            let learned = self.sizes.lock().expected(&range);
+            let objects = self.mirrored_count(&range).or(learned.map(|learned| learned.objects));
+            scanned.add_range(objects.unwrap_or(0), learned);
+        }
+        scanned
     }
 
     /// The mirror, if its counts may decide about requests. With auth, a refusal would tell a client how many keys

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
-use forebay_policies::{Cost, Limit, LimitRefusal, Policy};
+use forebay_policies::{Cost, Limit, LimitRefusal, Policy, Request};
 use forebay_proto::{Error, rpc};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
@@ -60,7 +60,7 @@ impl Refusal {
     }
 
     /// A limit of a rule refused a request with this cost.
-    pub(crate) fn by_limit(policy: &Policy, refused: &LimitRefusal, cost: &Cost) -> Refusal {
+    pub(crate) fn by_limit(policy: &Policy, refused: &LimitRefusal, request: &Request<'_>, cost: &Cost) -> Refusal {
         let rule = policy.rule(refused.rule);
         let kind = match (refused.limit, refused.retry_after) {
             (Limit::RequestBytes, _) => RefusalKind::Invalid(Error::RequestTooLarge),
@@ -71,6 +71,14 @@ impl Refusal {
                     "forebay: rule {}: the range may return {} objects, but only {objects_max} are allowed; \
                      read it with a limit",
                     rule.name, cost.objects
+                ))
+            }
+            (Limit::TxnObjects, _) => {
+                let objects_max = rule.limits.txn_objects.or(rule.total.txn_objects).map_or(0, |objects| objects.0);
+                RefusalKind::TooLarge(format!(
+                    "forebay: rule {}: the txn may read {} objects, but only {objects_max} are allowed; \
+                     use fewer or smaller ranges",
+                    rule.name, request.scanned.objects
                 ))
             }
             (_, after) => RefusalKind::RetryAfter(after.unwrap_or(Duration::from_secs(1))),

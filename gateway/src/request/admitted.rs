@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_policies::{Client, Cost, ExpectedObjects, RangeContent, Request, RequestClass, Rpc};
+use forebay_policies::{Client, Cost, ExpectedObjects, RangeContent, Request, RequestClass, Rpc, ScannedObjects};
 use forebay_proto::{KeyRange, etcdserverpb::TxnRequest};
 use prost::Message as _;
 
@@ -29,6 +29,8 @@ pub(crate) struct AdmittedRequest {
     pub(crate) message: Bytes,
     /// Number of watches that receive events from this request.
     pub(crate) watchers: u32,
+    /// See [`Request::scanned`].
+    pub(crate) scanned: ScannedObjects,
     pub(crate) class: RequestClass,
     /// How long the request waited for limits.
     pub(crate) waits: WaitTimes,
@@ -45,12 +47,13 @@ pub(crate) struct AdmittedRequest {
 impl AdmittedRequest {
     /// Returns the attributes that policies look at.
     pub(crate) fn request(&self) -> Request<'_> {
-        Request { watchers: self.watchers, ..attributes(&self.client, self.rpc, self.summary.as_ref()) }
+        let (watchers, scanned) = (self.watchers, self.scanned);
+        Request { watchers, scanned, ..attributes(&self.client, self.rpc, self.summary.as_ref()) }
     }
 
     /// Returns whether the response shows how many objects the ranges have, and of which size.
     pub(crate) fn reveals_sizes(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.plain))
+        self.summary.as_ref().is_some_and(|summary| summary.range.is_some())
     }
 
     /// Returns the address and user name of a login; `None` if the request is not a login.

@@ -24,6 +24,8 @@ pub(crate) struct RequestSummary {
     pub(crate) bytes: usize,
     /// All keys in the request, in the message's order. Compares and both branches of a txn are included.
     pub(crate) keys: SmallVec<[KeyRange; 3]>,
+    /// Indexes into `keys` of the ranges that etcd reads completely, although the response may not show it.
+    pub(crate) scanned: Vec<usize>,
     /// Number of operations, including those of nested txns.
     pub(crate) ops: u32,
     /// Number of writes: first if the outermost compares succeed, then if they fail.
@@ -107,8 +109,15 @@ impl RequestSummary {
         }
     }
 
-    fn read(&mut self, keys: KeyRange) {
+    fn read(&mut self, keys: KeyRange, is_scanned: bool) {
         self.ops += 1;
+        self.add_keys(keys, is_scanned);
+    }
+
+    fn add_keys(&mut self, keys: KeyRange, is_scanned: bool) {
+        if is_scanned && !matches!(keys, KeyRange::Key(_)) {
+            self.scanned.push(self.keys.len());
+        }
         self.keys.push(keys);
     }
 
@@ -126,7 +135,7 @@ pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
         Rpc::Range | Rpc::RangeStream => {
             let (keys, range) = scan_range(message, message)?;
             summary.range = Some(range);
-            summary.read(keys);
+            summary.read(keys, !range.plain && !range.count_only);
         }
         Rpc::Put => scan_put(message, message, Branch::Success, &mut summary)?,
         Rpc::DeleteRange => scan_delete(message, message, Branch::Success, &mut summary)?,
@@ -265,14 +274,17 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
         fields(txn, |tag, value| {
             let FieldValue::Bytes(bytes) = value else { return Some(()) };
             match tag {
-                1 => summary.keys.push(scan_compare(message, bytes)?),
+                1 => summary.add_keys(scan_compare(message, bytes)?, true),
                 2 | 3 => {
                     let own = if tag == 2 { Branch::Success } else { Branch::Failure };
                     let branch = outer.unwrap_or(own);
                     fields(bytes, |tag, value| {
                         let FieldValue::Bytes(bytes) = value else { return Some(()) };
                         match tag {
-                            1 => summary.read(scan_range(message, bytes)?.0),
+                            1 => {
+                                let (keys, range) = scan_range(message, bytes)?;
+                                summary.read(keys, (!range.plain || range.limit <= 0) && !range.count_only);
+                            }
                             2 => scan_put(message, bytes, branch, summary)?,
                             3 => scan_delete(message, bytes, branch, summary)?,
                             4 => pending.push((bytes, Some(branch))),

@@ -161,3 +161,40 @@ async fn the_mirror_knows_the_size_of_a_range_that_nobody_has_read() {
     assert_eq!(setup.range(&until("/q/c"), None).await.expect("two objects").kvs.len(), 2);
     assert_eq!(setup.range(&until("/q0"), None).await.expect_err("three objects").0, 8);
 }
+
+fn limited_to(limits: &str, mirror: Option<MirrorConfig>) -> Setup {
+    let rule =
+        format!("  flowRules: [{{name: few, matchingPrecedence: 5, mode: Enforce, match: {{}}, limits: {limits}}}]\n");
+    let admission = AdmissionConfig { policy: policy(&rule), ..AdmissionConfig::default() };
+    let etcd = FakeEtcd::new();
+    (0..100).for_each(|number| _ = etcd.put(&format!("/q/{number}"), &"v".repeat(1_000)));
+    Setup::start(etcd, Config { mirror, admission, ..Config::default() })
+}
+
+#[tokio::test(start_paused = true)]
+async fn txn_objects_counts_the_ranges_that_a_txn_compares() {
+    let setup = limited_to("{txnObjects: 250}", Some(MirrorConfig::default()));
+    setup.serving().await;
+    let txn = async |compares| {
+        let compare = pb::Compare { key: "/q/".into(), range_end: "/q0".into(), ..Default::default() };
+        let txn = pb::TxnRequest { compare: vec![compare; compares], ..Default::default() };
+        setup.call("KV/Txn", txn.encode_to_vec(), None).await.status()
+    };
+    assert_eq!(txn(2).await.0, 0);
+    let text = "forebay: rule few: the txn may read 300 objects, but only 250 are allowed; use fewer or smaller ranges";
+    assert_eq!(txn(3).await, (8, text.to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
+    for (sort_target, passed) in [(pb::range_request::SortTarget::Key, 20), (pb::range_request::SortTarget::Mod, 4)] {
+        let setup = limited_to("{load: 10KiB/s, loadBurst: 350KiB}", None);
+        let range =
+            pb::RangeRequest { range_end: "/q0".into(), limit: 1, sort_target: sort_target.into(), ..get("/q/") };
+        let mut answered = 0;
+        for _ in 0..20 {
+            answered += usize::from(setup.range(&range, None).await.is_ok());
+        }
+        assert_eq!(answered, passed, "{sort_target:?}");
+    }
+}
