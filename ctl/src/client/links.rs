@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Notify, mpsc, watch},
-    time::{sleep, timeout},
+    time::{self, sleep, timeout},
 };
 use tonic::transport::{Channel, Endpoint, Uri};
 
@@ -38,6 +38,8 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 const RECONNECT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Minimum interval of keepalive pings. Servers close connections that send them more often.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+/// The age from which a connection may have been dropped unnoticed.
+const OLD_AFTER: Duration = Duration::from_secs(10);
 
 /// The state of the connection to one endpoint.
 #[derive(Clone)]
@@ -45,7 +47,7 @@ enum Link {
     /// Not connected. Contains the reason why the last attempt failed.
     Down(Option<String>),
     /// Connected since this time.
-    Up(Channel, Instant),
+    Up(Channel, time::Instant),
 }
 
 /// The connections of a client.
@@ -102,17 +104,17 @@ impl Links {
         }
     }
 
-    /// Reports a broken connection. Old connections to the other endpoints are replaced too, and their open calls go on.
-    /// If a NAT has dropped this one, it has dropped those as well, and trying each would take a keepalive timeout.
+    /// Reports a broken connection.
+    ///
+    /// If a NAT has dropped it, it has dropped the idle ones as well, and trying each would take a keepalive timeout.
+    /// So old connections to the other endpoints are replaced too. They stay in use until that succeeds.
     pub(super) fn lost(&self, at: usize) {
-        self.sender.send_modify(|states| {
-            for (other, link) in states.iter_mut().enumerate() {
-                if other == at || matches!(link, Link::Up(_, since) if since.elapsed() >= KEEPALIVE_TIME_MIN) {
-                    *link = Link::Down(None);
-                    self.lost[other].notify_one();
-                }
+        self.sender.send_modify(|states| states[at] = Link::Down(None));
+        for (other, link) in self.states.borrow().iter().enumerate() {
+            if other == at || matches!(link, Link::Up(_, since) if since.elapsed() >= OLD_AFTER) {
+                self.lost[other].notify_one();
             }
-        });
+        }
     }
 
     /// Returns the reasons why there is no connection, with one line for each endpoint that has one.
@@ -147,7 +149,7 @@ async fn keep(
                 pause = PAUSES.0;
                 // Several requests may have reported the previous connection as broken. Ignore these reports.
                 let _ = lost.notified().now_or_never();
-                states.send_modify(|states| states[at] = Link::Up(channel, Instant::now()));
+                states.send_modify(|states| states[at] = Link::Up(channel, time::Instant::now()));
                 let paused = sleep(RECONNECT_INTERVAL_MIN);
                 let closed = async {
                     reports.recv().await;
@@ -161,7 +163,11 @@ async fn keep(
                 }
             }
             Err(why) => {
-                states.send_modify(|states| states[at] = Link::Down(Some(format!("{endpoint}: {why}"))));
+                states.send_modify(|states| {
+                    if let Link::Down(reason) = &mut states[at] {
+                        *reason = Some(format!("{endpoint}: {why}"));
+                    }
+                });
                 tokio::select! {
                     () = sleep(pause) => pause = PAUSES.1.min(pause * 8 / 5),
                     () = states.closed() => return,
@@ -206,4 +212,47 @@ fn innermost(mut error: &(dyn std::error::Error + 'static)) -> String {
         error = source;
     }
     error.downcast_ref().map_or_else(|| error.to_string(), go::reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::client::Login;
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_loss_an_old_connection_is_replaced_but_used_until_then() {
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&attempts);
+        // Only the first connection to each endpoint succeeds.
+        let dial: Dial = Arc::new(move |_| {
+            let is_first = counted.fetch_add(1, Ordering::Relaxed) < 2;
+            Box::pin(async move {
+                let (near, mut far) = is_first.then(|| tokio::io::duplex(1000)).ok_or(io::ErrorKind::TimedOut)?;
+                far.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await?;
+                tokio::spawn(async move { tokio::io::copy(&mut far, &mut tokio::io::sink()).await });
+                Ok(Box::new(near) as Box<dyn Connection>)
+            })
+        });
+        let links = Links::open(&ClientSettings {
+            endpoints: vec!["a:1".to_owned(), "b:1".to_owned()],
+            dial,
+            login: Login::Anonymous,
+            dial_timeout: None,
+            keepalive_time: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            send_max: 0,
+            receive_max: 0,
+            is_verbose: false,
+        });
+        sleep(2 * OLD_AFTER).await;
+        links.lost(0);
+        sleep(PAUSES.0 / 2).await;
+        assert_eq!(attempts.load(Ordering::Relaxed), 4);
+        let ready = timeout(OLD_AFTER, links.ready(None)).await.expect("a connection");
+        assert_eq!(ready.ok().map(|(at, _)| at), Some(1));
+    }
 }
