@@ -5,7 +5,11 @@
 
 use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{BoxFuture, Shared},
+    stream::FuturesUnordered,
+};
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::time::{self, Instant};
@@ -13,8 +17,9 @@ use webpki::EndEntityCert;
 
 use super::{identity::is_valid_for_name, x509::Certificate};
 
-/// How long a passed check is used, and after which time it is repeated in the background.
+/// How long a passed check holds, whatever DNS says meanwhile.
 const VALID_FOR: Duration = Duration::from_secs(600);
+/// The age from which a passed check is repeated in the background, when the next connection arrives.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 /// How long the reverse lookup runs alone. It usually decides, and a certificate may have a dozen names to look up.
 const REVERSE_LOOKUP_LEAD: Duration = Duration::from_millis(500);
@@ -26,25 +31,32 @@ pub type ReverseLookup = fn(IpAddr) -> BoxFuture<'static, Vec<String>>;
 #[derive(Clone)]
 pub(super) struct AddressCheck {
     reverse_lookup: ReverseLookup,
-    /// By address and host names of the certificate.
-    passed: Arc<Mutex<HashMap<Claim, PassedCheck>>>,
+    claims: Arc<Mutex<HashMap<Claim, ClaimState>>>,
 }
 
 /// An address, and the host names of which one must belong to it.
 type Claim = (IpAddr, Vec<String>);
 
-struct PassedCheck {
-    at: Instant,
-    repeat_at: Instant,
+#[derive(Default)]
+struct ClaimState {
+    passed_at: Option<Instant>,
+    /// The check that is under way. All connections share it, because its lookups occupy threads.
+    running: Option<Shared<BoxFuture<'static, bool>>>,
+}
+
+impl ClaimState {
+    fn has_passed_within(&self, time: Duration) -> bool {
+        self.passed_at.is_some_and(|at| at.elapsed() < time)
+    }
 }
 
 impl AddressCheck {
     pub(super) fn new(reverse_lookup: ReverseLookup) -> AddressCheck {
-        AddressCheck { reverse_lookup, passed: Arc::default() }
+        AddressCheck { reverse_lookup, claims: Arc::default() }
     }
 
-    /// Returns true if the certificate is valid for the address. A certificate without host names and addresses is valid
-    /// for every address.
+    /// Returns true if the certificate is valid for the address. A certificate without host names and addresses is
+    /// valid for every address.
     pub(super) async fn allows(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
         // An IPv4 client can appear with an IPv6 address that contains its IPv4 address.
         let address = address.to_canonical();
@@ -58,26 +70,31 @@ impl AddressCheck {
     }
 
     async fn allows_names(&self, claim: Claim) -> bool {
-        let now = Instant::now();
-        if let Some(passed) = self.passed.lock().get_mut(&claim).filter(|passed| now < passed.at + VALID_FOR) {
-            if now >= passed.repeat_at {
-                passed.repeat_at = now + REPEAT_AFTER;
-                tokio::spawn(self.clone().check(claim));
+        let running = {
+            let mut claims = self.claims.lock();
+            let state = claims.entry(claim.clone()).or_default();
+            if state.has_passed_within(REPEAT_AFTER) {
+                return true;
             }
-            return true;
-        }
-        // If DNS takes longer than the handshake may, the task goes on, and the member's next attempt passes.
-        !claim.1.is_empty() && tokio::spawn(self.clone().check(claim)).await.unwrap_or(false)
+            // If DNS takes longer than the handshake may, the task goes on, and the member's next attempt passes.
+            let start =
+                || tokio::spawn(self.clone().check(claim)).map(|result| result.unwrap_or(false)).boxed().shared();
+            let running = state.running.get_or_insert_with(start).clone();
+            if state.has_passed_within(VALID_FOR) {
+                return true;
+            }
+            running
+        };
+        running.await
     }
 
     /// Asks DNS, and remembers a passed check.
     async fn check(self, claim: Claim) -> bool {
-        let has_passed = self.ask_dns(claim.0, &claim.1).await;
-        if has_passed {
-            let (mut passed, now) = (self.passed.lock(), Instant::now());
-            passed.retain(|_, passed| now < passed.at + VALID_FOR);
-            passed.insert(claim, PassedCheck { at: now, repeat_at: now + REPEAT_AFTER });
-        }
+        let has_passed = !claim.1.is_empty() && self.ask_dns(claim.0, &claim.1).await;
+        let mut claims = self.claims.lock();
+        let state = claims.entry(claim).or_default();
+        *state = ClaimState { passed_at: has_passed.then(Instant::now).or(state.passed_at), running: None };
+        claims.retain(|_, state| state.running.is_some() || state.has_passed_within(VALID_FOR));
         has_passed
     }
 
@@ -124,7 +141,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_check_that_outlasts_its_handshake_lets_the_next_one_pass() {
         let check = AddressCheck::new(SLOW_DNS);
+        let began = Instant::now();
         assert!(time::timeout(SLOW / 2, check.allows_names(claim(1))).await.is_err());
+        assert!(check.allows_names(claim(1)).await);
+        assert_eq!(began.elapsed(), SLOW, "the second handshake waits for the first check");
         // The background checks keep the result valid.
         for _ in 0..200 {
             time::sleep(SLOW).await;
