@@ -45,11 +45,14 @@ impl ExpectedObjects {
 }
 
 impl ScannedObjects {
-    /// Adds a range with this number of objects. Their size is the one that was learned, or else a usual one.
-    pub fn add_range(&mut self, objects: u64, learned: Option<ExpectedObjects>) {
-        let object_bytes = learned.map(|learned| learned.object_bytes).filter(|bytes| *bytes > 0);
+    /// Adds a range with this number of objects, which have the size that was learned. Otherwise, the objects in
+    /// `returned` stand for them. The estimate is low, because those may be unusual, and no response corrects it.
+    pub fn add_range(&mut self, objects: u64, learned: Option<ExpectedObjects>, returned: ActualCost) {
+        let sampled = returned.bytes.checked_div(returned.objects).map(|mean| mean.min(SCANNED_OBJECT_BYTES));
+        let learned = learned.map(|learned| learned.object_bytes).filter(|bytes| *bytes > 0);
         self.objects = self.objects.saturating_add(objects);
-        self.bytes = self.bytes.saturating_add(objects.saturating_mul(object_bytes.unwrap_or(UNKNOWN_OBJECT_BYTES)));
+        self.bytes =
+            self.bytes.saturating_add(objects.saturating_mul(learned.or(sampled).unwrap_or(SCANNED_OBJECT_BYTES)));
     }
 }
 
@@ -80,6 +83,9 @@ const UNKNOWN: ExpectedObjects = ExpectedObjects { objects: 1_000_000_000, objec
 
 /// The assumed size of an unknown single object.
 const UNKNOWN_OBJECT_BYTES: u64 = 2_048;
+
+/// The most that a scanned object counts while the size of its range is unknown.
+const SCANNED_OBJECT_BYTES: u64 = 1_024;
 
 /// The assumed size of a key without its value.
 const KEY_BYTES: u64 = 100;

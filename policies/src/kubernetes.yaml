@@ -47,7 +47,7 @@ spec:
       match: {touching: [/registry/events/], rpcs: [Put, Txn, DeleteRange]}
       distinguishBy: []
       priorityLevel: events
-      limits: {requests: 500/s, burst: 2000}
+      limits: {requests: 500/s, burst: 2000, txnObjects: 500k}
     - name: api-server
       matchingPrecedence: 400
       match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver]}

@@ -27,8 +27,8 @@ pub struct Request<'a> {
     pub elects: bool,
     /// Number of open watches that receive the written changes, see [`WatchCounts`](crate::WatchCounts).
     pub watchers: u32,
-    /// The objects that etcd reads whatever it returns: the ranges of compares, sorted and filtered ranges, and a txn's
-    /// ranges without a limit. Ranges of unknown size are left out.
+    /// The objects that etcd reads even if its response is short: those in the ranges of a txn, and in a range that it
+    /// must sort or filter. Ranges are left out while their size is unknown.
     pub scanned: ScannedObjects,
 }
 

@@ -214,7 +214,7 @@ impl<S: Handler> AdmitLayer<S> {
         }
         let watchers = summary.as_ref().map_or(0, |summary| summary.watcher_count(&shared.watch_counts));
         let mut request = Request { watchers, ..attributes(&client, rpc, summary.as_ref()) };
-        let scanned = summary.as_ref().map(|summary| shared.scanned(&request, summary)).unwrap_or_default();
+        let scanned = summary.as_ref().map(|summary| shared.scanned_by_txn(&request, summary)).unwrap_or_default();
         request.scanned = scanned;
         let expected = rpc.answers_objects().then(|| shared.expected(&request, summary.as_ref())).flatten();
         let cost = Cost::predict(&request, expected);

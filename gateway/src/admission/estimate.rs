@@ -1,6 +1,6 @@
 //! Estimates how many objects a request covers, and how large they are.
 
-use forebay_policies::{ExpectedObjects, Request, ScannedObjects};
+use forebay_policies::{ActualCost, ExpectedObjects, Request, ScannedObjects};
 
 use super::AdmissionState;
 use crate::{mirror::FilledMirror, request::summary::RequestSummary};
@@ -17,15 +17,15 @@ impl AdmissionState {
         self.mirrored_count(request).map(|objects| ExpectedObjects::counted(objects, learned)).or(learned)
     }
 
-    /// Estimates the ranges that etcd reads completely. Unlike a list, a range of unknown size counts as empty: each
-    /// lock is such a range.
-    pub(crate) fn scanned(&self, request: &Request<'_>, summary: &RequestSummary) -> ScannedObjects {
+    /// Estimates what a txn reads in its ranges. Only counts from the mirror are used. Those from earlier responses may
+    /// be outdated, and the response to a txn would not correct them.
+    pub(crate) fn scanned_by_txn(&self, request: &Request<'_>, summary: &RequestSummary) -> ScannedObjects {
         let mut scanned = ScannedObjects::default();
-        for &index in &summary.scanned {
+        for &(index, objects_max) in &summary.txn_ranges {
             let range = Request { keys: &summary.keys[index..=index], ..request.clone() };
-            let learned = self.sizes.lock().expected(&range);
-            let objects = self.mirrored_count(&range).or(learned.map(|learned| learned.objects));
-            scanned.add_range(objects.unwrap_or(0), learned);
+            if let Some(objects) = self.mirrored_count(&range) {
+                scanned.add_range(objects.min(objects_max), self.sizes.lock().expected(&range), ActualCost::default());
+            }
         }
         scanned
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use forebay_edge::{Response, grpc};
-use forebay_policies::{Cost, Limit, LimitRefusal, Policy, Request};
+use forebay_policies::{Cost, Limit, LimitRefusal, Limits, Policy, Request, units::Quantity};
 use forebay_proto::{Error, rpc};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use prost::Message as _;
@@ -62,11 +62,14 @@ impl Refusal {
     /// A limit of a rule refused a request with this cost.
     pub(crate) fn by_limit(policy: &Policy, refused: &LimitRefusal, request: &Request<'_>, cost: &Cost) -> Refusal {
         let rule = policy.rule(refused.rule);
+        let lowest = |limit: fn(&Limits) -> Option<Quantity>| {
+            [&rule.limits, &rule.total].into_iter().filter_map(|limits| Some(limit(limits)?.0)).min().unwrap_or(0)
+        };
         let kind = match (refused.limit, refused.retry_after) {
             (Limit::RequestBytes, _) => RefusalKind::Invalid(Error::RequestTooLarge),
             (Limit::Ops, _) => RefusalKind::Invalid(Error::TooManyOps),
             (Limit::Objects, _) => {
-                let objects_max = rule.limits.objects.or(rule.total.objects).map_or(0, |objects_max| objects_max.0);
+                let objects_max = lowest(|limits| limits.objects);
                 RefusalKind::TooLarge(format!(
                     "forebay: rule {}: the range may return {} objects, but only {objects_max} are allowed; \
                      read it with a limit",
@@ -74,7 +77,7 @@ impl Refusal {
                 ))
             }
             (Limit::TxnObjects, _) => {
-                let objects_max = rule.limits.txn_objects.or(rule.total.txn_objects).map_or(0, |objects| objects.0);
+                let objects_max = lowest(|limits| limits.txn_objects);
                 RefusalKind::TooLarge(format!(
                     "forebay: rule {}: the txn may read {} objects, but only {objects_max} are allowed; \
                      use fewer or smaller ranges",

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_edge::{Body, BoxError, Response, grpc};
-use forebay_policies::{ActualCost, Cost, Receipt, Rpc, Work};
+use forebay_policies::{ActualCost, Cost, Receipt, Request, Rpc, ScannedObjects, Work};
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
@@ -175,6 +175,18 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         }
     }
 
+    /// Estimates what the upstream has read for the call. `count` is the count in the response to a range.
+    fn scanned(&self, actual: ActualCost, count: Option<u64>) -> ScannedObjects {
+        // With other codes, the upstream has refused the request before it read anything.
+        let may_have_run = [Code::Ok, Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable].contains(&self.code);
+        let mut scanned = if may_have_run { self.admitted.scanned } else { ScannedObjects::default() };
+        let range = self.admitted.summary.as_ref().and_then(|summary| summary.range);
+        if let Some(count) = count.filter(|_| range.is_some_and(|range| range.is_scanned)) {
+            scanned.add_range(count, self.shared.sizes.lock().expected(&self.admitted.request()), actual);
+        }
+        scanned
+    }
+
     /// Counts a piece of the response.
     pub(super) fn count_data(&mut self, data: &[u8]) {
         self.counter.read(data);
@@ -192,8 +204,8 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         let shared = &*self.shared;
         let admitted = &self.admitted;
         let counted = self.counter.counted();
-        let request = admitted.request();
         let actual = ActualCost { objects: counted.objects, bytes: counted.bytes };
+        let request = Request { scanned: self.scanned(actual, counted.total), ..admitted.request() };
         let load = if self.forwarded { Cost::settle(&request, actual).load } else { 0 };
         let now = now();
         if !receipt.is_free() {

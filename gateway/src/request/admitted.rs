@@ -29,7 +29,7 @@ pub(crate) struct AdmittedRequest {
     pub(crate) message: Bytes,
     /// Number of watches that receive events from this request.
     pub(crate) watchers: u32,
-    /// See [`Request::scanned`].
+    /// The objects that the request reads, if it is a txn.
     pub(crate) scanned: ScannedObjects,
     pub(crate) class: RequestClass,
     /// How long the request waited for limits.
@@ -53,7 +53,7 @@ impl AdmittedRequest {
 
     /// Returns whether the response shows how many objects the ranges have, and of which size.
     pub(crate) fn reveals_sizes(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| summary.range.is_some())
+        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.plain))
     }
 
     /// Returns the address and user name of a login; `None` if the request is not a login.

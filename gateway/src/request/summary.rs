@@ -24,8 +24,8 @@ pub(crate) struct RequestSummary {
     pub(crate) bytes: usize,
     /// All keys in the request, in the message's order. Compares and both branches of a txn are included.
     pub(crate) keys: SmallVec<[KeyRange; 3]>,
-    /// Indexes into `keys` of the ranges that etcd reads completely, although the response may not show it.
-    pub(crate) scanned: Vec<usize>,
+    /// The ranges that a txn compares or reads: the index into `keys`, and the most objects that etcd reads there.
+    pub(crate) txn_ranges: Vec<(usize, u64)>,
     /// Number of operations, including those of nested txns.
     pub(crate) ops: u32,
     /// Number of writes: first if the outermost compares succeed, then if they fail.
@@ -60,6 +60,19 @@ pub(crate) struct RangeSummary {
     pub(crate) count_only: bool,
     /// The result is in key order and nothing is filtered out. Only such a range can be read in pages.
     pub(crate) plain: bool,
+    /// etcd reads every object in the range to sort or filter them, whatever the limit is.
+    pub(crate) is_scanned: bool,
+}
+
+impl RangeSummary {
+    /// Returns the most objects that etcd reads for this range.
+    fn objects_max(&self) -> u64 {
+        match self {
+            RangeSummary { count_only: true, .. } => 0,
+            RangeSummary { is_scanned: false, limit: limit @ 1.., .. } => limit.cast_unsigned(),
+            _ => u64::MAX,
+        }
+    }
 }
 
 /// The branch of the outermost txn that contains an operation.
@@ -69,8 +82,9 @@ enum Branch {
     Failure,
 }
 
-/// Limits for requests of etcd's concurrency packages: operations and bytes. Real ones stay well below them.
+/// Limits for requests of etcd's concurrency packages: operations, ranges and bytes. Real ones stay well below them.
 const ELECTION_OPS_MAX: u32 = 8;
+const ELECTION_RANGES_MAX: usize = 4;
 const ELECTION_BYTES_MAX: usize = 16 << 10;
 
 impl RequestSummary {
@@ -81,7 +95,8 @@ impl RequestSummary {
 
     /// Returns whether a small request takes or releases a lock or a leadership. Their keys end with a lease ID.
     pub(crate) fn elects(&self) -> bool {
-        if self.ops > ELECTION_OPS_MAX || self.bytes > ELECTION_BYTES_MAX {
+        if self.ops > ELECTION_OPS_MAX || self.txn_ranges.len() > ELECTION_RANGES_MAX || self.bytes > ELECTION_BYTES_MAX
+        {
             return false;
         }
         if self.lease == 0 || self.puts.is_empty() {
@@ -109,14 +124,9 @@ impl RequestSummary {
         }
     }
 
-    fn read(&mut self, keys: KeyRange, is_scanned: bool) {
-        self.ops += 1;
-        self.add_keys(keys, is_scanned);
-    }
-
-    fn add_keys(&mut self, keys: KeyRange, is_scanned: bool) {
-        if is_scanned && !matches!(keys, KeyRange::Key(_)) {
-            self.scanned.push(self.keys.len());
+    fn read_in_txn(&mut self, keys: KeyRange, objects_max: u64) {
+        if !matches!(keys, KeyRange::Key(_)) {
+            self.txn_ranges.push((self.keys.len(), objects_max));
         }
         self.keys.push(keys);
     }
@@ -135,7 +145,8 @@ pub(crate) fn scan(rpc: Rpc, message: &Bytes) -> Option<RequestSummary> {
         Rpc::Range | Rpc::RangeStream => {
             let (keys, range) = scan_range(message, message)?;
             summary.range = Some(range);
-            summary.read(keys, !range.plain && !range.count_only);
+            summary.ops = 1;
+            summary.keys.push(keys);
         }
         Rpc::Put => scan_put(message, message, Branch::Success, &mut summary)?,
         Rpc::DeleteRange => scan_delete(message, message, Branch::Success, &mut summary)?,
@@ -233,6 +244,7 @@ fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)>
     // If a request names a sort target but no order, etcd sorts ascending. Sorted by key, this is the order of the
     // store.
     summary.plain = order == 0 && target == 0 && filters == 0;
+    summary.is_scanned = (filters != 0 || (order != 0 && target != 0)) && !summary.count_only;
     Some((KeyRange::new(key, end), summary))
 }
 
@@ -274,7 +286,7 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
         fields(txn, |tag, value| {
             let FieldValue::Bytes(bytes) = value else { return Some(()) };
             match tag {
-                1 => summary.add_keys(scan_compare(message, bytes)?, true),
+                1 => summary.read_in_txn(scan_compare(message, bytes)?, u64::MAX),
                 2 | 3 => {
                     let own = if tag == 2 { Branch::Success } else { Branch::Failure };
                     let branch = outer.unwrap_or(own);
@@ -283,7 +295,8 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
                         match tag {
                             1 => {
                                 let (keys, range) = scan_range(message, bytes)?;
-                                summary.read(keys, (!range.plain || range.limit <= 0) && !range.count_only);
+                                summary.ops += 1;
+                                summary.read_in_txn(keys, range.objects_max());
                             }
                             2 => scan_put(message, bytes, branch, summary)?,
                             3 => scan_delete(message, bytes, branch, summary)?,

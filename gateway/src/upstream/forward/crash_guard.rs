@@ -1,8 +1,9 @@
 //! Refuses requests that make an etcd member panic.
 //!
-//! The client gets the response that a member of ours, or a later etcd release, would give. A single such request ends
-//! a member. Any client with the permission can send it, and any client at all while auth is disabled. If the request
-//! was already proposed, it ends every member, again at every start. `conformance::malformed` finds such requests.
+//! If a member of ours or a later etcd release refuses the request, the client gets that error. A single such request
+//! ends a member. Any client with the permission can send it, and any client at all while auth is disabled. If the
+//! request was already proposed, it ends every member, again at every start. `conformance::malformed` finds such
+//! requests.
 
 use bytes::Bytes;
 use forebay_edge::{Body, grpc};

@@ -183,18 +183,32 @@ async fn txn_objects_counts_the_ranges_that_a_txn_compares() {
     assert_eq!(txn(2).await.0, 0);
     let text = "forebay: rule few: the txn may read 300 objects, but only 250 are allowed; use fewer or smaller ranges";
     assert_eq!(txn(3).await, (8, text.to_owned()));
+    for (limit, code) in [(83, 0), (84, 8), (0, 8)] {
+        let range =
+            pb::request_op::Request::RequestRange(pb::RangeRequest { range_end: "/q0".into(), limit, ..get("/q/") });
+        let txn = pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(range) }; 3], ..Default::default() };
+        assert_eq!(setup.call("KV/Txn", txn.encode_to_vec(), None).await.status().0, code, "limit {limit}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
-    for (sort_target, passed) in [(pb::range_request::SortTarget::Key, 20), (pb::range_request::SortTarget::Mod, 4)] {
+    use pb::range_request::{SortOrder, SortTarget};
+    for (order, passed) in [(SortOrder::None, 20), (SortOrder::Descend, 4)] {
         let setup = limited_to("{load: 10KiB/s, loadBurst: 350KiB}", None);
-        let range =
-            pb::RangeRequest { range_end: "/q0".into(), limit: 1, sort_target: sort_target.into(), ..get("/q/") };
+        let range = pb::RangeRequest {
+            range_end: "/q0".into(),
+            limit: 1,
+            sort_order: order.into(),
+            sort_target: SortTarget::Mod.into(),
+            ..get("/q/")
+        };
+        let first_page = pb::RangeRequest { range_end: "/q0".into(), limit: 1, ..get("/q/") };
+        setup.range(&first_page, None).await.expect("a response from which the gateway learns the sizes");
         let mut answered = 0;
         for _ in 0..20 {
             answered += usize::from(setup.range(&range, None).await.is_ok());
         }
-        assert_eq!(answered, passed, "{sort_target:?}");
+        assert_eq!(answered, passed, "{order:?}");
     }
 }
