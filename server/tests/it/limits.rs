@@ -45,6 +45,8 @@ async fn requests_that_would_crash_etcd_at_apply_are_refused() {
         let add = MemberAddRequest { peer_ur_ls, is_learner: true };
         assert_eq!(refusal(node.member_add(add).await), error(Error::MemberBadUrls), "{urls:?}");
     }
+    let of_nobody = MemberUpdateRequest { id: 0, peer_ur_ls: vec!["http://a:1".to_owned()] };
+    assert_eq!(refusal(node.member_update(of_nobody).await), error(Error::MemberNotFound));
 
     let grant = |perm| AuthRoleGrantPermissionRequest { name: "r".into(), perm };
     let of_nothing = Permission { perm_type: 0, key: "b".into(), range_end: "a".into() };
