@@ -9,7 +9,7 @@ const WALL_CLOCK_READERS: [(&str, usize, &str); 7] = [
     ("auth/mod.rs", 1, "a JWT contains its expiry in the signer's time"),
     ("maintenance/compactor.rs", 1, "a metric has the time of the last compaction"),
     ("membership/requests.rs", 1, "a new member's ID is made of its URLs and the time, and is refused if it exists"),
-    ("peer/service.rs", 1, "etcd's members compare their clocks, and warn of a difference"),
+    ("peer/probing.rs", 2, "members compare their clocks, and only warn of a difference"),
     ("raft/start.rs", 1, "IDs of read rounds begin with another number at each start"),
     ("start.rs", 1, "IDs of requests begin with another number at each start"),
 ];
