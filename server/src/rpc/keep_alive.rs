@@ -2,15 +2,10 @@
 //!
 //! Each renewal waits for a quorum. One client may have thousands of leases, so the renewals of a stream run at the same
 //! time and share that wait. Their responses keep the order of the requests.
-//!
-//! etcd's Go client repeats an unanswered request twice a second. With a distant leader, these repeats would fill the
-//! queue until the leases expire. So all requests that wait for the same lease get one renewal.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::{Arc, OnceLock},
-    time::Instant,
-};
+mod queue;
+
+use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use forebay_edge::{Body, Request, Response, grpc};
@@ -23,22 +18,18 @@ use futures::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
+use self::queue::{OldestRequest, RenewalQueue, Renewed, ResponseSlot};
 use crate::{auth::Credentials, member::Member};
 
-/// The most unanswered requests of one stream.
-const UNANSWERED_MAX: usize = 256;
-/// The same for a stream that has a permit for a long queue, which takes up to a megabyte.
-const LONG_QUEUE: usize = 8192;
-/// The number of these permits.
+/// The number of streams that may have a long queue.
 pub(crate) const LONG_QUEUES_MAX: usize = 16;
 /// The most running renewals of one stream on the leader.
 const RUNNING_MAX: usize = 256;
 /// The same on another member, where each needs a connection to the leader.
 const FORWARDED_MAX: usize = 8;
-/// While a member has this many running renewals, it forwards only one of each stream.
+/// While a member has this many forwarded renewals, it forwards only one of each stream.
 pub(crate) const FORWARDED_RENEWALS_MAX: usize = 256;
 
 pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
@@ -48,10 +39,7 @@ pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
         member: member.clone(),
         credentials,
         requests: Some(grpc::Messages::new(&parts.headers, body, member.config().max_message_bytes())),
-        unanswered: VecDeque::new(),
-        queue: VecDeque::new(),
-        queued: HashMap::new(),
-        long_queue: None,
+        queue: RenewalQueue::default(),
         running: FuturesUnordered::new(),
     };
     let responses =
@@ -59,35 +47,12 @@ pub(super) fn keep_alive(member: &Member, request: Request) -> Response {
     grpc::respond(Body::grpc_stream(responses))
 }
 
-/// The result of a renewal, once it has ended. All requests that the renewal serves share it.
-type ResponseSlot = Arc<OnceLock<Result<Box<Renewed>, Status>>>;
-
-struct Renewed {
-    response: LeaseKeepAliveResponse,
-    at: Instant,
-}
-
-impl Renewed {
-    /// Returns the response with the TTL that is left, because clients count it from when they receive it. Returns
-    /// `None` if nothing is left. A TTL of 0 would be wrong then, because another stream may have renewed the lease.
-    fn response_at(&self, now: Instant) -> Option<LeaseKeepAliveResponse> {
-        let ttl = self.response.ttl - now.saturating_duration_since(self.at).as_secs().cast_signed();
-        (ttl > 0 || self.response.ttl <= 0).then(|| LeaseKeepAliveResponse { ttl: ttl.max(0), ..self.response })
-    }
-}
-
 struct KeepAliveSession {
     member: Member,
     credentials: Arc<Credentials>,
     /// `None` after the last request.
     requests: Option<grpc::Messages<LeaseKeepAliveRequest>>,
-    /// One slot for each request, in order.
-    unanswered: VecDeque<ResponseSlot>,
-    /// The leases whose renewals have not begun, in order.
-    queue: VecDeque<i64>,
-    /// The slots of these renewals.
-    queued: HashMap<i64, ResponseSlot>,
-    long_queue: Option<OwnedSemaphorePermit>,
+    queue: RenewalQueue,
     running: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
@@ -96,10 +61,12 @@ impl KeepAliveSession {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             self.begin_renewals();
-            if let Some(response) = self.pop_response()? {
-                return Ok(Some(grpc::encode(&response)));
+            match self.queue.poll_oldest(Instant::now())? {
+                OldestRequest::Answered(response) => return Ok(Some(grpc::encode(&response))),
+                OldestRequest::Outdated(id, slot) => self.begin(id, slot),
+                OldestRequest::Waits => {}
             }
-            let has_room = self.make_room();
+            let has_room = self.queue.make_room(&self.member.0.long_renewal_queues);
             let Some(requests) = self.requests.as_mut().filter(|_| has_room) else {
                 match self.running.next().await {
                     Some(()) => continue,
@@ -113,60 +80,19 @@ impl KeepAliveSession {
                 request = requests.next() => request,
             };
             match request {
-                Ok(Some(request)) => self.enqueue(request.id),
+                Ok(Some(request)) => self.queue.push(request.id),
                 Ok(None) => self.requests = None,
                 Err(status) => self.end_with(status),
             }
         }
     }
 
-    /// Returns the response to the oldest request if it is ready.
-    fn pop_response(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
-        let Some(result) = self.unanswered.front().and_then(|slot| slot.get()) else { return Ok(None) };
-        let renewed = result.as_ref().map_err(Status::clone)?;
-        let Some(response) = renewed.response_at(Instant::now()) else {
-            if self.long_queue.is_some() {
-                // The queue is longer than the leases last. The client opens a new stream for those that are left.
-                return Err(Error::Timeout.into());
-            }
-            let (id, slot) = (renewed.response.id, ResponseSlot::default());
-            self.unanswered[0] = Arc::clone(&slot);
-            self.begin(id, slot);
-            return Ok(None);
-        };
-        self.unanswered.pop_front();
-        if self.unanswered.len() < UNANSWERED_MAX / 2 && self.long_queue.take().is_some() {
-            self.unanswered.shrink_to_fit();
-            self.queue.shrink_to_fit();
-            self.queued.shrink_to_fit();
-        }
-        Ok(Some(response))
-    }
-
-    /// Returns true if another request may be read.
-    fn make_room(&mut self) -> bool {
-        if self.unanswered.len() >= UNANSWERED_MAX && self.long_queue.is_none() {
-            self.long_queue = Arc::clone(&self.member.0.long_renewal_queues).try_acquire_owned().ok();
-        }
-        self.unanswered.len() < if self.long_queue.is_some() { LONG_QUEUE } else { UNANSWERED_MAX }
-    }
-
-    /// Adds a request. It does not join a running renewal, because its client may count the TTL from now.
-    fn enqueue(&mut self, id: i64) {
-        let slot = self.queued.entry(id).or_insert_with(|| {
-            self.queue.push_back(id);
-            ResponseSlot::default()
-        });
-        self.unanswered.push_back(Arc::clone(slot));
-    }
-
     /// Begins as many queued renewals as may run.
     fn begin_renewals(&mut self) {
-        while let Some(&id) = self.queue.front()
+        while self.queue.has_waiting()
             && self.running.len() < self.running_max()
+            && let Some((id, slot)) = self.queue.next_waiting()
         {
-            self.queue.pop_front();
-            let slot = self.queued.remove(&id).expect("invariant: a queued lease has a slot");
             if self.member.is_draining() {
                 slot.get_or_init(|| Err(Error::Stopped.into()));
             } else {
@@ -179,8 +105,12 @@ impl KeepAliveSession {
         self.running.push(self.renew(id).map(move |result| _ = slot.set(result)).boxed());
     }
 
+    fn is_on_leader(&self) -> bool {
+        self.member.raft_status().leader == self.member.id()
+    }
+
     fn running_max(&self) -> usize {
-        match self.member.raft_status().leader == self.member.id() {
+        match self.is_on_leader() {
             true => RUNNING_MAX,
             false => FORWARDED_MAX.min(self.member.0.forwarded_renewals.available_permits() + 1),
         }
@@ -190,7 +120,7 @@ impl KeepAliveSession {
     fn renew(&self, id: i64) -> impl Future<Output = Result<Box<Renewed>, Status>> + use<> {
         let (member, credentials) = (self.member.clone(), Arc::clone(&self.credentials));
         let (header, deadline) = (Some(member.header()), member.internal_deadline());
-        let permit = Arc::clone(&member.0.forwarded_renewals).try_acquire_owned();
+        let permit = (!self.is_on_leader()).then(|| Arc::clone(&member.0.forwarded_renewals).try_acquire_owned());
         async move {
             let _permit = permit;
             let caller = member.identify(&credentials, deadline).await?;
@@ -210,23 +140,6 @@ impl KeepAliveSession {
             self.member.metrics().stream_failures.with_label_values(&["receive", "lease-keepalive"]).inc();
         }
         self.requests = None;
-        self.unanswered.push_back(Arc::new(OnceLock::from(Err(status))));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn a_response_that_had_to_wait_promises_only_what_is_left_of_the_ttl() {
-        let ttl_after = |ttl, millis| {
-            let renewed = Renewed { response: LeaseKeepAliveResponse { header: None, id: 1, ttl }, at: Instant::now() };
-            renewed.response_at(renewed.at + Duration::from_millis(millis)).map(|response| response.ttl)
-        };
-        assert_eq!([900, 4_900, 5_000].map(|millis| ttl_after(5, millis)), [Some(5), Some(1), None]);
-        assert_eq!(ttl_after(0, 9_000), Some(0), "a lease that is gone");
+        self.queue.push_error(status);
     }
 }
