@@ -25,6 +25,8 @@ use crate::{
 
 /// The interval for checking if the revoke of an expired lease has been applied.
 const REVOKE_POLL: Duration = Duration::from_millis(20);
+/// A lease is renewed once more if the confirmation of leadership took this long.
+const SLOW_CONFIRMATION: Duration = Duration::from_millis(250);
 
 impl Member {
     /// Renews a lease, on this member or on the leader. Returns the TTL, or 0 if there is no such lease.
@@ -87,10 +89,10 @@ impl Member {
         let mut is_proven = false;
         let deadline = Instant::now() + self.config().request_timeout();
         loop {
-            let (term, renewal) = {
-                let mut lessor = self.lessor();
+            let (term, renewed_at, renewal) = {
+                let (mut lessor, now) = (self.lessor(), Instant::now());
                 let term = lessor.primary_term().ok_or(LeaseError::Elsewhere)?;
-                (term, lessor.renew(id, Instant::now()))
+                (term, now, lessor.renew(id, now))
             };
             match renewal {
                 Renewal::Renewed { ttl, was_checkpointed } => {
@@ -98,12 +100,16 @@ impl Member {
                         true => self.forget_checkpoint(term, id).await?,
                         false => self.prove_leadership().await?,
                     }
-                    let lessor = self.lessor();
+                    let (mut lessor, now) = (self.lessor(), Instant::now());
                     if lessor.primary_term() != Some(term) {
                         return Err(LeaseError::Elsewhere);
                     }
                     if !lessor.exists(id) {
                         return Err(LeaseError::Unknown);
+                    }
+                    // Clients count the TTL from the response.
+                    if now - renewed_at >= SLOW_CONFIRMATION && lessor.renew(id, now) == Renewal::Expiring {
+                        continue;
                     }
                     self.metrics().leases_renewed.inc();
                     return Ok(ttl);

@@ -90,6 +90,30 @@ async fn k17_a_slow_disk_delays_only_requests_that_need_it_and_expires_no_lease(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn k17_a_renewal_that_waits_for_slow_disks_lasts_as_long_as_its_response_says() {
+    const SYNC: Duration = Duration::from_millis(2_500);
+    let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
+    let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
+    let patient = |config: &mut Config| (config.unsafe_no_fsync, config.election_timeout) = (false, SYNC * 2);
+    let cluster = Cluster::start_on(disks.iter().map(own).collect(), patient).await;
+    let place = cluster.leader().await;
+    let leader = &cluster.nodes[place];
+    leader.grant(grant(7, 60)).await.unwrap();
+    disks[place].slow_down(SYNC);
+    let renewing = async {
+        tokio::time::sleep(SYNC / 10).await;
+        let began = Instant::now();
+        disks[place].slow_down(Duration::ZERO);
+        let ttl = renew(leader, 7).await.unwrap();
+        assert!(began.elapsed() > SYNC / 2, "the renewal waits for the put's sync");
+        let request = LeaseTimeToLiveRequest { id: 7, keys: false };
+        let left: LeaseTimeToLiveResponse = leader.call("/etcdserverpb.Lease/LeaseTimeToLive", &request).await.unwrap();
+        assert!(ttl == 60 && left.ttl >= 59, "{ttl} s were promised, and {} s are left", left.ttl);
+    };
+    tokio::join!(put_with_retries(leader, "k"), renewing);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn n7_a_future_watch_on_a_lagging_member_starts_at_its_revision_under_any_leader() {
     let mut cluster = Cluster::start(3, small).await;
     let place = (cluster.leader().await + 1) % 3;
