@@ -6,7 +6,7 @@ use forebay_proto::{
         AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, InternalRaftRequest, alarm_request::AlarmAction,
     },
 };
-use forebay_storage::db::{KEY_MAX, VALUE_MAX};
+use forebay_storage::db::{VALUE_MAX, check_name_len};
 use prost::Message as _;
 use tonic::Status;
 
@@ -44,13 +44,8 @@ pub(super) fn check_limits(
     checked.map_err(Box::new)
 }
 
-/// Checks the name of a user or a role. The name is a key in the db file, so its length is limited.
 fn check_name(kind: &str, name: &str) -> Result<(), Status> {
-    if name.len() <= KEY_MAX {
-        return Ok(());
-    }
-    let len = name.len();
-    Err(Status::invalid_argument(format!("forebay: a {kind} name has at most {KEY_MAX} bytes, this one has {len}")))
+    check_name_len(kind, name.len()).map_err(Status::invalid_argument)
 }
 
 fn check_record_len(kind: &str, len: usize) -> Result<(), Status> {

@@ -23,6 +23,14 @@ pub const KEY_MAX: usize = 32768;
 /// The longest value, in bytes.
 pub const VALUE_MAX: usize = 1 << 30;
 
+/// Checks the length of the name of a user or a role, which becomes a key. The error is a text for the client.
+pub fn check_name_len(kind: &str, len: usize) -> Result<(), String> {
+    match len <= KEY_MAX {
+        true => Ok(()),
+        false => Err(format!("forebay: a {kind} name has at most {KEY_MAX} bytes, this one has {len}")),
+    }
+}
+
 /// Memory limit for the changed nodes of one bucket. Beyond it, they are written to the file before the commit. With a
 /// large value, a page that one transaction changes many times is written once. A small value takes less memory.
 const WEIGHT_MAX: usize = 4 << 20;

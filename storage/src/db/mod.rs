@@ -52,7 +52,7 @@ use self::{
 };
 
 pub use self::{
-    bucket::{APPEND_FILL, BucketMut, KEY_MAX, VALUE_MAX},
+    bucket::{APPEND_FILL, BucketMut, KEY_MAX, VALUE_MAX, check_name_len},
     error::{Error, Result},
     leaves::{Leaf, Leaves},
     read::{Bucket, Cursor, Entry, ReadTxn, ReverseCursor},

@@ -16,7 +16,7 @@ use forebay_proto::{
     },
     methods::{Method, RANGE},
 };
-use forebay_storage::db::KEY_MAX;
+use forebay_storage::db::check_name_len;
 use http::Uri;
 use prost::Message as _;
 use tonic::Status;
@@ -122,8 +122,7 @@ fn name(kind: &str, message: &[u8]) -> Option<Result<(), Status>> {
         }
         Some(())
     })?;
-    let text = || format!("forebay: a {kind} name has at most {KEY_MAX} bytes, this one has {len}");
-    Some(if len <= KEY_MAX { Ok(()) } else { Err(Status::invalid_argument(text())) })
+    Some(check_name_len(kind, len).map_err(Status::invalid_argument))
 }
 
 /// An unknown action crashes etcd 3.4 to 3.7. Activating an unknown type of alarm crashes etcd 3.5, and activating one
