@@ -6,7 +6,7 @@
 use std::{
     collections::HashMap,
     io,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -51,19 +51,13 @@ pub(super) struct StreamAddress {
 
 impl PeerAddresses {
     /// Returns the addresses that DNS has for a host. The caller limits the time.
-    pub(super) async fn look_up(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-        match host.parse::<IpAddr>() {
-            Ok(ip) => Ok(vec![(ip, port).into()]),
-            Err(_) => self.lookup(host, port, system_lookup(host, port)).result().await,
-        }
+    pub(super) async fn resolve_by_dns(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        self.join_lookup(host, port, system_lookup(host, port)).result().await
     }
 
-    /// Like [`PeerAddresses::look_up`], but returns the address of an open stream if DNS is slow or fails.
+    /// Like [`PeerAddresses::resolve_by_dns`], but returns the address of an open stream if DNS is slow or fails.
     pub(super) async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-        match host.parse::<IpAddr>() {
-            Ok(ip) => Ok(vec![(ip, port).into()]),
-            Err(_) => self.resolve_with(host, port, system_lookup(host, port)).await,
-        }
+        self.resolve_with(host, port, system_lookup(host, port)).await
     }
 
     /// Records that the member at this address has accepted a stream.
@@ -76,7 +70,7 @@ impl PeerAddresses {
     }
 
     async fn resolve_with(&self, host: &str, port: u16, query: Query) -> io::Result<Vec<SocketAddr>> {
-        let lookup = self.lookup(host, port, query);
+        let lookup = self.join_lookup(host, port, query);
         if let Ok(Ok(found)) = time::timeout_at(lookup.began + LOOKUP_WAIT_MAX, lookup.clone().result()).await {
             return Ok(found);
         }
@@ -88,7 +82,7 @@ impl PeerAddresses {
     }
 
     /// Starts `query`, unless the last lookup is still of use. Each occupies a thread, and cannot be cancelled.
-    fn lookup(&self, host: &str, port: u16, query: Query) -> Lookup {
+    fn join_lookup(&self, host: &str, port: u16, query: Query) -> Lookup {
         let mut hosts = self.0.lock();
         let lookup = &mut hosts.entry((host.to_owned(), port)).or_default().lookup;
         lookup.take_if(|lookup| lookup.is_outdated());
@@ -99,6 +93,7 @@ impl PeerAddresses {
 /// A request to DNS that has not begun.
 type Query = BoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 
+/// Asks the system's resolver. An IP address is returned at once.
 fn system_lookup(host: &str, port: u16) -> Query {
     tokio::net::lookup_host((host.to_owned(), port)).map(|found| Ok(found?.collect())).boxed()
 }

@@ -134,8 +134,9 @@ impl PeerClient {
         headers: HeaderMap,
         body: Body,
     ) -> Result<Response<Incoming>, ClientError> {
-        let request = request(base, method, path, headers, body)?;
-        self.open(base).await?.send_request(request).await.map_err(failed)
+        let url = self.parse(base)?;
+        let request = request(&url, method, path, headers, body)?;
+        self.open(&url).await?.send_request(request).await.map_err(failed)
     }
 
     /// Asks for a stream of raft messages. The caller limits the time.
@@ -147,13 +148,13 @@ impl PeerClient {
         path: &str,
         headers: HeaderMap,
     ) -> Result<(Response<Incoming>, Option<StreamAddress>), ClientError> {
-        let request = request(base, Method::GET, path, headers, Body::empty())?;
-        let (url, tls) = self.parse(base)?;
+        let url = self.parse(base)?;
         let PeerAddress::Tcp { host, port } = &url.address else {
-            return Ok((self.open(base).await?.send_request(request).await.map_err(failed)?, None));
+            return Ok((self.send(base, Method::GET, path, headers, Body::empty()).await?, None));
         };
-        let found = self.addresses.look_up(host, *port).await.map_err(failed)?;
-        let (mut connection, address) = self.connect_tcp(&found, tls, host).await?;
+        let request = request(&url, Method::GET, path, headers, Body::empty())?;
+        let found = self.addresses.resolve_by_dns(host, *port).await.map_err(failed)?;
+        let (mut connection, address) = self.connect_tcp(&found, self.tls_for(&url), host).await?;
         let response = connection.send_request(request).await.map_err(failed)?;
         let address = (response.status() == StatusCode::OK).then(|| self.addresses.add_stream(host, *port, address));
         Ok((response, address))
@@ -171,10 +172,11 @@ impl PeerClient {
         limit: Duration,
     ) -> Result<PeerResponse, ClientError> {
         let pending = async {
-            let request = request(base, method, path, headers, body)?;
+            let url = self.parse(base)?;
+            let request = request(&url, method, path, headers, body)?;
             let mut connection = match self.idle.take(base).await {
                 Some(connection) => connection,
-                None => self.open(base).await?,
+                None => self.open(&url).await?,
             };
             let (parts, body) = connection.send_request(request).await.map_err(failed)?.into_parts();
             let body = BodyReader::new(body, limit).all(ANSWER_BYTES_MAX).await.map_err(body_error)?;
@@ -195,18 +197,19 @@ impl PeerClient {
 
     /// Opens a connection. It is closed when it is dropped and no response is being read, or when the caller drops a
     /// request.
-    async fn open(&self, base: &str) -> Result<SendRequest<Body>, ClientError> {
-        let (url, tls) = self.parse(base)?;
-        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, tls)).await;
+    async fn open(&self, url: &PeerUrl) -> Result<SendRequest<Body>, ClientError> {
+        let connecting = tokio::time::timeout(IO_TIMEOUT, self.connect(&url.address, self.tls_for(url))).await;
         connecting.map_err(|_| ClientError::Timeout(IO_TIMEOUT))?
     }
 
-    /// Parses a URL, and returns the TLS connector for it.
-    fn parse(&self, base: &str) -> Result<(PeerUrl, Option<&Connector>), ClientError> {
-        let refused = || ClientError::Url(base.to_owned());
-        let url = PeerUrl::parse(base).ok_or_else(refused)?;
-        let tls = url.is_tls.then(|| self.tls.as_ref().ok_or_else(refused)).transpose()?;
-        Ok((url, tls))
+    /// Parses a URL. Refuses one that needs TLS if there is no connector.
+    fn parse(&self, base: &str) -> Result<PeerUrl, ClientError> {
+        let url = PeerUrl::parse(base).filter(|url| !url.is_tls || self.tls.is_some());
+        url.ok_or_else(|| ClientError::Url(base.to_owned()))
+    }
+
+    fn tls_for(&self, url: &PeerUrl) -> Option<&Connector> {
+        self.tls.as_ref().filter(|_| url.is_tls)
     }
 
     async fn connect_tcp(
@@ -235,16 +238,15 @@ impl PeerClient {
 }
 
 fn request(
-    base: &str,
+    url: &PeerUrl,
     method: Method,
     path: &str,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Request<Body>, ClientError> {
-    let url = PeerUrl::parse(base).ok_or_else(|| ClientError::Url(base.to_owned()))?;
     let mut request = Request::new(body);
     *request.method_mut() = method;
-    *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{base}{path}")))?;
+    *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{}{path}", url.authority())))?;
     *request.headers_mut() = headers;
     request.headers_mut().insert(header::HOST, HeaderValue::from_str(&url.authority()).map_err(failed)?);
     Ok(request)
