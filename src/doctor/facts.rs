@@ -1,6 +1,7 @@
 //! Collects facts from endpoints, files and this machine, without judging them.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     time::{Duration, Instant, SystemTime},
@@ -152,8 +153,7 @@ pub(super) struct Backup {
 /// Queries every endpoint, and then the other voters and the members behind gateways.
 pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target>, user: &str) -> Vec<Endpoint> {
     let mut endpoints = ask_all(targets, user).await;
-    let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
-    let mut behind: Vec<String> = endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect();
+    let mut behind = upstream_urls(&endpoints);
     let answered = |id: u64| endpoints.iter().flat_map(|endpoint| &endpoint.status).any(|own| own.member_id == id);
     let voters: Vec<(u64, String)> = (endpoints.iter().filter(|endpoint| endpoint.upstream().is_empty()))
         .flat_map(|endpoint| &endpoint.voter_urls)
@@ -161,23 +161,22 @@ pub(super) async fn ask(targets: &[Target], find: impl Fn(&str) -> Option<Target
         .cloned()
         .collect();
     behind.extend(voters.iter().map(|(_, url)| url.clone()));
-    behind.sort_unstable();
-    behind.dedup();
-    behind.retain(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
-    let mut others = ask_members(behind.iter().filter_map(|url| find(url)).collect()).await;
+    let same = |a: &str, b: &str| a.trim_end_matches('/') == b.trim_end_matches('/');
     // A URL such as localhost may lead to another member from here.
     let is_expected = |url: &str, found: u64| voters.iter().all(|(id, listed)| !same(listed, url) || *id == found);
-    others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
-    // An endpoint of a gateway may be another gateway.
-    while !others.is_empty() {
-        let mut further: Vec<String> = others.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect();
+    while !behind.is_empty() {
+        let new = behind.iter().filter(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
+        let mut others = ask_members(new.filter_map(|url| find(url)).collect()).await;
+        others.retain(|other| other.status.as_ref().is_some_and(|status| is_expected(&other.url, status.member_id)));
+        // An endpoint of a gateway may be another gateway.
+        behind = upstream_urls(&others);
         endpoints.append(&mut others);
-        further.sort_unstable();
-        further.dedup();
-        further.retain(|url| endpoints.iter().all(|endpoint| !same(&endpoint.url, url)));
-        others = ask_members(further.iter().filter_map(|url| find(url)).collect()).await;
     }
     endpoints
+}
+
+fn upstream_urls(endpoints: &[Endpoint]) -> BTreeSet<String> {
+    endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect()
 }
 
 async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
