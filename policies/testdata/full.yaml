@@ -31,7 +31,7 @@ spec:
       mode: Enforce
       match:
         subjects: ["CN=kube-apiserver"]
-        rpcs: [Range, RangeStream]
+        rpcs: [Range, RangeStream, Txn]
         keys: [/registry/]
         touching: [/registry/jobs/]
         minObjects: 5000

@@ -388,7 +388,7 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
     - name: a
       matchingPrecedence: 1
       match: {subjects: [listener=public, user=a-*], rpcs: [Put]}
-      limits: {watches: 1, streams: 1}
+      limits: {watches: 1, streams: 1, txnObjects: 1}
     - {name: b, matchingPrecedence: 2, match: {touching: [/a/]}, total: {watches: 1, streams: 1}}
   namespaces:
     - {name: c, subjects: [metadata=alice], prefix: /c/}",
@@ -398,6 +398,7 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
         "spec.admin[0]: CN=*.example.com matches only names that contain a literal *",
         "spec.flowRules[0].match.subjects[0]: listener=public matches no client",
         "spec.flowRules[0].limits.watches: this limit has no effect",
+        "spec.flowRules[0].limits.txnObjects: this limit has no effect",
         "spec.flowRules[0].limits.streams: this limit has no effect: none of",
         "spec.flowRules[1].total.streams: this limit has no effect: a stream has no keys",
         "spec.namespaces[0].subjects[0]: metadata=alice matches no client",

@@ -157,11 +157,14 @@ fn limits(limits: &Limits, position: &CheckPosition, findings: &mut Findings) {
     }
 }
 
-/// Warns about limits on streams and watches in a rule that matches none.
+/// Warns about limits on streams, watches and txns in a rule that matches none.
 fn without_effect(limits: &Limits, matches: &Match, position: &CheckPosition, findings: &mut Findings) {
     let excludes = |wanted: fn(&Rpc) -> bool| !matches.rpcs.is_empty() && !matches.rpcs.iter().any(wanted);
     if limits.watches.is_some() && excludes(|rpc| *rpc == Rpc::Watch) {
         findings.warn(&position.key("watches"), "this limit has no effect: the rule does not match Watch");
+    }
+    if limits.txn_objects.is_some() && excludes(|rpc| *rpc == Rpc::Txn) {
+        findings.warn(&position.key("txnObjects"), "this limit has no effect: the rule does not match Txn");
     }
     if limits.streams.is_some() && excludes(|rpc| rpc.work() == Work::Stream) {
         findings.warn(&position.key("streams"), "this limit has no effect: none of the rule's methods opens a stream");
