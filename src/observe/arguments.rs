@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_policies::Rpc;
+use forebay_policies::{Client, Rpc, Subject};
 use serde_json::Value;
 
 use crate::flags::{
@@ -55,7 +55,7 @@ pub fn flags() -> Vec<Flag<ObserveSettings>> {
         flag("once", Bool(|s| &mut s.once), "top: print one table and exit, even on a terminal."),
         flag("sort", Choice(|s| &mut s.sort, &["load", "req", "obj", "size", "p99"]), "top: the column by which rows are sorted."),
         flag("by", List(|s| &mut s.by), "top: columns by which rows are grouped: client, prefix and rpc."),
-        flag("client", Text(|s| &mut s.client), "tap: only requests of this client."),
+        flag("client", Text(|s| &mut s.client), "tap: only this client, or a policy's subject: CN=kube-*."),
         flag("prefix", Text(|s| &mut s.prefix), "tap: only requests for keys with this prefix."),
         flag("rpc", Text(|s| &mut s.rpc), "tap: only requests of this method."),
         flag("slower", Slot::Duration(|s| &mut s.slower), "tap: only requests that took at least this long."),
@@ -149,12 +149,21 @@ impl Arguments {
     /// Returns true if the filters accept this event of `tap`.
     pub(super) fn wants(&self, event: &Value) -> bool {
         let text = |key: &str| event[key].as_str().unwrap_or_default();
-        let is = |wanted: &Option<String>, key: &str| wanted.as_ref().is_none_or(|wanted| text(key) == wanted);
+        let is_client = self.client.as_ref().is_none_or(|wanted| text("client") == wanted || is_from(event, wanted));
+        let is_rpc = self.rpc.as_ref().is_none_or(|wanted| text("rpc") == wanted);
         let under = self.prefix.as_ref().is_none_or(|prefix| text("key").starts_with(prefix.as_str()));
         let took = Duration::from_micros(event["tookMicros"].as_u64().unwrap_or(u64::MAX));
         // The requests that were missed may have matched.
-        event["missed"].is_u64() || is(&self.client, "client") && is(&self.rpc, "rpc") && under && took >= self.slower
+        event["missed"].is_u64() || is_client && is_rpc && under && took >= self.slower
     }
+}
+
+/// Returns true if a subject of a policy matches the client of an event of `tap`.
+fn is_from(event: &Value, subject: &str) -> bool {
+    let mut attributes = event["attributes"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    subject.parse::<Subject>().is_ok_and(|subject| {
+        attributes.any(|attribute| Client::default().with(attribute).is_ok_and(|client| subject.matches(&client)))
+    })
 }
 
 impl GroupBy {

@@ -103,6 +103,14 @@ mod tests {
     }
 
     #[test]
+    fn a_client_is_found_by_its_name_or_by_any_of_its_attributes() {
+        let event = json!({"client": "ip=2001:db8::", "attributes": ["agent=grpc-go/1.7", "ip=2001:db8::7"]});
+        let wants = |client: &str| Arguments::read(&[format!("--client={client}")]).unwrap().wants(&event);
+        assert!(["ip=2001:db8::", "ip=2001:db8::7", "ip=2001:db8::/64", "agent=grpc-go/*"].into_iter().all(wants));
+        assert!(!["ip=2001:db8::8", "agent=grpc-go", "CN=*"].into_iter().any(wants));
+    }
+
+    #[test]
     fn events_are_formatted_and_filtered() {
         let event: Value = serde_json::from_str(
             r#"{"client":"ip=10.0.0.1","rpc":"Range","key":"/a/b","tookMicros":1500,"bytes":2048,"code":"Ok","rule":"default"}"#,
