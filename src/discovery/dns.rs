@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-/// The timeout of one query to one server.
+/// The timeout of one query to one server, unless `resolv.conf` sets another.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times each server is queried, because UDP may lose a query or its response.
 const TRIES: usize = 2;
@@ -56,13 +56,14 @@ impl From<SimpleDnsError> for Error {
 #[derive(Clone, Debug)]
 pub struct Resolver {
     servers: Vec<SocketAddr>,
+    query_timeout: Duration,
 }
 
 impl Resolver {
     /// Uses the servers in `/etc/resolv.conf`.
     pub fn system() -> Resolver {
         let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        Resolver { servers: nameservers(&config) }
+        Resolver { servers: nameservers(&config), query_timeout: query_timeout(&config) }
     }
 
     /// Returns the SRV records of a name, the preferred ones first.
@@ -85,7 +86,7 @@ impl Resolver {
         for _ in 0..TRIES {
             for server in &self.servers {
                 let question = question_for(kind, rand::random(), name)?;
-                match ask(*server, &question, decode).await {
+                match ask(*server, &question, decode, self.query_timeout).await {
                     Err(error @ (Error::Io(_) | Error::Malformed(_) | Error::Refused(_))) => last = error,
                     answered => return answered,
                 }
@@ -100,6 +101,13 @@ fn nameservers(config: &str) -> Vec<SocketAddr> {
     let servers: Vec<SocketAddr> =
         servers.filter_map(|address| Some(SocketAddr::new(address.trim().parse().ok()?, 53))).collect();
     if servers.is_empty() { vec![SocketAddr::from(([127, 0, 0, 1], 53))] } else { servers }
+}
+
+/// Reads `options timeout:N`, with the bounds of the C library.
+fn query_timeout(config: &str) -> Duration {
+    let options = config.lines().filter_map(|line| line.trim().strip_prefix("options")).flat_map(str::split_whitespace);
+    let seconds = options.filter_map(|option| option.strip_prefix("timeout:")?.parse::<u64>().ok()).next_back();
+    seconds.map_or(QUERY_TIMEOUT, |seconds| Duration::from_secs(seconds.clamp(1, 30)))
 }
 
 fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
@@ -126,7 +134,7 @@ fn reverse_name(address: IpAddr) -> String {
 /// Decodes the response to a query.
 type Decoder<T> = fn(question: &[u8], message: &[u8]) -> Result<DnsResponse<T>, Error>;
 
-async fn ask<T>(server: SocketAddr, question: &[u8], decode: Decoder<T>) -> Result<Vec<T>, Error> {
+async fn ask<T>(server: SocketAddr, question: &[u8], decode: Decoder<T>, limit: Duration) -> Result<Vec<T>, Error> {
     let own: SocketAddr = if server.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(own).await?;
     // A connected socket receives only from this server.
@@ -142,10 +150,10 @@ async fn ask<T>(server: SocketAddr, question: &[u8], decode: Decoder<T>) -> Resu
             }
         }
     };
-    match timeout(QUERY_TIMEOUT, answered).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? {
+    match timeout(limit, answered).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? {
         DnsResponse::Records(records) => Ok(records),
         DnsResponse::Truncated => {
-            let asked = timeout(QUERY_TIMEOUT, ask_by_tcp(server, question, decode));
+            let asked = timeout(limit, ask_by_tcp(server, question, decode));
             asked.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
         }
     }
@@ -266,7 +274,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn an_address_has_all_names_of_its_ptr_records() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let resolver = Resolver { servers: vec![socket.local_addr().unwrap()] };
+        let resolver = Resolver { servers: vec![socket.local_addr().unwrap()], query_timeout: QUERY_TIMEOUT };
         let names = ["192-0-2-7.client.ns.svc", "etcd-0.etcd.ns.svc"];
         let serve = async {
             let mut buffer = [0; UDP_BYTES_MAX];
@@ -327,7 +335,7 @@ pub(super) mod tests {
                 stream.write_all(&message).await.unwrap();
             }
         });
-        Resolver { servers: vec![address] }
+        Resolver { servers: vec![address], query_timeout: QUERY_TIMEOUT }
     }
 
     #[tokio::test]
@@ -369,6 +377,17 @@ pub(super) mod tests {
             message.extend([0xc0, target, 0, 33, 0, 1, 0, 0, 0, 0, 0, 0]);
             assert!(matches!(answer(&asked, &message), Err(Error::Malformed(_))), "{target}");
         }
+    }
+
+    #[test]
+    fn the_last_timeout_of_the_file_applies() {
+        let configs = [
+            "options ndots:5",
+            "options timeout:9\noptions rotate timeout:2",
+            "options timeout:0",
+            "#options timeout:1",
+        ];
+        assert_eq!(configs.map(|config| query_timeout(config).as_secs()), [5, 2, 1, 5]);
     }
 
     #[test]
