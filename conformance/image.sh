@@ -33,7 +33,7 @@ ok() { echo "ok: $1"; }
 stand_ins() {
   command -v debootstrap >/dev/null || skip "no debootstrap; apt-get install debootstrap"
   rustc --version | grep -q ' 1\.95\.' || skip "the image is built with Rust 1.95; rustup default 1.95"
-  debootstrap --variant=minbase --include=gcc,libc6-dev,ca-certificates bookworm "$work/build" >"$work/log" 2>&1 \
+  debootstrap --variant=minbase --include=gcc,libc6-dev,ca-certificates,python3 bookworm "$work/build" >"$work/log" 2>&1 \
     || { tail "$work/log" >&2; exit 1; }
   local rust; rust=$(rustc --print sysroot)
   cp -r "$rust/bin" "$rust/lib" "$work/build/usr/local/"
@@ -103,6 +103,10 @@ ctl put greeting hello >/dev/null
 curl -sf "http://127.0.0.1:$metrics/metrics" >"$work/metrics"
 grep -q '^etcd_server_has_leader 1' "$work/metrics" || fail "no metrics"
 ok "user 65532 writes to /data, serves clients, /readyz and /metrics"
+
+"${podman[@]}" cp "$name:/usr/share/doc/forebay/THIRD-PARTY-NOTICES" "$work/notices"
+grep -q '^tokio ' "$work/notices" || fail "the licences of the crates are missing"
+ok "it has the licences of its parts"
 
 # Write until the server stops responding. Every acknowledged write must exist afterwards.
 (for n in $(seq 100000); do ctl --command-timeout=2s put "k$n" "$n" >/dev/null 2>&1 || break; echo "$n" >"$work/last"; done) &

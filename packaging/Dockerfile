@@ -8,9 +8,12 @@ ENV CARGO_PROFILE_DIST_STRIP=debuginfo
 RUN cargo build --profile dist --locked --bin forebay && \
     install -D -t /image/bin target/dist/forebay && mkdir /image/data && \
     for name in etcd etcdctl etcdutl; do ln -s forebay "/image/bin/$name"; done
+RUN install -D -m 644 -t /image/doc LICENSE && \
+    packaging/parts.py "$(rustc --print host-tuple)" /image/doc/parts.cdx.json /image/doc/THIRD-PARTY-NOTICES
 
 FROM gcr.io/distroless/cc-debian12:nonroot AS programs
 COPY --from=build /image/bin /usr/local/bin
+COPY --from=build /image/doc /usr/share/doc/forebay
 
 # `--target etcd` builds a replacement for etcd's image. Manifests run it as root, which owns the keys and the data.
 FROM programs AS etcd

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Lists the parts of the binary for a target: parts.py x86_64-unknown-linux-musl BILL NOTICES
 
-The parts are the crates that cargo links into it, musl and Rust's standard library. The file BILL gets a CycloneDX
-bill of materials with the checksums of Cargo.lock, and the file NOTICES gets the texts of the licences.
+The parts are the crates that cargo links into it, Rust's standard library, and musl if the target has it. The file BILL
+gets a CycloneDX bill of materials with the checksums of Cargo.lock, and NOTICES gets the texts of the licences.
 """
 
 import datetime
@@ -90,7 +90,8 @@ def main() -> None:
 
     parts = [component(identity) for identity in sorted(found, key=reference) if identity != root]
     for name, licence in RUNTIME.items():
-        parts.append({"type": "library", "bom-ref": name, "name": name, "licenses": [{"expression": licence}]})
+        if name != "musl" or sys.argv[1].endswith("musl"):
+            parts.append({"type": "library", "bom-ref": name, "name": name, "licenses": [{"expression": licence}]})
     time = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
     document = {
         "bomFormat": "CycloneDX",
