@@ -10,7 +10,11 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use forebay_keyspace::{mirror::MirrorReader, watch::Hub};
-use tokio::sync::{Notify, watch};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use super::{
     leader_watch::LeaderWatch,
@@ -53,6 +57,8 @@ pub(super) struct MirrorState {
     pub(super) is_verified: watch::Sender<bool>,
     /// The revision of the upstream's users and roles, while it is known. Only JWTs show it.
     pub(super) auth_revision: watch::Sender<Option<u64>>,
+    /// When the last heartbeat ended, if the upstream accepted the gateway's token in it.
+    pub(super) token_accepted_at: Mutex<Option<Instant>>,
 }
 
 /// Tells a new stream whether it can expect a mirror.
@@ -108,6 +114,7 @@ impl MirrorState {
                 following: AtomicBool::new(false),
                 is_verified: watch::Sender::new(true),
                 auth_revision: watch::Sender::new(None),
+                token_accepted_at: Mutex::new(None),
             }
         })
     }

@@ -394,6 +394,7 @@ impl WatchTail<'_> {
 
     async fn on_heartbeat(&mut self, result: Result<i64, Status>) -> Result<(), StreamEnd> {
         self.state.metrics.set_watch_counts(&self.serving.hub.stats());
+        *self.state.token_accepted_at.lock() = result.is_ok().then(Instant::now);
         let status = match result {
             Ok(revision) => {
                 self.denied = false;

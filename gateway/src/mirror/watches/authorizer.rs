@@ -7,7 +7,8 @@
 //! If the upstream refuses, all streams of that token end. Their clients reconnect, and each of their watches is then
 //! checked on its own.
 //!
-//! An expired token cannot be checked. Its streams stay open for as long as users and roles are known to be unchanged.
+//! The upstream accepts a JWT only until users or roles change. So while it accepts the gateway's own JWT, those of
+//! clients need no further checks. An expired token cannot be checked; its streams stay open until such a change.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -24,13 +25,19 @@ use tokio::{
 };
 
 use crate::{
-    mirror::{feed::error::FeedError, reads::quorum_read_request::ReadCheck, state::MirrorState},
+    mirror::{
+        feed::{error::FeedError, tail::HEARTBEAT},
+        reads::quorum_read_request::ReadCheck,
+        state::MirrorState,
+    },
     own_calls::identity::CallerIdentity,
 };
 
 /// How often permissions are checked. A revocation takes effect after this interval and one round, which is well within
 /// a second.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// How long a heartbeat shows that users and roles are unchanged: a little longer than until the next one.
+const HEARTBEAT_VALIDITY: Duration = HEARTBEAT.saturating_add(Duration::from_millis(100));
 
 /// The permissions on which open streams depend, grouped by identity.
 #[derive(Default)]
@@ -94,11 +101,19 @@ impl WatchAuthorizer {
                 }
             }
             // A token for which the upstream does not answer must not delay the checks of others.
-            let identities: Vec<CallerIdentity> = self.0.lock().keys().cloned().collect();
-            for identity in identities.into_iter().filter(|identity| is_checked.insert(identity.clone())) {
+            for identity in self.due(&state).into_iter().filter(|identity| is_checked.insert(identity.clone())) {
                 checks.push(self.check(&state, identity));
             }
         }
+    }
+
+    /// Returns the tokens whose permissions may have changed since their last check.
+    fn due(&self, state: &MirrorState) -> Vec<CallerIdentity> {
+        let is_current = state.token_accepted_at.lock().is_some_and(|at| at.elapsed() < HEARTBEAT_VALIDITY);
+        let revision = state.auth_revision.borrow().filter(|_| is_current);
+        let all = self.0.lock();
+        let due = all.iter().filter(|(_, rights)| revision.is_none() || rights.accepted_at != revision);
+        due.map(|(identity, _)| identity.clone()).collect()
     }
 
     /// Checks the permissions of one token, and ends its streams if they are lost. Returns the token.

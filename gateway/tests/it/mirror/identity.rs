@@ -94,8 +94,8 @@ async fn b33_the_checks_of_many_watched_keys_do_not_wait_for_each_other() {
     assert!(checks >= 8, "one request checks 128 keys, but only {checks} are under way");
 }
 
-#[tokio::test(start_paused = true)]
-async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
+/// Like `with_auth`, but tokens are JWTs of revision 5.
+async fn with_jwts() -> Setup {
     let setup = with_auth().await;
     setup.etcd.set_jwt_revision(5);
     // The gateway logs in again, and so learns the revision.
@@ -103,6 +103,39 @@ async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
     sleep(Duration::from_secs(5)).await;
     setup.etcd.set_down(false);
     sleep(Duration::from_secs(15)).await;
+    setup
+}
+
+#[tokio::test(start_paused = true)]
+async fn b33_open_streams_with_jwts_cost_no_calls_and_end_within_a_second_of_a_change() {
+    let setup = with_jwts().await;
+    let calls_in_ten_seconds = || async {
+        let calls = || setup.etcd.calls("Txn") + setup.etcd.calls("Range");
+        let before = calls();
+        sleep(Duration::from_secs(10)).await;
+        calls() - before
+    };
+    let idle = calls_in_ten_seconds().await;
+    let mut streams = Vec::new();
+    for (user, key) in [("alice", "a"), ("bob", "b")] {
+        let mut stream = setup.watch(Some(&setup.etcd.token(user))).await;
+        assert!(stream.create(pb::WatchCreateRequest { key: key.into(), ..Default::default() }).await.created);
+        streams.push(stream);
+    }
+    sleep(Duration::from_secs(1)).await;
+    let with_streams = calls_in_ten_seconds().await;
+    assert!(with_streams <= idle + 2, "{with_streams} calls with streams, and {idle} without");
+    setup.etcd.set_jwt_revision(6);
+    let changed = tokio::time::Instant::now();
+    for stream in &mut streams {
+        assert_eq!(stream.try_next().await.unwrap_err().0, 14);
+    }
+    assert!(changed.elapsed() <= Duration::from_secs(1), "{:?}", changed.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
+    let setup = with_jwts().await;
     let mut alice = setup.watch(Some(&setup.etcd.token("alice"))).await;
     assert!(alice.create(pb::WatchCreateRequest { key: "a".into(), ..Default::default() }).await.created);
     alice.is_silent().await;
