@@ -49,7 +49,7 @@ use super::{
     state::{MirrorState, ServingMirror},
     upstream_watch::compacted_revision,
 };
-use crate::own_calls::credentials::GatewayUser;
+use crate::own_calls::{credentials::GatewayUser, identity::is_outdated_jwt};
 
 /// Pause before the mirror is built again. It doubles each time, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -169,7 +169,7 @@ impl MirrorFeed {
                 }
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
-                FeedError::Unauthorised(_) if listed => {}
+                FeedError::Unauthorised(status) if listed || is_outdated_jwt(status) => {}
                 FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
                     self.drop_mirror();
                     self.state.set_unavailable();
@@ -306,9 +306,8 @@ impl MirrorFeed {
                 self.file = Some(blocking(renew).await?);
             }
         }
-        let (caller, identity) = (&self.state.caller, self.gateway_user.identity());
-        let live_bytes = self.config.max_bytes - self.config.window_bytes();
-        list::list(caller, identity, self.ranges(), revision, live_bytes, self.file.as_ref()).await
+        let (ranges, live_bytes) = (self.ranges(), self.config.max_bytes - self.config.window_bytes());
+        list::list(&self.state.caller, &mut self.gateway_user, ranges, revision, live_bytes, self.file.as_ref()).await
     }
 
     /// Fills the mirror from a list.

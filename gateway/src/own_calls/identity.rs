@@ -21,6 +21,12 @@ pub(crate) fn denial(reason: &str) -> Option<Status> {
     known.or(reason.ends_with(OLD_REVISION_IN_3_5_1).then_some(Error::AuthOldRevision)).map(Status::from)
 }
 
+/// Returns true if the upstream refused a JWT only because users or roles have changed since the login. That says
+/// nothing about the user's permissions, and can happen any number of times in a row.
+pub(crate) fn is_outdated_jwt(status: &Status) -> bool {
+    denial(status.message()).is_some_and(|denial| denial.message() == Error::AuthOldRevision.message())
+}
+
 /// Returns the field from which etcd reads the token: the first `token`, otherwise the first `authorization`.
 pub(crate) fn token_field(metadata: &HeaderMap) -> Option<(HeaderName, &HeaderValue)> {
     let named = |name: HeaderName| metadata.get(&name).map(|value| (name, value));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_edge::{Body, grpc};
 use forebay_keyspace::mirror::{MirrorLoader, Ranges};
 use forebay_proto::{
-    KeyRange,
+    Error, KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse},
     key_after,
     methods::RANGE,
@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::{error::FeedError, file::MirrorFile};
 use crate::{
-    own_calls::{caller::UpstreamCaller, identity::CallerIdentity},
+    own_calls::{caller::UpstreamCaller, credentials::GatewayUser, identity::is_outdated_jwt},
     request::call::CallFailure,
     response::{self, ResponsePart, ResponseReader},
 };
@@ -35,13 +35,15 @@ const PAGE_KEYS_MAX: i64 = 10_000;
 const PAGE_STALL_MAX: Duration = Duration::from_secs(30);
 /// How long the upstream may send nothing of a stream. The first messages are small.
 const STREAM_STALL_MAX: Duration = Duration::from_secs(5);
+/// How often the gateway logs in again for one page.
+const LOGINS_MAX: usize = 3;
 
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 /// Lists the ranges at `revision`, also into an empty `file`. Fails if the records need more than `max_bytes` of memory.
 pub(super) async fn list(
     caller: &UpstreamCaller,
-    identity: &CallerIdentity,
+    user: &mut GatewayUser,
     ranges: Ranges,
     revision: i64,
     max_bytes: u64,
@@ -52,7 +54,7 @@ pub(super) async fn list(
     if let Some(file) = file {
         load = load.with_file(file.for_list());
     }
-    let mut lister = Lister { caller, identity, load, max_bytes, file, suspect_keys: 0, suspect_limit: PAGE_KEYS };
+    let mut lister = Lister { caller, user, load, max_bytes, file, suspect_keys: 0, suspect_limit: PAGE_KEYS };
     let mut can_stream = caller.upstream().can_stream_ranges();
     for range in &wanted {
         let (key, range_end) = range.key_and_range_end();
@@ -70,7 +72,7 @@ pub(super) async fn list(
 
 struct Lister<'a> {
     caller: &'a UpstreamCaller,
-    identity: &'a CallerIdentity,
+    user: &'a mut GatewayUser,
     load: MirrorLoader,
     max_bytes: u64,
     file: Option<&'a MirrorFile>,
@@ -82,7 +84,7 @@ struct Lister<'a> {
 
 impl Lister<'_> {
     /// Lists a range with one RangeStream call. Returns the first key of the rest that must be listed in pages, if the
-    /// upstream does not support the call or its messages are too long.
+    /// upstream does not support the call, its messages are too long, or the token is no longer valid.
     async fn stream(&mut self, mut key: Bytes, range_end: Bytes) -> Result<Option<Bytes>, FeedError> {
         let request =
             RangeRequest { key: key.clone(), range_end, revision: self.load.revision(), ..Default::default() };
@@ -101,6 +103,7 @@ impl Lister<'_> {
                     return match status.code() {
                         Code::Ok => Ok(None),
                         Code::Unimplemented => Ok(Some(key)),
+                        _ if needs_login(&status) => Ok(Some(key)),
                         _ => Err(status.into()),
                     };
                 }
@@ -118,7 +121,7 @@ impl Lister<'_> {
         loop {
             let (range_end, revision) = (range_end.clone(), self.load.revision());
             let request = RangeRequest { key: key.clone(), range_end, revision, limit, ..Default::default() };
-            let Some(page) = self.page(&request).await? else {
+            let Some(page) = self.page_with_logins(&request).await? else {
                 limit = (limit / PAGE_GROWTH).clamp(1, PAGE_KEYS);
                 continue;
             };
@@ -132,6 +135,17 @@ impl Lister<'_> {
             let limit_max = if self.suspect_keys > 0 { self.suspect_limit } else { PAGE_KEYS_MAX };
             limit = fitting.clamp(1, limit_max.min(limit * PAGE_GROWTH));
         }
+    }
+
+    /// Like [`Lister::page`], but replaces a token that is no longer valid. A list may take longer than a token lasts.
+    async fn page_with_logins(&mut self, request: &RangeRequest) -> Result<Option<RangeResponse>, Status> {
+        for _ in 0..LOGINS_MAX {
+            match self.page(request).await {
+                Err(status) if needs_login(&status) => self.user.authenticate(self.caller).await?,
+                page => return page,
+            }
+        }
+        self.page(request).await
     }
 
     /// Reads a page. Returns `None` if it has several keys and is too long.
@@ -169,7 +183,7 @@ impl Lister<'_> {
         request: &RangeRequest,
         wait_max: Duration,
     ) -> Result<ResponseReader, Status> {
-        let opening = self.caller.stream(path, Body::full(grpc::encode(request)), self.identity);
+        let opening = self.caller.stream(path, Body::full(grpc::encode(request)), self.user.identity());
         time::timeout(wait_max, opening).await.map_err(|_| interrupted(CallFailure::DeadlineExceeded))?
     }
 
@@ -182,6 +196,10 @@ impl Lister<'_> {
         }
         if self.load.bytes() > self.max_bytes { Err(FeedError::TooLarge) } else { Ok(()) }
     }
+}
+
+fn needs_login(status: &Status) -> bool {
+    is_outdated_jwt(status) || status.message() == Error::InvalidAuthToken.message()
 }
 
 fn interrupted(failure: CallFailure) -> Status {

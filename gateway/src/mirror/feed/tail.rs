@@ -39,7 +39,7 @@ use crate::{
     monotonic_reads::rollback_detector::Rollback,
     own_calls::{
         credentials::GatewayUser,
-        identity::{CallerIdentity, denial},
+        identity::{CallerIdentity, denial, is_outdated_jwt},
     },
     response::{self, ResponsePart},
 };
@@ -123,7 +123,7 @@ pub(super) async fn follow(
         state.set_following(false);
         let reason = match ended {
             StreamEnd::Rebuild(end) => return end,
-            StreamEnd::Denied(status) if !tail.log_in_again().await => return FeedError::Unauthorised(status),
+            StreamEnd::Denied(status) if !tail.log_in_again(&status).await => return FeedError::Unauthorised(status),
             StreamEnd::Denied(_) => DENIED,
             StreamEnd::Reopen(reason) => reason,
         };
@@ -294,7 +294,8 @@ impl WatchTail<'_> {
                 // The next stream reports a compaction.
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
-                // Users or roles may have changed after the login.
+                Err(FeedError::Unauthorised(status)) if is_outdated_jwt(&status) => time::sleep(OUTAGE_PAUSE).await,
+                // A member may have restarted, and forgotten the token.
                 Err(end @ FeedError::Unauthorised(_)) if std::mem::replace(&mut is_refused, true) => return Err(end),
                 Err(_) => time::sleep(OUTAGE_PAUSE).await,
             }
@@ -423,7 +424,7 @@ impl WatchTail<'_> {
                 }
                 Ok(())
             }
-            FeedError::Unauthorised(_) if self.log_in_again().await => Ok(()),
+            FeedError::Unauthorised(status) if self.log_in_again(&status).await => Ok(()),
             end @ (FeedError::Unauthorised(_) | FeedError::Namespaces) => Err(end.into()),
             // Reads notice an unreachable upstream themselves, and a mirror that lags has its own time limit.
             FeedError::Unreachable(status) if status.code() == Code::Unavailable => Ok(()),
@@ -436,9 +437,9 @@ impl WatchTail<'_> {
 
     /// Logs in again, because the token may have expired. Returns false if that failed, or if the gateway was refused
     /// again right after a login.
-    async fn log_in_again(&mut self) -> bool {
-        let again = !self.denied && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
-        self.denied = true;
+    async fn log_in_again(&mut self, refusal: &Status) -> bool {
+        let is_final = !is_outdated_jwt(refusal) && std::mem::replace(&mut self.denied, true);
+        let again = !is_final && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
         again && !self.gateway_user.identity().is_anonymous()
     }

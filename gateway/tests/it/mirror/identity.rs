@@ -134,6 +134,39 @@ async fn b33_open_streams_with_jwts_cost_no_calls_and_end_within_a_second_of_a_c
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_series_of_changes_of_users_causes_no_new_list() {
+    let setup = with_jwts().await;
+    let before = (setup.metric("forebay_mirror_rebuilds_total", ""), setup.etcd.keys_read());
+    for revision in 6..50 {
+        setup.etcd.set_jwt_revision(revision);
+        sleep(Duration::from_millis(100)).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+    setup.serving().await;
+    assert_eq!((setup.metric("forebay_mirror_rebuilds_total", ""), setup.etcd.keys_read()), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_goes_on_with_a_new_token_when_users_change() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..100).map(|number| format!("k{number}")), "v");
+    etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+    etcd.set_jwt_revision(1);
+    // The first page is accepted, and waits until users have changed.
+    etcd.hold_lists(true);
+    let changing = etcd.clone();
+    tokio::spawn(async move {
+        sleep(Duration::from_secs(1)).await;
+        changing.set_jwt_revision(2);
+        changing.hold_lists(false);
+    });
+    let user = Credentials { name: "gateway".into(), password: "secret".into(), password_file: None };
+    let setup =
+        Setup::over(etcd, MirrorConfig { user: Some(user), past_revisions: 0, ..MirrorConfig::default() }).await;
+    assert_eq!((setup.metric("forebay_mirror_rebuilds_total", ""), setup.etcd.keys_read()), (0.0, 100));
+}
+
+#[tokio::test(start_paused = true)]
 async fn b33_a_stream_outlives_its_jwt_until_users_or_roles_change() {
     let setup = with_jwts().await;
     let mut alice = setup.watch(Some(&setup.etcd.token("alice"))).await;
