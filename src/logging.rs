@@ -5,15 +5,17 @@
 //! begin a new line nor move the cursor of a terminal.
 
 mod line;
+mod output;
 mod rotation;
 
 use std::{
     fmt,
     fs::File,
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     panic::Location,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
+    time::Duration,
 };
 
 use tracing::{Event, Subscriber, field::Visit};
@@ -26,10 +28,14 @@ use tracing_subscriber::{
 pub use self::rotation::Rotation;
 use self::{
     line::{Line, Value},
+    output::QueuedOutput,
     rotation::RotatingFile,
 };
 
 use crate::flags::{Notice, file::os_text, go::quote};
+
+/// How long the end of the process waits for a slow output.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// etcd's levels, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,7 +144,7 @@ pub struct Logger {
 }
 
 struct Sink {
-    writer: Mutex<Box<dyn io::Write + Send>>,
+    output: QueuedOutput,
     colour: bool,
 }
 
@@ -154,7 +160,7 @@ impl Logger {
         let discard = config.outputs.iter().any(|output| *output == LogOutput::File("/dev/null".into()));
         let mut sinks = Vec::new();
         for output in config.outputs.iter().filter(|_| !discard) {
-            sinks.push(match output {
+            let sink = match output {
                 LogOutput::Stderr => Sink::new(io::stderr(), config.format, io::stderr().is_terminal()),
                 LogOutput::Stdout => Sink::new(io::stdout(), config.format, io::stdout().is_terminal()),
                 LogOutput::File(path) => {
@@ -170,7 +176,8 @@ impl Logger {
                     };
                     opened.map_err(|error| cannot_open(path, &error))?
                 }
-            });
+            };
+            sinks.push(sink.map_err(|error| format!("cannot start a thread for the log: {error}"))?);
         }
         Ok(Logger { level: config.level, format: config.format, sinks: sinks.into() })
     }
@@ -189,7 +196,7 @@ impl Logger {
         let _ = tracing_subscriber::registry().with(self.clone().with_filter(filter)).try_init();
     }
 
-    /// Writes one line with the caller's source location.
+    /// Writes one line with the caller's source location. The process ends after a fatal line, so that is flushed.
     #[track_caller]
     pub fn write(&self, level: Level, message: &str, fields: &[(&'static str, String)]) {
         let location = Location::caller();
@@ -199,6 +206,9 @@ impl Logger {
                 line.field(key, Value::Text(value));
             }
         });
+        if level == Level::Fatal {
+            self.flush();
+        }
     }
 
     #[track_caller]
@@ -206,31 +216,34 @@ impl Logger {
         self.write(notice.level, &notice.message, &notice.fields);
     }
 
+    /// Waits until the outputs have all lines. Call this before the process ends.
+    pub fn flush(&self) {
+        self.sinks.iter().for_each(|sink| sink.output.flush(FLUSH_WAIT_MAX));
+    }
+
     fn emit(&self, level: Level, location: Option<(&str, u32)>, fill: impl Fn(&mut Line)) {
         if level < self.level {
             return;
         }
-        let mut plain = Line::new(self.format, level, location, false);
-        fill(&mut plain);
-        let plain = plain.finish();
         for sink in self.sinks.iter() {
-            let coloured = sink.colour.then(|| {
-                let mut line = Line::new(self.format, level, location, true);
-                fill(&mut line);
-                line.finish()
-            });
-            let mut writer = sink.writer.lock().unwrap_or_else(PoisonError::into_inner);
-            // An error while writing the log cannot be reported anywhere.
-            let _ = writer.write_all(coloured.as_ref().unwrap_or(&plain).as_bytes()).and_then(|()| writer.flush());
+            let mut line = Line::new(self.format, level, location, sink.colour);
+            fill(&mut line);
+            sink.output.write(line.finish());
         }
     }
 }
 
 impl Sink {
-    fn new(writer: impl io::Write + Send + 'static, format: LogFormat, terminal: bool) -> Sink {
+    fn new(writer: impl io::Write + Send + 'static, format: LogFormat, terminal: bool) -> io::Result<Sink> {
         let colour =
             terminal && format == LogFormat::Console && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty());
-        Sink { writer: Mutex::new(Box::new(writer)), colour }
+        let gap_line = move |dropped: u64| {
+            let mut line = Line::new(format, Level::Warn, Some((file!(), line!())), colour);
+            line.message("log lines were dropped, because the output was too slow");
+            line.field("lines", Value::Int(dropped.into()));
+            line.finish()
+        };
+        Ok(Sink { output: QueuedOutput::start(writer, gap_line)?, colour })
     }
 }
 
@@ -322,7 +335,8 @@ mod tests {
         let path = dir.path().join("log");
         let config = LogConfig { outputs: vec![LogOutput::File(path.clone())], ..config.clone() };
         let logger = Logger::open(&config).expect("a file that can be opened");
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(logger), body);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(logger.clone()), body);
+        logger.flush();
         std::fs::read_to_string(&path).expect("a readable log").lines().map(str::to_owned).collect()
     }
 

@@ -80,11 +80,14 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
     let ended = runtime.block_on(run(ready.config));
     // All remaining tasks have been told to stop. A task that blocks must not delay the end of the process.
     runtime.shutdown_background();
+    if matches!(ended, Ok(RoleExit::Restart)) {
+        logger.write(Level::Warn, "starting again to install the snapshot", &[]);
+    }
+    logger.flush();
     match ended {
         Ok(RoleExit::Stopped) => ExitCode::SUCCESS,
         Ok(RoleExit::Signalled(stop)) => signals::end_by(stop),
         Ok(RoleExit::Restart) => {
-            logger.write(Level::Warn, "starting again to install the snapshot", &[]);
             logger.write(Level::Fatal, "cannot start again", &[("error", restart::exec().to_string())]);
             ExitCode::FAILURE
         }
@@ -125,5 +128,6 @@ fn report_failure(role: &Role, failure: Failure) -> ExitCode {
             logger.write(Level::Warn, "failed to verify flags", &fields);
         }
     }
+    logger.flush();
     status
 }
