@@ -4,6 +4,8 @@
 
 use std::borrow::Cow;
 
+use serde::de::IgnoredAny;
+
 use super::problem::Problem;
 
 /// The replacement for a tab in an indentation. Two columns are enough for the list items of YAML.
@@ -47,7 +49,10 @@ pub fn clean(text: &str) -> Result<Cow<'_, str>, Problem> {
             lines[last].clear();
         }
     }
-    indent_with_spaces(&mut lines)?;
+    // YAML allows tabs in lists and texts that continue on the next line.
+    if yaml_serde::from_str::<IgnoredAny>(&lines.join("\n")).is_err() {
+        indent_with_spaces(&mut lines)?;
+    }
     Ok(Cow::Owned(lines.join("\n")))
 }
 

@@ -43,6 +43,13 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
         reading.has_unknown_section |= is_key(parent, &["spec"]) && parent.len() == 1;
         reading.take_out(&mut root, unknown.path);
     }
+    // Only the text allows a name such as `1001` without quotes. In `root`, that has become a number.
+    if reading.problems.is_empty()
+        && let Ok(mut document) = yaml_serde::from_str::<Document>(text)
+    {
+        document.fill_modes();
+        return Ok(ReadDocument { document: Some(document), ..reading });
+    }
     while reading.problems.len() < FINDINGS_MAX {
         let error = match serde_path_to_error::deserialize::<_, Document>(root.clone()) {
             Ok(mut document) => {

@@ -411,6 +411,14 @@ fn subjects_and_limits_that_never_apply_cause_warnings() {
 }
 
 #[test]
+fn plain_numbers_as_names_and_tabs_in_a_continued_list_are_read_as_in_the_first_release() {
+    let lines = "  identity: [authUser,\n\t\tpeerIP]\n  quotas:\n    - {name: 1.10, prefix: 2024, hard: {objects: 1}}";
+    let policy = load(&spec(lines)).unwrap_or_else(|problems| panic!("{problems:#?}")).policy;
+    assert_eq!((policy.quotas[0].name.as_str(), &policy.quotas[0].prefix[..]), ("1.10", &b"2024"[..]));
+    assert_eq!(policy.identity.len(), 2);
+}
+
+#[test]
 fn a_file_that_is_too_large_is_not_read() {
     let text = spec(&format!("  admin: [CN={}]", "a".repeat(FILE_BYTES_MAX)));
     assert!(errors(&text)[0].contains("the file has more than"));
