@@ -159,7 +159,7 @@ pub fn policy() -> String {
 `explain` shows what would happen to a request, by which rule, and why.
 `diff` shows the differences between two files.
 `try` shows which clients a file would have refused in the last hour, how often, and by which rule or quota. It
-asks a gateway, or reads a recording of `forebay tap -o json`. `apply --dry-run` is its old name.
+asks a gateway, or reads a recording of `forebay tap -o json`. `apply --dry-run` lists who would get another rule.
 `status` shows the effect of a gateway's active policy. Only `try` and `status` use a gateway.
 `default` prints the built-in policy, or a complete policy for the etcd of a Kubernetes control plane, as a
 starting point for your own.

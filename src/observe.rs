@@ -16,7 +16,7 @@ pub use self::{
     quota::quota,
     tap::tap,
     top::top,
-    trial::{policy_trial, policy_trial_offline},
+    trial::{TrialView, policy_trial, policy_trial_offline},
 };
 pub(crate) use self::{request::authorization, table::bytes};
 use crate::flags::Problem;

@@ -12,7 +12,8 @@ use forebay_policies::{
 use self::files::{read, read_with_text};
 use crate::{
     flags::{Problem, go::quote},
-    help, observe,
+    help,
+    observe::{self, TrialView},
     report::Report,
     suggest,
 };
@@ -40,7 +41,7 @@ pub fn run(args: &[String]) -> Report {
             Ok(()) => into_report(observe::policy_status(flags)),
             Err(problem) => Report::failed(2, vec![problem]),
         },
-        ("try", rest) => try_policy("try", rest),
+        ("try", rest) => try_policy("try", TrialView::Refusals, rest),
         ("apply", rest) => apply(rest),
         ("check", _) => usage("policy check takes one file"),
         ("explain", _) => usage("policy explain takes a file, and flags after it"),
@@ -77,8 +78,7 @@ fn into_report(answer: Result<String, Problem>) -> Report {
     }
 }
 
-/// The old name of [`try_policy`]. To apply a policy, the operator changes the gateway's policy file, which the gateway
-/// reads again.
+/// Only previews a policy. To apply it, the operator changes the gateway's policy file, which the gateway reads again.
 fn apply(rest: &[String]) -> Report {
     let (dry_run, rest): (Vec<_>, Vec<_>) = rest.iter().cloned().partition(|word| word == "--dry-run");
     if dry_run.is_empty() {
@@ -86,11 +86,11 @@ fn apply(rest: &[String]) -> Report {
             "to apply a policy, change the file given to the gateway's --policy; preview the effect with --dry-run",
         );
     }
-    try_policy("apply --dry-run", &rest)
+    try_policy("apply --dry-run", TrialView::Changes, &rest)
 }
 
 /// Shows what a policy file would have done with the requests of the last hour, or with those of a recording.
-fn try_policy(command: &str, rest: &[String]) -> Report {
+fn try_policy(command: &str, view: TrialView, rest: &[String]) -> Report {
     let Some((path, rest)) = rest.split_first().filter(|(path, _)| !path.starts_with('-')) else {
         return usage(format!("policy {command} takes a file, and flags after it"));
     };
@@ -113,8 +113,8 @@ fn try_policy(command: &str, rest: &[String]) -> Report {
         Err(problems) => return Report::failed(1, problems),
     };
     into_report(match recording {
-        Some(recording) => observe::policy_trial_offline(&loaded.policy, recording, &flags),
-        None => observe::policy_trial(&text, &flags),
+        Some(recording) => observe::policy_trial_offline(&loaded.policy, recording, view, &flags),
+        None => observe::policy_trial(&text, view, &flags),
     })
 }
 

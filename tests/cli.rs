@@ -51,7 +51,13 @@ fn the_version_has_etcds_lines_first() {
         assert!(line.starts_with(start), "{line}");
     }
     assert_eq!(lines.len(), 5);
-    for args in [["version"].as_slice(), &["--version"], &["server", "--version"], &["gateway", "--version"]] {
+    for args in [
+        ["version"].as_slice(),
+        &["version", "--short"],
+        &["--version"],
+        &["server", "--version"],
+        &["gateway", "--version"],
+    ] {
         assert_eq!(run(args).stdout, ran.stdout, "{args:?}");
     }
 }

@@ -121,14 +121,14 @@ impl Command<'_> {
             "doctor" => Ok(Command::Doctor(after)),
             "completion" => Ok(Command::Completion(after)),
             "man" => Ok(Command::Man(after)),
-            "openapi" | "version" if !after.is_empty() => {
+            "openapi" | "version" if !is_ignored_format(&after) => {
                 let problem = Problem::new(format!("unexpected {}", quote(&after[0])));
                 Err((2, problem.hint(format!("{first} takes no arguments"))))
             }
             "openapi" => Ok(Command::OpenApi),
+            "version" | "--version" | "-version" | "-V" => Ok(Command::Version),
             "demo" => Ok(Command::Demo(after)),
             "dashboards" => Ok(Command::Dashboards(after)),
-            "version" | "--version" | "-version" | "-V" => Ok(Command::Version),
             flag if flag.starts_with('-') => Ok(Command::Up(rest)),
             other => {
                 let hint = match suggest::nearest(other, COMMANDS) {
@@ -139,6 +139,14 @@ impl Command<'_> {
             }
         }
     }
+}
+
+/// Returns true for no words, and for those that ask for a format. The first release ignored all words after `version`
+/// and `openapi`, so scripts may have these.
+fn is_ignored_format(words: &[String]) -> bool {
+    let names_format =
+        |word: &String| ["--short", "--json", "-o", "--output"].iter().any(|flag| word.starts_with(flag));
+    words.first().is_none_or(names_format)
 }
 
 /// Reads the arguments of `etcd gateway` or `etcd grpc-proxy`. As in etcd, flags may stand before `start`.

@@ -6,26 +6,39 @@ use forebay_policies::{
     Mode, Policy, Recording,
     replay::{self, PolicyComparison, RefusalComparison, ReplayedQuotas},
 };
+use serde_json::Value;
 
 use super::{
     arguments::{Arguments, OutputFormat},
     request::{self, parse_json},
-    table::Table,
+    table::{Table, bytes, count},
 };
 use crate::flags::{Problem, file::os_text};
 
+/// What the output of a trial lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TrialView {
+    /// The refusals by both policies: `policy try`.
+    Refusals,
+    /// The traffic that would get another rule, or be refused: `policy apply --dry-run`.
+    Changes,
+}
+
 /// Sends a policy file to a gateway, which tries it on the requests of the last hour.
-pub fn policy_trial(file: &str, args: &[String]) -> Result<String, Problem> {
+pub fn policy_trial(file: &str, view: TrialView, args: &[String]) -> Result<String, Problem> {
     let arguments = Arguments::read(args)?;
     let text = request::post(&arguments.endpoint, "policy/try", file)?;
     if arguments.output == OutputFormat::Json {
         return Ok(text);
     }
-    Ok(render(&parse_json(&text)?, arguments.output))
+    let comparison: PolicyComparison = parse_json(&text)?;
+    // A gateway of the first release reports only the changes.
+    let has_refusals = parse_json::<Value>(&text)?.get("refusals").is_some();
+    Ok(render(&comparison, if has_refusals { view } else { TrialView::Changes }, arguments.output))
 }
 
 /// Tries a policy on a file that `forebay tap -o json` has written. No gateway is needed.
-pub fn policy_trial_offline(policy: &Policy, path: &str, args: &[String]) -> Result<String, Problem> {
+pub fn policy_trial_offline(policy: &Policy, path: &str, view: TrialView, args: &[String]) -> Result<String, Problem> {
     let arguments = Arguments::read(args)?;
     let file = File::open(path).map_err(|error| Problem::new(format!("open {path}: {}", os_text(&error))))?;
     let recording = forebay_gateway::read_recording(BufReader::new(file))
@@ -39,7 +52,7 @@ pub fn policy_trial_offline(policy: &Policy, path: &str, args: &[String]) -> Res
         let json = serde_json::to_string(&comparison).expect("invariant: a comparison can be written as JSON");
         return Ok(json + "\n");
     }
-    Ok(render(&comparison, arguments.output))
+    Ok(render(&comparison, view, arguments.output))
 }
 
 /// The facts that the policy needs and the recording of a tap does not have.
@@ -66,7 +79,34 @@ fn missing_facts(policy: &Policy, recording: &Recording) -> Vec<&'static str> {
     missing
 }
 
-fn render(comparison: &PolicyComparison, output: OutputFormat) -> String {
+fn render(comparison: &PolicyComparison, view: TrialView, output: OutputFormat) -> String {
+    match view {
+        TrialView::Refusals => render_refusals(comparison, output),
+        TrialView::Changes => render_changes(comparison, output),
+    }
+}
+
+fn render_changes(comparison: &PolicyComparison, output: OutputFormat) -> String {
+    let head = ["CLIENT", "PREFIX", "RPC", "REQ/s", "LOAD/s", "RULE NOW", "RULE THEN", "LEVEL", "MODE", "EXCEEDS"];
+    let mut table = Table::new(&head);
+    for row in comparison.changes.iter().cloned() {
+        let (requests, load) = (count(row.requests_per_second), bytes(row.load_bytes_per_second));
+        let (now, then, level) = (row.rule_now, row.rule_then, row.level_then);
+        let exceeds = row.exceeds.unwrap_or_default();
+        table.row([row.client, row.prefix, row.rpc, requests, load, now, then, level, mode_name(row.mode), exceeds]);
+    }
+    match output {
+        OutputFormat::Csv => table.csv(),
+        _ if comparison.changes.is_empty() => "no recent client would notice a change\n".to_owned(),
+        _ => table.to_string(),
+    }
+}
+
+fn mode_name(mode: Mode) -> String {
+    if mode == Mode::Shadow { "Shadow" } else { "Enforce" }.to_owned()
+}
+
+fn render_refusals(comparison: &PolicyComparison, output: OutputFormat) -> String {
     let mut table = Table::new(&[
         "CLIENT",
         "RPC",
@@ -83,7 +123,7 @@ fn render(comparison: &PolicyComparison, output: OutputFormat) -> String {
     for row in &comparison.refusals {
         let RefusalComparison { client, by, reason, rpc, prefix, .. } = row;
         let [client, by, reason, rpc, prefix] = [client, by, reason, rpc, prefix].map(String::clone);
-        let mode = if row.mode == Mode::Shadow { "Shadow" } else { "Enforce" }.to_owned();
+        let mode = mode_name(row.mode);
         let [requests, now, then] = [row.requests, row.refused_now, row.refused_then].map(|count| count.to_string());
         let (first, last) = (clock(row.first_micros), clock(row.last_micros));
         table.row([client, rpc, prefix, by, reason, mode, requests, now, then, first, last]);
@@ -165,7 +205,7 @@ mod tests {
             notes: vec!["quota a: bytes is not predicted".to_owned()],
             ..PolicyComparison::default()
         };
-        let text = render(&comparison, OutputFormat::Table);
+        let text = render_refusals(&comparison, OutputFormat::Table);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "1000 requests in 60 minutes since 00:00:00 UTC: 0 refused now, 120 with this policy");
         assert_eq!(lines[1], "note: quota a: bytes is not predicted");
@@ -173,6 +213,6 @@ mod tests {
         let wanted =
             ["user=ci", "Put", "/ci/", "writes", "requests", "Enforce", "900", "0", "120", "01:02:03", "01:02:05"];
         assert_eq!(words, wanted);
-        assert_eq!(render(&comparison, OutputFormat::Csv).lines().count(), 2);
+        assert_eq!(render_refusals(&comparison, OutputFormat::Csv).lines().count(), 2);
     }
 }

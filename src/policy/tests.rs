@@ -123,6 +123,9 @@ fn a_policy_is_tried_on_a_recording_without_a_gateway() {
         assert_eq!((&refusal["client"], &refusal["by"]), (&"ip=10.0.0.1".into(), &"tenants".into()));
         assert_eq!((&refusal["refusedNow"], &refusal["refusedThen"]), (&0.into(), &2.into()));
     }
+    let changes = run(&format!("apply --dry-run {strict} --recording={recording} -o csv")).page;
+    let head = "CLIENT,PREFIX,RPC,REQ/s,LOAD/s,RULE NOW,RULE THEN,LEVEL,MODE,EXCEEDS\nip=10.0.0.1,/a/,Put,";
+    assert!(changes.starts_with(head) && changes.contains(",forebay-catch-all,tenants,"), "{changes}");
     assert_eq!(run(&format!("try {strict} --recording {recording}.none")).status, 1);
     assert_eq!(run(&format!("try {recording}")).status, 1, "that is no policy");
     for words in ["try", "try --recording x", "apply x", &format!("try {strict} --recording")] {
