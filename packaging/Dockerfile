@@ -2,11 +2,11 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-# Keep the symbols, for backtraces. Remove the line tables, which would be four fifths of the image.
-ENV CARGO_PROFILE_DIST_STRIP=debuginfo
+# Keep the symbols, for backtraces. Leave out the line tables, which would be four fifths of the image.
+ENV CARGO_PROFILE_DIST_DEBUG=false
 # Links for scripts and manifests that call etcd's programs by name.
 RUN cargo build --profile dist --locked --bin forebay && \
-    install -D -t /image/bin target/dist/forebay && mkdir /image/data && \
+    strip --strip-debug target/dist/forebay && install -D -t /image/bin target/dist/forebay && mkdir /image/data && \
     for name in etcd etcdctl etcdutl; do ln -s forebay "/image/bin/$name"; done
 RUN install -D -m 644 -t /image/doc LICENSE && \
     packaging/parts.py "$(rustc --print host-tuple)" /image/doc/parts.cdx.json /image/doc/THIRD-PARTY-NOTICES

@@ -43,14 +43,14 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 umask 022
 
-if [ -n "$binary" ]; then
-  "$strip" --strip-debug -o "$work/forebay" "$binary"
-else
+if [ -z "$binary" ]; then
   rustup target add "$target"
-  # Names of functions stay, for backtraces; line tables would be four fifths of the package.
-  CARGO_PROFILE_DIST_STRIP=debuginfo cargo build --profile dist --locked --bin forebay --target "$target"
-  cp "${CARGO_TARGET_DIR:-target}/$target/dist/forebay" "$work/forebay"
+  CARGO_PROFILE_DIST_DEBUG=false cargo build --profile dist --locked --bin forebay --target "$target"
+  binary=${CARGO_TARGET_DIR:-target}/$target/dist/forebay
 fi
+# Names of functions stay, for backtraces; line tables would be four fifths of the package. Cargo's own `strip` setting
+# has no effect here, because the profile has settings for the package.
+"$strip" --strip-debug -o "$work/forebay" "$binary"
 forebay() { "${emulator[@]}" "$work/forebay" "$@"; }
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
