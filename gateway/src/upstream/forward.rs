@@ -44,6 +44,7 @@ use super::{
     EndpointRank, Pool,
     connections::{StreamUnavailable, connection::ConnectionSlot},
     endpoint::Endpoint,
+    health::stall_check,
 };
 use crate::{
     own_calls::identity::CallerIdentity,
@@ -133,8 +134,15 @@ impl Pool {
                 }
             } else {
                 let ConnectionSlot { connection, permit } = slot;
+                let is_write = method.rpc.is_one_proposal();
+                if is_write {
+                    stall_check::record_write(self, &connection.endpoint);
+                }
                 match exchange(&connection, permit, method, &head, call.deadline, upload).await {
                     Ok(response) => {
+                        if is_write {
+                            connection.endpoint.liveness.record_write_response();
+                        }
                         connection.served();
                         return Ok(response);
                     }

@@ -312,6 +312,29 @@ async fn no_write_is_refused_after_the_upstream_has_recovered() {
     }
 }
 
+/// A member whose disk is stalled knows its leader, but answers neither writes nor linearizable reads.
+#[tokio::test(start_paused = true)]
+async fn writes_avoid_a_member_whose_disk_is_stalled_until_it_works_again() {
+    let setup = Setup::new(3).await;
+    // Sends ten puts a second for twenty seconds, and counts those that get no response.
+    let unanswered = || async {
+        let api = setup.gateway.api();
+        let put = async |number: u64| {
+            sleep(Duration::from_millis(100 * number)).await;
+            timeout(Duration::from_secs(3), call(&api, request(PUT, "p"))).await.is_err()
+        };
+        futures::future::join_all((0..200).map(put)).await.into_iter().filter(|is_late| *is_late).count()
+    };
+    (0..200).for_each(|_| _ = setup.fakes[0].then(FakeAction::Stall));
+    let lost = unanswered().await;
+    assert!((1..=7).contains(&lost), "{lost} of 200 puts went to the stalled member");
+
+    setup.fakes[0].forget();
+    let before = setup.fakes[0].received().len();
+    assert_eq!(unanswered().await, 0);
+    assert!(setup.fakes[0].received().len() - before > 50, "it gets its share again");
+}
+
 /// A member that catches up after a restart knows its leader, but refuses writes.
 #[tokio::test(start_paused = true)]
 async fn writes_avoid_a_member_that_has_too_much_to_apply() {

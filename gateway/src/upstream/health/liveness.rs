@@ -43,6 +43,10 @@ pub(crate) struct MemberLiveness {
     /// Time at which the member had left a leader check unanswered for too long, in the same form. Any response resets
     /// it to 0.
     silent_since_ms: AtomicU64,
+    /// Time of the first write that was sent after the last response to a write, in the same form; 0 if there is none.
+    unanswered_write_ms: AtomicU64,
+    /// Set while a stall check is under way.
+    is_checking_stall: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
@@ -62,6 +66,8 @@ impl Default for MemberLiveness {
             leader_confirmed_ms: AtomicU64::new(0),
             avoided_until_ms: AtomicU64::new(0),
             silent_since_ms: AtomicU64::new(0),
+            unanswered_write_ms: AtomicU64::new(0),
+            is_checking_stall: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
             answered: watch::Sender::new(LeaderReport::Unknown),
@@ -83,6 +89,28 @@ impl MemberLiveness {
     /// Returns the time since the member last answered a call.
     pub(crate) fn since_response(&self) -> Duration {
         Duration::from_millis(self.now_ms().saturating_sub(self.last_response_ms.load(Ordering::Relaxed)))
+    }
+
+    /// Records that a write is sent. Returns how long writes have been waiting without any response.
+    pub(crate) fn record_write(&self) -> Duration {
+        let now = self.now_ms();
+        let earlier = self.unanswered_write_ms.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
+        Duration::from_millis(earlier.err().map_or(0, |since| now.saturating_sub(since)))
+    }
+
+    pub(crate) fn record_write_response(&self) {
+        self.unanswered_write_ms.store(0, Ordering::Relaxed);
+    }
+
+    /// Records the start of a stall check. Returns false if one is already under way.
+    pub(crate) fn begin_stall_check(&self) -> bool {
+        !self.is_checking_stall.swap(true, Ordering::Relaxed)
+    }
+
+    pub(crate) fn end_stall_check(&self) {
+        // The writes may be unanswered only because their clients have gone.
+        self.record_write_response();
+        self.is_checking_stall.store(false, Ordering::Relaxed);
     }
 
     /// Records the result of a probe.
