@@ -26,6 +26,16 @@ groups:
       - record: instance:forebay_memory_held:ratio
         expr: forebay_admission_memory_held_bytes / forebay_admission_memory_limit_bytes
 
+  - name: forebay-member
+    rules:
+      - alert: ForebayMemberStalled
+        expr: forebay_server_stalled_seconds >= 10
+        labels: {severity: critical}
+        annotations:
+          summary: A member is stalled, probably because of its disk.
+          description: '{{ $labels.instance }} has completed no write for {{ $value | humanizeDuration }}.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberstalled
+
   - name: forebay-gateway
     rules:
       - alert: ForebayUpstreamUnreachable

@@ -5,6 +5,21 @@ evaluation_interval: 30s
 tests:
   - interval: 1m
     input_series:
+      - series: 'forebay_server_stalled_seconds{instance="m1", job="forebay"}'
+        values: '0 3 0 45'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: ForebayMemberStalled
+      - eval_time: 3m
+        alertname: ForebayMemberStalled
+        exp_alerts:
+          - exp_labels: {instance: m1, job: forebay, severity: critical}
+            exp_annotations:
+              summary: A member is stalled, probably because of its disk.
+              description: 'm1 has completed no write for 45s.'
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberstalled
+  - interval: 1m
+    input_series:
       - series: 'forebay_gateway_upstream_connections{instance="g1", job="forebay", endpoint="a:2379"}'
         values: '2 0x10'
       - series: 'forebay_gateway_upstream_connections{instance="g1", job="forebay", endpoint="b:2379"}'

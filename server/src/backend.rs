@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use forebay_keyspace::{Batch, Revision, Version};
 use forebay_storage::{
-    db::{self, BucketMut, Db},
+    db::{self, BucketMut, Db, SnapshotReader},
     failpoint::{Point, reach},
     schema,
 };
@@ -99,9 +99,18 @@ struct BackendWriter {
 
 type OnFailure = Box<dyn FnOnce(String) + Send>;
 
-#[derive(Debug, Default)]
+/// A request for a copy of the file that has exactly the first `ops_len` waiting changes.
+struct SnapshotRequest {
+    ops_len: usize,
+    index: u64,
+    term: u64,
+    deliver: Box<dyn FnOnce(SnapshotReader) + Send>,
+}
+
+#[derive(Default)]
 struct PendingCommit {
     ops: Vec<BackendOp>,
+    snapshots: Vec<SnapshotRequest>,
     changes: usize,
     bytes: usize,
     bytes_max: usize,
@@ -290,6 +299,15 @@ impl Backend {
         Ok((reader.size(), reader))
     }
 
+    /// Calls `deliver` with a copy of the file that has the changes added so far, and no later ones. Does not wait.
+    pub(crate) fn begin_snapshot(&self, deliver: impl FnOnce(SnapshotReader) + Send + 'static) {
+        let mut pending = self.shared.pending.lock();
+        let (ops_len, index, term) = (pending.ops.len(), pending.index, pending.term);
+        pending.snapshots.push(SnapshotRequest { ops_len, index, term, deliver: Box::new(deliver) });
+        (pending.dirty, pending.flush) = (true, true);
+        self.shared.work.notify_one();
+    }
+
     /// Replaces the file by another one, which contains all changes up to the entry at `index`.
     ///
     /// The caller must ensure that no other changes are added meanwhile.
@@ -328,7 +346,7 @@ impl Drop for Backend {
 
 impl std::fmt::Debug for BackendWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BackendWriter").field("db", &self.db).field("pending", &self.pending).finish_non_exhaustive()
+        f.debug_struct("BackendWriter").field("db", &self.db).finish_non_exhaustive()
     }
 }
 
@@ -401,7 +419,7 @@ impl BackendWriter {
     /// thread committed them.
     fn commit(&self) -> Result<(), String> {
         let _committing = self.committing.lock();
-        let (ops, bytes, index, term) = {
+        let (ops, snapshots, bytes, index, term) = {
             let mut pending = self.pending.lock();
             if let Some(message) = &pending.failed {
                 return Err(message.clone());
@@ -411,11 +429,12 @@ impl BackendWriter {
                 return Ok(());
             }
             pending.changes = 0;
-            (mem::take(&mut pending.ops), mem::take(&mut pending.bytes), pending.index, pending.term)
+            let (ops, snapshots) = (mem::take(&mut pending.ops), mem::take(&mut pending.snapshots));
+            (ops, snapshots, mem::take(&mut pending.bytes), pending.index, pending.term)
         };
         reach(Point::BackendCommit);
         // A panic must be reported like any other failure, because callers wait for the file.
-        let written = catch_unwind(AssertUnwindSafe(|| self.write(&ops, index, term)))
+        let written = catch_unwind(AssertUnwindSafe(|| self.write_with_snapshots(&ops, snapshots, index, term)))
             .map_err(|panic| panic_text(&*panic))
             .and_then(|result| result.map_err(|error| error.to_string()));
         if written.is_ok() {
@@ -439,6 +458,23 @@ impl BackendWriter {
             fail(failed.clone());
         }
         Err(failed)
+    }
+
+    /// Writes the changes in one transaction, or in one more for each snapshot that lies between them.
+    fn write_with_snapshots(
+        &self,
+        ops: &[BackendOp],
+        snapshots: Vec<SnapshotRequest>,
+        index: u64,
+        term: u64,
+    ) -> Result<(), db::Error> {
+        let mut written = 0;
+        for snapshot in snapshots {
+            self.write(&ops[written..snapshot.ops_len], snapshot.index, snapshot.term)?;
+            written = snapshot.ops_len;
+            (snapshot.deliver)(self.db.snapshot());
+        }
+        self.write(&ops[written..], index, term)
     }
 
     fn write(&self, ops: &[BackendOp], index: u64, term: u64) -> Result<(), db::Error> {
@@ -515,4 +551,45 @@ fn put_versions(keys: &mut BucketMut<'_>, batch: &Batch) -> Result<(), db::Error
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use forebay_proto::leasepb::Lease;
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_waits_for_no_commit_and_has_exactly_the_changes_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path().join("db"), db::Options::default()).unwrap();
+        let mut txn = db.begin_write().unwrap();
+        schema::create(&mut txn).and_then(|()| txn.commit()).unwrap();
+        let interval = CommitInterval { interval: IDLE, limit: 100, bytes_max: usize::MAX };
+        let backend = Backend::new(db, 0, 0, interval, BackendMetrics::register(&Default::default()).unwrap(), drop);
+        let grant =
+            |id: i64| backend.add([BackendOp::Put(schema::lease(&Lease { id, ..Default::default() }))], id as u64, 1);
+        let content = |db: &Db| {
+            let txn = db.begin_read();
+            (schema::read_applied(&txn).unwrap().0, schema::read_leases(&txn).unwrap().len())
+        };
+
+        let (sender, snapshots) = mpsc::channel();
+        for id in 1..=2 {
+            grant(id);
+            let sender = sender.clone();
+            backend.begin_snapshot(move |snapshot| sender.send(snapshot).unwrap());
+        }
+        grant(3);
+        assert!(snapshots.try_recv().is_err());
+        backend.flush().unwrap();
+        assert_eq!(content(backend.db()), (3, 3));
+        for expected in [(1, 1), (2, 2)] {
+            let path = dir.path().join(format!("copy {}", expected.0));
+            std::io::copy(&mut snapshots.try_recv().unwrap(), &mut std::fs::File::create(&path).unwrap()).unwrap();
+            assert_eq!(content(&Db::open(path, db::Options::default()).unwrap()), expected);
+        }
+    }
 }

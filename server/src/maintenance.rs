@@ -9,4 +9,5 @@ pub(crate) mod disk_space;
 pub(crate) mod memory;
 pub(crate) mod requests;
 mod shrink;
+pub(crate) mod stall;
 pub(crate) mod upkeep;

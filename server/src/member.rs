@@ -3,7 +3,10 @@
 //! Other modules add methods to [`Member`]. Those for writes are in [`crate::propose`].
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -76,6 +79,8 @@ pub(crate) struct MemberInner {
     pub(crate) forwarded_renewals: Arc<Semaphore>,
     /// Limits the streams that have thousands of unanswered lease renewals.
     pub(crate) long_renewal_queues: Arc<Semaphore>,
+    /// True while the raft thread is stalled and a leader works on without it.
+    pub(crate) is_left_behind: AtomicBool,
     pub(crate) stopping: Drain,
     /// Notified repeatedly while there is no leader, once that has lasted for a long time.
     pub(crate) leader_lost: watch::Sender<()>,
@@ -159,9 +164,9 @@ impl Member {
         self.cluster_version().and_then(|cluster| version::storage(&cluster).map(str::to_owned))
     }
 
-    /// Returns true if this member knows a leader.
+    /// Returns true if this member knows a leader, and is able to follow it.
     pub fn has_leader(&self) -> bool {
-        self.raft_status().leader != 0
+        self.raft_status().leader != 0 && !self.0.is_left_behind.load(Ordering::Relaxed)
     }
 
     /// Resolves when there has been no leader for a long time. etcd then ends the streams that require a leader.

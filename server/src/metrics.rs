@@ -31,6 +31,7 @@ pub(crate) struct Metrics {
     pub(crate) hash_revision_seconds: Histogram,
     pub(crate) leases_renewed: IntCounter,
     pub(crate) leases_expired: IntCounter,
+    pub(crate) stalled_seconds: IntGauge,
     pub(crate) slow_read_indexes: IntCounter,
     pub(crate) read_indexes_failed: IntCounter,
     /// Labelled by the direction, send or receive, and by the kind of stream.
@@ -139,6 +140,10 @@ impl Metrics {
             )?,
             leases_renewed: make.counter("etcd_debugging_lease_renewed_total", "Lease renewals.")?,
             leases_expired: make.counter("etcd_debugging_server_lease_expired_total", "Expired leases.")?,
+            stalled_seconds: make.gauge(
+                "forebay_server_stalled_seconds",
+                "How long the raft thread has been blocked, usually by the disk; 0 while it works.",
+            )?,
             slow_read_indexes: make.counter(
                 "etcd_server_slow_read_indexes_total",
                 "Linearizable reads that waited too long for their read index.",

@@ -9,6 +9,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::{
+    maintenance::stall::STALL_UNHEALTHY,
     member::Member,
     raft::{self, Role},
     version,
@@ -33,7 +34,8 @@ impl Probes for MemberProbes {
     }
 
     fn has_leader(&self) -> bool {
-        self.member.has_leader()
+        // A stall is reported by `read`, with its reason.
+        self.member.raft_status().leader != 0
     }
 
     fn is_learner(&self) -> bool {
@@ -47,6 +49,10 @@ impl Probes for MemberProbes {
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Status>> {
         async move {
             if !serializable {
+                let stalled = self.member.metrics().stalled_seconds.get();
+                if stalled.unsigned_abs() >= STALL_UNHEALTHY.as_secs() {
+                    return Err(Status::unavailable("this member is stalled, probably because of its disk"));
+                }
                 self.member.linearize(self.member.internal_deadline()).await?;
             }
             let request = RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };

@@ -45,7 +45,7 @@ use crate::{
         disk_space::{self, DiskReserve},
         memory::MemoryLimit,
         requests::{MAINTENANCE_MAX, SNAPSHOTS_MAX},
-        upkeep,
+        stall, upkeep,
     },
     member::{Member, MemberEnd, MemberInner},
     membership::{announce, bootstrap, cluster::ClusterView, cluster_version, downgrade, history},
@@ -269,6 +269,7 @@ pub async fn start_on(
         forwarded_renewals: Arc::new(Semaphore::new(FORWARDED_RENEWALS_MAX)),
         long_renewal_queues: Arc::new(Semaphore::new(LONG_QUEUES_MAX)),
         stopping: Drain::default(),
+        is_left_behind: false.into(),
         leader_lost: watch::Sender::default(),
         failed,
         raft_ended,
@@ -276,6 +277,7 @@ pub async fn start_on(
     }));
     spawn(upkeep::expire_waiters(member.clone()));
     spawn(upkeep::watch_leader(member.clone()));
+    spawn(stall::watch_raft_thread(member.clone()));
     if member.config().advance_first_election {
         spawn(upkeep::advance_first_election(member.clone()));
     }

@@ -1,7 +1,11 @@
 //! Connects the raft thread with the state machine. It decodes entries, applies them and publishes the results in a
 //! fixed order.
 
-use std::{fmt::Display, io::Read, sync::Arc, time::Instant};
+use std::{
+    fmt::Display,
+    sync::{Arc, mpsc},
+    time::Instant,
+};
 
 use forebay_keyspace::watch::Hub;
 use forebay_proto::{
@@ -9,6 +13,7 @@ use forebay_proto::{
     raftpb::{ConfChange, ConfState, Entry, Snapshot},
 };
 use forebay_storage::{
+    db::SnapshotReader,
     failpoint::{Point, reach},
     snap::Membership,
 };
@@ -25,7 +30,7 @@ use crate::{
     peer::PreparedSnapshot,
     propose::waiters::Waiters,
     quotas::Quotas,
-    raft::{self, BoxError, DropReason, Leadership, SnapshotData, StateMachine},
+    raft::{self, BoxError, DropReason, Leadership, PendingSnapshotData, SnapshotData, StateMachine},
 };
 
 /// The state machine as raft uses it.
@@ -192,9 +197,11 @@ impl StateMachine for Replica {
         self.machine.membership().clone()
     }
 
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError> {
-        let (size, db) = self.backend.snapshot()?;
-        Ok(Box::new(SnapshotDb { size, db }))
+    fn snapshot(&mut self) -> PendingSnapshotData {
+        let (sender, pending) = mpsc::channel::<Box<dyn SnapshotData>>();
+        // Sending fails if the raft thread has ended, which is fine.
+        self.backend.begin_snapshot(move |db| _ = sender.send(Box::new(db)));
+        pending
     }
 
     fn has_spare_memory(&self) -> bool {
@@ -226,20 +233,8 @@ fn apply_error(entry: &Entry, kind: &str, why: &dyn Display) -> String {
     format!("entry {} of term {}, {kind}, cannot be applied: {why}", entry.index(), entry.term())
 }
 
-/// A db file that is being sent to a follower.
-struct SnapshotDb<R> {
-    size: u64,
-    db: R,
-}
-
-impl<R: Read> Read for SnapshotDb<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        self.db.read(buffer)
-    }
-}
-
-impl<R: Read + Send> SnapshotData for SnapshotDb<R> {
+impl SnapshotData for SnapshotReader {
     fn len(&self) -> u64 {
-        self.size
+        self.size()
     }
 }

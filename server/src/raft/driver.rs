@@ -23,7 +23,7 @@ use raft::StateRole;
 use tokio::sync::oneshot;
 
 use super::{
-    DropReason, Leadership, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
+    DropReason, Leadership, PendingSnapshotData, RaftConfig, RaftError, RaftMetrics, StateMachine, Transport,
     backlog::Backlog,
     group_commit::GroupCommit,
     handle::{Role, SharedRaftState},
@@ -70,6 +70,8 @@ pub(crate) struct Driver<S, T> {
     /// The times of the first and the last heartbeat in a row that showed that this member has lost a part of its log.
     pub(super) lost_log_heartbeats: Option<(Instant, Instant)>,
     pub(super) transfers: SnapshotTransfers,
+    /// Snapshots for followers that wait for their db.
+    pub(super) unsent_snapshots: Vec<(Message, PendingSnapshotData)>,
     /// Notified when raft has processed the received snapshots.
     pub(super) snapshots_done: Vec<oneshot::Sender<SnapshotOutcome>>,
 }
@@ -143,6 +145,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     /// Processes the requests in `inbox`, and advances time. Returns false if the thread must end.
     pub(super) fn run_once(&mut self, inbox: &mut Inbox) -> Result<bool, RaftError> {
         reach(Point::RaftTurn);
+        self.shared.steps.fetch_add(1, Ordering::Relaxed);
         let now = self.clock.now();
         if now >= self.next_tick {
             self.node.tick();
@@ -166,6 +169,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.process_ready()?;
         self.report_snapshots(SnapshotOutcome::Processed);
         self.snapshot_step()?;
+        self.send_ready_snapshots();
         if !keep_running {
             self.write_commit()?;
         }
@@ -269,6 +273,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn process_ready(&mut self) -> Result<(), RaftError> {
         while let Some(ready) = self.node.ready() {
             self.handle_ready(ready)?;
+            self.shared.steps.fetch_add(1, Ordering::Relaxed);
         }
         if self.exit_at.is_some_and(|at| at <= self.clock.now()) {
             return Err(RaftError::Removed);
@@ -285,7 +290,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
     fn handle_ready(&mut self, mut ready: Ready) -> Result<(), RaftError> {
         self.observe_leadership();
         reach(Point::RaftSendFirst);
-        self.send(std::mem::take(&mut ready.send))?;
+        self.send(std::mem::take(&mut ready.send));
         reach(Point::RaftPersist);
         self.persist(&ready)?;
         reach(Point::RaftPersisted);
@@ -301,7 +306,7 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         self.shared.commit.store(self.node.commit(), Ordering::Release);
         self.metrics.proposals_committed.set(self.node.commit() as i64);
         reach(Point::RaftSendLast);
-        self.send(persisted.send)?;
+        self.send(persisted.send);
         reach(Point::RaftSent);
         for (context, index) in persisted.reads {
             self.reads.confirm(context, index);
@@ -343,14 +348,14 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         Ok(())
     }
 
-    fn send(&mut self, messages: Vec<Message>) -> Result<(), RaftError> {
+    fn send(&mut self, messages: Vec<Message>) {
         if messages.is_empty() {
-            return Ok(());
+            return;
         }
         let (snapshots, rest): (Vec<_>, Vec<_>) =
             messages.into_iter().partition(|message| message.r#type() == MessageType::MsgSnap);
         self.transport.send(rest);
-        snapshots.into_iter().try_for_each(|message| self.send_snapshot(message))
+        snapshots.into_iter().for_each(|message| self.begin_snapshot_transfer(message));
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), RaftError> {

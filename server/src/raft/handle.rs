@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use forebay_proto::raftpb::{ConfChange, Message};
+use forebay_proto::raftpb::{ConfChange, Message, MessageType};
 use tokio::sync::{oneshot, watch};
 
 use super::{
@@ -53,6 +53,15 @@ pub struct RaftStatus {
     pub role: Role,
     pub commit: u64,
     pub applied: u64,
+}
+
+/// Counters that show who is at work.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RaftActivity {
+    /// The steps of the raft thread. It takes at least one for each tick.
+    pub(crate) steps: u64,
+    /// The heartbeats that have arrived from a leader, whether the thread has seen them or not.
+    pub(crate) heartbeats: u64,
 }
 
 /// A handle for sending requests to the raft thread. Clones are cheap and refer to the same thread.
@@ -134,6 +143,9 @@ impl RaftHandle {
 
     /// Queues a message from another member. Returns false if the queue is full and the message was dropped.
     pub fn step(&self, message: Message) -> bool {
+        if message.r#type() == MessageType::MsgHeartbeat {
+            self.shared.heartbeats.fetch_add(1, Ordering::Relaxed);
+        }
         let bytes = message.entries.iter().map(|entry| entry.data().len() + 64).sum::<usize>();
         let pushed = self.shared.mailbox.push(|inbox| {
             let is_too_much = bytes > 0 && inbox.message_bytes >= self.shared.message_bytes_max;
@@ -222,6 +234,11 @@ impl RaftHandle {
         }
     }
 
+    pub(crate) fn activity(&self) -> RaftActivity {
+        let SharedRaftState { steps, heartbeats, .. } = &*self.shared;
+        RaftActivity { steps: steps.load(Ordering::Relaxed), heartbeats: heartbeats.load(Ordering::Relaxed) }
+    }
+
     /// Resolves when this member has applied everything that it knows to be committed before its start, or when the
     /// thread has ended. During this replay, applying lags far behind, so proposals may be refused.
     pub fn replayed(&self) -> impl Future<Output = ()> + Send + use<> {
@@ -264,6 +281,9 @@ pub(super) struct SharedRaftState {
     /// It is set to 0 before another voter can take part in anything, because membership changes take effect on this
     /// thread.
     pub(super) sole_read_index: AtomicU64,
+    /// See [`RaftActivity`].
+    pub(super) steps: AtomicU64,
+    heartbeats: AtomicU64,
     pub(super) backlog_size: BacklogSize,
     /// Set to true when the entries from before the start are applied, or when the thread ends.
     pub(super) replayed: watch::Sender<bool>,
@@ -283,6 +303,8 @@ impl SharedRaftState {
             commit: AtomicU64::default(),
             applied: AtomicU64::default(),
             sole_read_index: AtomicU64::default(),
+            steps: AtomicU64::default(),
+            heartbeats: AtomicU64::default(),
             backlog_size: BacklogSize::default(),
             replayed: watch::Sender::default(),
             stopped: watch::Sender::default(),

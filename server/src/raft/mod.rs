@@ -51,9 +51,9 @@ use forebay_storage::{
     wal::WalError,
 };
 
-pub(crate) use self::thread::panic_text;
 #[cfg(test)]
 pub(crate) use self::{driver::Driver, start::StartContext};
+pub(crate) use self::{handle::RaftActivity, thread::panic_text};
 pub use self::{
     handle::{RaftHandle, RaftStatus, Role},
     mailbox::{Progress, Proposal, QueueError, SnapshotOutcome},
@@ -150,8 +150,8 @@ pub trait StateMachine: Send + 'static {
     fn membership(&self) -> Membership;
 
     /// The db with exactly the entries applied so far. Later changes must not affect it. It is streamed to a follower
-    /// that lags too far behind.
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError>;
+    /// that lags too far behind. This must not wait for the disk.
+    fn snapshot(&mut self) -> PendingSnapshotData;
 
     /// Returns false if there is no memory to keep more entries than usual.
     fn has_spare_memory(&self) -> bool {
@@ -177,6 +177,9 @@ pub struct AppliedPosition {
     /// `confState` at that index. `None` in files of etcd 3.4, which do not store it; then it is computed from the log.
     pub conf_state: Option<ConfState>,
 }
+
+/// Receives a db when its file is written. If the file cannot be written, nothing arrives and the member stops.
+pub type PendingSnapshotData = std::sync::mpsc::Receiver<Box<dyn SnapshotData>>;
 
 /// The content of a db file that is sent to a follower.
 pub trait SnapshotData: io::Read + Send {

@@ -87,18 +87,26 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
         }
     }
 
-    /// Sends a snapshot to a follower, unless one is on its way. Raft gets the result of that one then.
-    pub(super) fn send_snapshot(&mut self, mut message: Message) -> Result<(), RaftError> {
+    /// Prepares a snapshot for a follower, unless one is on its way. Raft gets the result of that one then.
+    pub(super) fn begin_snapshot_transfer(&mut self, mut message: Message) {
         if self.transfers.is_sending_to(message.to()) {
-            return Ok(());
+            return;
         }
         // The db may be newer than the message. So update the metadata to match the db.
         message.snapshot = Some(self.current_snapshot());
         reach(Point::RaftSnapshotSend);
-        let db = self.state_machine.snapshot().map_err(RaftError::Apply)?;
         self.transfers.begin(message.to(), self.node.applied_mark().0);
-        self.transport.send_snapshot(message, db);
-        Ok(())
+        self.unsent_snapshots.push((message, self.state_machine.snapshot()));
+    }
+
+    /// Sends the snapshots whose db is ready.
+    pub(super) fn send_ready_snapshots(&mut self) {
+        for (message, pending) in std::mem::take(&mut self.unsent_snapshots) {
+            match pending.try_recv() {
+                Ok(db) => self.transport.send_snapshot(message, db),
+                Err(_) => self.unsent_snapshots.push((message, pending)),
+            }
+        }
     }
 
     /// Removes the applied entries that are too old to keep for followers.

@@ -355,6 +355,7 @@ impl OpenedLog {
             applying_conf_change: None,
             lost_log_heartbeats: None,
             transfers: SnapshotTransfers::default(),
+            unsent_snapshots: Vec::new(),
             snapshots_done: Vec::new(),
         })
     }

@@ -37,7 +37,8 @@ pub(super) async fn status(member: &Member, request: Request) -> Result<Response
     rights::unary::<StatusRequest>(member, request).await?;
     let raft = member.raft_status();
     let mut errors = Vec::new();
-    if raft.leader == 0 {
+    let leader = if member.has_leader() { raft.leader } else { 0 };
+    if leader == 0 {
         errors.push(Error::NoLeader.message().to_owned());
     }
     errors.extend(
@@ -51,7 +52,7 @@ pub(super) async fn status(member: &Member, request: Request) -> Result<Response
         header: Some(member.header()),
         version: version::SERVER.into(),
         db_size: sizes.total as i64,
-        leader: raft.leader,
+        leader,
         raft_index: raft.commit,
         raft_term: raft.term,
         raft_applied_index: raft.applied,

@@ -52,8 +52,8 @@ use crate::{
     propose::waiters::{RequestIds, Waiters},
     quotas::{self, Quotas},
     raft::{
-        self, Bootstrap, BoxError, Driver, DropReason, Leadership, OpenedLog, RaftHandle, RaftMetrics, SnapshotData,
-        StartContext, StateMachine, Transport,
+        self, Bootstrap, BoxError, Driver, DropReason, Leadership, OpenedLog, PendingSnapshotData, RaftHandle,
+        RaftMetrics, SnapshotData, StartContext, StateMachine, Transport,
     },
     start::raft_config,
 };
@@ -119,6 +119,8 @@ pub(super) struct OutgoingMessages {
 /// The entries that a member has applied, and the proposals that it has dropped.
 #[derive(Default)]
 pub(super) struct AppliedAndDropped {
+    /// True if a snapshot for a follower waits for the db file.
+    pub(super) awaits_commit: bool,
     pub(super) applied: Vec<Entry>,
     pub(super) dropped: Vec<u64>,
 }
@@ -377,7 +379,8 @@ impl StateMachine for RecordingReplica {
         self.replica.membership()
     }
 
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError> {
+    fn snapshot(&mut self) -> PendingSnapshotData {
+        self.seen.lock().awaits_commit = true;
         self.replica.snapshot()
     }
 

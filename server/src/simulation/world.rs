@@ -334,11 +334,10 @@ impl World {
         let machine = self.machines.get_mut(&id).expect("a machine does not go away");
         let (life, Some(running)) = (machine.starts, &mut machine.running) else { return };
         let seen = std::mem::take(&mut *running.seen.lock());
-        let compacts = !running.compaction_due;
-        let commits = !running.commit_due && !seen.applied.is_empty();
-        if !seen.applied.is_empty() {
-            (running.commit_due, running.compaction_due) = (true, true);
-        }
+        let compacts = !running.compaction_due && !seen.applied.is_empty();
+        let commits = !running.commit_due && (seen.awaits_commit || !seen.applied.is_empty());
+        running.commit_due |= commits;
+        running.compaction_due |= compacts;
         for entry in &seen.applied {
             self.checker.applied(id, entry, self.now);
             self.add_to_trace((id, entry.index, entry.term));
@@ -348,9 +347,9 @@ impl World {
         }
         if commits {
             self.after(self.plan.batch, Event::Commit(id, life));
-            if compacts {
-                self.after(Duration::from_millis(1), Event::Compact(id, life));
-            }
+        }
+        if compacts {
+            self.after(Duration::from_millis(1), Event::Compact(id, life));
         }
     }
 

@@ -9,8 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_edge::http::Probes as _;
 use forebay_proto::{Error, etcdserverpb::*};
-use forebay_server::Config;
+use forebay_server::{Config, MemberProbes};
 use forebay_storage::disk::{Disk, sim::SimDisk};
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tonic::{Code, Status};
@@ -111,6 +112,25 @@ async fn k17_a_renewal_that_waits_for_slow_disks_lasts_as_long_as_its_response_s
         assert!(ttl == 60 && left.ttl >= 59, "{ttl} s were promised, and {} s are left", left.ttl);
     };
     tokio::join!(put_with_retries(leader, "k"), renewing);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k17_a_stalled_member_says_so_and_names_no_leader_while_the_others_go_on() {
+    let disks: Vec<SimDisk> = (0..3).map(|_| SimDisk::new()).collect();
+    let own = |disk: &SimDisk| Arc::new(disk.clone()) as Arc<dyn Disk>;
+    let cluster = Cluster::start_on(disks.iter().map(own).collect(), |config| config.unsafe_no_fsync = false).await;
+    let leader = cluster.leader().await;
+    let place = (leader + 1) % 3;
+    let stalled = &cluster.nodes[place];
+    let probes = MemberProbes::new(stalled.member.clone(), Default::default());
+    disks[place].slow_down(Duration::from_secs(10));
+    put_with_retries(&cluster.nodes[leader], "k").await;
+    eventually("the metric", || async { stalled.metric("forebay_server_stalled_seconds") >= 5.0 }).await;
+    disks[place].slow_down(Duration::ZERO);
+    assert_eq!(stalled.status(StatusRequest {}).await.unwrap().leader, 0);
+    assert!(probes.read(false).await.unwrap_err().message().contains("stalled"));
+    assert!(probes.read(true).await.is_ok(), "a restart would not help");
+    eventually("it works again", || async { stalled.member.has_leader() && probes.read(false).await.is_ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,9 +6,9 @@ use super::{Finding, ctl, ctl_at_voters, fail, pass, seconds, skip, skip_without
 use crate::{
     doctor::{
         backups::NEWEST,
-        command::shell,
+        command::{on_host, shell},
         data_dir::DataDir,
-        facts::{Endpoint, Facts, Status},
+        facts::{Endpoint, Facts, Status, host},
         log::LogSummary,
         machine::Machine,
         text::format_duration,
@@ -207,7 +207,14 @@ pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
         let values = pages().filter_map(|(endpoint, page)| Some((endpoint, page.quantile(name, 0.99)?)));
         values.max_by(|a, b| a.1.total_cmp(&b.1))
     };
+    let stalls = pages().filter_map(|(endpoint, page)| Some((endpoint, page.sum("forebay_server_stalled_seconds")?)));
+    let stall = stalls.filter(|(_, stalled)| *stalled > 0.0).max_by(|a, b| a.1.total_cmp(&b.1));
     match (worst("etcd_disk_wal_fsync_duration_seconds"), worst("etcd_disk_backend_commit_duration_seconds")) {
+        // The histograms count only calls that have returned.
+        _ if let Some((endpoint, stalled)) = stall => {
+            let evidence = format!("{} has been stalled for {stalled} s, probably because of its disk", endpoint.url);
+            findings.push(fail("disk", evidence, on_host(host(&endpoint.url), "vmstat 1 5")));
+        }
         (Some((endpoint, fsync)), commit) => {
             let commit = commit.map_or(0.0, |(_, commit)| commit);
             let evidence = format!(

@@ -175,6 +175,13 @@ fn found_by_gateway(check: &str, page: MetricsPage) -> Finding {
 }
 
 #[test]
+fn a_member_that_waits_for_its_disk_fails_the_disk_check() {
+    let page = MetricsPage::parse("forebay_server_stalled_seconds 12\n");
+    let disk = found("disk", |facts| facts.endpoints[1].page = Some(page));
+    assert!(disk.verdict == CheckStatus::Fail && disk.evidence.contains("stalled for 12 s"), "{disk:?}");
+}
+
+#[test]
 fn members_behind_a_gateway_that_are_down_are_counted() {
     let members = |connections| found_by_gateway("members", gateway_page(connections, ""));
     assert_eq!(members([2, 2, 2]).verdict, CheckStatus::Pass);

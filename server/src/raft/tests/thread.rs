@@ -20,8 +20,8 @@ use prometheus::Registry;
 
 use super::*;
 use crate::raft::{
-    AppliedPosition, Bootstrap, BoxError, DropReason, Leadership, OpenedLog, Proposal, QueueError, RaftConfig,
-    RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
+    AppliedPosition, Bootstrap, BoxError, DropReason, Leadership, OpenedLog, PendingSnapshotData, Proposal, QueueError,
+    RaftConfig, RaftError, RaftHandle, RaftMetrics, RaftThread, Role, SnapshotData, StateMachine, Transport,
 };
 
 /// The calls that the state machine received. The test can read them while the thread runs.
@@ -132,8 +132,10 @@ impl StateMachine for Recorder {
         Membership { members: vec![member(7)], ..Membership::default() }
     }
 
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotData>, BoxError> {
-        Ok(Box::new(Db(io::Cursor::new(b"db".to_vec()))))
+    fn snapshot(&mut self) -> PendingSnapshotData {
+        let (sender, pending) = std::sync::mpsc::channel::<Box<dyn SnapshotData>>();
+        sender.send(Box::new(Db(io::Cursor::new(b"db".to_vec())))).expect("the receiver is here");
+        pending
     }
 
     fn restore(&mut self, _snapshot: &Snapshot) -> Result<(), BoxError> {

@@ -1,0 +1,105 @@
+//! Notices that the raft thread is blocked, which nearly always means that it waits for a disk.
+//!
+//! The thread cannot report that itself, and latency metrics count only calls that have returned. Meanwhile the member
+//! would seem healthy, and would name a leader that it no longer hears.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use tokio::time::sleep;
+
+use crate::{member::Member, raft::RaftActivity};
+
+/// How often the thread is looked at.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest pause that counts as a stall. It is also at least two election timeouts.
+const STALL_MIN: Duration = Duration::from_secs(2);
+/// After this time, health checks that need raft fail.
+pub(crate) const STALL_UNHEALTHY: Duration = Duration::from_secs(5);
+
+/// Measures stalls by counting its own intervals. So a pause of the whole process is no stall.
+struct StallDetector {
+    stall_min: Duration,
+    last: RaftActivity,
+    since_progress: Duration,
+    since_heartbeat: Duration,
+}
+
+impl StallDetector {
+    fn new(election_timeout: Duration, activity: RaftActivity) -> StallDetector {
+        let stall_min = STALL_MIN.max(2 * election_timeout);
+        StallDetector { stall_min, last: activity, since_progress: Duration::ZERO, since_heartbeat: stall_min }
+    }
+
+    /// Records the activity after one more interval.
+    fn observe(&mut self, activity: RaftActivity) {
+        let aged = |age: Duration, is_unchanged: bool| if is_unchanged { age + INTERVAL } else { Duration::ZERO };
+        self.since_progress = aged(self.since_progress, activity.steps == self.last.steps);
+        self.since_heartbeat = aged(self.since_heartbeat, activity.heartbeats == self.last.heartbeats);
+        self.last = activity;
+    }
+
+    fn stall(&self) -> Option<Duration> {
+        Some(self.since_progress).filter(|pause| *pause >= self.stall_min)
+    }
+
+    /// Returns true if a leader works on without this member. If all disks stall, clients have nowhere better to go.
+    fn is_left_behind(&self) -> bool {
+        self.stall().is_some() && self.since_heartbeat < self.stall_min / 2
+    }
+}
+
+/// Keeps the member's metric and state of stalls current. Ends when the member stops.
+pub(crate) async fn watch_raft_thread(member: Member) {
+    let work = async {
+        member.0.raft.replayed().await;
+        let mut detector = StallDetector::new(member.config().election_timeout, member.0.raft.activity());
+        loop {
+            sleep(INTERVAL).await;
+            let before = detector.stall();
+            detector.observe(member.0.raft.activity());
+            member.metrics().stalled_seconds.set(detector.stall().unwrap_or_default().as_secs().cast_signed());
+            member.0.is_left_behind.store(detector.is_left_behind(), Ordering::Relaxed);
+            match (before, detector.stall()) {
+                (None, Some(pause)) => tracing::warn!(?pause, "this member is stalled, probably because of its disk"),
+                (Some(pause), None) => tracing::info!(?pause, "this member works again"),
+                _ => {}
+            }
+        }
+    };
+    tokio::select! {
+        () = work => {}
+        () = member.draining() => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lets seconds pass in which the thread works or not, and heartbeats arrive or not.
+    fn pass(detector: &mut StallDetector, seconds: u64, works: bool, has_heartbeats: bool) -> (Option<u64>, bool) {
+        for _ in 0..seconds * 10 {
+            let RaftActivity { steps, heartbeats } = detector.last;
+            let (steps, heartbeats) = (steps + u64::from(works), heartbeats + u64::from(has_heartbeats));
+            detector.observe(RaftActivity { steps, heartbeats });
+        }
+        (detector.stall().map(|stall| stall.as_secs()), detector.is_left_behind())
+    }
+
+    #[test]
+    fn a_stalled_member_is_left_behind_only_while_a_leader_sends_heartbeats() {
+        let mut detector = StallDetector::new(Duration::from_secs(1), RaftActivity { steps: 0, heartbeats: 0 });
+        assert_eq!(pass(&mut detector, 9, true, true), (None, false));
+        assert_eq!(pass(&mut detector, 1, false, false), (None, false));
+        assert_eq!(pass(&mut detector, 2, false, false), (Some(3), false), "all members are stalled");
+        assert_eq!(pass(&mut detector, 1, false, true), (Some(4), true));
+        assert_eq!(pass(&mut detector, 1, true, true), (None, false));
+    }
+
+    #[test]
+    fn a_long_election_timeout_allows_longer_pauses() {
+        let mut detector = StallDetector::new(Duration::from_secs(5), RaftActivity { steps: 0, heartbeats: 0 });
+        assert_eq!(pass(&mut detector, 9, false, true), (None, false));
+        assert_eq!(pass(&mut detector, 1, false, true), (Some(10), true));
+    }
+}
