@@ -135,8 +135,8 @@ impl Pool {
             } else {
                 let ConnectionSlot { connection, permit } = slot;
                 let is_write = method.rpc.is_one_proposal();
-                if is_write {
-                    stall_check::record_write(self, &connection.endpoint);
+                if is_write && stall_check::record_write(&connection.endpoint) {
+                    stall_check::begin(&connection.endpoint, &pool.endpoints.load());
                 }
                 match exchange(&connection, permit, method, &head, call.deadline, upload).await {
                     Ok(response) => {

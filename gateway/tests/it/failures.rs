@@ -335,6 +335,23 @@ async fn writes_avoid_a_member_whose_disk_is_stalled_until_it_works_again() {
     assert!(setup.fakes[0].received().len() - before > 50, "it gets its share again");
 }
 
+#[tokio::test(start_paused = true)]
+async fn streams_leave_a_member_whose_disk_is_stalled_unless_all_disks_are() {
+    for (stalled, is_moved) in [(1, true), (2, false)] {
+        let setup = Setup::new(2).await;
+        setup.fakes.iter().for_each(|fake| _ = fake.then(FakeAction::Echo));
+        let (_requests, mut responses) = echoed_watch(&setup.gateway.api()).await;
+        let mut fakes: Vec<&FakeMember> = setup.fakes.iter().collect();
+        fakes.sort_by_key(|fake| fake.received().is_empty());
+        fakes.iter().for_each(|fake| fake.forget());
+        (0..100).for_each(|_| fakes[..stalled].iter().for_each(|fake| _ = fake.then(FakeAction::Stall)));
+        for _ in 0..2 {
+            let _ = timeout(Duration::from_millis(500), call(&setup.gateway.api(), request(RANGE, ""))).await;
+        }
+        assert_eq!(timeout(Duration::from_secs(5), responses.next()).await.is_ok(), is_moved);
+    }
+}
+
 /// A member that catches up after a restart knows its leader, but refuses writes.
 #[tokio::test(start_paused = true)]
 async fn writes_avoid_a_member_that_has_too_much_to_apply() {

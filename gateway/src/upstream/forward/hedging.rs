@@ -28,7 +28,7 @@ use super::{
 use crate::upstream::{
     connections::connection::ConnectionSlot,
     endpoint::Endpoint,
-    health::{leader_check::leader_report, liveness::LeaderReport},
+    health::{leader_check::leader_report, liveness::LeaderReport, stall_check},
     pool::PoolState,
 };
 
@@ -169,6 +169,9 @@ impl PoolState {
                 first_endpoint.liveness.leave_for(other_report);
             }
             let is_late = began.elapsed() >= first_endpoint.round_trip.extend(LATE);
+            if is_late && report == LeaderReport::HasLeader && read.is_small() {
+                stall_check::begin(first_endpoint, &endpoints);
+            }
             if let Some((other_report, other, _)) = other
                 && (other_report > report
                     || (is_late

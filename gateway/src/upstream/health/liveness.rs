@@ -47,6 +47,8 @@ pub(crate) struct MemberLiveness {
     unanswered_write_ms: AtomicU64,
     /// Set while a stall check is under way.
     is_checking_stall: AtomicBool,
+    /// Set once that check has found a stall. The member then counts as having no leader, whatever it reports.
+    is_stalled: AtomicBool,
     /// Set if the member last reported that it has no leader.
     is_leaderless: AtomicBool,
     /// Set while a leader check is under way.
@@ -68,6 +70,7 @@ impl Default for MemberLiveness {
             silent_since_ms: AtomicU64::new(0),
             unanswered_write_ms: AtomicU64::new(0),
             is_checking_stall: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
             is_leaderless: AtomicBool::new(false),
             is_checking: AtomicBool::new(false),
             answered: watch::Sender::new(LeaderReport::Unknown),
@@ -107,7 +110,14 @@ impl MemberLiveness {
         !self.is_checking_stall.swap(true, Ordering::Relaxed)
     }
 
+    /// Records that the member is stalled. Returns false if that was known.
+    pub(crate) fn record_stall(&self) -> bool {
+        self.leader_confirmed_ms.store(0, Ordering::Relaxed);
+        !self.is_stalled.swap(true, Ordering::Relaxed)
+    }
+
     pub(crate) fn end_stall_check(&self) {
+        self.is_stalled.store(false, Ordering::Relaxed);
         // The writes may be unanswered only because their clients have gone.
         self.record_write_response();
         self.is_checking_stall.store(false, Ordering::Relaxed);
@@ -131,9 +141,9 @@ impl MemberLiveness {
         }
     }
 
-    /// Returns whether the member last reported that it has no leader.
+    /// Returns whether the member last reported that it has no leader, or is stalled.
     pub(crate) fn is_leaderless(&self) -> bool {
-        self.is_leaderless.load(Ordering::Relaxed)
+        self.is_leaderless.load(Ordering::Relaxed) || self.is_stalled.load(Ordering::Relaxed)
     }
 
     /// Makes calls prefer other members for this time.
@@ -215,11 +225,12 @@ impl MemberLiveness {
 
     /// Records the end of a leader check, and sends its report to those who wait for it.
     pub(crate) fn end_check(&self, report: LeaderReport) {
-        if report == LeaderReport::HasLeader {
-            self.note(&self.leader_confirmed_ms);
-        }
         if report != LeaderReport::Unknown {
             self.is_leaderless.store(report == LeaderReport::Leaderless, Ordering::Relaxed);
+        }
+        let report = if self.is_leaderless() { report.min(LeaderReport::Leaderless) } else { report };
+        if report == LeaderReport::HasLeader {
+            self.note(&self.leader_confirmed_ms);
         }
         self.is_checking.store(false, Ordering::Relaxed);
         self.answered.send_replace(report);

@@ -1,19 +1,19 @@
-//! Detects a member that answers probes but completes no write, as it does while its disk is stalled.
+//! Detects a member that answers probes but whose log does not advance, as when its disk is stalled.
 //!
-//! If a member's writes stay unanswered, it is asked for a linearizable read, which needs its log to advance too. Other
-//! members are preferred until it answers that in time.
+//! If a member is late with its writes or with a small read, it is asked for a linearizable read. While it does not
+//! answer that in time and another member does, it counts as having no leader. So calls and streams go to the others.
 
 use std::{sync::Arc, time::Duration};
 
 use forebay_edge::{Body, grpc};
 use forebay_proto::{etcdserverpb::RangeRequest, methods::RANGE};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time;
 
-use super::EndpointRank;
+use super::{EndpointRank, leader_check::read_report, liveness::LeaderReport};
 use crate::upstream::{
     endpoint::Endpoint,
     forward::direct_call::{call_requiring_a_leader, send_to},
-    pool::Pool,
 };
 
 /// How long a near member may leave all its writes unanswered before it is checked.
@@ -21,37 +21,40 @@ const WRITE_SILENCE_MAX: Duration = Duration::from_millis(500);
 /// How long a near member may take for the read.
 const READ_MAX: Duration = Duration::from_secs(1);
 
-/// Records that a write is sent to a member, and checks the member if earlier ones are overdue.
-pub(crate) fn record_write(pool: &Pool, endpoint: &Arc<Endpoint>) {
-    if endpoint.liveness.record_write() > endpoint.round_trip.extend(WRITE_SILENCE_MAX)
-        && pool.0.endpoints.load().len() > 1
-        && endpoint.liveness.begin_stall_check()
-    {
-        let (pool, endpoint) = (Arc::downgrade(&pool.0), Arc::clone(endpoint));
-        tokio::spawn(async move {
-            let read_max = endpoint.round_trip.extend(READ_MAX);
-            let mut is_avoided = false;
-            while !answers_read(&endpoint, read_max).await
-                && let Some(pool) = pool.upgrade()
-            {
-                // Only one member is avoided. If all are slow, the last one would otherwise get every call.
-                let is_usable = |other: &Arc<Endpoint>| other.present_rank() == other.rank();
-                if !pool.endpoints.load().iter().all(|other| other.index == endpoint.index || is_usable(other)) {
-                    break;
-                }
-                if !std::mem::replace(&mut is_avoided, true) && endpoint.present_rank() == EndpointRank::Good {
-                    tracing::warn!(endpoint = %endpoint.address, "the endpoint completes no writes; preferring others");
-                }
-                endpoint.liveness.avoid(read_max + WRITE_SILENCE_MAX);
-            }
-            endpoint.liveness.end_stall_check();
-        });
-    }
+/// Records that a write is sent to a member. Returns true if earlier ones are overdue.
+pub(crate) fn record_write(endpoint: &Endpoint) -> bool {
+    endpoint.liveness.record_write() > endpoint.round_trip.extend(WRITE_SILENCE_MAX)
 }
 
-/// Returns false if a linearizable read has no result in time. A refusal is a result: etcd checks the user afterwards.
-async fn answers_read(endpoint: &Arc<Endpoint>, limit: Duration) -> bool {
-    let read = RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() };
-    let call = call_requiring_a_leader(RANGE, Body::full(grpc::encode(&read)));
-    time::timeout(limit, send_to(endpoint, *call)).await.is_ok()
+/// Checks a member in the background until it works again, unless that is under way.
+pub(crate) fn begin(endpoint: &Arc<Endpoint>, all: &Arc<Vec<Arc<Endpoint>>>) {
+    if all.len() == 1 || !endpoint.liveness.begin_stall_check() {
+        return;
+    }
+    let (endpoint, all) = (Arc::clone(endpoint), Arc::clone(all));
+    tokio::spawn(async move {
+        while read(&endpoint).await.is_none() && other_reads(&endpoint, &all).await {
+            if endpoint.liveness.record_stall() {
+                tracing::warn!(endpoint = %endpoint.address, "the endpoint is stalled; using the others");
+            }
+            endpoint.liveness.leave_for(LeaderReport::HasLeader);
+        }
+        endpoint.liveness.end_stall_check();
+    });
+}
+
+/// Returns true if another member answers the read. If all are slow, there is nowhere better to go.
+async fn other_reads(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
+    let others = all.iter().filter(|other| other.index != endpoint.index && other.rank() == EndpointRank::Good);
+    let reports: FuturesUnordered<_> = others.map(read).collect();
+    reports.any(async |report| report == Some(LeaderReport::HasLeader)).await
+}
+
+/// Sends a linearizable read. Returns `None` if it has no result in time. It needs no user, because etcd checks that
+/// only after the wait.
+async fn read(endpoint: &Arc<Endpoint>) -> Option<LeaderReport> {
+    let range = RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() };
+    let call = call_requiring_a_leader(RANGE, Body::full(grpc::encode(&range)));
+    let report = async { read_report(send_to(endpoint, *call).await).await };
+    time::timeout(endpoint.round_trip.extend(READ_MAX), report).await.ok()
 }
