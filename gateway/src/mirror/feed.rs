@@ -66,6 +66,8 @@ const BEHIND: Duration = Duration::from_secs(15);
 const BEHIND_LONGEST: Duration = Duration::from_secs(240);
 /// How long the upstream may take to tell its version.
 const VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
+/// How long the disk may take to replace the file.
+const CREATE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// After this many failures of the file in a row, the mirror does without one.
 const FILE_FAILURES_MAX: u32 = 2;
 /// How often the log says that the upstream keeps failing the mirror's requests.
@@ -303,7 +305,8 @@ impl MirrorFeed {
                     old.into_iter().for_each(MirrorFile::close);
                     dir.create()
                 };
-                self.file = Some(blocking(renew).await?);
+                let stalled = |_| FileError::Failed(format!("creating it takes more than {CREATE_WAIT_MAX:?}"));
+                self.file = Some(time::timeout(CREATE_WAIT_MAX, blocking(renew)).await.map_err(stalled)??);
             }
         }
         let (ranges, live_bytes) = (self.ranges(), self.config.max_bytes - self.config.window_bytes());
