@@ -57,7 +57,7 @@ pub(super) struct MirrorState {
     pub(super) is_verified: watch::Sender<bool>,
     /// The revision of the upstream's users and roles, while it is known. Only JWTs show it.
     pub(super) auth_revision: watch::Sender<Option<u64>>,
-    /// When the last heartbeat ended, if the upstream accepted the gateway's token in it.
+    /// When the upstream last accepted the gateway's token in a heartbeat.
     pub(super) token_accepted_at: Mutex<Option<Instant>>,
 }
 

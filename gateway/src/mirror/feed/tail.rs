@@ -294,7 +294,7 @@ impl WatchTail<'_> {
                 // The next stream reports a compaction.
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
-                Err(FeedError::Unauthorised(status)) if is_outdated_jwt(&status) => time::sleep(OUTAGE_PAUSE).await,
+                Err(FeedError::Unauthorised(status)) if is_outdated_jwt(&status) => time::sleep(HEARTBEAT).await,
                 // A member may have restarted, and forgotten the token.
                 Err(end @ FeedError::Unauthorised(_)) if std::mem::replace(&mut is_refused, true) => return Err(end),
                 Err(_) => time::sleep(OUTAGE_PAUSE).await,
@@ -395,10 +395,10 @@ impl WatchTail<'_> {
 
     async fn on_heartbeat(&mut self, result: Result<i64, Status>) -> Result<(), StreamEnd> {
         self.state.metrics.set_watch_counts(&self.serving.hub.stats());
-        *self.state.token_accepted_at.lock() = result.is_ok().then(Instant::now);
         let status = match result {
             Ok(revision) => {
                 self.denied = false;
+                *self.state.token_accepted_at.lock() = Some(Instant::now());
                 self.state.set_following(true);
                 self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
                 self.state
@@ -438,6 +438,10 @@ impl WatchTail<'_> {
     /// Logs in again, because the token may have expired. Returns false if that failed, or if the gateway was refused
     /// again right after a login.
     async fn log_in_again(&mut self, refusal: &Status) -> bool {
+        if is_outdated_jwt(refusal) {
+            // The revision is at least one higher. Streams whose tokens are as old must not wait for the login.
+            self.state.set_auth_revision(self.gateway_user.identity().auth_revision().map(|old| old.saturating_add(1)));
+        }
         let is_final = !is_outdated_jwt(refusal) && std::mem::replace(&mut self.denied, true);
         let again = !is_final && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());

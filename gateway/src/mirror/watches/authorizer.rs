@@ -17,11 +17,15 @@ use std::{
 };
 
 use forebay_proto::{Error, KeyRange};
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{OptionFuture, join_all},
+    stream::FuturesUnordered,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{self, MissedTickBehavior},
+    time::{self, Instant, MissedTickBehavior},
 };
 
 use crate::{
@@ -92,8 +96,14 @@ impl WatchAuthorizer {
         let mut auth_revision = state.auth_revision.subscribe();
         let (mut checks, mut is_checked) = (FuturesUnordered::new(), HashSet::new());
         loop {
+            let confirmed = confirmed_revision(&state);
             tokio::select! {
                 _ = interval.tick() => {}
+                Some(()) = OptionFuture::from(confirmed.map(|(_, until)| time::sleep_until(until))) => {
+                    if confirmed_revision(&state).is_some() {
+                        continue;
+                    }
+                }
                 _ = auth_revision.changed() => {}
                 Some(identity) = checks.next() => {
                     is_checked.remove(&identity);
@@ -109,8 +119,7 @@ impl WatchAuthorizer {
 
     /// Returns the tokens whose permissions may have changed since their last check.
     fn due(&self, state: &MirrorState) -> Vec<CallerIdentity> {
-        let is_current = state.token_accepted_at.lock().is_some_and(|at| at.elapsed() < HEARTBEAT_VALIDITY);
-        let revision = state.auth_revision.borrow().filter(|_| is_current);
+        let revision = confirmed_revision(state).map(|(revision, _)| revision);
         let all = self.0.lock();
         let due = all.iter().filter(|(_, rights)| revision.is_none() || rights.accepted_at != revision);
         due.map(|(identity, _)| identity.clone()).collect()
@@ -119,7 +128,11 @@ impl WatchAuthorizer {
     /// Checks the permissions of one token, and ends its streams if they are lost. Returns the token.
     async fn check(&self, state: &MirrorState, identity: CallerIdentity) -> CallerIdentity {
         let before = *state.auth_revision.borrow();
-        let checks = self.0.lock().get(&identity).map(AuthorizedStreams::checks).unwrap_or_default();
+        let (checks, accepted_at) =
+            self.0.lock().get(&identity).map(|rights| (rights.checks(), rights.accepted_at)).unwrap_or_default();
+        // The upstream would refuse a JWT of an earlier revision, so asking it would only take time.
+        let mut is_denied = accepted_at.zip(before).is_some_and(|(accepted_at, now)| accepted_at < now);
+        let checks = if is_denied { Vec::new() } else { checks };
         let results = join_all(checks.iter().map(|check| state.quorum_reads.recheck(&identity, check))).await;
         let mut all = self.0.lock();
         let Some(rights) = all.get_mut(&identity) else { return identity };
@@ -127,7 +140,6 @@ impl WatchAuthorizer {
             // A member that lags may still accept a token of an older revision.
             rights.accepted_at = before.filter(|_| before == identity.auth_revision());
         }
-        let mut is_denied = false;
         // If the upstream does not respond, streams stay open.
         for status in results.into_iter().filter_map(Result::err) {
             match FeedError::from(status) {
@@ -147,6 +159,12 @@ impl WatchAuthorizer {
         }
         identity
     }
+}
+
+/// The revision of users and roles if a recent heartbeat has confirmed it, and the time until which that holds.
+fn confirmed_revision(state: &MirrorState) -> Option<(u64, Instant)> {
+    let until = state.token_accepted_at.lock().map(|at| at + HEARTBEAT_VALIDITY);
+    state.auth_revision.borrow().zip(until.filter(|until| Instant::now() < *until))
 }
 
 impl AuthorizedStreams {

@@ -125,12 +125,14 @@ async fn b33_open_streams_with_jwts_cost_no_calls_and_end_within_a_second_of_a_c
     sleep(Duration::from_secs(1)).await;
     let with_streams = calls_in_ten_seconds().await;
     assert!(with_streams <= idle + 2, "{with_streams} calls with streams, and {idle} without");
+    let checks = setup.etcd.calls("Txn");
     setup.etcd.set_jwt_revision(6);
     let changed = tokio::time::Instant::now();
     for stream in &mut streams {
         assert_eq!(stream.try_next().await.unwrap_err().0, 14);
     }
-    assert!(changed.elapsed() <= Duration::from_secs(1), "{:?}", changed.elapsed());
+    assert!(changed.elapsed() <= Duration::from_millis(500), "{:?}", changed.elapsed());
+    assert!(setup.etcd.calls("Txn") - checks <= 1, "a heartbeat is enough, so a distant upstream is asked only once");
 }
 
 #[tokio::test(start_paused = true)]
