@@ -45,6 +45,7 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
     }
     // Only the text allows a name such as `1001` without quotes. In `root`, that has become a number.
     if reading.problems.is_empty()
+        && !has_missing_text(&root)
         && let Ok(mut document) = yaml_serde::from_str::<Document>(text)
     {
         document.fill_modes();
@@ -74,6 +75,19 @@ pub(super) fn read(text: &str) -> Result<ReadDocument, Problem> {
         reading.take_out(&mut root, path);
     }
     Ok(reading)
+}
+
+/// Returns true if a name, a prefix or an element of a list is null. Read from the text, that would be a string, and an
+/// empty prefix matches every key.
+fn has_missing_text(node: &Value) -> bool {
+    match node {
+        Value::Sequence(elements) => elements.iter().any(|element| element.is_null() || has_missing_text(element)),
+        Value::Mapping(entries) => entries.iter().any(|(key, value)| {
+            (value.is_null() && matches!(key.as_str(), Some("name" | "prefix" | "priorityLevel")))
+                || has_missing_text(value)
+        }),
+        _ => false,
+    }
 }
 
 impl ReadDocument {

@@ -419,6 +419,17 @@ fn plain_numbers_as_names_and_tabs_in_a_continued_list_are_read_as_in_the_first_
 }
 
 #[test]
+fn a_prefix_that_was_left_empty_is_an_error() {
+    for lines in [
+        "  quotas:\n    - {name: q, prefix: , hard: {objects: 1}}",
+        "  namespaces:\n    - {name: n, subjects: [CN=a], prefix: ~}",
+        "  flowRules:\n    - name: r\n      matchingPrecedence: 1\n      match:\n        keys:\n          - # /b/",
+    ] {
+        assert!(errors(&spec(lines))[0].contains("expected a string"), "{lines}");
+    }
+}
+
+#[test]
 fn a_file_that_is_too_large_is_not_read() {
     let text = spec(&format!("  admin: [CN={}]", "a".repeat(FILE_BYTES_MAX)));
     assert!(errors(&text)[0].contains("the file has more than"));
