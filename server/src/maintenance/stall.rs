@@ -58,9 +58,13 @@ pub(crate) async fn watch_raft_thread(member: Member) {
             let before = detector.stall();
             detector.observe(member.0.raft.activity());
             member.metrics().stalled_seconds.set(detector.stall().unwrap_or_default().as_secs().cast_signed());
-            member.0.is_left_behind.store(detector.is_left_behind(), Ordering::Relaxed);
+            // A defragmentation ends soon. Clients that require a leader would give up their watches for it.
+            let is_defragmenting = member.metrics().backend.defragmenting.get() > 0;
+            member.0.is_left_behind.store(detector.is_left_behind() && !is_defragmenting, Ordering::Relaxed);
             match (before, detector.stall()) {
-                (None, Some(pause)) => tracing::warn!(?pause, "this member is stalled, probably because of its disk"),
+                (None, Some(pause)) => {
+                    tracing::warn!(?pause, is_defragmenting, "this member is stalled, probably because of its disk")
+                }
                 (Some(pause), None) => tracing::info!(?pause, "this member works again"),
                 _ => {}
             }

@@ -10,10 +10,14 @@ use forebay_proto::{etcdserverpb::RangeRequest, methods::RANGE};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time;
 
-use super::{EndpointRank, leader_check::read_report, liveness::LeaderReport};
-use crate::upstream::{
-    endpoint::Endpoint,
-    forward::direct_call::{call_requiring_a_leader, send_to},
+use super::{EndpointRank, liveness::LeaderReport};
+use crate::{
+    own_calls::identity::denial,
+    response,
+    upstream::{
+        endpoint::Endpoint,
+        forward::direct_call::{call_requiring_a_leader, send_to},
+    },
 };
 
 /// How long a near member may leave all its writes unanswered before it is checked.
@@ -46,15 +50,18 @@ pub(crate) fn begin(endpoint: &Arc<Endpoint>, all: &Arc<Vec<Arc<Endpoint>>>) {
 /// Returns true if another member answers the read. If all are slow, there is nowhere better to go.
 async fn other_reads(endpoint: &Endpoint, all: &[Arc<Endpoint>]) -> bool {
     let others = all.iter().filter(|other| other.index != endpoint.index && other.rank() == EndpointRank::Good);
-    let reports: FuturesUnordered<_> = others.map(read).collect();
-    reports.any(async |report| report == Some(LeaderReport::HasLeader)).await
+    let results: FuturesUnordered<_> = others.map(read).collect();
+    results.any(async |has_read| has_read == Some(true)).await
 }
 
-/// Sends a linearizable read. Returns `None` if it has no result in time. It needs no user, because etcd checks that
-/// only after the wait.
-async fn read(endpoint: &Arc<Endpoint>) -> Option<LeaderReport> {
+/// Sends a linearizable read. Returns whether the member got as far as reading, or `None` if there is no result in
+/// time. The read needs no user, because etcd checks that only after the wait.
+async fn read(endpoint: &Arc<Endpoint>) -> Option<bool> {
     let range = RangeRequest { key: "\0".into(), keys_only: true, ..Default::default() };
     let call = call_requiring_a_leader(RANGE, Body::full(grpc::encode(&range)));
-    let report = async { read_report(send_to(endpoint, *call).await).await };
-    time::timeout(endpoint.round_trip.extend(READ_MAX), report).await.ok()
+    let has_read = async {
+        let answered = response::unary(send_to(endpoint, *call).await.ok()?).await.ok()?;
+        Some(answered.err().is_none_or(|trailers| denial(response::status(&trailers).message()).is_some()))
+    };
+    time::timeout(endpoint.round_trip.extend(READ_MAX), has_read).await.ok().map(Option::unwrap_or_default)
 }
