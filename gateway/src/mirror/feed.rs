@@ -305,8 +305,12 @@ impl MirrorFeed {
                     old.into_iter().for_each(MirrorFile::close);
                     dir.create()
                 };
-                let stalled = |_| FileError::Failed(format!("creating it takes more than {CREATE_WAIT_MAX:?}"));
-                self.file = Some(time::timeout(CREATE_WAIT_MAX, blocking(renew)).await.map_err(stalled)??);
+                let Ok(created) = time::timeout(CREATE_WAIT_MAX, blocking(renew)).await else {
+                    // The attempt goes on, and would delete the file of another one.
+                    self.file_failures = FILE_FAILURES_MAX;
+                    return Err(FileError::Failed(format!("creating it takes more than {CREATE_WAIT_MAX:?}")).into());
+                };
+                self.file = Some(created?);
             }
         }
         let (ranges, live_bytes) = (self.ranges(), self.config.max_bytes - self.config.window_bytes());
