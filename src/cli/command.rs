@@ -121,7 +121,7 @@ impl Command<'_> {
             "doctor" => Ok(Command::Doctor(after)),
             "completion" => Ok(Command::Completion(after)),
             "man" => Ok(Command::Man(after)),
-            "openapi" | "version" if !is_ignored_format(&after) => {
+            "openapi" | "version" if !is_ignored_format(after) => {
                 let problem = Problem::new(format!("unexpected {}", quote(&after[0])));
                 Err((2, problem.hint(format!("{first} takes no arguments"))))
             }

@@ -63,7 +63,7 @@ pub(crate) async fn watch_raft_thread(member: Member) {
             member.0.is_left_behind.store(detector.is_left_behind() && !is_defragmenting, Ordering::Relaxed);
             match (before, detector.stall()) {
                 (None, Some(pause)) => {
-                    tracing::warn!(?pause, is_defragmenting, "this member is stalled, probably because of its disk")
+                    tracing::warn!(?pause, is_defragmenting, "this member is stalled, probably because of its disk");
                 }
                 (Some(pause), None) => tracing::info!(?pause, "this member works again"),
                 _ => {}
