@@ -104,7 +104,7 @@ impl Connector {
             Some(name) => name.clone(),
             None => server_name(host).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?,
         };
-        TlsConnector::from(self.config.get()).connect(name, stream).await.map_err(super::with_advice)
+        TlsConnector::from(self.config.current().await).connect(name, stream).await.map_err(super::with_advice)
     }
 }
 

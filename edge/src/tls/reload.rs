@@ -1,20 +1,35 @@
 //! Holds a value that is built from files, and builds it again when the files change.
 //!
-//! The files are checked each time the value is needed. This costs a few system calls for each handshake. It needs no
-//! directory watcher and no signal, and it also notices a mounted secret that is replaced by changing a symbolic link.
+//! The files are checked before each handshake. This costs a few system calls. It needs no directory watcher and no
+//! signal, and it also notices a mounted secret that is replaced by changing a symbolic link. The check runs on a
+//! thread that may block, because the files may be on a network volume that hangs.
 
-use std::{fmt, fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
+use std::{
+    fmt, fs,
+    os::unix::fs::MetadataExt as _,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
+use tokio::{task, time};
 
 use super::Error;
+
+/// How long handshakes wait for a check. After that, they use the last good value.
+const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 type LoadFn<T> = Box<dyn Fn() -> Result<T, Error> + Send + Sync>;
 
 pub(super) struct ReloadedFromFiles<T> {
     paths: Vec<PathBuf>,
     build: LoadFn<T>,
-    built: Mutex<LoadedValue<T>>,
+    value: Mutex<Arc<T>>,
+    /// Locked while the files are checked.
+    last_check: Arc<tokio::sync::Mutex<FileCheck>>,
+    /// When the running check began, and whether the log has said that it hangs.
+    running: Mutex<Option<(Instant, bool)>>,
 }
 
 impl<T> fmt::Debug for ReloadedFromFiles<T> {
@@ -23,9 +38,9 @@ impl<T> fmt::Debug for ReloadedFromFiles<T> {
     }
 }
 
-struct LoadedValue<T> {
+struct FileCheck {
+    began: Instant,
     stamps: Vec<Option<FileStamp>>,
-    value: Arc<T>,
 }
 
 /// The metadata that changes when a file changes.
@@ -53,34 +68,98 @@ fn stamps(paths: &[PathBuf]) -> Vec<Option<FileStamp>> {
     paths.iter().map(stamp).collect()
 }
 
-impl<T> ReloadedFromFiles<T> {
+impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
     /// Builds the value once now, and again whenever one of `paths` has changed.
     pub(super) fn new(
         paths: Vec<PathBuf>,
         build: impl Fn() -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<ReloadedFromFiles<T>, Error> {
         // The metadata is read before the files. So a change in between is noticed by the next check.
-        let stamps = stamps(&paths);
-        let value = Arc::new(build()?);
-        Ok(ReloadedFromFiles { paths, build: Box::new(build), built: Mutex::new(LoadedValue { stamps, value }) })
+        let last_check = Arc::new(FileCheck { began: Instant::now(), stamps: stamps(&paths) }.into());
+        let value = Mutex::new(Arc::new(build()?));
+        Ok(ReloadedFromFiles { paths, build: Box::new(build), value, last_check, running: Mutex::new(None) })
     }
 
-    /// The value for the current files. If they cannot be used, it is the last good value.
-    pub(super) fn get(&self) -> Arc<T> {
-        let mut built = self.built.lock();
+    /// The last good value, without a look at the files.
+    pub(super) fn last(&self) -> Arc<T> {
+        Arc::clone(&self.value.lock())
+    }
+
+    /// The value for the current files. If they cannot be used, or cannot be read in time, it is the last good value.
+    pub(super) async fn current(self: &Arc<Self>) -> Arc<T> {
+        let arrived = Instant::now();
+        let checked = async {
+            let mut check = Arc::clone(&self.last_check).lock_owned().await;
+            // Handshakes that have waited together share one check.
+            if check.began <= arrived {
+                let files = Arc::clone(self);
+                *self.running.lock() = Some((Instant::now(), false));
+                let _ = task::spawn_blocking(move || files.reload_if_changed(&mut check)).await;
+            }
+        };
+        if !self.paths.is_empty() && !self.hangs() {
+            let _ = time::timeout(CHECK_WAIT_MAX, checked).await;
+        }
+        self.last()
+    }
+
+    /// Returns true if the running check is overdue, and logs that once.
+    fn hangs(&self) -> bool {
+        let mut running = self.running.lock();
+        let overdue = running.as_mut().filter(|(began, _)| began.elapsed() >= CHECK_WAIT_MAX);
+        let Some((_, is_logged)) = overdue else { return false };
+        if !std::mem::replace(is_logged, true) {
+            tracing::warn!(files = ?self.paths, "reading the TLS files hangs; their previous contents stay in use");
+        }
+        true
+    }
+
+    fn reload_if_changed(&self, check: &mut FileCheck) {
+        check.began = Instant::now();
         let stamps = stamps(&self.paths);
-        if stamps != built.stamps {
-            built.stamps = stamps;
+        if stamps != check.stamps {
+            check.stamps = stamps;
             match (self.build)() {
                 Ok(value) => {
                     tracing::info!(files = ?self.paths, "reloaded the changed TLS files");
-                    built.value = Arc::new(value);
+                    *self.value.lock() = Arc::new(value);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot use the changed TLS files; their previous contents stay in use");
                 }
             }
         }
-        Arc::clone(&built.value)
+        *self.running.lock() = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_that_hangs_delays_only_the_first_handshakes_and_is_used_afterwards() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (path, volume) = (file.path().to_owned(), Arc::new(tokio::sync::Mutex::new(())));
+        let mounted = Arc::clone(&volume);
+        let read = move || {
+            let text = fs::read_to_string(&path).unwrap();
+            drop((!text.is_empty()).then(|| mounted.blocking_lock()));
+            Ok(text)
+        };
+        let files = Arc::new(ReloadedFromFiles::new(vec![file.path().to_owned()], read).unwrap());
+
+        let hanging = volume.lock().await;
+        fs::write(&file, "new").unwrap();
+        let began = Instant::now();
+        for _ in 0..20 {
+            assert_eq!(*files.current().await, "");
+        }
+        assert!(began.elapsed() < 10 * CHECK_WAIT_MAX, "{:?}", began.elapsed());
+        drop(hanging);
+        drop(files.last_check.lock().await);
+        assert_eq!(*files.current().await, "new");
+        fs::write(&file, "newer").unwrap();
+        assert_eq!(*files.current().await, "newer");
     }
 }

@@ -125,6 +125,7 @@ impl ServerOptions {
 #[derive(Clone)]
 pub struct Acceptor {
     config: Arc<ReloadedFromFiles<ServerConfig>>,
+    revoked: Option<RevocationLists>,
     check_address: Option<AddressCheck>,
 }
 
@@ -132,8 +133,9 @@ impl Acceptor {
     /// Creates an acceptor. It reads the files once, so that errors are reported at start.
     pub fn new(options: ServerOptions) -> Result<Acceptor, Error> {
         let (check_address, revoked) = (options.check_address.map(AddressCheck::new), options.revocation_lists()?);
-        let config = ReloadedFromFiles::new(options.paths(), move || options.build(revoked.clone()))?;
-        Ok(Acceptor { config: Arc::new(config), check_address })
+        let lists = revoked.clone();
+        let config = ReloadedFromFiles::new(options.paths(), move || options.build(lists.clone()))?;
+        Ok(Acceptor { config: Arc::new(config), revoked, check_address })
     }
 
     /// Performs the handshake. The caller must set a timeout.
@@ -141,7 +143,11 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = TlsAcceptor::from(self.config.get()).accept(stream).await.map_err(super::with_advice)?;
+        // The verifier cannot wait for files, so the revocation lists are brought up to date here.
+        if let Some(lists) = &self.revoked {
+            lists.current().await;
+        }
+        let stream = TlsAcceptor::from(self.config.current().await).accept(stream).await.map_err(super::with_advice)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
         if let Some(certificate) = &certificate
             && let Some(check) = &self.check_address

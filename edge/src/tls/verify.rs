@@ -77,7 +77,7 @@ impl ClientCertVerifier for ClientVerifier {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         verified.or_else(|refused| self.trusted.verify_as_go(refused, leaf, intermediates, Usage::Client, now))?;
-        if let Some(revoked) = self.revoked.as_ref().map(|lists| lists.get()) {
+        if let Some(revoked) = self.revoked.as_ref().map(|lists| lists.last()) {
             intermediates.iter().chain([leaf]).try_for_each(|certificate| revoked.check(certificate))?;
         }
         if self.allowed.allows(leaf) {
