@@ -15,25 +15,36 @@ impl Admission {
     /// Reloads the policy when the file changes, and updates gauges and the log, for as long as the future is polled.
     ///
     /// If the file cannot be used, the last good policy stays in force, and the log and a metric report the error.
-    pub async fn run(&self, mut file: Option<PolicyFile>) {
-        let mut polls = time::interval(POLL_INTERVAL);
-        let mut window_parts = time::interval(WINDOW / PARTS as u32);
-        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                _ = polls.tick() => {
-                    self.0.update_gauges();
-                    if let Some(file) = &mut file {
-                        self.reload_if_changed(file).await;
+    pub async fn run(&self, file: Option<PolicyFile>) {
+        let reloads = async {
+            let Some(mut file) = file else { return };
+            let mut polls = polls();
+            loop {
+                polls.tick().await;
+                self.reload_if_changed(&mut file).await;
+            }
+        };
+        // A file that hangs must not stop these.
+        let reports = async {
+            let (mut polls, mut window_parts) = (polls(), time::interval(WINDOW / PARTS as u32));
+            loop {
+                tokio::select! {
+                    _ = polls.tick() => self.0.update_gauges(),
+                    _ = window_parts.tick() => {
+                        self.0.reporter.end_window_part().await;
+                        self.0.reporter.log_refusal_summaries();
                     }
                 }
-                _ = window_parts.tick() => {
-                    self.0.reporter.end_window_part().await;
-                    self.0.reporter.log_refusal_summaries();
-                }
             }
-        }
+        };
+        tokio::join!(reloads, reports);
     }
+}
+
+fn polls() -> time::Interval {
+    let mut polls = time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    polls
 }
 
 impl AdmissionState {
