@@ -49,7 +49,7 @@ use super::{
     state::{MirrorState, ServingMirror},
     upstream_watch::compacted_revision,
 };
-use crate::own_calls::{credentials::GatewayUser, identity::is_outdated_jwt};
+use crate::own_calls::{credentials::GatewayUser, identity::needs_login};
 
 /// Pause before the mirror is built again. It doubles each time, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -171,7 +171,7 @@ impl MirrorFeed {
                 }
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
-                FeedError::Unauthorised(status) if listed || is_outdated_jwt(status) => {}
+                FeedError::Unauthorised(status) if listed || needs_login(status) => {}
                 FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
                     self.drop_mirror();
                     self.state.set_unavailable();
@@ -274,7 +274,7 @@ impl MirrorFeed {
         let (state, reader) = (&self.state, mirror.reader());
         let continues = cluster_id == state.rollback_detector.position().cluster_id
             && reader.revision() <= present
-            && match resume::has_same_history(&state.caller, self.gateway_user.identity(), &reader)
+            && match resume::has_same_history(&state.caller, &mut self.gateway_user, &reader)
                 .await
                 .map_err(FeedError::from)
             {

@@ -12,9 +12,13 @@ use forebay_proto::{
     methods::AUTHENTICATE,
 };
 use http::HeaderValue;
+use tokio::{task::JoinHandle, time};
 use tonic::{Code, Status};
 
-use super::{caller::UpstreamCaller, identity::CallerIdentity};
+use super::{
+    caller::UpstreamCaller,
+    identity::{CallerIdentity, needs_login},
+};
 
 /// Name and password of an upstream user.
 #[derive(Clone, PartialEq, Eq)]
@@ -33,13 +37,6 @@ impl Credentials {
         let password_file = password_file.is_file().then(|| password_file.to_owned());
         Ok(Credentials { name: name.to_owned(), password, password_file })
     }
-
-    /// Takes over a changed password. If the file cannot be read, the last one stays.
-    fn reload(&mut self) {
-        if let Some(Ok(read)) = self.password_file.as_ref().map(|path| Credentials::read(&self.name, path)) {
-            self.password = read.password;
-        }
-    }
 }
 
 impl std::fmt::Debug for Credentials {
@@ -50,16 +47,22 @@ impl std::fmt::Debug for Credentials {
 
 /// Time limit for a login. Checking a password is slow on purpose.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a login waits for the password file.
+const FILE_WAIT_MAX: Duration = Duration::from_millis(250);
+/// How often the gateway logs in again for one call.
+pub(crate) const LOGINS_MAX: usize = 3;
 
 /// Identity of the gateway's own calls: its configured user, or anonymous.
 pub(crate) struct GatewayUser {
     credentials: Option<Credentials>,
     identity: CallerIdentity,
+    /// A read of the password file that was too slow for its login. On a network volume, it may hang.
+    reading: Option<JoinHandle<io::Result<Credentials>>>,
 }
 
 impl GatewayUser {
     pub(crate) fn new(credentials: Option<Credentials>) -> GatewayUser {
-        GatewayUser { credentials, identity: CallerIdentity::default() }
+        GatewayUser { credentials, identity: CallerIdentity::default(), reading: None }
     }
 
     /// Returns the identity for the gateway's next call.
@@ -67,11 +70,41 @@ impl GatewayUser {
         &self.identity
     }
 
+    /// Takes over a changed password. If the file cannot be read in time, the last one stays.
+    async fn reload_password(&mut self) {
+        let Some(Credentials { name, password_file: Some(path), password }) = &mut self.credentials else { return };
+        let (name, file, is_late) = (name.clone(), path.clone(), self.reading.is_some());
+        let read = || tokio::task::spawn_blocking(move || Credentials::read(&name, &file));
+        let wait = if is_late { Duration::ZERO } else { FILE_WAIT_MAX };
+        match time::timeout(wait, self.reading.get_or_insert_with(read)).await {
+            Ok(result) => {
+                self.reading = None;
+                if let Ok(Ok(read)) = result {
+                    *password = read.password;
+                }
+            }
+            Err(_) if is_late => {}
+            Err(_) => tracing::warn!(file = %path.display(), "reading the password is slow; using the last one"),
+        }
+    }
+
+    /// Logs in again after the upstream has refused the token of a call. Returns any other error, and also that one once
+    /// `logins`, which counts for the call, has reached its limit.
+    pub(crate) async fn log_in_after(
+        &mut self,
+        caller: &UpstreamCaller,
+        error: Status,
+        logins: &mut usize,
+    ) -> Result<(), Status> {
+        *logins += 1;
+        if needs_login(&error) && *logins <= LOGINS_MAX { self.authenticate(caller).await } else { Err(error) }
+    }
+
     /// Gets a new token if a user is configured. An upstream with auth disabled needs no token.
     pub(crate) async fn authenticate(&mut self, caller: &UpstreamCaller) -> Result<(), Status> {
         self.identity = CallerIdentity::default();
-        let Some(credentials) = &mut self.credentials else { return Ok(()) };
-        credentials.reload();
+        self.reload_password().await;
+        let Some(credentials) = &self.credentials else { return Ok(()) };
         let request = AuthenticateRequest { name: credentials.name.clone(), password: credentials.password.clone() };
         let anonymous = CallerIdentity::default();
         let result = caller.unary::<AuthenticateResponse>(AUTHENTICATE, &request, &anonymous, TIMEOUT).await;
@@ -94,16 +127,24 @@ impl GatewayUser {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_changed_password_is_used_and_a_missing_file_changes_nothing() {
+    async fn password(user: &mut GatewayUser) -> String {
+        user.reload_password().await;
+        // A busy machine may need longer than a login waits.
+        while user.reading.is_some() {
+            time::sleep(FILE_WAIT_MAX).await;
+            user.reload_password().await;
+        }
+        user.credentials.as_ref().unwrap().password.clone()
+    }
+
+    #[tokio::test]
+    async fn a_changed_password_is_used_and_a_missing_file_changes_nothing() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "old\n").unwrap();
-        let mut credentials = Credentials::read("gateway", file.path()).unwrap();
+        let mut user = GatewayUser::new(Some(Credentials::read("gateway", file.path()).unwrap()));
         fs::write(&file, "new\r\n").unwrap();
-        credentials.reload();
-        assert_eq!(credentials.password, "new");
+        assert_eq!(password(&mut user).await, "new");
         drop(file);
-        credentials.reload();
-        assert_eq!(credentials.password, "new");
+        assert_eq!(password(&mut user).await, "new");
     }
 }

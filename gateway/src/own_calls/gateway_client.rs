@@ -17,13 +17,11 @@ use tonic::Status;
 use crate::{
     own_calls::{
         caller::{UpstreamCaller, decode},
-        credentials::{Credentials, GatewayUser},
+        credentials::{Credentials, GatewayUser, LOGINS_MAX},
+        identity::needs_login,
     },
     upstream::Upstream,
 };
-
-/// Errors with which the upstream asks for a token or rejects an outdated one.
-const WANTS_TOKEN: [Error; 3] = [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision];
 
 /// Calls the upstream as the gateway's own user.
 pub(crate) struct GatewayClient {
@@ -45,7 +43,7 @@ impl GatewayClient {
     }
 
     /// Sends one request and waits for one response, each attempt at most for `timeout`. If the upstream rejects the
-    /// token, the client logs in again and repeats the call once.
+    /// token, the client logs in again and repeats the call, a few times at most.
     ///
     /// Calls about the cluster require a leader. etcd confirms one linearizable read at a time, so without a quorum a
     /// read of ours would delay the error of a client's read by up to seven seconds.
@@ -61,19 +59,20 @@ impl GatewayClient {
     /// The part of [`GatewayClient::unary`] that is compiled only once.
     async fn unary_bytes(&self, path: &'static str, request: Bytes, timeout: Duration) -> Result<Bytes, Status> {
         let caller = self.caller.with_leader_required(Method::find(path).scope == Scope::Cluster);
-        let identity = self.own.lock().await.identity().clone();
-        let answered = caller.unary_bytes(path, request.clone(), &identity, timeout).await;
-        let wants_token = |status: &Status| WANTS_TOKEN.iter().any(|error| status.message() == error.message());
-        if !self.has_user || !answered.as_ref().err().is_some_and(wants_token) {
-            return answered;
+        let wants_token = |status: &Status| needs_login(status) || status.message() == Error::UserEmpty.message();
+        let mut logins = 0;
+        loop {
+            let identity = self.own.lock().await.identity().clone();
+            let answered = caller.unary_bytes(path, request.clone(), &identity, timeout).await;
+            if !self.has_user || logins == LOGINS_MAX || !answered.as_ref().err().is_some_and(wants_token) {
+                return answered;
+            }
+            logins += 1;
+            let mut own = self.own.lock().await;
+            // Another call may have logged in meanwhile.
+            if *own.identity() == identity {
+                own.authenticate(&caller).await?;
+            }
         }
-        let mut own = self.own.lock().await;
-        // Another call may have logged in meanwhile.
-        if *own.identity() == identity {
-            own.authenticate(&caller).await?;
-        }
-        let identity = own.identity().clone();
-        drop(own);
-        caller.unary_bytes(path, request, &identity, timeout).await
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_edge::{Body, grpc};
 use forebay_keyspace::mirror::{MirrorLoader, Ranges};
 use forebay_proto::{
-    Error, KeyRange,
+    KeyRange,
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse},
     key_after,
     methods::RANGE,
@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use super::{error::FeedError, file::MirrorFile};
 use crate::{
-    own_calls::{caller::UpstreamCaller, credentials::GatewayUser, identity::is_outdated_jwt},
+    own_calls::{caller::UpstreamCaller, credentials::GatewayUser, identity::needs_login},
     request::call::CallFailure,
     response::{self, ResponsePart, ResponseReader},
 };
@@ -35,8 +35,6 @@ const PAGE_KEYS_MAX: i64 = 10_000;
 const PAGE_STALL_MAX: Duration = Duration::from_secs(30);
 /// How long the upstream may send nothing of a stream. The first messages are small.
 const STREAM_STALL_MAX: Duration = Duration::from_secs(5);
-/// How often the gateway logs in again for one page.
-const LOGINS_MAX: usize = 3;
 
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
@@ -139,13 +137,13 @@ impl Lister<'_> {
 
     /// Like [`Lister::page`], but replaces a token that is no longer valid. A list may take longer than a token lasts.
     async fn page_with_logins(&mut self, request: &RangeRequest) -> Result<Option<RangeResponse>, Status> {
-        for _ in 0..LOGINS_MAX {
+        let mut logins = 0;
+        loop {
             match self.page(request).await {
-                Err(status) if needs_login(&status) => self.user.authenticate(self.caller).await?,
+                Err(status) => self.user.log_in_after(self.caller, status, &mut logins).await?,
                 page => return page,
             }
         }
-        self.page(request).await
     }
 
     /// Reads a page. Returns `None` if it has several keys and is too long.
@@ -196,10 +194,6 @@ impl Lister<'_> {
         }
         if self.load.bytes() > self.max_bytes { Err(FeedError::TooLarge) } else { Ok(()) }
     }
-}
-
-fn needs_login(status: &Status) -> bool {
-    is_outdated_jwt(status) || status.message() == Error::InvalidAuthToken.message()
 }
 
 fn interrupted(failure: CallFailure) -> Status {

@@ -16,7 +16,7 @@ use forebay_proto::{Error, KeyRange, etcdserverpb::RangeRequest};
 use tonic::Status;
 
 use super::audit;
-use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
+use crate::own_calls::{caller::UpstreamCaller, credentials::GatewayUser};
 
 /// The number of keys that are compared: this many that were written last, and as many from all over the keyspace.
 const SAMPLE_KEYS: usize = 32;
@@ -24,28 +24,33 @@ const SAMPLE_KEYS: usize = 32;
 /// Returns true if the upstream had the mirror's content at the mirror's revision, as far as counts and a sample show.
 pub(super) async fn has_same_history(
     caller: &UpstreamCaller,
-    identity: &CallerIdentity,
+    user: &mut GatewayUser,
     reader: &MirrorReader,
 ) -> Result<bool, Status> {
     // Sampling visits every key, so it waits until the upstream has answered.
-    Ok(are_same(caller, identity, reader, reader.ranges().iter().collect()).await?
-        && are_same(caller, identity, reader, sample(reader).into_iter().map(KeyRange::Key).collect()).await?)
+    Ok(are_same(caller, user, reader, reader.ranges().iter().collect()).await?
+        && are_same(caller, user, reader, sample(reader).into_iter().map(KeyRange::Key).collect()).await?)
 }
 
 /// Compares the count and the first key of each range.
 async fn are_same(
     caller: &UpstreamCaller,
-    identity: &CallerIdentity,
+    user: &mut GatewayUser,
     reader: &MirrorReader,
     ranges: Vec<KeyRange>,
 ) -> Result<bool, Status> {
     for range in ranges {
         let (key, range_end) = range.key_and_range_end();
         let request = RangeRequest { key, range_end, limit: 1, revision: reader.revision(), ..Default::default() };
-        match audit::compare(caller, identity, reader, &request).await {
-            Ok((audit::AuditResult::Same, _)) => {}
-            Err(status) if status.message() != Error::FutureRev.message() => return Err(status),
-            _ => return Ok(false),
+        let mut logins = 0;
+        loop {
+            match audit::compare(caller, user.identity(), reader, &request).await {
+                Ok((audit::AuditResult::Same, _)) => break,
+                Err(status) if status.message() != Error::FutureRev.message() => {
+                    user.log_in_after(caller, status, &mut logins).await?;
+                }
+                _ => return Ok(false),
+            }
         }
     }
     Ok(true)

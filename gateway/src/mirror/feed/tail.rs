@@ -39,7 +39,7 @@ use crate::{
     monotonic_reads::rollback_detector::Rollback,
     own_calls::{
         credentials::GatewayUser,
-        identity::{CallerIdentity, denial, is_outdated_jwt},
+        identity::{CallerIdentity, denial, is_outdated_jwt, needs_login},
     },
     response::{self, ResponsePart},
 };
@@ -284,7 +284,7 @@ impl WatchTail<'_> {
             let compared = async {
                 // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
                 self.gateway_user.authenticate(&self.state.caller).await?;
-                has_same_history(&self.state.caller, self.gateway_user.identity(), &self.mirror.reader()).await
+                has_same_history(&self.state.caller, self.gateway_user, &self.mirror.reader()).await
             };
             let compared = compared.await;
             if let Some(rollback) = self.state.pending_rollback() {
@@ -294,8 +294,8 @@ impl WatchTail<'_> {
                 // The next stream reports a compaction.
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
-                Err(FeedError::Unauthorised(status)) if is_outdated_jwt(&status) => time::sleep(HEARTBEAT).await,
-                // A member may have restarted, and forgotten the token.
+                Err(FeedError::Unauthorised(status)) if needs_login(&status) => time::sleep(HEARTBEAT).await,
+                // Auth may have been enabled after the login.
                 Err(end @ FeedError::Unauthorised(_)) if std::mem::replace(&mut is_refused, true) => return Err(end),
                 Err(_) => time::sleep(OUTAGE_PAUSE).await,
             }
@@ -435,14 +435,14 @@ impl WatchTail<'_> {
         }
     }
 
-    /// Logs in again, because the token may have expired. Returns false if that failed, or if the gateway was refused
-    /// again right after a login.
+    /// Logs in again, because the token may have expired. Returns false if that failed, or if a permission was
+    /// denied again right after a login.
     async fn log_in_again(&mut self, refusal: &Status) -> bool {
         if is_outdated_jwt(refusal) {
             // The revision is at least one higher. Streams whose tokens are as old must not wait for the login.
             self.state.set_auth_revision(self.gateway_user.identity().auth_revision().map(|old| old.saturating_add(1)));
         }
-        let is_final = !is_outdated_jwt(refusal) && std::mem::replace(&mut self.denied, true);
+        let is_final = !needs_login(refusal) && std::mem::replace(&mut self.denied, true);
         let again = !is_final && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
         again && !self.gateway_user.identity().is_anonymous()

@@ -149,6 +149,18 @@ async fn a_series_of_changes_of_users_causes_no_new_list() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tokens_that_members_refuse_during_a_change_of_keys_cause_no_new_list() {
+    let setup = with_jwts().await;
+    // Logins succeed, and their tokens are invalid.
+    setup.etcd.enable_auth(&[]);
+    sleep(Duration::from_secs(3)).await;
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()])]);
+    sleep(Duration::from_secs(1)).await;
+    setup.serving().await;
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_list_goes_on_with_a_new_token_when_users_change() {
     let etcd = FakeEtcd::new();
     etcd.put_all((0..100).map(|number| format!("k{number}")), "v");
