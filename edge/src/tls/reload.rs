@@ -28,8 +28,15 @@ pub(super) struct ReloadedFromFiles<T> {
     value: Mutex<Arc<T>>,
     /// Locked while the files are checked.
     last_check: Arc<tokio::sync::Mutex<FileCheck>>,
-    /// When the running check began, and whether the log has said that it hangs.
-    running: Mutex<Option<(Instant, bool)>>,
+    state: Mutex<CheckState>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CheckState {
+    Idle,
+    Running,
+    /// A handshake has given up waiting for the running check, so no other waits for it.
+    Overdue,
 }
 
 impl<T> fmt::Debug for ReloadedFromFiles<T> {
@@ -77,7 +84,7 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
         // The metadata is read before the files. So a change in between is noticed by the next check.
         let last_check = Arc::new(FileCheck { began: Instant::now(), stamps: stamps(&paths) }.into());
         let value = Mutex::new(Arc::new(build()?));
-        Ok(ReloadedFromFiles { paths, build: Box::new(build), value, last_check, running: Mutex::new(None) })
+        Ok(ReloadedFromFiles { paths, build: Box::new(build), value, last_check, state: Mutex::new(CheckState::Idle) })
     }
 
     /// The last good value, without a look at the files.
@@ -93,25 +100,19 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
             // Handshakes that have waited together share one check.
             if check.began <= arrived {
                 let files = Arc::clone(self);
-                *self.running.lock() = Some((Instant::now(), false));
+                *self.state.lock() = CheckState::Running;
                 let _ = task::spawn_blocking(move || files.reload_if_changed(&mut check)).await;
             }
         };
-        if !self.paths.is_empty() && !self.hangs() {
-            let _ = time::timeout(CHECK_WAIT_MAX, checked).await;
+        let is_overdue = *self.state.lock() == CheckState::Overdue;
+        if !self.paths.is_empty() && !is_overdue && time::timeout(CHECK_WAIT_MAX, checked).await.is_err() {
+            let mut state = self.state.lock();
+            if *state == CheckState::Running {
+                *state = CheckState::Overdue;
+                tracing::warn!(files = ?self.paths, "reading the TLS files hangs; their previous contents stay in use");
+            }
         }
         self.last()
-    }
-
-    /// Returns true if the running check is overdue, and logs that once.
-    fn hangs(&self) -> bool {
-        let mut running = self.running.lock();
-        let overdue = running.as_mut().filter(|(began, _)| began.elapsed() >= CHECK_WAIT_MAX);
-        let Some((_, is_logged)) = overdue else { return false };
-        if !std::mem::replace(is_logged, true) {
-            tracing::warn!(files = ?self.paths, "reading the TLS files hangs; their previous contents stay in use");
-        }
-        true
     }
 
     fn reload_if_changed(&self, check: &mut FileCheck) {
@@ -129,7 +130,7 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
                 }
             }
         }
-        *self.running.lock() = None;
+        *self.state.lock() = CheckState::Idle;
     }
 }
 

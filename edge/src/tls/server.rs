@@ -148,6 +148,12 @@ impl Acceptor {
             lists.current().await;
         }
         let stream = TlsAcceptor::from(self.config.current().await).accept(stream).await.map_err(super::with_advice)?;
+        // A slow client may have been revoked during its handshake.
+        if let Some(lists) = &self.revoked {
+            let (revoked, chain) = (lists.current().await, stream.get_ref().1.peer_certificates().unwrap_or_default());
+            let checked = chain.iter().try_for_each(|certificate| revoked.check(certificate));
+            checked.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, rustls::Error::from(error)))?;
+        }
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
         if let Some(certificate) = &certificate
             && let Some(check) = &self.check_address
