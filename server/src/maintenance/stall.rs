@@ -13,6 +13,8 @@ use crate::{member::Member, raft::RaftActivity};
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest pause that counts as a stall. It is also at least two election timeouts.
 const STALL_MIN: Duration = Duration::from_secs(2);
+/// A member that waits for a defragmentation keeps its leader this long, so that clients do not give up their watches.
+const DEFRAGMENT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// After this time, health checks that need raft fail.
 pub(crate) const STALL_UNHEALTHY: Duration = Duration::from_secs(5);
 
@@ -58,9 +60,9 @@ pub(crate) async fn watch_raft_thread(member: Member) {
             let before = detector.stall();
             detector.observe(member.0.raft.activity());
             member.metrics().stalled_seconds.set(detector.stall().unwrap_or_default().as_secs().cast_signed());
-            // A defragmentation ends soon. Clients that require a leader would give up their watches for it.
             let is_defragmenting = member.metrics().backend.defragmenting.get() > 0;
-            member.0.is_left_behind.store(detector.is_left_behind() && !is_defragmenting, Ordering::Relaxed);
+            let is_excused = is_defragmenting && detector.since_progress < DEFRAGMENT_WAIT_MAX;
+            member.0.is_left_behind.store(detector.is_left_behind() && !is_excused, Ordering::Relaxed);
             match (before, detector.stall()) {
                 (None, Some(pause)) => {
                     tracing::warn!(?pause, is_defragmenting, "this member is stalled, probably because of its disk");
