@@ -49,7 +49,7 @@ use super::{
     state::{MirrorState, ServingMirror},
     upstream_watch::compacted_revision,
 };
-use crate::own_calls::{credentials::GatewayUser, identity::needs_login};
+use crate::own_calls::credentials::GatewayUser;
 
 /// Pause before the mirror is built again. It doubles each time, up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -171,7 +171,7 @@ impl MirrorFeed {
                 }
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
-                FeedError::Unauthorised(status) if listed || needs_login(status) => {}
+                FeedError::Unauthorised(status) if listed || self.gateway_user.is_passing(status) => {}
                 FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
                     self.drop_mirror();
                     self.state.set_unavailable();

@@ -11,13 +11,17 @@ use forebay_proto::{
     etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
     methods::AUTHENTICATE,
 };
+use futures::future::OptionFuture;
 use http::HeaderValue;
-use tokio::{task::JoinHandle, time};
+use tokio::{
+    task::JoinHandle,
+    time::{self, Instant},
+};
 use tonic::{Code, Status};
 
 use super::{
     caller::UpstreamCaller,
-    identity::{CallerIdentity, needs_login},
+    identity::{CallerIdentity, is_outdated_jwt, needs_login},
 };
 
 /// Name and password of an upstream user.
@@ -49,6 +53,8 @@ impl std::fmt::Debug for Credentials {
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a login waits for the password file.
 const FILE_WAIT_MAX: Duration = Duration::from_millis(250);
+/// How long the upstream may call all new tokens invalid before that counts as a wrong configuration.
+const INVALID_MAX: Duration = Duration::from_secs(10);
 /// How often the gateway logs in again for one call.
 pub(crate) const LOGINS_MAX: usize = 3;
 
@@ -58,11 +64,13 @@ pub(crate) struct GatewayUser {
     identity: CallerIdentity,
     /// A read of the password file that was too slow for its login. On a network volume, it may hang.
     reading: Option<JoinHandle<io::Result<Credentials>>>,
+    /// When the upstream began to call the tokens invalid.
+    refused_since: Option<Instant>,
 }
 
 impl GatewayUser {
     pub(crate) fn new(credentials: Option<Credentials>) -> GatewayUser {
-        GatewayUser { credentials, identity: CallerIdentity::default(), reading: None }
+        GatewayUser { credentials, identity: CallerIdentity::default(), reading: None, refused_since: None }
     }
 
     /// Returns the identity for the gateway's next call.
@@ -73,23 +81,39 @@ impl GatewayUser {
     /// Takes over a changed password. If the file cannot be read in time, the last one stays.
     async fn reload_password(&mut self) {
         let Some(Credentials { name, password_file: Some(path), password }) = &mut self.credentials else { return };
-        let (name, file, is_late) = (name.clone(), path.clone(), self.reading.is_some());
-        let read = || tokio::task::spawn_blocking(move || Credentials::read(&name, &file));
-        let wait = if is_late { Duration::ZERO } else { FILE_WAIT_MAX };
-        match time::timeout(wait, self.reading.get_or_insert_with(read)).await {
-            Ok(result) => {
-                self.reading = None;
-                if let Ok(Ok(read)) = result {
-                    *password = read.password;
-                }
+        let late = self.reading.take_if(|reading| reading.is_finished());
+        if let Some(Ok(Ok(read))) = OptionFuture::from(late).await {
+            *password = read.password;
+        }
+        if self.reading.is_some() {
+            return;
+        }
+        let (name, file) = (name.clone(), path.clone());
+        let mut reading = tokio::task::spawn_blocking(move || Credentials::read(&name, &file));
+        match time::timeout(FILE_WAIT_MAX, &mut reading).await {
+            Ok(Ok(Ok(read))) => *password = read.password,
+            Ok(_) => {}
+            Err(_) => {
+                tracing::warn!(file = %path.display(), "reading the password is slow; using the last one");
+                self.reading = Some(reading);
             }
-            Err(_) if is_late => {}
-            Err(_) => tracing::warn!(file = %path.display(), "reading the password is slow; using the last one"),
         }
     }
 
-    /// Logs in again after the upstream has refused the token of a call. Returns any other error, and also that one once
-    /// `logins`, which counts for the call, has reached its limit.
+    /// Returns true if a refusal is likely to pass by itself. Members refuse each other's tokens while their JWT key is
+    /// changed. If that goes on, an operator has to look.
+    pub(crate) fn is_passing(&mut self, refusal: &Status) -> bool {
+        is_outdated_jwt(refusal)
+            || (needs_login(refusal) && self.refused_since.get_or_insert_with(Instant::now).elapsed() < INVALID_MAX)
+    }
+
+    /// Records that the upstream has accepted the token.
+    pub(crate) fn record_accepted(&mut self) {
+        self.refused_since = None;
+    }
+
+    /// Logs in again if `error` refuses the token of a call, and returns the error otherwise. `logins` counts the
+    /// attempts of that call, which are limited.
     pub(crate) async fn log_in_after(
         &mut self,
         caller: &UpstreamCaller,

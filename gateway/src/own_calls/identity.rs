@@ -27,8 +27,8 @@ pub(crate) fn is_outdated_jwt(status: &Status) -> bool {
     denial(status.message()).is_some_and(|denial| denial.message() == Error::AuthOldRevision.message())
 }
 
-/// Returns true if the upstream refused a token that another login may replace: it is outdated or expired, or comes from
-/// a member with another key.
+/// Returns true if the upstream refused a token that another login may replace: it is outdated or expired, or comes
+/// from a member with another key.
 pub(crate) fn needs_login(status: &Status) -> bool {
     is_outdated_jwt(status) || status.message() == Error::InvalidAuthToken.message()
 }

@@ -39,7 +39,7 @@ use crate::{
     monotonic_reads::rollback_detector::Rollback,
     own_calls::{
         credentials::GatewayUser,
-        identity::{CallerIdentity, denial, is_outdated_jwt, needs_login},
+        identity::{CallerIdentity, denial, is_outdated_jwt},
     },
     response::{self, ResponsePart},
 };
@@ -294,7 +294,9 @@ impl WatchTail<'_> {
                 // The next stream reports a compaction.
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
-                Err(FeedError::Unauthorised(status)) if needs_login(&status) => time::sleep(HEARTBEAT).await,
+                Err(FeedError::Unauthorised(status)) if self.gateway_user.is_passing(&status) => {
+                    time::sleep(HEARTBEAT).await
+                }
                 // Auth may have been enabled after the login.
                 Err(end @ FeedError::Unauthorised(_)) if std::mem::replace(&mut is_refused, true) => return Err(end),
                 Err(_) => time::sleep(OUTAGE_PAUSE).await,
@@ -398,6 +400,7 @@ impl WatchTail<'_> {
         let status = match result {
             Ok(revision) => {
                 self.denied = false;
+                self.gateway_user.record_accepted();
                 *self.state.token_accepted_at.lock() = Some(Instant::now());
                 self.state.set_following(true);
                 self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
@@ -442,7 +445,7 @@ impl WatchTail<'_> {
             // The revision is at least one higher. Streams whose tokens are as old must not wait for the login.
             self.state.set_auth_revision(self.gateway_user.identity().auth_revision().map(|old| old.saturating_add(1)));
         }
-        let is_final = !needs_login(refusal) && std::mem::replace(&mut self.denied, true);
+        let is_final = !self.gateway_user.is_passing(refusal) && std::mem::replace(&mut self.denied, true);
         let again = !is_final && self.gateway_user.authenticate(&self.state.caller).await.is_ok();
         self.state.set_auth_revision(self.gateway_user.identity().auth_revision());
         again && !self.gateway_user.identity().is_anonymous()

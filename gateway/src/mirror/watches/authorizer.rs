@@ -103,6 +103,7 @@ impl WatchAuthorizer {
                     if confirmed_revision(&state).is_some() {
                         continue;
                     }
+                    interval.reset();
                 }
                 _ = auth_revision.changed() => {}
                 Some(identity) = checks.next() => {

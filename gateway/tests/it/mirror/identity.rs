@@ -158,6 +158,10 @@ async fn tokens_that_members_refuse_during_a_change_of_keys_cause_no_new_list() 
     sleep(Duration::from_secs(1)).await;
     setup.serving().await;
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", ""), 0.0);
+
+    setup.etcd.enable_auth(&[]);
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(setup.metric("forebay_mirror_serving", ""), 0.0, "if it lasts, the operator has to know");
 }
 
 #[tokio::test(start_paused = true)]
