@@ -295,7 +295,7 @@ impl WatchTail<'_> {
                 Ok(true) | Err(FeedError::Compacted) => break,
                 Ok(false) => return Err(FeedError::Rollback(Rollback::Revision)),
                 Err(FeedError::Unauthorised(status)) if self.gateway_user.is_passing(&status) => {
-                    time::sleep(HEARTBEAT).await
+                    time::sleep(HEARTBEAT).await;
                 }
                 // Auth may have been enabled after the login.
                 Err(end @ FeedError::Unauthorised(_)) if std::mem::replace(&mut is_refused, true) => return Err(end),
