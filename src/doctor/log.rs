@@ -12,7 +12,7 @@ const BYTES_MAX: u64 = 64 << 20;
 /// The first bytes of files from gzip, xz and zstd.
 const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
-/// Messages of etcd that show a performance problem, and the name of the problem.
+/// Messages of etcd and Forebay that show a performance problem, and the name of the problem.
 const KNOWN_PROBLEMS: [(&str, &str); 8] = [
     ("took too long", "slow requests"),
     ("slow fdatasync", "slow disk"),

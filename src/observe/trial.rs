@@ -15,7 +15,7 @@ use super::{
 };
 use crate::flags::{Problem, file::os_text};
 
-/// What the output of a trial lists.
+/// The table that shows the result of a trial.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TrialView {
     /// The refusals by both policies: `policy try`.

@@ -55,7 +55,7 @@ pub struct RaftStatus {
     pub applied: u64,
 }
 
-/// Counters that show who is at work.
+/// Counters that show whether the raft thread works, and whether a leader does.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RaftActivity {
     /// The steps of the raft thread. It takes at least one for each tick.

@@ -35,13 +35,13 @@ impl Renewed {
     }
 }
 
-/// What the oldest request needs next.
+/// The state of the oldest request in the queue.
 pub(super) enum OldestRequest {
     /// Its renewal has not ended, or there is no request.
     Waits,
-    /// This response. The request has left the queue.
+    /// It has this response, and has left the queue.
     Answered(LeaseKeepAliveResponse),
-    /// Another renewal of this lease, because the response waited for longer than the TTL.
+    /// It needs another renewal of this lease, because the response waited for longer than the TTL.
     Outdated(i64, ResponseSlot),
 }
 
