@@ -87,18 +87,18 @@ impl Client {
             IdentitySource::AuthUser => self.user.as_deref().map(ClientName::User),
             IdentitySource::Metadata(key) => self.metadata.as_deref().map(|value| {
                 let address = (key == "x-forwarded-for").then(|| value.parse().ok()).flatten();
-                address.map_or(ClientName::Metadata(value), |address| ClientName::ForwardedIp(host(address)))
+                address.map_or(ClientName::Metadata(value), |address| ClientName::ForwardedIp(host_address(address)))
             }),
             IdentitySource::UserAgent => self.agent.as_deref().map(ClientName::Agent),
             IdentitySource::Listener => self.listener.as_deref().map(ClientName::Listener),
-            IdentitySource::PeerIp => self.peer.map(|peer| ClientName::Ip(host(peer))),
+            IdentitySource::PeerIp => self.peer.map(|peer| ClientName::Ip(host_address(peer))),
         }
     }
 }
 
 /// The address that identifies a host. An IPv6 host usually has a whole /64 network. Without this, it could use a new
 /// name for each of its addresses.
-fn host(peer: IpAddr) -> IpAddr {
+pub fn host_address(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
         IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64))),
         v4 => v4,

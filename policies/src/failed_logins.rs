@@ -22,6 +22,8 @@ use governor::{
 };
 use moka::{policy::EvictionPolicy, sync::Cache};
 
+use crate::host_address;
+
 /// Number of addresses, and of users at addresses, that are remembered.
 const CLIENTS_MAX: u64 = 16_384;
 
@@ -79,15 +81,7 @@ impl FailedLoginLimiter {
     /// The keys of the user at this address and of the address, each with its failures per second.
     fn keys(&self, address: IpAddr, user: &[u8]) -> [(u64, u32); 2] {
         [(Some(user), OF_USER), (None, OF_ADDRESS)]
-            .map(|(user, rate)| (self.hasher.hash_one((network(address), user)), rate * self.clients))
-    }
-}
-
-/// The network of one client. An IPv6 client can choose the second half of its address, so only the first half counts.
-pub fn network(address: IpAddr) -> u128 {
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
-        IpAddr::V6(address) => address.to_bits() >> 64 << 64,
+            .map(|(user, rate)| (self.hasher.hash_one((host_address(address), user)), rate * self.clients))
     }
 }
 

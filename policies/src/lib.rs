@@ -46,7 +46,7 @@ pub use forebay_proto::methods::{Rpc, Work};
 
 pub use crate::{
     classify::RequestClass,
-    client::{Client, ClientName, IdentitySource},
+    client::{Client, ClientName, IdentitySource, host_address},
     cost::{ActualCost, Cost, ExpectedObjects, SEATS_MAX},
     fair::{EnqueueOutcome, Occupancy, RejectReason, Scheduler, SeatRequest, Ticket, WakeOutcome},
     file::{Distinguisher, Mode, OnLimit, Scope},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use forebay_edge::{Body, Response, grpc};
-use forebay_policies::failed_logins::{FailedLoginLimiter, network};
+use forebay_policies::{failed_logins::FailedLoginLimiter, host_address};
 use forebay_proto::{Error, etcdserverpb::AuthenticateResponse};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -49,7 +49,7 @@ impl LoginLimiter {
     /// Waits until a login may start. It ends when the permit is dropped. The error tells the client how long it must
     /// wait because of earlier wrong passwords.
     pub(super) async fn acquire(&self, address: IpAddr, user: &[u8]) -> Result<OwnedSemaphorePermit, Refusal> {
-        let shard = self.hasher.hash_one(network(address)) as usize % SHARDS;
+        let shard = self.hasher.hash_one(host_address(address)) as usize % SHARDS;
         let permit = Arc::clone(&self.shards[shard]).acquire_owned().await.expect("the semaphore is never closed");
         let wait = self.failed.lock().wait(now(), address, user);
         if wait.is_zero() { Ok(permit) } else { Err(Refusal::guesses(wait)) }
