@@ -3,10 +3,7 @@
 //! Other modules add methods to [`Member`]. Those for writes are in [`crate::propose`].
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -30,7 +27,7 @@ use crate::{
     backend::Backend,
     config::Config,
     lease::Lessor,
-    maintenance::{disk_space::DiskReserve, memory::MemoryLimit},
+    maintenance::{disk_space::DiskReserve, memory::MemoryLimit, stall::StallState},
     membership::cluster::{self, ClusterView},
     metrics::Metrics,
     peer::Peers,
@@ -79,8 +76,7 @@ pub(crate) struct MemberInner {
     pub(crate) forwarded_renewals: Arc<Semaphore>,
     /// Limits the streams that have thousands of unanswered lease renewals.
     pub(crate) long_renewal_queues: Arc<Semaphore>,
-    /// True while the raft thread is stalled and a leader works on without it.
-    pub(crate) is_left_behind: AtomicBool,
+    pub(crate) stall: StallState,
     pub(crate) stopping: Drain,
     /// Notified repeatedly while there is no leader, once that has lasted for a long time.
     pub(crate) leader_lost: watch::Sender<()>,
@@ -166,7 +162,7 @@ impl Member {
 
     /// Returns true if this member knows a leader, and is able to follow it.
     pub fn has_leader(&self) -> bool {
-        self.raft_status().leader != 0 && !self.0.is_left_behind.load(Ordering::Relaxed)
+        self.raft_status().leader != 0 && !self.0.stall.is_left_behind()
     }
 
     /// Resolves when there has been no leader for a long time. etcd then ends the streams that require a leader.

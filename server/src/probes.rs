@@ -9,7 +9,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::{
-    maintenance::stall::STALL_UNHEALTHY,
+    maintenance::stall::STALLED,
     member::Member,
     raft::{self, Role},
     version,
@@ -49,9 +49,8 @@ impl Probes for MemberProbes {
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Status>> {
         async move {
             if !serializable {
-                let stalled = self.member.metrics().stalled_seconds.get();
-                if stalled.unsigned_abs() >= STALL_UNHEALTHY.as_secs() {
-                    return Err(Status::unavailable("this member is stalled, probably because of its disk"));
+                if self.member.0.stall.is_unhealthy() {
+                    return Err(Status::unavailable(STALLED));
                 }
                 self.member.linearize(self.member.internal_deadline()).await?;
             }

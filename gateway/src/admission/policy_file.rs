@@ -3,14 +3,19 @@
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use forebay_policies::{
     Policy,
     file::{self, Problem},
 };
+use tokio::{task, time};
 
 use super::Admission;
+
+/// A read that takes longer than this is logged. On a network volume, it may hang.
+const READ_SLOW: Duration = Duration::from_secs(5);
 
 /// A policy file.
 #[derive(Debug)]
@@ -64,7 +69,14 @@ impl PolicyFile {
     /// and metadata does not show both in the same way.
     pub async fn reload(&mut self) -> Option<Result<Policy, PolicyError>> {
         let path = self.path.clone();
-        let text = tokio::task::spawn_blocking(move || read(&path)).await.ok()?;
+        let mut reading = task::spawn_blocking(move || read(&path));
+        let text = if let Ok(text) = time::timeout(READ_SLOW, &mut reading).await {
+            text
+        } else {
+            tracing::warn!(policy = %self.path.display(), "reading the policy file hangs; the last policy stays in force");
+            reading.await
+        };
+        let text = text.ok()?;
         (self.text.as_ref() != Some(&comparable(&text))).then(|| self.parse(text))
     }
 

@@ -171,4 +171,25 @@ mod tests {
         drop(file);
         assert_eq!(password(&mut user).await, "new");
     }
+
+    #[tokio::test]
+    async fn a_file_that_hangs_delays_one_login_and_is_used_afterwards() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("password");
+        fs::write(&path, "old").unwrap();
+        let mut user = GatewayUser::new(Some(Credentials::read("gateway", &path).unwrap()));
+        // A read of a pipe waits for a writer.
+        fs::remove_file(&path).unwrap();
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+        let began = Instant::now();
+        for _ in 0..40 {
+            user.reload_password().await;
+        }
+        let (waited, meanwhile) = (began.elapsed(), user.credentials.clone().unwrap().password);
+        let pipe = fs::File::create(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        io::Write::write_all(&mut { pipe }, b"new").unwrap();
+        assert!(waited < 20 * FILE_WAIT_MAX, "{waited:?}");
+        assert_eq!([meanwhile, password(&mut user).await], ["old", "new"]);
+    }
 }

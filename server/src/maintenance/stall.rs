@@ -3,7 +3,10 @@
 //! The thread cannot report that itself, and latency metrics count only calls that have returned. Meanwhile the member
 //! would seem healthy, and would name a leader that it no longer hears.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use tokio::time::sleep;
 
@@ -16,7 +19,28 @@ const STALL_MIN: Duration = Duration::from_secs(2);
 /// A member that waits for a defragmentation keeps its leader this long, so that clients do not give up their watches.
 const DEFRAGMENT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// After this time, health checks that need raft fail.
-pub(crate) const STALL_UNHEALTHY: Duration = Duration::from_secs(5);
+const STALL_UNHEALTHY: Duration = Duration::from_secs(5);
+/// The text of the log line and of the failed health check.
+pub(crate) const STALLED: &str = "this member is stalled, probably because of its disk";
+
+/// The consequences of a stall for the rest of the member.
+#[derive(Debug, Default)]
+pub(crate) struct StallState {
+    is_left_behind: AtomicBool,
+    is_unhealthy: AtomicBool,
+}
+
+impl StallState {
+    /// Returns true while the raft thread is stalled and a leader works on without it.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.is_left_behind.load(Ordering::Relaxed)
+    }
+
+    /// Returns true while health checks that need raft must fail.
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        self.is_unhealthy.load(Ordering::Relaxed)
+    }
+}
 
 /// Measures stalls by counting its own intervals. So a pause of the whole process is no stall.
 struct StallDetector {
@@ -45,8 +69,9 @@ impl StallDetector {
     }
 
     /// Returns true if a leader works on without this member. If all disks stall, clients have nowhere better to go.
-    fn is_left_behind(&self) -> bool {
-        self.stall().is_some() && self.since_heartbeat < self.stall_min / 2
+    fn is_left_behind(&self, is_defragmenting: bool) -> bool {
+        let is_excused = is_defragmenting && self.since_progress < DEFRAGMENT_WAIT_MAX;
+        self.stall().is_some() && !is_excused && self.since_heartbeat < self.stall_min / 2
     }
 }
 
@@ -59,14 +84,13 @@ pub(crate) async fn watch_raft_thread(member: Member) {
             sleep(INTERVAL).await;
             let before = detector.stall();
             detector.observe(member.0.raft.activity());
-            member.metrics().stalled_seconds.set(detector.stall().unwrap_or_default().as_secs().cast_signed());
+            let stalled_for = detector.stall().unwrap_or_default();
+            member.0.stall.is_unhealthy.store(stalled_for >= STALL_UNHEALTHY, Ordering::Relaxed);
+            member.metrics().stalled_seconds.set(stalled_for.as_secs().cast_signed());
             let is_defragmenting = member.metrics().backend.defragmenting.get() > 0;
-            let is_excused = is_defragmenting && detector.since_progress < DEFRAGMENT_WAIT_MAX;
-            member.0.is_left_behind.store(detector.is_left_behind() && !is_excused, Ordering::Relaxed);
+            member.0.stall.is_left_behind.store(detector.is_left_behind(is_defragmenting), Ordering::Relaxed);
             match (before, detector.stall()) {
-                (None, Some(pause)) => {
-                    tracing::warn!(?pause, is_defragmenting, "this member is stalled, probably because of its disk");
-                }
+                (None, Some(pause)) => tracing::warn!(?pause, is_defragmenting, "{STALLED}"),
                 (Some(pause), None) => tracing::info!(?pause, "this member works again"),
                 _ => {}
             }
@@ -89,7 +113,7 @@ mod tests {
             let (steps, heartbeats) = (steps + u64::from(works), heartbeats + u64::from(has_heartbeats));
             detector.observe(RaftActivity { steps, heartbeats });
         }
-        (detector.stall().map(|stall| stall.as_secs()), detector.is_left_behind())
+        (detector.stall().map(|stall| stall.as_secs()), detector.is_left_behind(false))
     }
 
     #[test]
@@ -100,6 +124,15 @@ mod tests {
         assert_eq!(pass(&mut detector, 2, false, false), (Some(3), false), "all members are stalled");
         assert_eq!(pass(&mut detector, 1, false, true), (Some(4), true));
         assert_eq!(pass(&mut detector, 1, true, true), (None, false));
+    }
+
+    #[test]
+    fn a_defragmentation_excuses_a_stall_for_a_limited_time() {
+        let mut detector = StallDetector::new(Duration::from_secs(1), RaftActivity { steps: 0, heartbeats: 0 });
+        assert_eq!(pass(&mut detector, 29, false, true), (Some(29), true));
+        assert!(!detector.is_left_behind(true));
+        pass(&mut detector, 1, false, true);
+        assert!(detector.is_left_behind(true));
     }
 
     #[test]
