@@ -87,6 +87,7 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
         max_bytes: flags.max_bytes,
         dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,
+        rechecks_watches: flags.rechecks_watches,
         user: config.user.clone(),
         has_common_name: config.tls.upstream.allow_common_name,
         max_request_bytes: config.max_request_bytes.min(upstream_max),

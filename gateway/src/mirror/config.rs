@@ -24,6 +24,9 @@ pub struct MirrorConfig {
     /// True if the gateway's client certificate has a common name. The upstream may then treat calls without a token as
     /// calls of that user. So permissions are also checked for clients without a token.
     pub has_common_name: bool,
+    /// True if a stream ends when its client loses a permission. Otherwise, as in etcd, permissions are checked only
+    /// when a watcher is created.
+    pub rechecks_watches: bool,
     /// Most revisions of history to keep. With more history, more clients can resume watches and read past revisions
     /// without the upstream.
     pub window_revisions: u64,
@@ -49,6 +52,7 @@ impl Default for MirrorConfig {
             dir: None,
             user: None,
             has_common_name: false,
+            rechecks_watches: true,
             window_revisions: 100_000,
             past_revisions: 5_000,
             max_request_bytes: 1536 << 10,

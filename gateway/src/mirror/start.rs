@@ -39,7 +39,9 @@ impl ActiveMirror {
         let authorizer = Arc::new(WatchAuthorizer::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(MirrorFeed::new(Arc::clone(&state), config.clone()).run());
-        tasks.spawn(Arc::clone(&authorizer).run(Arc::clone(&state)));
+        if config.rechecks_watches {
+            tasks.spawn(Arc::clone(&authorizer).run(Arc::clone(&state)));
+        }
         tasks.spawn(async move { leader.follow().await });
         let MirrorConfig { max_request_bytes: max_request, progress_interval, .. } = *config;
         let reported_to = Arc::clone(&state);

@@ -16,6 +16,7 @@ pub struct MirrorFlags {
     /// The directory for the mirror's file, if it has one.
     pub dir: Option<PathBuf>,
     pub progress_interval: Duration,
+    pub rechecks_watches: bool,
 }
 
 /// The smallest accepted size. A smaller mirror could not hold the history of a few large values.
@@ -30,7 +31,8 @@ pub(super) fn validate(s: &GatewaySettings) -> Result<Option<MirrorFlags>, Probl
     let progress_interval = server::progress_interval(s.watch_progress_notify_interval);
     let prefixes = s.mirror_prefix.iter().filter(|prefix| !prefix.is_empty()).cloned().collect();
     let dir = (s.mirror == "on" && !s.tls.data_dir.is_empty()).then(|| PathBuf::from(&s.tls.data_dir).join("mirror"));
-    Ok((s.mirror != "off").then_some(MirrorFlags { prefixes, max_bytes, dir, progress_interval }))
+    let rechecks_watches = s.recheck_watch_permissions;
+    Ok((s.mirror != "off").then_some(MirrorFlags { prefixes, max_bytes, dir, progress_interval, rechecks_watches }))
 }
 
 /// Returns the upstream user and password. The gateway uses them to fill its mirror and to write its own keys.

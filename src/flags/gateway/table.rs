@@ -47,6 +47,7 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
         flag(MIRROR, "mirror-max-bytes", Text(|s| &mut s.mirror_max_bytes), "Memory for the mirror and its history, such as 512MiB or 2GiB. With --data-dir, values beyond it stay in a file. The upstream answers requests for keys that do not fit."),
         flag(MIRROR, "mirror-prefix", List(|s| &mut s.mirror_prefix), "Prefixes to mirror if not all keys fit, separated by commas."),
         flag(MIRROR, "watch-progress-notify-interval", Slot::Duration(|s| &mut s.watch_progress_notify_interval), "Interval of progress notifications for watches that request them. Use the upstream's setting."),
+        flag(MIRROR, "recheck-watch-permissions", Bool(|s| &mut s.recheck_watch_permissions), "End a mirrored watch when its client may have lost the permission. With false, permissions are checked only when a watch is created, as in etcd."),
         flag(MIRROR, "upstream-user", Text(|s| &mut s.upstream_user), "Upstream user for the gateway's own calls: filling the mirror, counting for quotas, writing under forebay/gateways/ and sending quotas to a cluster of Forebay members. If the upstream has auth enabled, the gateway does none of that without a user."),
         flag(MIRROR, "upstream-password-file", Text(|s| &mut s.upstream_password_file), "File with that user's password."),
         flag(ADMISSION, "policy", Text(|s| &mut s.policy), "Policy file with limits and quotas. The gateway reads it again when it changes. `forebay policy check` checks a file."),

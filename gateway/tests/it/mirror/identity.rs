@@ -12,11 +12,15 @@ fn key(key: &'static str) -> KeyRange {
 /// Enables auth after the mirror was filled: `alice` may read `a`, `bob` may read `b`, and the gateway may read
 /// everything.
 pub(super) async fn with_auth() -> Setup {
+    with_auth_and(MirrorConfig::default()).await
+}
+
+async fn with_auth_and(config: MirrorConfig) -> Setup {
     let etcd = FakeEtcd::new();
     etcd.put("a", "alice's");
     etcd.put("b", "bob's");
     let user = Credentials { name: "gateway".into(), password: "secret".into(), password_file: None };
-    let setup = Setup::over(etcd, MirrorConfig { user: Some(user), ..MirrorConfig::default() }).await;
+    let setup = Setup::over(etcd, MirrorConfig { user: Some(user), ..config }).await;
     setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[key("a")]), ("bob", &[key("b")])]);
     setup.until("the gateway has a token", || setup.etcd.calls("Authenticate") >= 2).await;
     setup
@@ -76,6 +80,20 @@ async fn b33_a_revocation_reaches_new_reads_at_once_and_open_streams_within_a_se
     let refused = alice.create(watch("a")).await;
     assert!(refused.created && refused.canceled && refused.watch_id == -1, "{refused:?}");
     assert_eq!(refused.cancel_reason, "rpc error: code = PermissionDenied desc = etcdserver: permission denied");
+}
+
+#[tokio::test(start_paused = true)]
+async fn b33_without_rechecks_a_revocation_applies_only_to_new_reads_and_watchers() {
+    let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
+    let watch = || pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
+    let mut alice = setup.watch(Some("alice")).await;
+    assert!(!alice.create(watch()).await.canceled);
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[])]);
+    sleep(Duration::from_secs(5)).await;
+    setup.etcd.put("a", "later");
+    assert_eq!(alice.events(1).await, ["4 a later"]);
+    assert!(alice.create(watch()).await.canceled);
+    assert_eq!(setup.range(&get("a"), Some("alice")).await.unwrap_err().0, DENIED.0);
 }
 
 #[tokio::test(start_paused = true)]
