@@ -105,6 +105,14 @@ groups:
           summary: At its present pace a quota is used up within four hours.
           description: 'Quota {{ $labels.quota }} for {{ $labels.prefix }} ({{ $labels.resource }}) will be at {{ $value | humanizePercentage }} in four hours.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotafillssoon
+      - alert: ForebayQuotaNotEnforced
+        expr: forebay_quota_bytes_uncounted == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A quota does not limit bytes.
+          description: '{{ $labels.instance }} cannot count the bytes of quota {{ $labels.quota }}, because its keys are not mirrored.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotanotenforced
 
   - name: forebay-mirror
     rules:

@@ -160,6 +160,23 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotafillssoon
   - interval: 1m
     input_series:
+      - series: 'forebay_quota_bytes_uncounted{instance="g1", job="forebay", quota="logs"}'
+        values: '1x10'
+      - series: 'forebay_quota_bytes_uncounted{instance="g1", job="forebay", quota="events"}'
+        values: '0x10'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ForebayQuotaNotEnforced
+      - eval_time: 6m
+        alertname: ForebayQuotaNotEnforced
+        exp_alerts:
+          - exp_labels: {instance: g1, job: forebay, quota: logs, severity: warning}
+            exp_annotations:
+              summary: A quota does not limit bytes.
+              description: g1 cannot count the bytes of quota logs, because its keys are not mirrored.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotanotenforced
+  - interval: 1m
+    input_series:
       - series: 'forebay_mirror_serving{instance="g1", job="forebay"}'
         values: '0x20'
       - series: 'forebay_mirror_enabled{instance="g1", job="forebay"}'

@@ -24,6 +24,8 @@ struct Quota {
     quota: String,
     mode: String,
     warn_at_percent: u64,
+    #[serde(default)]
+    bytes_uncounted: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -48,6 +50,12 @@ pub fn quota(args: &[String]) -> Result<ExitCode, Problem> {
         return Ok(print(&text));
     }
     let quotas: Quotas = parse_json(&text)?;
+    for Quota { quota, .. } in quotas.quotas.iter().filter(|quota| quota.bytes_uncounted) {
+        eprintln!(
+            "warning: the bytes of quota {} are not enforced, because its keys are not mirrored",
+            quota.escape_debug()
+        );
+    }
     let mut table = Table::new(&["RULE", "PREFIX", "RESOURCE", "USED", "HARD", "%", "STATE"]);
     for budget in &quotas.budgets {
         let rule = quotas.quotas.iter().find(|quota| quota.quota == budget.quota);

@@ -113,6 +113,7 @@ impl AdmissionState {
                 "warnAtPercent": quota.warn_at.0,
                 "hardObjects": quota.hard.objects,
                 "hardObjectBytes": quota.hard.object_bytes,
+                "bytesUncounted": self.are_bytes_uncounted(quota),
             })
         });
         let quotas: Vec<Value> = quotas.collect();

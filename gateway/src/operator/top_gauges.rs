@@ -43,6 +43,7 @@ struct TopClientsCollector {
     quota_used: GaugeVec,
     quota_hard: GaugeVec,
     quota_enforced: GaugeVec,
+    quota_bytes_uncounted: GaugeVec,
 }
 
 impl TopClientsCollector {
@@ -95,10 +96,15 @@ impl TopClientsCollector {
                 "1 if the quota is enforced, 0 if it is in Shadow mode.",
                 &["quota"],
             )?,
+            quota_bytes_uncounted: gauges(
+                "forebay_quota_bytes_uncounted",
+                "1 if the quota's limits for bytes are not enforced, because its keys are not mirrored.",
+                &["quota"],
+            )?,
         })
     }
 
-    fn gauges(&self) -> [&GaugeVec; 9] {
+    fn gauges(&self) -> [&GaugeVec; 10] {
         [
             &self.client_load,
             &self.client_requests,
@@ -109,6 +115,7 @@ impl TopClientsCollector {
             &self.quota_used,
             &self.quota_hard,
             &self.quota_enforced,
+            &self.quota_bytes_uncounted,
         ]
     }
 
@@ -143,6 +150,8 @@ impl TopClientsCollector {
         for quota in &self.shared.active_policy.load().policy.quotas {
             let enforced = f64::from(quota.mode == Mode::Enforce);
             self.quota_enforced.with_label_values(&[&*quota.name]).set(enforced);
+            let uncounted = f64::from(self.shared.are_bytes_uncounted(quota));
+            self.quota_bytes_uncounted.with_label_values(&[&*quota.name]).set(uncounted);
         }
         let mut budgets: Vec<BudgetUsage> = self.shared.known_usage(&self.shared.active_policy.load().policy);
         budgets.sort_by_key(|budget| Reverse(budget.used.saturating_mul(1000) / budget.hard.max(1)));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Finding, all, fail, pass, seconds, skip, warn};
+use super::{CheckStatus, Finding, all, fail, pass, seconds, skip, warn};
 use crate::{
     doctor::{
         command::shell,
@@ -43,6 +43,22 @@ const QUOTA_WARN_PERCENT: f64 = 80.0;
 
 /// Checks the quotas of policies.
 pub(super) fn quotas(facts: &Facts) -> Option<Finding> {
+    match fullest_quota(facts) {
+        Some(full) if full.verdict == CheckStatus::Fail => Some(full),
+        fullest => uncounted_quota(facts).or(fullest),
+    }
+}
+
+fn uncounted_quota(facts: &Facts) -> Option<Finding> {
+    facts.endpoints.iter().find_map(|endpoint| {
+        let (labels, _) = endpoint.page.as_ref()?.samples("forebay_quota_bytes_uncounted").find(|(_, is)| *is > 0.0)?;
+        let (url, quota) = (&endpoint.url, labels.get("quota"));
+        let evidence = format!("{url} does not enforce the bytes of {quota}, because its keys are not mirrored");
+        Some(warn("quotas", evidence, facts.access.metrics(url, "^forebay_mirror_(enabled|serving|rebuilds)")))
+    })
+}
+
+fn fullest_quota(facts: &Facts) -> Option<Finding> {
     let mut used: Vec<(f64, &Endpoint, String)> = Vec::new();
     for endpoint in &facts.endpoints {
         let Some(page) = &endpoint.page else { continue };

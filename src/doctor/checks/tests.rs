@@ -307,6 +307,9 @@ fn quotas_are_found_before_and_when_they_are_full() {
     assert_eq!(full.verdict, CheckStatus::Fail);
     assert!(full.evidence.ends_with("events at /registry/events/ uses 100 of 100 objects"), "{}", full.evidence);
     assert_eq!(full.next.as_deref(), Some("forebay quota --endpoint 10.0.0.9:2379"));
+    let uncounted = found_by_gateway("quotas", MetricsPage::parse("forebay_quota_bytes_uncounted{quota=\"logs\"} 1\n"));
+    assert_eq!(uncounted.verdict, CheckStatus::Warn);
+    assert!(uncounted.evidence.contains("does not enforce the bytes of logs"), "{}", uncounted.evidence);
     let mut facts = healthy_cluster();
     facts.endpoints[0].page = Some(quota(100, 0));
     assert!(examine(&facts).iter().all(|finding| finding.check != "quotas"), "a quota that only counts is no problem");

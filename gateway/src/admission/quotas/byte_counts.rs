@@ -61,6 +61,14 @@ impl ByteCounts {
         self.mirror_view.get().and_then(MirrorView::filled)
     }
 
+    /// Returns true if a mirror has the keys of this quota, or one is being filled.
+    pub(super) fn can_count(&self, quota: &Quota) -> bool {
+        match self.mirror() {
+            Some(mirror) => mirror.reader().ranges().covers(&prefix::range(&quota.prefix)),
+            None => self.mirror_view.get().is_some_and(MirrorView::expects_a_mirror),
+        }
+    }
+
     /// The usage of each budget, for the operator.
     pub(in crate::admission) fn usage(&self) -> Vec<BudgetUsage> {
         [&self.enforced, &self.shadowed].into_iter().flat_map(|counted| counted.lock().usage()).collect()

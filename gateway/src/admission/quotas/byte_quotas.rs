@@ -7,7 +7,7 @@
 //!
 //! Several gateways see each other's writes when these reach their mirrors, some milliseconds later. So a budget can be
 //! exceeded by the writes that other gateways have under way at that moment, but not by more. Without a mirror, byte
-//! quotas are not enforced, and the log says so.
+//! quotas are not enforced, and the log, a metric and the operator's API say so.
 
 use std::{num::NonZeroU32, sync::LazyLock, time::Duration};
 
@@ -57,6 +57,14 @@ pub(super) fn own_byte_quotas<'p>(
 
 fn counts_bytes(quota: &Quota) -> bool {
     quota.hard.bytes.is_some() || quota.hard.uncompacted_bytes.is_some()
+}
+
+impl AdmissionState {
+    /// Returns true if a quota should limit bytes, but neither the upstream nor a mirror counts them.
+    pub(crate) fn are_bytes_uncounted(&self, quota: &Quota) -> bool {
+        let is_own = quota.mode == Mode::Enforce && self.upstream_quotas.is_declined();
+        is_own && counts_bytes(quota) && !self.byte_counts.can_count(quota)
+    }
 }
 
 impl<S> QuotaLayer<S> {

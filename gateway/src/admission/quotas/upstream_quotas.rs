@@ -36,6 +36,8 @@ pub(in crate::admission) struct UpstreamQuotas {
 struct QuotaReport {
     quotas: Vec<Quota>,
     usage: Vec<BudgetUsage>,
+    /// True if the upstream has responded that it enforces no quotas for this gateway.
+    is_declined: bool,
 }
 
 impl UpstreamQuotas {
@@ -49,13 +51,18 @@ impl UpstreamQuotas {
         self.report.load().usage.clone()
     }
 
-    fn clear(&self) {
-        self.report.store(Arc::default());
+    /// Returns true if the upstream is known to leave the quotas to the gateway.
+    pub(super) fn is_declined(&self) -> bool {
+        self.report.load().is_declined
+    }
+
+    fn clear(&self, is_declined: bool) {
+        self.report.store(Arc::new(QuotaReport { is_declined, ..QuotaReport::default() }));
     }
 
     fn record_response(&self, policy: &Policy, response: &HoldResponse) {
         if !response.held || response.quotas.is_empty() {
-            return self.clear();
+            return self.clear(!response.held);
         }
         let confirmed = quotas_from_json(&response.quotas).unwrap_or_default();
         let hard = |name: &str| confirmed.iter().find(|quota| quota.name == name).map(|quota| quota.hard);
@@ -73,7 +80,7 @@ impl UpstreamQuotas {
         });
         let usage = usage.flatten().flatten().collect();
         let quotas = enforced(policy).into_iter().filter(|quota| confirmed.contains(quota)).collect();
-        self.report.store(Arc::new(QuotaReport { quotas, usage }));
+        self.report.store(Arc::new(QuotaReport { quotas, usage, is_declined: false }));
     }
 }
 
@@ -115,7 +122,7 @@ impl Admission {
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
                     Err(status) if status.code() != Code::Unavailable => {
-                        self.0.upstream_quotas.clear();
+                        self.0.upstream_quotas.clear(true);
                         if status.code() != Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
                             tracing::warn!(
                                 error = status.message(),
