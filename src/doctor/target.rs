@@ -142,7 +142,7 @@ impl Target {
             }
         };
         if let Some(authorization) = authorization {
-            request = request.header(AUTHORIZATION, authorization);
+            request = request.header(AUTHORIZATION, authorization.as_bytes());
         }
         let request = request.header(HOST, address.authority.as_str()).body(Body::full(body))?;
         let found = self.resolve(address).await.context(UNRESOLVED)?;

@@ -51,9 +51,9 @@ fn exchange(endpoint: &str, method: Method, page: &str, text: &str, limit: Durat
         let found: Vec<_> = lookup_host(endpoint).await?.collect();
         let (connection, address) = timeout(TIMEOUT, dial::connect(&found, None)).await.context(TIMED_OUT)??;
         let request = http::Request::builder().method(method).uri(format!("/forebay/v1/{page}"));
-        let mut request = request.header(HOST, address.to_string());
+        let mut request = request.header(HOST, address.to_string().as_bytes());
         if let Some(authorization) = authorization() {
-            request = request.header(AUTHORIZATION, authorization);
+            request = request.header(AUTHORIZATION, authorization.as_bytes());
         }
         let request = request.body(Body::full(text.to_owned()))?;
         timeout(limit, http_client::send(Box::new(connection), request)).await.context(TIMED_OUT)?

@@ -168,7 +168,7 @@ pub(super) fn redirect_to_clean_path(request: &Request, json: bool) -> Option<Re
     }
     // Browsers read a backslash as a slash, and two slashes as the start of a host.
     let clean = clean.replace('\\', "%5C");
-    let location = HeaderValue::from_str(&clean).ok()?;
+    let location = HeaderValue::from_bytes(clean.as_bytes()).ok()?;
     let mut response = if matches!(*request.method(), Method::GET | Method::HEAD) {
         let link = clean.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
         let body = format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n");

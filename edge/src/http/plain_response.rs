@@ -102,7 +102,7 @@ fn set_retry_after(response: &mut Response, status: &Status) {
 
 fn set(response: &mut Response, name: HeaderName, value: &str) {
     // Some characters are not allowed in a header field. The body has the text anyway.
-    if let Ok(value) = HeaderValue::from_str(value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         response.headers_mut().insert(name, value);
     }
 }

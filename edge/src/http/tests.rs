@@ -214,7 +214,7 @@ fn get(path: &str) -> Request {
 }
 
 fn with_header(mut request: Request, name: &'static str, value: &str) -> Request {
-    request.headers_mut().append(name, HeaderValue::from_str(value).unwrap());
+    request.headers_mut().append(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
     request
 }
 

@@ -46,8 +46,9 @@ mod tests {
     #[test]
     fn a_request_names_one_host_and_no_other() {
         let of = |version, uri: &str, hosts: &[&str]| {
-            let request =
-                hosts.iter().fold(Request::get(uri).version(version), |request, host| request.header(HOST, *host));
+            let request = hosts
+                .iter()
+                .fold(Request::get(uri).version(version), |request, host| request.header(HOST, host.as_bytes()));
             fault(&request.body(()).unwrap())
         };
         let plain = |hosts: &[&str]| of(Version::HTTP_11, "/version", hosts);

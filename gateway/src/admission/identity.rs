@@ -200,7 +200,7 @@ mod tests {
         let mut request = Request::new(());
         request.extensions_mut().insert(Peer { address: address.parse().unwrap() });
         for (name, value) in headers {
-            request.headers_mut().append(HeaderName::try_from(*name).unwrap(), value.parse().unwrap());
+            request.headers_mut().append(HeaderName::try_from(*name).unwrap(), value.as_bytes().try_into().unwrap());
         }
         request
     }

@@ -119,7 +119,7 @@ impl Refusal {
 
     /// Adds the rule and the reason to the headers.
     fn name(&self, headers: &mut HeaderMap) {
-        if let Ok(rule) = HeaderValue::from_str(&self.rule) {
+        if let Ok(rule) = HeaderValue::from_bytes(self.rule.as_bytes()) {
             headers.insert(RULE, rule);
         }
         headers.insert(REASON, HeaderValue::from_static(self.reason));

@@ -248,7 +248,7 @@ fn request(
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().map_err(|_| ClientError::Url(format!("{}{path}", url.authority())))?;
     *request.headers_mut() = headers;
-    request.headers_mut().insert(header::HOST, HeaderValue::from_str(&url.authority()).map_err(failed)?);
+    request.headers_mut().insert(header::HOST, HeaderValue::from_bytes(url.authority().as_bytes()).map_err(failed)?);
     Ok(request)
 }
 

@@ -37,7 +37,8 @@ pub(super) enum IdentityMismatch {
 impl PeerIdentity {
     /// The headers of all raft requests.
     pub(crate) fn headers(&self) -> HeaderMap {
-        let text = |text: &str| HeaderValue::from_str(text).expect("ids and URLs are header text");
+        // The path of a Unix socket need not be ASCII.
+        let text = |text: &str| HeaderValue::from_bytes(text.as_bytes()).expect("ids and URLs are header text");
         HeaderMap::from_iter([
             (SERVER_FROM, text(&id_text(self.member_id))),
             (SERVER_VERSION, HeaderValue::from_static(version::SERVER)),
@@ -106,6 +107,13 @@ mod tests {
         let headers = identity().headers();
         assert_eq!(identity().check(&headers), Ok(()));
         assert_eq!(sender(&headers), Some((0xab, vec!["http://a:1".to_owned(), "http://b:2".to_owned()])));
+    }
+
+    #[test]
+    fn a_peer_url_need_not_be_ascii() {
+        let url = "unix:///run/münchen/peer.sock";
+        let headers = PeerIdentity { peer_urls: vec![url.into()], ..identity() }.headers();
+        assert_eq!(headers[PEER_URLS].as_bytes(), url.as_bytes());
     }
 
     #[test]
