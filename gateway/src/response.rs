@@ -44,12 +44,12 @@ pub(crate) enum ResponsePart {
 }
 
 impl ResponseReader {
-    pub(crate) fn new(response: Box<Response>) -> ResponseReader {
+    pub(crate) fn new(response: Response) -> ResponseReader {
         ResponseReader::with_limit(response, MESSAGE_BYTES_MAX)
     }
 
     /// Creates a reader that accepts messages of at most `message_bytes_max` bytes.
-    pub(crate) fn with_limit(response: Box<Response>, message_bytes_max: usize) -> ResponseReader {
+    pub(crate) fn with_limit(response: Response, message_bytes_max: usize) -> ResponseReader {
         let (head, body) = response.into_parts();
         let trailers = grpc::code(&head.headers).is_some().then_some(head.headers);
         ResponseReader { body: Box::pin(body), buffer: BytesMut::new(), trailers, message_bytes_max }
@@ -156,14 +156,14 @@ impl ResponseReader {
 
 /// Reads a unary response: either its message and trailers, or the trailers of an error.
 pub(crate) async fn unary(response: Box<Response>) -> Result<Result<(Bytes, HeaderMap), HeaderMap>, CallFailure> {
-    ResponseReader::new(response).into_unary().await
+    ResponseReader::new(*response).into_unary().await
 }
 
 /// Like [`unary`], but without a size limit, for responses as large as the client asked for.
 pub(crate) async fn unary_of_any_length(
     response: Box<Response>,
 ) -> Result<Result<(Bytes, HeaderMap), HeaderMap>, CallFailure> {
-    ResponseReader::with_limit(response, usize::MAX).into_unary().await
+    ResponseReader::with_limit(*response, usize::MAX).into_unary().await
 }
 
 /// Returns the status in trailers.

@@ -132,7 +132,7 @@ impl RenewalResponses {
         loop {
             match self {
                 RenewalResponses::AwaitingHead(response) => {
-                    *self = RenewalResponses::Streaming(ResponseReader::new(response.await?));
+                    *self = RenewalResponses::Streaming(ResponseReader::new(*response.await?));
                 }
                 RenewalResponses::Streaming(replies) => return replies.next().await,
             }

@@ -184,7 +184,7 @@ async fn ends_with_no_leader(member: &UpstreamMember) -> bool {
     let mut call = call_requiring_a_leader(LEASE_KEEP_ALIVE, Body::new(StreamBody::new(silence)));
     call.request.extensions_mut().insert(OwnStream(Scope::Member));
     let Ok(response) = member.handle(call).await else { return false };
-    match ResponseReader::new(response).next().await {
+    match ResponseReader::new(*response).next().await {
         Ok(ResponsePart::End(trailers)) => response::status(&trailers).message() == Error::NoLeader.message(),
         Ok(ResponsePart::Message(_)) | Err(_) => false,
     }

@@ -265,7 +265,7 @@ mod tests {
             let request = http::Request::post(WATCH).header("token", "mine").body(requests).unwrap();
             let layer = MonotonicReadLayer { inner: Arc::clone(&upstream), tracker: tracker.clone() };
             let response = layer.handle(Call::new(Method::find(WATCH), None, None, request)).await.unwrap();
-            Stream { tracker, upstream, client, member, responses: ResponseReader::new(response) }
+            Stream { tracker, upstream, client, member, responses: ResponseReader::new(*response) }
         }
 
         /// Creates a watcher on a member that is at `revision`. Returns the revision that the client gets.
@@ -337,7 +337,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn b45_a_renewal_by_a_lagging_member_has_the_known_revision() {
         let (tracker, (member, responses)) = (RevisionTracker::without_mirror(), channel());
-        let mut responses = ResponseReader::new(tracker.raise_headers(grpc::respond(responses)).into());
+        let mut responses = ResponseReader::new(tracker.raise_headers(grpc::respond(responses)));
         for (sent, received) in [(100, 100), (90, 100), (200, 200), (100, 200)] {
             let renewal = |revision| LeaseKeepAliveResponse { header: at(revision), id: 7, ttl: 5 };
             member.send(Ok(Frame::data(grpc::encode(&renewal(sent))))).unwrap();

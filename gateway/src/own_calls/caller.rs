@@ -144,7 +144,7 @@ impl UpstreamCaller {
             request.headers_mut().insert(MIRROR, HeaderValue::from_static("true"));
         }
         let response = self.upstream.handle(Call::new(method, deadline, None, request)).await?;
-        Ok(ResponseReader::with_limit(response, MESSAGE_BYTES_MAX))
+        Ok(ResponseReader::with_limit(*response, MESSAGE_BYTES_MAX))
     }
 }
 

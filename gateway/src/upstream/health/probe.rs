@@ -114,7 +114,7 @@ async fn rank_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) 
 async fn header_by_refusal(connection: &Arc<Connection>, via: &http::HeaderValue) -> Option<ResponseHeader> {
     let create = WatchCreateRequest { key: "\0".into(), ..Default::default() };
     let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut responses = ResponseReader::new(call(connection, WATCH, &watch, via).await.ok()?);
+    let mut responses = ResponseReader::new(*call(connection, WATCH, &watch, via).await.ok()?);
     let ResponsePart::Message(refusal) = responses.next().await.ok()? else { return None };
     decode::<WatchResponse>(refusal).ok()?.header
 }
