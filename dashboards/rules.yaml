@@ -35,6 +35,14 @@ groups:
           summary: A member is stalled, probably because of its disk.
           description: '{{ $labels.instance }} has completed no write for {{ $value | humanizeDuration }}.'
           runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebaymemberstalled
+      - alert: ForebayConnectionsUsedUp
+        expr: forebay_ports_at_connection_limit{limit!="connections_per_address"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A port has no room for more connections.
+          description: '{{ $labels.instance }} is at the limit {{ $labels.limit }}. It closes idle connections, and delays or refuses new ones.'
+          runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayconnectionsusedup
 
   - name: forebay-gateway
     rules:

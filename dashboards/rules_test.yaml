@@ -177,6 +177,23 @@ tests:
               runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayquotanotenforced
   - interval: 1m
     input_series:
+      - series: 'forebay_ports_at_connection_limit{instance="g1", job="forebay", limit="open_files"}'
+        values: '0 1 0 1x5'
+      - series: 'forebay_ports_at_connection_limit{instance="g1", job="forebay", limit="connections_per_address"}'
+        values: '1x8'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ForebayConnectionsUsedUp
+      - eval_time: 6m
+        alertname: ForebayConnectionsUsedUp
+        exp_alerts:
+          - exp_labels: {instance: g1, job: forebay, limit: open_files, severity: warning}
+            exp_annotations:
+              summary: A port has no room for more connections.
+              description: g1 is at the limit open_files. It closes idle connections, and delays or refuses new ones.
+              runbook_url: https://github.com/forebay/forebay/blob/main/dashboards/RUNBOOKS.md#forebayconnectionsusedup
+  - interval: 1m
+    input_series:
       - series: 'forebay_mirror_serving{instance="g1", job="forebay"}'
         values: '0x20'
       - series: 'forebay_mirror_enabled{instance="g1", job="forebay"}'

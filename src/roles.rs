@@ -324,6 +324,7 @@ fn serve(
     if let Some(admission) = &admission {
         admission.register(&options.names)?;
     }
+    limits.full_ports.register(registry)?;
     let max_message_bytes = options.max_message_bytes;
     let http = HttpHandler::new(grpc.clone(), probes, options, registry)?;
     let doctor = LiveDoctor::new(&url, http.clone(), upstream_tls, certificates);

@@ -6,6 +6,7 @@ mod connection;
 mod connection_limiter;
 mod drain;
 mod host;
+mod limit_alarm;
 mod limits;
 mod memory;
 mod ping_batcher;
@@ -38,6 +39,7 @@ use self::{
 };
 pub use self::{
     drain::Drain,
+    limit_alarm::FullPortsGauge,
     limits::ListenerLimits,
     memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT},
     request::{Peer, is_grpc},
@@ -158,6 +160,7 @@ async fn accept_connections(port: Port, service: Api, limits: ListenerLimits, dr
             _ = drained.clone() => break,
             _ = slow_client_scan.tick() => {
                 limiter.budget.close_slow_connections();
+                limiter.alarm.lock().expire();
                 continue;
             }
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,

@@ -1,10 +1,11 @@
 //! Limits the number of connections, and decides which one to close when there is no room.
 //!
 //! A new connection is opening until the client has shown that it speaks HTTP, after the TLS handshake if the port uses
-//! TLS. After that, it is idle or has open requests. An honest client opens its connection within milliseconds, and a
-//! client without requests loses nothing by connecting again. So the connection that has been opening for longest is
-//! closed first, then the one that has been idle for longest. A connection with open requests is never closed to make
-//! room.
+//! TLS. After that, it is idle or has open requests. An honest client opens its connection within milliseconds. So
+//! the connection that has been opening for longest is closed first, then the one that has been idle for longest.
+//!
+//! A connection with open requests is never closed to make room. Neither is one that has just been used again:
+//! otherwise, clients with streams would displace all that make short calls, and those would find no way back.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,13 +20,23 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::{limits::ListenerLimits, memory::budget::MemoryBudget};
+use super::{
+    limit_alarm::{ConnectionLimit, LimitAlarm},
+    limits::ListenerLimits,
+    memory::budget::MemoryBudget,
+};
+
+/// A connection counts as reused if its requests end this far apart. Those that clients leak serve one short burst.
+const REUSE_MS: u64 = 1_000;
+/// How long a reused connection counts as in use after a request.
+const IN_USE_MS: u64 = 30_000;
 
 /// The connections of a listener and their limits.
 pub(super) struct ConnectionLimiter {
     limits: ListenerLimits,
     /// The memory that all connections share.
     pub(super) budget: MemoryBudget,
+    pub(super) alarm: Mutex<LimitAlarm>,
     /// The time from which milliseconds are counted.
     start: Instant,
     connections: Mutex<OpenConnections>,
@@ -49,12 +60,16 @@ impl OpenConnections {
     }
 
     /// The connection to close next, among those that `is_candidate` accepts.
-    fn next_to_close(&self, is_candidate: impl Fn(&ConnectionActivity) -> bool) -> Option<Arc<ConnectionActivity>> {
+    fn next_to_close(
+        &self,
+        now_ms: u64,
+        is_candidate: impl Fn(&ConnectionActivity) -> bool,
+    ) -> Option<Arc<ConnectionActivity>> {
         let opening = self.opening.values().find(|activity| activity.is_not_closing() && is_candidate(activity));
         let idle = || {
             self.established
                 .values()
-                .filter(|activity| activity.is_not_closing() && activity.is_idle() && is_candidate(activity))
+                .filter(|activity| activity.is_not_closing() && !activity.is_in_use(now_ms) && is_candidate(activity))
         };
         opening.or_else(|| idle().min_by_key(|activity| activity.idle_since_ms.load(Ordering::Relaxed))).cloned()
     }
@@ -67,6 +82,8 @@ struct ConnectionActivity {
     requests: AtomicUsize,
     /// The time at which the last request ended.
     idle_since_ms: AtomicU64,
+    /// The time at which the connection first became idle after a request, or `u64::MAX`.
+    first_idle_ms: AtomicU64,
     /// How often the connection was asked to close.
     close_requests: AtomicUsize,
     close: Notify,
@@ -76,6 +93,12 @@ struct ConnectionActivity {
 impl ConnectionActivity {
     fn is_idle(&self) -> bool {
         self.requests.load(Ordering::Relaxed) == 0
+    }
+
+    fn is_in_use(&self, now_ms: u64) -> bool {
+        let idle_since_ms = self.idle_since_ms.load(Ordering::Relaxed);
+        let is_reused = idle_since_ms.saturating_sub(self.first_idle_ms.load(Ordering::Relaxed)) >= REUSE_MS;
+        !self.is_idle() || (is_reused && now_ms < idle_since_ms + IN_USE_MS)
     }
 
     fn is_not_closing(&self) -> bool {
@@ -91,7 +114,8 @@ impl ConnectionActivity {
 impl ConnectionLimiter {
     pub(super) fn new(limits: ListenerLimits) -> Arc<ConnectionLimiter> {
         let budget = MemoryBudget::new(&limits);
-        Arc::new(ConnectionLimiter { limits, budget, start: Instant::now(), connections: Mutex::default() })
+        let alarm = Mutex::new(LimitAlarm::new(limits.full_ports.clone()));
+        Arc::new(ConnectionLimiter { limits, budget, alarm, start: Instant::now(), connections: Mutex::default() })
     }
 
     fn now_ms(&self) -> u64 {
@@ -110,7 +134,11 @@ impl ConnectionLimiter {
     /// Returns true if one more connection can be accepted, possibly after closing another one.
     pub(super) fn has_room(&self) -> bool {
         let connections = self.connections.lock();
-        connections.count() < self.limits.max_connections || connections.next_to_close(|_| true).is_some()
+        if connections.count() < self.limits.max_connections {
+            return true;
+        }
+        self.alarm.lock().raise(ConnectionLimit::Port);
+        connections.next_to_close(self.now_ms(), |_| true).is_some()
     }
 
     /// Registers a new connection. Returns `None` if its source has too many connections that cannot be closed.
@@ -121,11 +149,12 @@ impl ConnectionLimiter {
         if let Some(max) = self.limits.max_connections_per_source
             && from_source() >= max
         {
-            connections.next_to_close(|activity| activity.source == source)?.request_close();
+            self.alarm.lock().raise(ConnectionLimit::Address);
+            connections.next_to_close(self.now_ms(), |activity| activity.source == source)?.request_close();
         }
         let full = connections.count() >= self.limits.max_connections;
         if (full || connections.opening.len() >= self.limits.max_opening)
-            && let Some(activity) = connections.next_to_close(|_| true)
+            && let Some(activity) = connections.next_to_close(self.now_ms(), |_| true)
         {
             activity.request_close();
         }
@@ -135,6 +164,7 @@ impl ConnectionLimiter {
             source,
             requests: AtomicUsize::new(0),
             idle_since_ms: AtomicU64::new(self.now_ms()),
+            first_idle_ms: AtomicU64::new(u64::MAX),
             close_requests: AtomicUsize::new(0),
             close: Notify::new(),
             abort: Notify::new(),
@@ -143,9 +173,11 @@ impl ConnectionLimiter {
         Some(ConnectionPermit(Arc::new(PermitInner { limiter: Arc::clone(self), id, activity })))
     }
 
-    /// Asks one connection to close, because the process has no room for more. Returns false if all are busy.
+    /// Asks one connection to close, because the process has no file descriptors left. Returns false if all are in use.
     pub(super) fn make_room(&self) -> bool {
-        self.connections.lock().next_to_close(|_| true).inspect(|activity| activity.request_close()).is_some()
+        self.alarm.lock().raise(ConnectionLimit::OpenFiles);
+        let next = self.connections.lock().next_to_close(self.now_ms(), |_| true);
+        next.inspect(|activity| activity.request_close()).is_some()
     }
 }
 
@@ -231,7 +263,9 @@ impl Drop for RequestGuard {
         let PermitInner { limiter, activity, .. } = &*self.0.0;
         // Only the connection's own task drops guards, so this value cannot change in between.
         if activity.requests.load(Ordering::Relaxed) == 1 {
-            activity.idle_since_ms.store(limiter.now_ms(), Ordering::Relaxed);
+            let now_ms = limiter.now_ms();
+            activity.idle_since_ms.store(now_ms, Ordering::Relaxed);
+            activity.first_idle_ms.store(activity.first_idle_ms.load(Ordering::Relaxed).min(now_ms), Ordering::Relaxed);
         }
         activity.requests.fetch_sub(1, Ordering::Relaxed);
     }
@@ -274,6 +308,30 @@ mod tests {
         assert!(!was_asked(&busy));
         drop(request);
         assert!(limiter.has_room());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_keeps_its_connection_between_short_calls() {
+        let registry = prometheus::Registry::new();
+        let limiter = limiter(ListenerLimits { max_connections: 1, ..ListenerLimits::default() });
+        limiter.limits.full_ports.register(&registry).unwrap();
+        let full_ports = || registry.gather()[0].get_metric()[0].get_gauge().get_value();
+        assert!(limiter.has_room());
+        assert_eq!(full_ports(), 0.0);
+        let client = limiter.take(ALICE).unwrap();
+        client.begin();
+        drop(client.open());
+        drop(client.open());
+        assert!(limiter.has_room(), "a connection with a login and one call may have been leaked");
+        tokio::time::advance(Duration::from_secs(1)).await;
+        for _ in 0..5 {
+            drop(client.open());
+            tokio::time::advance(Duration::from_secs(29)).await;
+            assert!(!limiter.has_room() && !limiter.make_room());
+        }
+        assert_eq!(full_ports(), 1.0);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(limiter.make_room() && was_asked(&client));
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::limit_alarm::FullPortsGauge;
+
 /// The limits for clients. The defaults protect against hostile clients. With larger values, a single client can use
 /// more of the process.
 #[derive(Clone, Debug)]
@@ -19,13 +21,15 @@ pub struct ListenerLimits {
     pub keepalive_timeout: Duration,
     /// The shortest time between two pings of a client. Zero allows any number of pings.
     pub keepalive_min_time: Duration,
-    /// Open connections. A further one replaces a connection that is opening or idle. If all have open requests, it
-    /// waits in the kernel's backlog.
+    /// Open connections. A further one replaces a connection that is opening or idle. If all are in use, it waits in
+    /// the kernel's backlog.
     pub max_connections: usize,
     /// Connections that have not shown their HTTP version yet. A further one replaces the oldest of them.
     pub max_opening: usize,
     /// Open connections from one address. `None` sets no limit, because a proxy has one address and many clients.
     pub max_connections_per_source: Option<usize>,
+    /// Shows that these limits of connections, or that of open files, are reached.
+    pub full_ports: FullPortsGauge,
     /// How long a connection may have no requests. gRPC clients reconnect by themselves.
     pub idle_timeout: Duration,
     /// Memory for long responses that are being sent and for long requests that are being received. With the overhead
@@ -53,6 +57,7 @@ impl Default for ListenerLimits {
             max_connections: 10_000,
             max_opening: 2_000,
             max_connections_per_source: None,
+            full_ports: FullPortsGauge::default(),
             idle_timeout: Duration::from_secs(30 * 60),
             max_answer_bytes: 128 << 20,
             answer_timeout: Duration::from_secs(10),

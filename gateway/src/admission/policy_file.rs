@@ -73,7 +73,7 @@ impl PolicyFile {
         let text = if let Ok(text) = time::timeout(READ_SLOW, &mut reading).await {
             text
         } else {
-            tracing::warn!(policy = %self.path.display(), "reading the policy file hangs; the last policy stays in force");
+            tracing::warn!(policy = %self.path.display(), "reading the policy file hangs; the last policy stays");
             reading.await
         };
         let text = text.ok()?;

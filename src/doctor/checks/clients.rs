@@ -53,7 +53,7 @@ fn uncounted_quota(facts: &Facts) -> Option<Finding> {
     facts.endpoints.iter().find_map(|endpoint| {
         let (labels, _) = endpoint.page.as_ref()?.samples("forebay_quota_bytes_uncounted").find(|(_, is)| *is > 0.0)?;
         let (url, quota) = (&endpoint.url, labels.get("quota"));
-        let evidence = format!("{url} does not enforce the bytes of {quota}, because its keys are not mirrored");
+        let evidence = format!("a byte quota is not enforced: {url} does not mirror the keys of {quota}");
         Some(warn("quotas", evidence, facts.access.metrics(url, "^forebay_mirror_(enabled|serving|rebuilds)")))
     })
 }

@@ -199,6 +199,19 @@ pub(super) fn machine(machine: Machine) -> Finding {
     }
 }
 
+/// Reports an endpoint that has no room for more connections.
+pub(super) fn connections(facts: &Facts) -> Option<Finding> {
+    facts.endpoints.iter().find_map(|endpoint| {
+        let mut limits = endpoint.page.as_ref()?.samples("forebay_ports_at_connection_limit");
+        // One address at its limit harms no other client.
+        let (labels, _) =
+            limits.find(|(labels, ports)| *ports > 0.0 && labels.get("limit") != "connections_per_address")?;
+        let (url, limit) = (&endpoint.url, labels.get("limit").replace('_', " "));
+        let evidence = format!("{url} has reached its limit of {limit} in the last minute");
+        Some(warn("connections", evidence, on_host(host(url), "ss -Htn state established")))
+    })
+}
+
 /// Checks disk latency and the network between members.
 pub(super) fn disk_and_network(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::new();

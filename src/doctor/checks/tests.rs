@@ -309,10 +309,23 @@ fn quotas_are_found_before_and_when_they_are_full() {
     assert_eq!(full.next.as_deref(), Some("forebay quota --endpoint 10.0.0.9:2379"));
     let uncounted = found_by_gateway("quotas", MetricsPage::parse("forebay_quota_bytes_uncounted{quota=\"logs\"} 1\n"));
     assert_eq!(uncounted.verdict, CheckStatus::Warn);
-    assert!(uncounted.evidence.contains("does not enforce the bytes of logs"), "{}", uncounted.evidence);
+    assert!(uncounted.evidence.contains("does not mirror the keys of logs"), "{}", uncounted.evidence);
     let mut facts = healthy_cluster();
     facts.endpoints[0].page = Some(quota(100, 0));
     assert!(examine(&facts).iter().all(|finding| finding.check != "quotas"), "a quota that only counts is no problem");
+}
+
+#[test]
+fn a_port_without_room_for_connections_is_found() {
+    let page = |limit: &str, ports: u8| {
+        MetricsPage::parse(&format!("forebay_ports_at_connection_limit{{limit=\"{limit}\"}} {ports}\n"))
+    };
+    assert!(found_by_gateway("connections", page("open_files", 1)).evidence.contains("limit of open files"));
+    for harmless in [page("open_files", 0), page("connections_per_address", 1)] {
+        let mut facts = healthy_cluster();
+        facts.endpoints[0].page = Some(harmless);
+        assert!(examine(&facts).iter().all(|finding| finding.check != "connections"));
+    }
 }
 
 #[test]

@@ -122,7 +122,7 @@ impl Admission {
                     // An etcd does not know the method, and a cluster of ours may deny the gateway permission. The
                     // gateway enforces the quotas then.
                     Err(status) if status.code() != Code::Unavailable => {
-                        self.0.upstream_quotas.clear(true);
+                        self.0.upstream_quotas.clear(status.code() == Code::Unimplemented);
                         if status.code() != Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
                             tracing::warn!(
                                 error = status.message(),

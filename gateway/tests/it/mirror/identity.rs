@@ -324,7 +324,7 @@ async fn b33_a_gateway_is_not_mirrored_while_it_has_namespaces() {
     let (central, _) = local_gateway(&Config::default(), etcd.clone());
     let config = Config { mirror: Some(MirrorConfig::default()), ..Config::default() };
     let (sidecar, registry) = local_gateway(&config, central.api());
-    let setup = Setup { etcd, api: sidecar.api(), _gateway: sidecar, registry };
+    let setup = Setup { etcd, api: sidecar.api(), gateway: sidecar, registry };
     setup.serving().await;
     let mut stream = setup.watch(None).await;
     stream.create(all_from(0)).await;

@@ -147,7 +147,7 @@ async fn many_budgets_are_counted_in_the_mirror() {
     let admission = AdmissionConfig { policy: policy(quota), ..AdmissionConfig::default() };
     let setup = Setup::configured(etcd, Config { mirror: Some(without_past()), admission, ..Config::default() }).await;
     let calls = setup.etcd.calls("Range");
-    let status = page(&setup._gateway, "quota").await.collect().await.unwrap().to_bytes();
+    let status = page(&setup.gateway, "quota").await.collect().await.unwrap().to_bytes();
     let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
     let used = status["budgets"].as_array().expect("a list").iter().map(|budget| budget["used"].as_u64());
     assert_eq!(used.collect::<Vec<_>>(), [Some(3); 100]);

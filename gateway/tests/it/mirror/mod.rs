@@ -35,7 +35,7 @@ use crate::{
 struct Setup {
     etcd: FakeEtcd,
     api: Api,
-    _gateway: Gateway,
+    gateway: Gateway,
     registry: Registry,
 }
 
@@ -66,7 +66,8 @@ impl Setup {
     /// Starts a gateway and does not wait for its mirror.
     fn start(etcd: FakeEtcd, config: Config) -> Setup {
         let (gateway, registry) = local_gateway(&config, etcd.clone());
-        Setup { etcd, api: gateway.api(), _gateway: gateway, registry }
+        gateway.admission().register(&registry).unwrap();
+        Setup { etcd, api: gateway.api(), gateway, registry }
     }
 
     async fn serving(&self) {

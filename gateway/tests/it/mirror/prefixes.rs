@@ -83,5 +83,5 @@ async fn a_byte_quota_of_other_keys_does_not_switch_off_one_of_mirrored_keys() {
     assert_eq!(setup.put_object("/q/a", 100).await.0, 0, "a quota that cannot be counted is not enforced");
     let (code, message) = setup.put_object("/q/b", 10).await;
     assert!(code == 8 && message.contains("quota mirrored exceeded"), "{code} {message}");
-    assert_eq!(["wide", "mirrored"].map(|quota| setup.metric("forebay_quota_bytes_uncounted", quota)), [1.0, 0.0]);
+    assert!(setup.is_uncounted("wide").await && !setup.is_uncounted("mirrored").await);
 }

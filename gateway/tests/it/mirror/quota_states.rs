@@ -103,8 +103,7 @@ async fn a_byte_quota_admits_writes_that_fit_or_reports_why_it_is_undecided() {
         let (code, text) = setup.put_object("/q/c", LARGE).await;
         assert_eq!(code, if is_held { 8 } else { 0 }, "{mirror:?}: {text}");
         assert!(!is_held || text.contains("quota small"), "{mirror:?}: {text}");
-        sleep(Duration::from_millis(100)).await;
-        assert_eq!(setup.metric("forebay_quota_bytes_uncounted", "small"), f64::from(!is_held), "{mirror:?}");
+        assert_eq!(setup.is_uncounted("small").await, !is_held, "{mirror:?}");
     }
 }
 

@@ -24,6 +24,12 @@ pub(super) fn with_quota(hard: &str, mode: &str, mirror: Option<MirrorConfig>) -
 }
 
 impl Setup {
+    /// Lets the gateway offer its quotas to the upstream, and returns whether it reports this one as not enforced.
+    pub(super) async fn is_uncounted(&self, quota: &str) -> bool {
+        tokio::time::timeout(Duration::from_millis(100), self.gateway.run(None)).await.unwrap_err();
+        self.metric("forebay_quota_bytes_uncounted", quota) == 1.0
+    }
+
     /// Puts an object of this size, and returns the status.
     pub(super) async fn put_object(&self, key: &str, bytes: usize) -> (i32, String) {
         let value = vec![b'v'; bytes - key.len()].into();

@@ -36,7 +36,7 @@ async fn behind_a_slow_network(etcd: FakeEtcd) -> Setup {
     let config =
         Config { mirror: Some(MirrorConfig { past_revisions: 0, ..MirrorConfig::default() }), ..Config::default() };
     let (gateway, registry) = local_gateway(&config, SlowNetwork(etcd.clone()));
-    let setup = Setup { etcd, api: gateway.api(), _gateway: gateway, registry };
+    let setup = Setup { etcd, api: gateway.api(), gateway, registry };
     setup.serving().await;
     setup
 }
