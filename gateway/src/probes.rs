@@ -8,7 +8,10 @@ use forebay_edge::{
     http::{ErrorShape, Probes, Versions},
 };
 use forebay_proto::etcdserverpb::{AlarmType, RangeRequest};
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture},
+};
 use parking_lot::Mutex;
 use prometheus::{Registry, proto::MetricFamily};
 use tonic::{Code, Status};
@@ -122,6 +125,11 @@ impl Probes for GatewayProbes {
             }
         }
         .boxed()
+    }
+
+    fn check_liveness(&self) -> BoxFuture<'_, Result<(), Status>> {
+        // A restart does not bring the upstream back, and would lose the mirror.
+        future::ok(()).boxed()
     }
 
     fn versions(&self) -> Versions {

@@ -92,7 +92,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: metrics, containerPort: 2381}
           startupProbe:
-            httpGet: {path: /readyz, port: metrics}
+            httpGet: {path: /livez, port: metrics}
             periodSeconds: 1
             failureThreshold: 60
           readinessProbe:

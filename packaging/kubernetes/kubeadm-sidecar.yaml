@@ -27,7 +27,7 @@ spec:
         # Only counts what the policy would refuse. Remove this line to enforce it.
         - --shadow
       startupProbe:
-        httpGet: {host: 127.0.0.1, path: /readyz, port: 23811}
+        httpGet: {host: 127.0.0.1, path: /livez, port: 23811}
         periodSeconds: 1
         failureThreshold: 60
       readinessProbe:

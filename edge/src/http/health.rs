@@ -45,13 +45,14 @@ struct Checks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
+    Liveness,
     DataCorruption,
     SerializableRead,
     LinearizableRead,
     NonLearner,
 }
 
-const LIVEZ: &[Check] = &[Check::SerializableRead];
+const LIVEZ: &[Check] = &[Check::Liveness];
 /// Both kinds of read are checked, so that a failure shows if the member or the cluster has the problem.
 const READYZ: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
@@ -78,7 +79,7 @@ impl Check {
     fn name(self) -> &'static str {
         match self {
             Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
+            Check::Liveness | Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
         }
@@ -91,6 +92,7 @@ impl Check {
             }
             Check::NonLearner if probes.is_learner() => Err("not supported for learner".to_owned()),
             Check::DataCorruption | Check::NonLearner => Ok(()),
+            Check::Liveness => probes.check_liveness().await.map_err(|status| status.message().to_owned()),
             Check::SerializableRead => probes.read(true).await.map_err(|status| status.message().to_owned()),
             Check::LinearizableRead => probes.read(false).await.map_err(|status| status.message().to_owned()),
         }

@@ -30,6 +30,11 @@ pub trait Probes: Send + Sync + 'static {
     /// only. It must end within the request timeout.
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Status>>;
 
+    /// Fails if this process needs a restart.
+    fn check_liveness(&self) -> BoxFuture<'_, Result<(), Status>> {
+        self.read(true)
+    }
+
     /// The versions for `/version`.
     fn versions(&self) -> Versions;
 
