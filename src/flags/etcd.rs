@@ -159,6 +159,8 @@ fn config_file(
             None => warning,
         });
     }
+    let message = "invalid value for a key of an older release in the configuration file - ignoring";
+    notices.extend(applied.ignored.into_iter().map(|error| Notice::new(Level::Warn, message).with("error", error)));
     if !applied.wrong.is_empty() {
         let problems = applied.wrong.into_iter().map(|wrong| Problem::new(format!("{path}: {wrong}"))).collect();
         return Err(fail(FailureKind::Invalid, problems, std::mem::take(notices)));

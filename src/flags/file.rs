@@ -11,7 +11,7 @@ use serde::{
     de::{MapAccess, SeqAccess, Visitor},
 };
 
-use super::table::Flag;
+use super::table::{Flag, Slot};
 use crate::suggest;
 
 /// A value in the file. Numbers stay text, because each setting parses its own.
@@ -34,6 +34,8 @@ pub struct FileOutcome {
     pub unknown: Vec<(String, Option<&'static str>)>,
     /// Keys with an invalid value, each as a sentence that begins with the key.
     pub wrong: Vec<String>,
+    /// Like `wrong`, for keys of older releases. etcd 3.7 does not know them, so they must not prevent a start.
+    pub ignored: Vec<String>,
 }
 
 /// Reads and parses a file. Errors of the operating system have the same text as in Go.
@@ -82,9 +84,15 @@ pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool
             flag.key.is_some_and(|key| key.eq_ignore_ascii_case(path))
         });
         if let Some((index, flag)) = found {
-            applied.set.push(index);
-            if let Err(reason) = flag.slot.set_node(settings, node, own_file) {
-                applied.wrong.push(format!("{path}: {reason}"));
+            let outcome = match (flag.slot, node) {
+                (Slot::Text(_), Node::Number(size)) if flag.is_lenient => flag.slot.set(settings, size),
+                _ => flag.slot.set_node(settings, node, own_file || flag.is_lenient),
+            };
+            let may_ignore = flag.replacement.is_some() && flag.is_lenient && !own_file;
+            match outcome {
+                Ok(()) => applied.set.push(index),
+                Err(reason) if may_ignore => applied.ignored.push(format!("{path}: {reason}")),
+                Err(reason) => applied.wrong.push(format!("{path}: {reason}")),
             }
             return true;
         }

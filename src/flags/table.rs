@@ -23,6 +23,8 @@ pub struct Flag<S> {
     pub help: &'static str,
     /// For a flag that only older releases have: its replacement.
     pub replacement: Option<Replacement>,
+    /// See [`Flag::lenient`].
+    pub is_lenient: bool,
 }
 
 /// The replacement of a flag that only older releases have.
@@ -93,12 +95,18 @@ pub enum ValueSyntax {
 
 impl<S> Flag<S> {
     pub fn new(group: &'static str, name: &'static str, slot: Slot<S>, help: &'static str) -> Flag<S> {
-        Flag { name, slot, key: Some(name), group, help, replacement: None }
+        Flag { name, slot, key: Some(name), group, help, replacement: None, is_lenient: false }
     }
 
     /// Sets the flag's path in the configuration file, if it differs from the name.
     pub fn at(self, key: &'static str) -> Flag<S> {
         Flag { key: Some(key), ..self }
+    }
+
+    /// Lets every configuration file give a duration as `5s`, and a size without quotes. This is for flags that
+    /// etcd 3.7 lacks.
+    pub fn lenient(self) -> Flag<S> {
+        Flag { is_lenient: true, ..self }
     }
 
     /// Excludes the flag from the configuration file.
@@ -229,6 +237,9 @@ impl<S> Slot<S> {
             }
             (Slot::Urls(_) | Slot::Origins(_), Node::List(items)) if own_file => {
                 self.set(settings, &texts(items)?.join(","))
+            }
+            (Slot::Other(ValueSyntax::Bool, _), node) if let Some(value) = node.as_bool() => {
+                self.set(settings, &value.to_string())
             }
             (Slot::Other(..), Node::Bool(value)) => self.set(settings, &value.to_string()),
             // In the file, an empty text means no value.

@@ -15,6 +15,9 @@ const SOURCES: Sources<'static> =
 /// The flags of `forebay up`.
 pub fn flags() -> Vec<Flag<ServerSettings>> {
     let mut flags = server::flags();
+    for flag in flags.iter_mut().filter(|flag| flag.name == "config-file") {
+        flag.help = "YAML or JSON file. Flags and variables override it.";
+    }
     let print_config = Flag::new(
         "Member",
         "print-config",

@@ -244,6 +244,21 @@ fn a_config_file_is_read_as_etcd_reads_it() {
 }
 
 #[test]
+fn older_keys_prevent_no_start_unless_they_ask_for_a_proxy() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("etcd.conf.yml");
+    let text = "experimental-watch-progress-notify-interval: 5s\nexperimental-compaction-batch-limit: many\n\
+                experimental-initial-corrupt-check: yes\nmemory-limit: 536870912\n";
+    std::fs::write(&path, text).expect("a writable file");
+    let (config, notices) = config(&[&format!("--config-file={}", path.display())], &[]);
+    assert_eq!(config.member.watch_progress_notify_interval.as_secs(), 5);
+    assert_eq!(config.member.memory_limit, Some(512 << 20));
+    assert_eq!(notices.iter().filter(|notice| notice.message.starts_with("invalid value for a key")).count(), 1);
+    std::fs::write(&path, "proxy: on\n").expect("a writable file");
+    assert!(load(&[format!("--config-file={}", path.display())], &Vec::new(), None).is_err());
+}
+
+#[test]
 fn peers_are_allowed_by_common_name_or_by_host_name_but_not_by_both() {
     let line = "--peer-cert-file=c --peer-key-file=k --peer-cert-allowed-cn=a --peer-cert-allowed-hostname=b";
     let (status, texts) = outcome(load(&strings(&line.split(' ').collect::<Vec<_>>()), &[], None));

@@ -7,7 +7,7 @@ use std::{fs, path::Path};
 
 use super::settings::GatewaySettings;
 use crate::{
-    flags::{Notice, layered::Origin, table::Flag, url::Url},
+    flags::{Notice, file::Node, layered::Origin, table::Flag, url::Url},
     logging::Level,
 };
 
@@ -18,17 +18,42 @@ const LISTEN_METRICS: &str = "http://127.0.0.1:23811";
 const ETCD: &str = "https://127.0.0.1:2379";
 const PROGRESS_INTERVAL: &str = "5s";
 
-/// The manifest of a static pod. It is empty if the file cannot be read.
-struct Manifest(String);
+/// The items of all lists in the manifest of a static pod, among them its command line. It is empty if the file cannot
+/// be read.
+struct Manifest(Vec<String>);
 
 impl Manifest {
     fn read(dir: &Path, name: &str) -> Manifest {
-        Manifest(fs::read_to_string(dir.join(format!("manifests/{name}.yaml"))).unwrap_or_default())
+        let text = fs::read(dir.join(format!("manifests/{name}.yaml"))).unwrap_or_default();
+        let mut manifest = Manifest(Vec::new());
+        // A file that is being edited may not be valid YAML. Its items are then read line by line.
+        match yaml_serde::from_slice(&text) {
+            Ok(tree) => manifest.add(tree),
+            Err(_) => {
+                let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+                lines.filter_map(|line| yaml_serde::from_slice(line).ok()).for_each(|item| manifest.add(item));
+            }
+        }
+        manifest
     }
 
+    fn add(&mut self, node: Node) {
+        match node {
+            Node::List(items) => items.into_iter().for_each(|item| match item {
+                Node::Text(text) => self.0.push(text),
+                inner => self.add(inner),
+            }),
+            Node::Map(entries) => entries.into_iter().for_each(|(_, inner)| self.add(inner)),
+            _ => {}
+        }
+    }
+
+    /// The value of a flag, written as `--name=value` or as two items.
     fn argument(&self, name: &str) -> Option<&str> {
-        let mut items = self.0.lines().filter_map(|line| line.trim().strip_prefix("- "));
-        items.find_map(|item| item.trim_matches(['"', '\'']).strip_prefix(name)?.strip_prefix('='))
+        self.0.iter().enumerate().find_map(|(at, item)| match item.strip_prefix(name)? {
+            "" => self.0.get(at + 1).map(String::as_str),
+            rest => rest.strip_prefix('='),
+        })
     }
 }
 
@@ -65,7 +90,18 @@ pub(super) fn complete(
 /// Returns the client URL of the etcd on this node.
 fn local_etcd(etcd: &Manifest) -> String {
     let first = etcd.argument("--listen-client-urls").and_then(|urls| urls.split(',').next());
-    first.unwrap_or(ETCD).replace("//0.0.0.0:", "//127.0.0.1:")
+    first.filter(|url| is_literal(url)).unwrap_or(ETCD).replace("//0.0.0.0:", "//127.0.0.1:")
+}
+
+/// Returns false if a value refers to a variable, which only the kubelet can fill in.
+fn is_literal(value: &str) -> bool {
+    !value.contains("$(")
+}
+
+/// Returns a URL in a form that is equal for all names of this host's loopback address.
+fn comparable(url: &str) -> String {
+    let names = ["//localhost:", "//0.0.0.0:", "//[::1]:", "//[::]:"];
+    names.iter().fold(url.trim_end_matches('/').to_owned(), |url, name| url.replace(name, "//127.0.0.1:"))
 }
 
 /// Returns a value for each flag, read from the directory. If the API server already uses the gateway, its manifest
@@ -74,7 +110,7 @@ fn read_settings(dir: &Path, etcd: &Manifest, own: &[String]) -> Vec<(&'static s
     let api_server = Manifest::read(dir, "kube-apiserver");
     let argument = |name: &str| api_server.argument(name).map(str::to_owned);
     let servers = argument("--etcd-servers").unwrap_or_default();
-    let is_other = |server: &&str| !server.is_empty() && !own.iter().any(|own| own == server.trim_end_matches('/'));
+    let is_other = |server: &&str| !server.is_empty() && !own.iter().any(|own| comparable(own) == comparable(server));
     let upstreams: Vec<&str> = servers.split(',').map(str::trim).filter(is_other).collect();
     let pki = |file: &str| dir.join("pki").join(file).display().to_string();
     // Certificates would turn TLS on for a Unix socket.
@@ -83,7 +119,8 @@ fn read_settings(dir: &Path, etcd: &Manifest, own: &[String]) -> Vec<(&'static s
     // With rare notifications, the watches of quiet resources resume at compacted revisions, and the API server lists
     // those resources again.
     let progress_flags = ["--watch-progress-notify-interval", "--experimental-watch-progress-notify-interval"];
-    let progress_interval = progress_flags.into_iter().find_map(|flag| etcd.argument(flag));
+    let progress_interval =
+        progress_flags.into_iter().find_map(|flag| etcd.argument(flag)).filter(|value| is_literal(value));
     vec![
         ("endpoints", if upstreams.is_empty() { local_etcd(etcd) } else { upstreams.join(",") }),
         ("watch-progress-notify-interval", progress_interval.unwrap_or(PROGRESS_INTERVAL).to_owned()),
@@ -145,7 +182,9 @@ mod tests {
             fs::write(dir.path().join("manifests/kube-apiserver.yaml"), manifest).expect("written");
             config(&[&["--from-kubeadm", &path], more].concat()).endpoints
         };
-        assert_eq!(endpoints(LISTEN, &[]), [ETCD]);
+        for own in [LISTEN, "https://localhost:23790", "https://127.0.0.1:23790 # was 2379"] {
+            assert_eq!(endpoints(own, &[]), [ETCD], "{own}");
+        }
         assert_eq!(endpoints(&format!("{LISTEN}/,https://10.0.0.2:2379"), &[]), ["https://10.0.0.2:2379"]);
         assert_eq!(endpoints("unix:///run/etcd.sock", &[]), ["unix:///run/etcd.sock"]);
         let elsewhere = "https://127.0.0.1:4000";
@@ -180,6 +219,10 @@ mod tests {
         for (argument, seconds) in [
             ("etcd", 5),
             ("--watch-progress-notify-interval=7s", 7),
+            ("--watch-progress-notify-interval=7s # see the ticket", 7),
+            ("[etcd, --watch-progress-notify-interval, '7s']", 7),
+            ("--watch-progress-notify-interval=7s\n\t[half an edit", 7),
+            ("--watch-progress-notify-interval=$(INTERVAL)", 5),
             ("--experimental-watch-progress-notify-interval=9s", 9),
         ] {
             assert_eq!(completed("", argument).0.watch_progress_notify_interval.to_std().as_secs(), seconds);

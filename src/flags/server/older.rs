@@ -37,7 +37,7 @@ const NO_V2_PROXY: &str = "leave it out, the etcd v2 proxy is not supported";
 /// Returns the rows for older flags. `current` are the rows of etcd 3.7.
 #[rustfmt::skip] // keeps one flag per row
 pub(super) fn flags(current: &[Flag<ServerSettings>]) -> Vec<Flag<ServerSettings>> {
-    let older = |name, slot, replacement| Flag { replacement: Some(replacement), ..Flag::new(OLDER, name, slot, "") };
+    let older = |name, slot, replacement| Flag { replacement: Some(replacement), ..Flag::new(OLDER, name, slot, "").lenient() };
     let renamed = |name, replacement| {
         let same = current.iter().find(|flag| flag.name == replacement).expect("invariant: the replacement is a flag");
         older(name, same.slot, Replacement::Flag(same.name))
@@ -68,7 +68,8 @@ pub(super) fn flags(current: &[Flag<ServerSettings>]) -> Vec<Flag<ServerSettings
         ignored("enable-v2", ValueSyntax::Bool, "leave it out, the etcd v2 API is not served"),
         ignored("experimental-enable-v2v3", ValueSyntax::Text, "leave it out, the etcd v2 API is not served"),
         ignored("next-cluster-version-compatible", ValueSyntax::Bool, "leave it out, members of the next release may join"),
-        older("proxy", Slot::Other(ValueSyntax::Choice(&["off", "readonly", "on"]), proxy), Replacement::Advice(NO_V2_PROXY)),
+        // If this value were ignored, an empty member would start where clients expect a proxy.
+        Flag { is_lenient: false, ..older("proxy", Slot::Other(ValueSyntax::Choice(&["off", "readonly", "on"]), proxy), Replacement::Advice(NO_V2_PROXY)) },
         ignored("proxy-failure-wait", ValueSyntax::Uint, NO_V2_PROXY),
         ignored("proxy-refresh-interval", ValueSyntax::Uint, NO_V2_PROXY),
         ignored("proxy-dial-timeout", ValueSyntax::Uint, NO_V2_PROXY),

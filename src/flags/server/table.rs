@@ -71,7 +71,7 @@ pub fn flags() -> Vec<Flag<ServerSettings>> {
         flag(STORAGE, "max-snapshots", Uint(|s| &mut s.max_snapshots), "Snapshot files to keep; 0 keeps all."),
         flag(STORAGE, "max-wals", Uint(|s| &mut s.max_wals), "Log files to keep; 0 keeps all."),
         flag(STORAGE, "quota-backend-bytes", Int(|s| &mut s.quota_backend_bytes), "Database size from which only deletes are accepted; 2 GiB when 0, unlimited when negative."),
-        flag(STORAGE, "memory-limit", Text(|s| &mut s.memory_limit), "Memory that the process may use, such as 2GiB; 0 for no limit. Values beyond it stay on disk. Default is 80 % of the memory of the machine or container (Forebay only)."),
+        flag(STORAGE, "memory-limit", Text(|s| &mut s.memory_limit), "Memory that the process may use, such as 2GiB; 0 for no limit. Values beyond it stay on disk. Default is 80 % of the memory of the machine or container (Forebay only).").lenient(),
         flag(STORAGE, "backend-batch-interval", Slot::Duration(|s| &mut s.backend_batch_interval), "Maximum time before changes are committed to the database file; 100ms when 0."),
         flag(STORAGE, "backend-batch-limit", Int(|s| &mut s.backend_batch_limit), "Maximum number of operations before they are committed to the database file; 10000 when 0."),
         flag(STORAGE, "bootstrap-defrag-threshold-megabytes", Uint(|s| &mut s.bootstrap_defrag_threshold_megabytes), "Defragment at start if that frees at least this much; 0 for never."),
