@@ -8,7 +8,7 @@ mod cluster;
 mod comparison;
 mod load;
 
-use std::{fs, io::Write as _, time::Duration};
+use std::{fs, io::Write as _, path::Path, pin::pin, time::Duration};
 
 use anyhow::Context as _;
 
@@ -24,6 +24,7 @@ use crate::{
         table::{Flag, Slot},
     },
     report::Report,
+    signals::{self, StopSignal},
 };
 
 /// The settings of the demo.
@@ -107,9 +108,10 @@ pub fn run(args: &[String]) -> Report {
         .enable_all()
         .build()
         .context("cannot start threads")
-        .and_then(|runtime| runtime.block_on(show(&settings)));
+        .and_then(|runtime| runtime.block_on(show_until_stopped(&settings)));
     match shown {
-        Ok(()) => Report::default(),
+        Ok(None) => Report::default(),
+        Ok(Some(interruption)) => signals::end_by(interruption),
         Err(error) => Report::failed(1, vec![Problem::new(format!("{error:#}"))]),
     }
 }
@@ -120,10 +122,26 @@ fn print_progress(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-async fn show(settings: &DemoSettings) -> anyhow::Result<()> {
+/// Runs the demo, and removes its processes and files however it ends. Returns the signal that interrupted it.
+async fn show_until_stopped(settings: &DemoSettings) -> anyhow::Result<Option<StopSignal>> {
     let dir = tempfile::TempDir::with_prefix("forebay-demo-")?;
+    let mut stop = pin!(signals::stop(None));
+    let _cluster = tokio::select! {
+        // The signals are caught before any process starts.
+        biased;
+        signal = &mut stop => return Ok(Some(signal?)),
+        cluster = show(settings, dir.path()) => cluster?,
+    };
+    if settings.keep {
+        stop.await?;
+    }
+    Ok(None)
+}
+
+/// Runs both phases and prints the comparison. Returns the processes, which still run.
+async fn show(settings: &DemoSettings, dir: &Path) -> anyhow::Result<Cluster> {
     print_progress("starting three members");
-    let mut cluster = Cluster::start(dir.path()).await?;
+    let mut cluster = Cluster::start(dir).await?;
     print_progress(&format!("writing {} objects of {} bytes", settings.objects, settings.object_bytes));
     load::fill(&cluster.members[0], settings.objects, settings.object_bytes).await?;
 
@@ -131,10 +149,10 @@ async fn show(settings: &DemoSettings) -> anyhow::Result<()> {
     print_progress(&format!("{} clients list all of them at a member, for {duration:?}", settings.listers));
     let bare = run_phase(settings, &cluster, &cluster.members[0].clone(), duration).await?;
 
-    let policy = dir.path().join("policy.yaml");
+    let policy = dir.join("policy.yaml");
     fs::write(&policy, POLICY)?;
     print_progress("starting a gateway with a policy, and the same again through it");
-    let gateway = cluster.gateway(dir.path(), &policy).await?;
+    let gateway = cluster.gateway(dir, &policy).await?;
     let guarded = run_phase(settings, &cluster, &gateway, duration).await?;
 
     let comparison = Comparison { bare, guarded };
@@ -149,9 +167,8 @@ async fn show(settings: &DemoSettings) -> anyhow::Result<()> {
              forebay ctl --endpoints {gateway} get --prefix --keys-only --limit 3 /registry/jobs/",
             policy.display()
         ));
-        crate::signals::stop(None).await?;
     }
-    Ok(())
+    Ok(cluster)
 }
 
 /// Runs the load against one address and returns what the API server measured.

@@ -22,10 +22,11 @@ impl StopSignal {
     }
 }
 
-/// Ignores SIGUSR1 and SIGUSR2, as etcd does. Hooks of logrotate send them.
-pub fn ignore_user_signals() -> io::Result<()> {
+/// Ignores SIGUSR1, SIGUSR2 and SIGXFSZ, as etcd does. Hooks of logrotate send the first two. Without the last, a write
+/// beyond `ulimit -f` fails with an error that can be logged.
+pub fn ignore_harmless() -> io::Result<()> {
     let ignore = |signal| signal_hook::flag::register(signal, Arc::default()).map(drop);
-    [signal::SIGUSR1, signal::SIGUSR2].into_iter().try_for_each(ignore)
+    [signal::SIGUSR1, signal::SIGUSR2, signal::SIGXFSZ].into_iter().try_for_each(ignore)
 }
 
 /// Waits for SIGINT or SIGTERM. After the first signal, a second one ends the process at once. The process also ends at

@@ -65,8 +65,8 @@ pub(super) fn start<C, F: Future<Output = anyhow::Result<RoleExit>>>(
     for notice in &ready.notices {
         logger.notice(notice);
     }
-    if let Err(error) = signals::ignore_user_signals() {
-        tracing::warn!(%error, "cannot ignore SIGUSR1 and SIGUSR2");
+    if let Err(error) = signals::ignore_harmless() {
+        tracing::warn!(%error, "cannot ignore SIGUSR1, SIGUSR2 and SIGXFSZ");
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.event_interval(EVENT_INTERVAL).enable_all().on_thread_park(|| _ = forebay_allocator::follow_release());
