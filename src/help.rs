@@ -243,7 +243,7 @@ latency, stored data, and load by client. Each line is a check with its evidence
 run next. Nothing is changed. For a gateway with --admin-token-file, set FOREBAY_ADMIN_TOKEN to its token.
 Without --endpoints, it uses ETCDCTL_ENDPOINTS, and etcdctl's variables for TLS files, user and password.
 
-Exit status: 0 if all passed; 1 with warnings; 2 with failures, or if nothing could be examined.
+Exit status: 0 if all checks passed or were skipped; 1 with warnings; 2 with failures or invalid flags.
 ";
     page(usage, &doctor_command::flags(), doctor_command::DoctorSettings::default())
 }

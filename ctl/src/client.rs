@@ -30,13 +30,13 @@ use tonic::{
     transport::Channel,
 };
 
+use self::{error::LostRequest, links::Links};
 pub use self::{
-    error::Error,
+    error::{Error, is_http_error},
     keep_alive::KeepAlive,
     links::{Connection, Dial},
     watch::{WatchEvents, WatchMessage},
 };
-use self::{error::LostRequest, links::Links};
 
 /// Maximum number of attempts for a request.
 const ATTEMPTS: usize = 100;

@@ -18,7 +18,7 @@ use forebay_edge::{
 use forebay_keyspace::watch::Hub;
 use forebay_services::{db_values::DbValues, watch::WatchService};
 use forebay_storage::{
-    data_dir::LockedDataDir,
+    data_dir::{LockedDataDir, is_member_dir},
     db::{self, Db},
     disk::{self, Disk, OsDisk},
     failpoint,
@@ -308,6 +308,9 @@ type OpenFiles = (LockedDataDir, Db, StoredState, Option<raft::OpenedLog>);
 
 /// Opens the db file and the log at the same time, because both can take long.
 fn open_files(config: &Config, memory: &MemoryLimit, disk: Arc<dyn Disk>) -> Result<OpenFiles, StartError> {
+    if is_member_dir(&config.data_dir) {
+        return Err(StartError::MemberDir(config.data_dir.clone()));
+    }
     let dir = LockedDataDir::lock(disk.clone(), &config.snap_path().join("db"), &config.wal_path())?;
     make_directory(&config.data_dir)?;
     make_directory(&config.snap_path())?;

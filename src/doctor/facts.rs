@@ -179,6 +179,9 @@ fn upstream_urls(endpoints: &[Endpoint]) -> BTreeSet<String> {
     endpoints.iter().flat_map(Endpoint::upstream).map(|(url, _)| url).collect()
 }
 
+/// The reason why a peer port gives no facts.
+pub(super) const PEER_PORT: &str = "this is a peer port; the doctor needs a client port";
+
 async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
     let requests = targets.iter().map(|target| async move {
         let mut endpoint = Endpoint { url: target.url.clone(), ..Endpoint::default() };
@@ -188,6 +191,10 @@ async fn ask_all(targets: &[Target], user: &str) -> Vec<Endpoint> {
                 endpoint.silent = Some(format!("{error:#}"));
                 return endpoint;
             }
+        }
+        if endpoint.health.0 == 404 && page(target, "/members").await.is_some() {
+            endpoint.silent = Some(PEER_PORT.to_owned());
+            return endpoint;
         }
         api_and_metrics(target, user, &mut endpoint, READS).await;
         match target.get_as_operator("/forebay/v1/top").await {

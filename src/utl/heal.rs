@@ -4,12 +4,12 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use forebay_proto::{
-    Error,
+    Error, MEMBER_URLS_KEY,
     etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, cluster_client::ClusterClient},
 };
 use forebay_utl::heal::{Files, Identity};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataValue};
 
 use super::{
     arguments::read,
@@ -29,6 +29,7 @@ pub struct HealSettings {
     wal_dir: String,
     member: String,
     peer_urls: Vec<Url>,
+    is_learner: bool,
     force: bool,
     timeout: go::Duration,
     live: live::ConnectionSettings,
@@ -41,6 +42,7 @@ impl Default for HealSettings {
             wal_dir: String::new(),
             member: String::new(),
             peer_urls: Vec::new(),
+            is_learner: false,
             force: false,
             timeout: go::Duration::from_secs(10),
             live: live::ConnectionSettings::default(),
@@ -64,6 +66,7 @@ pub fn flags() -> Vec<Flag<HealSettings>> {
         flag(GROUP, "wal-dir", Text(|s| &mut s.wal_dir), "Directory of its log, if it is not in the data directory."),
         flag(GROUP, "member", Text(|s| &mut s.member), "The member's ID, as `forebay ctl member list` shows it. Required if the log no longer contains it."),
         flag(GROUP, "initial-advertise-peer-urls", Urls(|s| &mut s.peer_urls), "URLs where other members reach it. Required if the cluster no longer lists the member."),
+        flag(GROUP, "learner", Bool(|s| &mut s.is_learner), "Add the member as a learner, if the cluster no longer lists it."),
         flag(GROUP, "force", Bool(|s| &mut s.force), "Continue although the files are undamaged, for a member whose keys differ (alarm CORRUPT), or that has lost a part of its log."),
         flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ];
@@ -104,13 +107,11 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     let new = runtime.block_on(replace(&settings, old, logged, out))?;
     let aside = files.begin_anew(locked, new)?;
     let aside: Vec<_> = aside.iter().map(|path| path.display().to_string()).collect();
+    let kept = if aside.is_empty() { String::new() } else { format!("; the old files are in {}", aside.join(" and ")) };
     writeln!(
         out,
-        "{} now belongs to member {:x}, which replaces {old:x}; the old files are in {}. Start it as before: the \
-         leader sends it all data",
-        settings.data_dir,
-        new.member_id,
-        if aside.is_empty() { "nothing".to_owned() } else { aside.join(" and ") }
+        "{} now belongs to member {:x}, which replaces {old:x}{kept}. Start it as before: the leader sends it all data",
+        settings.data_dir, new.member_id,
     )?;
     Ok(())
 }
@@ -144,7 +145,10 @@ async fn replace(
     let session = settings.live.any().await?;
     let mut cluster = ClusterClient::new(session.channel.clone());
     // A linearizable list needs a quorum, so a response proves that the cluster works without the damaged member.
-    let listed = cluster.member_list(session.request(MemberListRequest { linearizable: true })).await;
+    let mut list = session.request(MemberListRequest { linearizable: true });
+    // A gateway would list its own URL for every member.
+    list.metadata_mut().insert(MEMBER_URLS_KEY, MetadataValue::from_static("true"));
+    let listed = cluster.member_list(list).await;
     let listed = listed.context("the cluster does not work without this member")?.into_inner();
     let cluster_id = listed.header.unwrap_or_default().cluster_id;
     if let Some(logged) = logged {
@@ -159,8 +163,11 @@ async fn replace(
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
             for url in &member.client_ur_ls {
-                ensure!(settings.live.at(url).await.is_err(), "member {old:x} is still running: it answers at {url}");
+                ensure!(!settings.live.is_running(url).await, "member {old:x} is still running: it answers at {url}");
             }
+            let add = MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner };
+            writeln!(out, "replacing member {old:x}; if this is interrupted, {}", how_to_resume(&add))?;
+            out.flush()?;
             let remove = async || cluster.member_remove(session.request(MemberRemoveRequest { id: old })).await;
             match retry_while_unavailable(remove).await {
                 // An attempt that timed out may have removed it.
@@ -168,7 +175,8 @@ async fn replace(
                 removed => drop(removed.context("member remove")?),
             }
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
-            MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner }
+            out.flush()?;
+            add
         }
         // The member was removed before: by the operator, or by an interrupted heal.
         None => {
@@ -176,13 +184,13 @@ async fn replace(
             ensure!(
                 !peer_urls.is_empty(),
                 "the cluster does not list member {old:x} any more: give --initial-advertise-peer-urls to add one in its \
-                 place"
+                 place, and --learner if it was one"
             );
             let waits = |member: &&Member| member.client_ur_ls.is_empty() && member.peer_ur_ls == peer_urls;
             if let Some(waiting) = listed.members.iter().find(waits) {
                 return Ok(Identity { member_id: waiting.id, cluster_id });
             }
-            MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false }
+            MemberAddRequest { peer_ur_ls: peer_urls, is_learner: settings.is_learner }
         }
     };
     let add_member = async || match cluster.member_add(session.request(add.clone())).await {
@@ -193,11 +201,14 @@ async fn replace(
         added => added,
     };
     let added = retry_while_unavailable(add_member).await;
-    let added = added.with_context(|| {
-        format!("member add; run this command again, with --initial-advertise-peer-urls={}", add.peer_ur_ls.join(","))
-    })?;
+    let added = added.with_context(|| format!("member add; {}", how_to_resume(&add)))?;
     let member_id = added.into_inner().member.context("the response contains no member")?.id;
     Ok(Identity { member_id, cluster_id })
+}
+
+fn how_to_resume(add: &MemberAddRequest) -> String {
+    let learner = if add.is_learner { " --learner" } else { "" };
+    format!("run this command again, with --initial-advertise-peer-urls={}{learner}", add.peer_ur_ls.join(","))
 }
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,13 +1,16 @@
 //! Connects to a running member and saves its snapshot.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{error::Error as _, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use forebay_ctl::snapshot::{self, SavedSnapshot};
+use forebay_ctl::{
+    is_http_error,
+    snapshot::{self, SavedSnapshot},
+};
 use forebay_edge::tls::KeyPair;
 use forebay_gateway::upstream::{self, Address, Connector, PlainConnector, TlsConnector};
 use forebay_proto::etcdserverpb::{
-    AuthenticateRequest, SnapshotRequest, auth_client::AuthClient, maintenance_client::MaintenanceClient,
+    AuthenticateRequest, SnapshotRequest, StatusRequest, auth_client::AuthClient, maintenance_client::MaintenanceClient,
 };
 use hyper_util::rt::TokioIo;
 use tonic::{
@@ -62,6 +65,8 @@ pub fn flags<S: HasConnection>() -> Vec<Flag<S>> {
 
 /// The timeout for connecting, for logging in, and for each part of a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the first call on a connection may take to show that the port is the wrong one.
+const PROBE_MAX: Duration = Duration::from_secs(2);
 
 /// A connection to a member with the user's token.
 #[derive(Clone, Debug)]
@@ -117,10 +122,12 @@ impl ConnectionSettings {
         Err(failed)
     }
 
-    /// Connects to the member at this URL, and logs in.
-    pub async fn at(&self, url: &str) -> anyhow::Result<Session> {
-        let [endpoint] = &Address::list(url)?[..] else { anyhow::bail!("{url} is not a single address") };
-        self.open(endpoint).await
+    /// Returns true if a member may be running at this URL. A proxy in front of a stopped one does not count.
+    pub async fn is_running(&self, url: &str) -> bool {
+        match Address::list(url).as_deref() {
+            Ok([endpoint]) => self.connect_to_api(endpoint).await.is_ok(),
+            _ => false,
+        }
     }
 
     /// Parses the endpoints. As in etcdctl, one without a scheme uses TLS if a TLS flag is given.
@@ -134,7 +141,7 @@ impl ConnectionSettings {
     }
 
     async fn open(&self, endpoint: &Address) -> anyhow::Result<Session> {
-        let channel = self.connect(endpoint).await?;
+        let channel = self.connect_to_api(endpoint).await?;
         let token = if let Some((name, password)) = self.user.split_once(':') {
             let ask = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
             let answer = tokio::time::timeout(TIMEOUT, AuthClient::new(channel.clone()).authenticate(ask)).await;
@@ -145,6 +152,22 @@ impl ConnectionSettings {
             None
         };
         Ok(Session { channel, token })
+    }
+
+    /// Connects, and fails if a call shows that the server speaks no gRPC or refuses this client. A busy member is not
+    /// waited for.
+    async fn connect_to_api(&self, endpoint: &Address) -> anyhow::Result<Channel> {
+        let channel = self.connect(endpoint).await?;
+        let mut client = MaintenanceClient::new(channel.clone());
+        let cause = match tokio::time::timeout(PROBE_MAX, client.status(StatusRequest {})).await {
+            Ok(Err(status)) if is_http_error(status.message()) => "404 Not Found".to_owned(),
+            Ok(Err(status)) if status.source().is_some() => anyhow::Error::new(status).root_cause().to_string(),
+            _ => return Ok(channel),
+        };
+        anyhow::bail!(
+            "{endpoint} does not answer a call ({cause}); check that it is a client port and not a peer port, and \
+             whether it needs https:// or a valid --cert"
+        )
     }
 
     async fn connect(&self, endpoint: &Address) -> anyhow::Result<Channel> {

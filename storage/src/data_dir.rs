@@ -19,6 +19,12 @@ use crate::{
     wal::{self, Segment, SegmentName, WalError},
 };
 
+/// Returns true if `dir` has the content of a data directory's `member`, and so was probably given by mistake.
+#[must_use]
+pub fn is_member_dir(dir: &Path) -> bool {
+    dir.join("snap/db").is_file() && !dir.join("member").exists()
+}
+
 /// A data directory that this process has locked.
 ///
 /// Every function that opens a db file, a log or snapshot files to change them needs one. Locking changes nothing:

@@ -8,6 +8,7 @@ mod endpoints;
 mod faulty_proxy;
 mod json_streams;
 mod limits;
+mod mistakes;
 mod namespaces;
 mod pages;
 mod peers;

@@ -15,7 +15,7 @@ use std::{
 
 use forebay_proto::etcdserverpb::Metadata;
 use forebay_storage::{
-    data_dir::LockedDataDir,
+    data_dir::{LockedDataDir, is_member_dir},
     db,
     disk::{Disk as _, OsDisk, create_dir_all_durably},
     schema,
@@ -62,6 +62,12 @@ impl Files {
     pub fn damage(&self, wait: Duration) -> Result<Option<Error>> {
         if !self.data_dir.is_dir() {
             return Err(Error::refused(format!("{} is not a directory", self.data_dir.display())));
+        }
+        if is_member_dir(&self.data_dir) {
+            return Err(Error::refused_with(
+                format!("{} is the directory `member` of a data directory", self.data_dir.display()),
+                "give the directory above it as --data-dir; nothing was changed",
+            ));
         }
         let wrong = check::check(&self.data_dir, Some(&self.wal_dir()), wait).into_iter().filter_map(|c| c.found.err());
         let (unseen, damage): (Vec<_>, Vec<_>) = wrong.partition(is_no_damage);

@@ -80,6 +80,11 @@ impl Error {
             Error::Etcd { text, .. } | Error::Status { text, .. } => text.as_str(),
             Error::Deadline { because: None } | Error::Local(_) => return None,
         };
+        if is_http_error(text) {
+            return Some(
+                "That port does not serve etcd's API. Is it a peer port? --endpoints takes client ports.".to_owned(),
+            );
+        }
         let next = [
             (Known::UserEmpty, "Users are on in this cluster: say who you are with --user NAME."),
             (Known::InvalidAuthToken, "Users are on in this cluster: say who you are with --user NAME."),
@@ -169,6 +174,11 @@ fn size_or_answer(status: &Status) -> Error {
         Some(Error::Status { code: Code::ResourceExhausted, text })
     };
     too_large().unwrap_or_else(|| Error::answered(status.code(), status.message()))
+}
+
+/// Returns true if this is tonic's text for a response that is a page "not found" instead of gRPC.
+pub fn is_http_error(text: &str) -> bool {
+    text.contains("while receiving response with status: 404")
 }
 
 #[cfg(test)]

@@ -68,10 +68,13 @@ pub enum StartError {
     /// The cluster cannot be found.
     #[error("{0}")]
     Bootstrap(#[from] BootstrapError),
+    /// The member would start an empty cluster inside another member's files.
+    #[error("{0} is the directory `member` of a data directory; give the directory above it as --data-dir")]
+    MemberDir(PathBuf),
     /// The log and the db file have no member in common.
     #[error(
         "the log in {log} and the db file {db} belong to different clusters; check --wal-dir and --data-dir. To use a \
-         backup, run: forebay utl snapshot restore FILE --data-dir DIR"
+         backup, run: forebay utl snapshot restore FILE --data-dir NEW_DIR"
     )]
     ForeignLog {
         /// The directory of the log.
@@ -83,7 +86,8 @@ pub enum StartError {
     #[error(
         "the db file {db} has data, but {log} has no log; check --wal-dir, and that its volume is mounted. If the log \
          is lost, replace the member: forebay utl heal --data-dir DIR --member ID --endpoints HOST:PORT of another \
-         member. To continue alone from the db file, add --force-new-cluster"
+         member. To continue alone from the db file, add --force-new-cluster. If a restore was interrupted, restore \
+         again into a new directory"
     )]
     MissingLog {
         /// The directory of the log.
@@ -126,7 +130,8 @@ fn remedy(is_damage: bool) -> &'static str {
         true => {
             "; `forebay utl check` finds any other damage. In a cluster, repair the member from the others: forebay \
              utl heal --data-dir DIR --endpoints HOST:PORT of another member, then start it again. For a single \
-             member, restore a backup: forebay utl snapshot restore FILE --data-dir DIR"
+             member, restore a backup: forebay utl snapshot restore FILE --data-dir NEW_DIR, with the member's \
+             --name, --initial-cluster and --initial-advertise-peer-urls"
         }
         false => "",
     }

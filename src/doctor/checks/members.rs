@@ -7,7 +7,7 @@ use forebay_server::{membership::releases, version::Version};
 use super::{Finding, all, ctl, fail, pass, skip, skip_without_metrics, statuses, warn};
 use crate::doctor::{
     command::{on_host, shell},
-    facts::{Endpoint, Facts, Member, host},
+    facts::{Endpoint, Facts, Member, PEER_PORT, host},
     target::UNRESOLVED,
 };
 
@@ -20,6 +20,8 @@ pub(super) fn running(facts: &Facts) -> Finding {
         let is_about_tls = ["certificate", "fatal alert", "is not HTTP"].iter().any(|word| why.contains(word));
         let next = if why.starts_with(UNRESOLVED) {
             format!("getent hosts {}", shell(host(&first.url)))
+        } else if why == PEER_PORT {
+            on_host(host(&first.url), "ss -ltnp")
         } else if is_about_tls {
             facts.access.handshake(&first.url)
         } else {

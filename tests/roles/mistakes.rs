@@ -1,0 +1,99 @@
+//! Makes the mistakes of a tired operator: a wrong port, a wrong directory, an interruption, a limit that is too low.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    os::unix::process::ExitStatusExt as _,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::role::{Role, forebay, free_port, program};
+
+/// Starts three members with the data directories `m0` to `m2`. Returns them and their peer ports.
+fn cluster(dir: &Path) -> (Vec<Role>, [u16; 3]) {
+    let ports = [(); 3].map(|()| free_port());
+    let url = |member: usize| format!("http://127.0.0.1:{}", ports[member]);
+    let spawn = |member: usize| {
+        let args = [
+            format!("--name=m{member}"),
+            format!("--data-dir=m{member}"),
+            format!("--listen-peer-urls={}", url(member)),
+            format!("--initial-advertise-peer-urls={}", url(member)),
+            format!("--initial-cluster=m0={},m1={},m2={}", url(0), url(1), url(2)),
+        ];
+        Role::spawn(dir, &format!("m{member}"), "server", "http", &args)
+    };
+    let mut members: Vec<Role> = (0..3).map(spawn).collect();
+    members.iter_mut().for_each(Role::ready);
+    (members, ports)
+}
+
+#[test]
+fn wrong_ports_and_directories_are_named_and_a_member_heals_through_a_gateway() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |words: &str| forebay(dir.path(), words);
+    let (mut members, [peer_port, _, own_peer_port]) = cluster(dir.path());
+    let gateway = Role::start_plain(dir.path(), "gateway", &[format!("--endpoints=127.0.0.1:{}", members[0].port)]);
+    let (peer, gateway_url) = (format!("127.0.0.1:{peer_port}"), format!("127.0.0.1:{}", gateway.port));
+    drop(members.pop());
+
+    for (words, reason) in [
+        (format!("utl heal --force --data-dir=m2 --endpoints={peer}"), "not a peer port"),
+        (format!("utl snapshot save backup --endpoints={peer}"), "not a peer port"),
+        (format!("utl heal --data-dir=m2/member --member=1 --endpoints={gateway_url}"), "the directory above it"),
+        (
+            format!(
+                "server --data-dir=m2/member --listen-peer-urls=http://127.0.0.1:{own_peer_port} {}",
+                client_flags()
+            ),
+            "the directory above it",
+        ),
+    ] {
+        let refusal = run(&words).unwrap_err();
+        assert!(refusal.contains(reason), "{words}: {refusal}");
+    }
+    let doctor = Command::new(program()).args(["doctor", "--endpoints", &peer]).output().unwrap();
+    assert!(String::from_utf8(doctor.stdout).unwrap().contains("this is a peer port"));
+
+    let healed = run(&format!("utl heal --force --data-dir=m2 --endpoints={peer},{gateway_url}")).unwrap();
+    let how_to_resume = format!("--initial-advertise-peer-urls=http://127.0.0.1:{own_peer_port}\n");
+    assert!(healed.contains(&how_to_resume) && healed.contains("now belongs to member"), "{healed}");
+}
+
+fn client_flags() -> String {
+    let url = format!("http://127.0.0.1:{}", free_port());
+    format!("--listen-client-urls={url} --advertise-client-urls={url}")
+}
+
+#[tokio::test]
+async fn a_gateway_without_an_upstream_is_alive_but_not_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let gateway = Role::start_plain(dir.path(), "gateway", &[format!("--endpoints=127.0.0.1:{}", free_port())]);
+    // The system sends this signal after a write beyond `ulimit -f`.
+    gateway.signal(Signal::XFSZ);
+    for (path, status) in [("/livez", 200), ("/readyz", 503), ("/livez/serializable_read", 200)] {
+        let response = gateway.ask_plain(path, "").await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response}");
+    }
+}
+
+#[test]
+fn an_interrupted_demo_leaves_no_files_and_no_processes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut demo = Command::new(program());
+    let mut demo = demo.arg("demo").env("TMPDIR", dir.path()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut progress = BufReader::new(demo.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(progress.any(|line| line.starts_with("writing")));
+    let members = fs::read_dir("/proc").unwrap().flatten().map(|process| process.path().join("cmdline"));
+    let names_dir =
+        |path: &Path| fs::read_to_string(path).is_ok_and(|line| line.contains(dir.path().to_str().unwrap()));
+    let members: Vec<_> = members.filter(|path| names_dir(path)).collect();
+
+    kill_process(Pid::from_child(&demo), Signal::TERM).unwrap();
+    assert_eq!(demo.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
+    assert_eq!((members.len(), members.iter().filter(|path| path.exists()).count()), (3, 0));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+}
