@@ -4,7 +4,13 @@ use std::sync::Arc;
 
 use rustls::{
     SupportedProtocolVersion,
-    crypto::{CryptoProvider, aws_lc_rs},
+    crypto::{
+        CryptoProvider,
+        aws_lc_rs::{
+            self,
+            kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768},
+        },
+    },
     version::{TLS12, TLS13},
 };
 
@@ -72,6 +78,8 @@ impl Protocol {
     /// The cryptography provider with only the requested suites that are secure.
     pub(super) fn provider(&self) -> Result<Arc<CryptoProvider>, Error> {
         let mut provider = aws_lc_rs::default_provider();
+        // A client sends key shares for the first two. P-384 is by far the slowest.
+        provider.kx_groups = vec![X25519MLKEM768, X25519, SECP256R1, SECP384R1];
         if !self.cipher_suites.is_empty() {
             let mut named = Vec::new();
             for name in &self.cipher_suites {

@@ -44,7 +44,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<KeyPair, 
             })
         })
         .collect::<Result<_, rcgen::Error>>()?;
-    let key = Key::generate()?;
+    let key = Key::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.self_signed(&key)?;
     // The key is written first. If the process ends before it has written the certificate, the next start makes both
     // again.

@@ -3,12 +3,12 @@
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use rustls::{
-    ServerConfig,
+    NamedGroup, ServerConfig,
     crypto::CryptoProvider,
-    server::{NoServerSessionStorage, WebPkiClientVerifier},
+    server::{self, ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::{
     Error, KeyPair, Protocol, TlsPeer,
@@ -80,15 +80,30 @@ impl ServerOptions {
         Ok(Some(Arc::new(ReloadedFromFiles::new(vec![path.clone()], move || RevokedCertificates::read(&path))?)))
     }
 
-    fn build(&self, revoked: Option<RevocationLists>) -> Result<ServerConfig, Error> {
+    fn build(&self, revoked: Option<RevocationLists>) -> Result<ServerConfigs, Error> {
         let provider = self.protocol.provider()?;
+        let identity: Arc<dyn ResolvesServerCert> = certificates::key_pair(&self.identity, &provider)?;
+        let verifier = self.client_verifier(&provider, revoked)?.map(Arc::new);
+        let mut fast = CryptoProvider::clone(&provider);
+        fast.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+        Ok(ServerConfigs {
+            without_p384: self.config(Arc::new(fast), Arc::clone(&identity), verifier.clone())?,
+            with_p384: self.config(provider, identity, verifier)?,
+        })
+    }
+
+    fn config(
+        &self,
+        provider: Arc<CryptoProvider>,
+        identity: Arc<dyn ResolvesServerCert>,
+        verifier: Option<Arc<ClientVerifier>>,
+    ) -> Result<Arc<ServerConfig>, Error> {
         let builder =
-            ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&self.protocol.versions())?;
-        let identity = certificates::key_pair(&self.identity, &provider)?;
-        let mut config = match self.client_verifier(&provider, revoked)? {
+            ServerConfig::builder_with_provider(provider).with_protocol_versions(&self.protocol.versions())?;
+        let mut config = match verifier {
             None => builder.with_no_client_auth().with_cert_resolver(identity),
             Some(verifier) => {
-                let mut config = builder.with_client_cert_verifier(Arc::new(verifier)).with_cert_resolver(identity);
+                let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(identity);
                 // A resumed session skips the verification, but the client's certificate may have expired since then.
                 config.session_storage = Arc::new(NoServerSessionStorage {});
                 config.send_tls13_tickets = 0;
@@ -96,7 +111,7 @@ impl ServerOptions {
             }
         };
         config.alpn_protocols = self.speaks.iter().map(|name| name.as_bytes().to_vec()).collect();
-        Ok(config)
+        Ok(Arc::new(config))
     }
 
     fn client_verifier(
@@ -121,10 +136,28 @@ impl ServerOptions {
     }
 }
 
+/// The library's settings, for two kinds of client.
+///
+/// The library chooses P-384 over X25519 and P-256 whenever a client knows it. Most clients send a key share for one of
+/// the others, so each handshake would take another round trip and slower arithmetic.
+struct ServerConfigs {
+    without_p384: Arc<ServerConfig>,
+    with_p384: Arc<ServerConfig>,
+}
+
+impl ServerConfigs {
+    /// Returns the settings with P-384 only if the client prefers it to the faster curves.
+    fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let curves = [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1];
+        let preferred = hello.named_groups().unwrap_or_default().iter().find(|group| curves.contains(group));
+        Arc::clone(if preferred == Some(&NamedGroup::secp384r1) { &self.with_p384 } else { &self.without_p384 })
+    }
+}
+
 /// Accepts TLS connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Acceptor {
-    config: Arc<ReloadedFromFiles<ServerConfig>>,
+    config: Arc<ReloadedFromFiles<ServerConfigs>>,
     revoked: Option<RevocationLists>,
     check_address: Option<AddressCheck>,
 }
@@ -147,7 +180,10 @@ impl Acceptor {
         if let Some(lists) = &self.revoked {
             lists.current().await;
         }
-        let stream = TlsAcceptor::from(self.config.current().await).accept(stream).await.map_err(super::with_advice)?;
+        let configs = self.config.current().await;
+        let start = LazyConfigAcceptor::new(server::Acceptor::default(), stream).await.map_err(super::with_advice)?;
+        let config = configs.for_client(&start.client_hello());
+        let stream = start.into_stream(config).await.map_err(super::with_advice)?;
         // A slow client may have been revoked during its handshake.
         if let Some(lists) = &self.revoked {
             let (revoked, chain) = (lists.current().await, stream.get_ref().1.peer_certificates().unwrap_or_default());

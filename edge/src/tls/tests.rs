@@ -367,6 +367,31 @@ async fn a_trusted_ca_certificate_is_accepted_as_a_server_certificate() {
 }
 
 #[tokio::test]
+async fn a_client_gets_the_key_exchange_that_it_prefers_without_another_round_trip() {
+    use rustls::crypto::aws_lc_rs::{self, kx_group};
+    let [pq, x25519, p256, p384] =
+        [kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    let authority = Authority::new("ca");
+    let server = acceptor(ServerOptions::new(authority.sign("server", &CertificateSpec::server(&["localhost"]))));
+    for kx_groups in [vec![x25519, p256, p384], vec![p256, p384], vec![p384, p256], vec![p384], vec![pq, x25519, p384]]
+    {
+        let preferred = kx_groups[0].name();
+        let provider = rustls::crypto::CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() };
+        let verifier = std::sync::Arc::new(verify::AnyServer(provider.signature_verification_algorithms));
+        let config = rustls::ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
+        let config = config.unwrap().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+        let client = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config));
+        let (near, far) = duplex(64 << 10);
+        let connected = client.connect("localhost".try_into().unwrap(), near);
+        let (connected, accepted) = tokio::join!(connected, server.accept(far, "127.0.0.1:1".parse().unwrap()));
+        let (stream, _) = (connected.unwrap(), accepted.unwrap());
+        let session = stream.get_ref().1;
+        assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), preferred);
+        assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full), "{preferred:?}");
+    }
+}
+
+#[tokio::test]
 async fn versions_and_suites_are_those_of_the_flags() {
     let ours = Authority::new("ours");
     let identity = ours.sign("server", &CertificateSpec::server(&["localhost"]));
