@@ -33,6 +33,8 @@ pub async fn run_until(
     let mut words = command.iter().map(|word| OsString::from_vec(word.to_vec()));
     let program = words.next().unwrap_or_default();
     let failure = |error| ProcessFailure { text: not_run(&program.to_string_lossy(), &error), status: None };
+    // The allocator turns huge pages off for this process, and the program would inherit that.
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
     let mut child = Command::new(&program).args(words).envs(variables).stdin(Stdio::null()).spawn().map_err(failure)?;
     tokio::select! {
         _ = child.wait() => {}
