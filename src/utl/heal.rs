@@ -13,7 +13,7 @@ use tonic::{Code, Status, metadata::MetadataValue};
 
 use super::{
     arguments::read,
-    live,
+    live::{self, PortState},
     outcome::{CommandResult, Failure, Out},
 };
 use crate::flags::{
@@ -67,7 +67,7 @@ pub fn flags() -> Vec<Flag<HealSettings>> {
         flag(GROUP, "member", Text(|s| &mut s.member), "The member's ID, as `forebay ctl member list` shows it. Required if the log no longer contains it."),
         flag(GROUP, "initial-advertise-peer-urls", Urls(|s| &mut s.peer_urls), "URLs where other members reach it. Required if the cluster no longer lists the member."),
         flag(GROUP, "learner", Bool(|s| &mut s.is_learner), "Add the member as a learner, if the cluster no longer lists it."),
-        flag(GROUP, "force", Bool(|s| &mut s.force), "Continue although the files are undamaged, for a member whose keys differ (alarm CORRUPT), or that has lost a part of its log."),
+        flag(GROUP, "force", Bool(|s| &mut s.force), "Continue although the files are undamaged, for a member whose keys differ (alarm CORRUPT), or that has lost a part of its log. Also continue if a proxy listens at the member's URL."),
         flag(GROUP, "timeout", Duration(|s| &mut s.timeout), "How long to wait for a file lock; 0 for no limit."),
     ];
     flags.extend(live::flags());
@@ -163,7 +163,12 @@ async fn replace(
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
             for url in &member.client_ur_ls {
-                ensure!(!settings.live.is_running(url).await, "member {old:x} is still running: it answers at {url}");
+                let port = settings.live.probe(url).await;
+                ensure!(port != PortState::Serving, "member {old:x} is still running: it answers at {url}");
+                ensure!(
+                    port == PortState::Closed || settings.force,
+                    "member {old:x} may still be running: {url} accepts connections. If that is a proxy, add --force"
+                );
             }
             let add = MemberAddRequest { peer_ur_ls: member.peer_ur_ls.clone(), is_learner: member.is_learner };
             writeln!(out, "replacing member {old:x}; if this is interrupted, {}", how_to_resume(&add))?;

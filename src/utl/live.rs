@@ -68,6 +68,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first call on a connection may take to show that the port is the wrong one.
 const PROBE_MAX: Duration = Duration::from_secs(2);
 
+/// The state of a member's client port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortState {
+    Closed,
+    /// It accepts a connection but no call: a member that refuses this client, or a proxy in front of a stopped one.
+    Refusing,
+    Serving,
+}
+
 /// A connection to a member with the user's token.
 #[derive(Clone, Debug)]
 pub struct Session {
@@ -122,11 +131,12 @@ impl ConnectionSettings {
         Err(failed)
     }
 
-    /// Returns true if a member may be running at this URL. A proxy in front of a stopped one does not count.
-    pub async fn is_running(&self, url: &str) -> bool {
+    /// Finds out what is behind a member's client URL.
+    pub async fn probe(&self, url: &str) -> PortState {
         match Address::list(url).as_deref() {
-            Ok([endpoint]) => self.connect_to_api(endpoint).await.is_ok(),
-            _ => false,
+            Ok([endpoint]) if self.connect_to_api(endpoint).await.is_ok() => PortState::Serving,
+            Ok([endpoint]) if self.connect(endpoint).await.is_ok() => PortState::Refusing,
+            _ => PortState::Closed,
         }
     }
 
