@@ -3,12 +3,19 @@
 use std::{os::unix::fs::FileExt as _, path::Path};
 
 use forebay_conformance::cluster::Cluster;
-use forebay_proto::etcdserverpb::{
-    Compare, RequestOp, TxnRequest,
-    compare::{CompareTarget, TargetUnion},
-    range_request::SortTarget,
-    request_op::Request,
+use forebay_proto::{
+    etcdserverpb::{
+        Compare, RequestOp, TxnRequest,
+        compare::{CompareTarget, TargetUnion},
+        range_request::SortTarget,
+        request_op::Request,
+    },
+    methods,
 };
+use http_body_util::{BodyExt as _, Full};
+use prost::Message as _;
+use tonic::{body::Body, codegen::http};
+use tower::ServiceExt as _;
 
 use super::*;
 
@@ -60,11 +67,21 @@ fn assert_names_the_page(status: &Status) {
     assert!(status.code() == Code::DataLoss && status.message().contains("snap/db: page"), "{status}");
 }
 
+/// Returns the status that the member sends after a large range. tonic replaces it if the message is cut off.
+async fn status_in_trailers(channel: &Channel, range: &RangeRequest) -> anyhow::Result<Status> {
+    let framed = [&[0][..], &u32::try_from(range.encoded_len())?.to_be_bytes(), &range.encode_to_vec()].concat();
+    let request = http::Request::post(methods::RANGE).header("content-type", "application/grpc");
+    let response = channel.clone().oneshot(request.body(Body::new(Full::<bytes::Bytes>::from(framed)))?).await?;
+    let body = response.into_body().collect().await?;
+    Ok(body.trailers().and_then(Status::from_header_map).expect("the trailers have a status"))
+}
+
 /// Sends every other kind of request that needs the value of this key.
 async fn check_other_requests(channel: &Channel, at: usize) -> anyhow::Result<()> {
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let around = RangeRequest { range_end: key(at + 5).into(), ..get(at - 5) };
-    assert_names_the_page(&kv.range(around.clone()).await.unwrap_err());
+    kv.range(around.clone()).await.unwrap_err();
+    assert_names_the_page(&status_in_trailers(channel, &around).await?);
     let by_value = RangeRequest { sort_target: SortTarget::Value.into(), ..around };
     let first_chunk = async { kv.range_stream(by_value).await?.into_inner().message().await };
     assert_names_the_page(&first_chunk.await.unwrap_err());
