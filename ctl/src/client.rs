@@ -32,7 +32,7 @@ use tonic::{
 
 use self::{error::LostRequest, links::Links};
 pub use self::{
-    error::{Error, is_http_error},
+    error::{Error, is_http_not_found},
     keep_alive::KeepAlive,
     links::{Connection, Dial},
     watch::{WatchEvents, WatchMessage},

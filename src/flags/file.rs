@@ -34,7 +34,7 @@ pub struct FileOutcome {
     pub unknown: Vec<(String, Option<&'static str>)>,
     /// Keys with an invalid value, each as a sentence that begins with the key.
     pub wrong: Vec<String>,
-    /// Like `wrong`, for keys of older releases. etcd 3.7 does not know them, so they must not prevent a start.
+    /// Keys of older releases with an invalid value. etcd 3.7 ignores these keys, so they must not prevent a start.
     pub ignored: Vec<String>,
 }
 

@@ -180,7 +180,8 @@ async fn replace(
                 removed => drop(removed.context("member remove")?),
             }
             writeln!(out, "removed member {old:x} at {}", member.peer_ur_ls.join(","))?;
-            out.flush()?;
+            // A closed output must not leave the cluster with a member less.
+            let _ = out.flush();
             add
         }
         // The member was removed before: by the operator, or by an interrupted heal.

@@ -4,7 +4,7 @@ use std::{error::Error as _, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use forebay_ctl::{
-    is_http_error,
+    is_http_not_found,
     snapshot::{self, SavedSnapshot},
 };
 use forebay_edge::tls::KeyPair;
@@ -170,7 +170,7 @@ impl ConnectionSettings {
         let channel = self.connect(endpoint).await?;
         let mut client = MaintenanceClient::new(channel.clone());
         let cause = match tokio::time::timeout(PROBE_MAX, client.status(StatusRequest {})).await {
-            Ok(Err(status)) if is_http_error(status.message()) => "404 Not Found".to_owned(),
+            Ok(Err(status)) if is_http_not_found(status.message()) => "404 Not Found".to_owned(),
             Ok(Err(status)) if status.source().is_some() => anyhow::Error::new(status).root_cause().to_string(),
             _ => return Ok(channel),
         };

@@ -80,7 +80,7 @@ impl Error {
             Error::Etcd { text, .. } | Error::Status { text, .. } => text.as_str(),
             Error::Deadline { because: None } | Error::Local(_) => return None,
         };
-        if is_http_error(text) {
+        if is_http_not_found(text) {
             return Some(
                 "That port does not serve etcd's API. Is it a peer port? --endpoints takes client ports.".to_owned(),
             );
@@ -176,8 +176,8 @@ fn size_or_answer(status: &Status) -> Error {
     too_large().unwrap_or_else(|| Error::answered(status.code(), status.message()))
 }
 
-/// Returns true if this is tonic's text for a response that is a page "not found" instead of gRPC.
-pub fn is_http_error(text: &str) -> bool {
+/// Returns true if this is tonic's text for an HTTP response with status 404, which a peer port sends.
+pub fn is_http_not_found(text: &str) -> bool {
     text.contains("while receiving response with status: 404")
 }
 

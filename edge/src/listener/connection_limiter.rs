@@ -26,7 +26,7 @@ use super::{
     memory::budget::MemoryBudget,
 };
 
-/// A connection counts as reused if its requests end this far apart. Those that clients leak serve one short burst.
+/// A connection counts as reused if its requests end this far apart. A leaked connection has only one short burst.
 const REUSE_MS: u64 = 1_000;
 /// How long a reused connection counts as in use after a request.
 const IN_USE_MS: u64 = 30_000;
