@@ -83,6 +83,9 @@ fn with_advice(error: io::Error) -> io::Error {
         Some(E::InvalidCertificate(CertificateError::BadSignature)) => {
             "the signature was made with a different key, or with an unsupported RSA key of less than 2048 bits"
         }
+        Some(E::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<trust::UnusableAuthority>() => {
+            "a CA of the peer's certificate has expired, is not valid yet, or may not sign it"
+        }
         Some(E::NoCertificatesPresented) => "the peer must present a certificate signed by a trusted CA",
         Some(E::AlertReceived(AlertDescription::UnknownCA)) => {
             "the peer does not trust our certificate; add our CA to the peer's trusted CA file, or append the \

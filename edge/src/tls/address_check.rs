@@ -13,7 +13,6 @@ use futures::{
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::time::{self, Instant};
-use webpki::EndEntityCert;
 
 use super::{identity::is_valid_for_name, x509::Certificate};
 
@@ -60,13 +59,13 @@ impl AddressCheck {
     pub(super) async fn allows(&self, certificate: &CertificateDer<'_>, address: IpAddr) -> bool {
         // An IPv4 client can appear with an IPv6 address that contains its IPv4 address.
         let address = address.to_canonical();
-        if Certificate::read(certificate).is_some_and(|read| !read.has_names())
-            || is_valid_for_name(certificate, &address.to_string())
-        {
+        let Some(read) = Certificate::read(certificate) else { return false };
+        if !read.has_names() || is_valid_for_name(certificate, &address.to_string()) {
             return true;
         }
-        let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
-        self.allows_names((address, certificate.valid_dns_names().map(str::to_owned).collect())).await
+        // Only a whole label can be a wildcard.
+        let hosts = read.hosts().filter(|host| !host.strip_prefix("*.").unwrap_or(host).contains('*'));
+        self.allows_names((address, hosts.map(str::to_owned).collect())).await
     }
 
     async fn allows_names(&self, claim: Claim) -> bool {

@@ -32,6 +32,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     match read {
         Ok(found) if found.is_empty() => Err(missing(path, &bytes, "certificate")),
         Ok(found) => Ok(found),
+        Err(pem::Error::MissingSectionEnd { .. }) => Err(unusable(path, "the certificates", "the file is cut off")),
         Err(error) => Err(unusable(path, "the certificates", error)),
     }
 }
@@ -86,6 +87,8 @@ pub(super) fn key_pair(pair: &KeyPair, provider: &CryptoProvider) -> Result<Arc<
         Err(pem::Error::NoItemsFound) => return Err(missing(key, &key_bytes, "private key")),
         Err(error) => return Err(unusable(key, "the private key", error)),
     };
+    // As in Go, the content tells the format, because some tools write the wrong label.
+    let private = PrivateKeyDer::try_from(private.secret_der().to_vec()).unwrap_or(private);
     let private = provider.key_provider.load_private_key(private);
     let supported =
         "it must be an RSA key of at least 2048 bits, an ECDSA key on P-256, P-384 or P-521, or an Ed25519 key";

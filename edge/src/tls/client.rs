@@ -2,11 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
-use rustls::{
-    ClientConfig,
-    client::{WebPkiServerVerifier, danger::ServerCertVerifier},
-    pki_types::ServerName,
-};
+use rustls::{ClientConfig, client::danger::ServerCertVerifier, pki_types::ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -64,10 +60,7 @@ impl ClientOptions {
                     ServerVerification::Authorities(path) => TrustedCertificates::read(path, &provider)?,
                     _ => TrustedCertificates::system(&provider)?,
                 };
-                let verifier = |roots| WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build();
-                let signed = trusted.authorities().map(verifier).transpose();
-                let signed = signed.map_err(|error| rustls::Error::General(error.to_string()))?;
-                Arc::new(ServerVerifier { trusted, signed })
+                Arc::new(ServerVerifier { authorities: trusted.authorities(), trusted })
             }
         };
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rustls::{AlertDescription, Error, InvalidMessage};
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 use super::ExplainedError;
 
@@ -26,6 +26,9 @@ impl HandshakeFailure {
         let error = error.get_ref()?.downcast_ref::<ExplainedError>().map_or(error, |with_advice| &with_advice.error);
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => Some(HandshakeFailure::NoTls),
+            Error::InvalidCertificate(CertificateError::Other(error)) => {
+                Some(HandshakeFailure::UntrustedCertificate(error.to_string()))
+            }
             Error::InvalidCertificate(error) => Some(HandshakeFailure::UntrustedCertificate(error.to_string())),
             Error::PeerIncompatible(_) => Some(HandshakeFailure::NothingInCommon),
             Error::AlertReceived(alert) => match alert {
@@ -36,6 +39,8 @@ impl HandshakeFailure {
                 | Alert::CertificateExpired
                 | Alert::CertificateUnknown
                 | Alert::UnknownCA
+                // The other side trusts a CA of the same name, with another key.
+                | Alert::DecryptError
                 | Alert::AccessDenied => Some(HandshakeFailure::WantsCertificate),
                 Alert::HandshakeFailure | Alert::ProtocolVersion | Alert::InsufficientSecurity => {
                     Some(HandshakeFailure::NothingInCommon)

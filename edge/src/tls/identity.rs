@@ -1,7 +1,8 @@
 //! Checks which names and addresses a certificate has.
 
-use rustls::pki_types::{CertificateDer, ServerName};
-use webpki::EndEntityCert;
+use std::net::IpAddr;
+
+use rustls::pki_types::CertificateDer;
 
 use super::x509::Certificate;
 
@@ -34,11 +35,43 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Certificate::read(certificate)?.common_name()
 }
 
+/// Returns true if a certificate is valid for a host name or an address, by Go's rules. The TLS library refuses
+/// wildcards with only one other label, such as `*.etcd`.
 pub(super) fn is_valid_for_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
-    let Ok(certificate) = EndEntityCert::try_from(certificate) else { return false };
-    match ServerName::try_from(name) {
-        Ok(name) => certificate.verify_is_valid_for_subject_name(&name).is_ok(),
-        // As in Go, a wildcard matches a certificate that has this wildcard.
-        Err(_) => certificate.valid_dns_names().any(|own| own.eq_ignore_ascii_case(name)),
+    let Some(certificate) = Certificate::read(certificate) else { return false };
+    match name.parse::<IpAddr>() {
+        Ok(address) => certificate.addresses().any(|own| own.to_canonical() == address.to_canonical()),
+        Err(_) => certificate.hosts().any(|own| covers(own, name)),
+    }
+}
+
+/// Returns true if a host name from a certificate covers `name`. A wildcard stands for exactly one label, the first.
+/// A final dot is ignored.
+fn covers(own: &str, name: &str) -> bool {
+    let relative = name.strip_suffix('.').unwrap_or(name);
+    let is_in_wildcard = match (own.strip_prefix("*."), relative.split_once('.')) {
+        (Some(domain), Some((label, rest))) => {
+            !label.is_empty() && !rest.is_empty() && domain.eq_ignore_ascii_case(rest)
+        }
+        _ => false,
+    };
+    is_in_wildcard || (!relative.is_empty() && own.strip_suffix('.').unwrap_or(own).eq_ignore_ascii_case(relative))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_covers_one_whole_label() {
+        for (own, name) in [("*.etcd", "M0.etcd"), ("*.etcd", "m0.etcd."), ("*.a.b", "*.a.b"), ("a.b.", "a.b")] {
+            assert!(covers(own, name), "{own} {name}");
+        }
+        for name in ["etcd", ".etcd", "a.m0.etcd", "m0.etcd.example", "m0.xetcd"] {
+            assert!(!covers("*.etcd", name), "{name}");
+        }
+        for (own, name) in [("*", "etcd"), ("*.", "a.."), ("m*.etcd", "m0.etcd"), ("a.*.b", "a.x.b"), ("", "")] {
+            assert!(!covers(own, name), "{own} {name}");
+        }
     }
 }

@@ -48,6 +48,8 @@ impl<T> fmt::Debug for ReloadedFromFiles<T> {
 struct FileCheck {
     began: Instant,
     stamps: Vec<Option<FileStamp>>,
+    /// True if a file could not be read. That may pass without a change of the file, so each check tries again.
+    has_read_failed: bool,
 }
 
 /// The metadata that changes when a file changes.
@@ -82,7 +84,8 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
         build: impl Fn() -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<ReloadedFromFiles<T>, Error> {
         // The metadata is read before the files. So a change in between is noticed by the next check.
-        let last_check = Arc::new(FileCheck { began: Instant::now(), stamps: stamps(&paths) }.into());
+        let last_check =
+            Arc::new(FileCheck { began: Instant::now(), stamps: stamps(&paths), has_read_failed: false }.into());
         let value = Mutex::new(Arc::new(build()?));
         Ok(ReloadedFromFiles { paths, build: Box::new(build), value, last_check, state: Mutex::new(CheckState::Idle) })
     }
@@ -118,13 +121,17 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
     fn reload_if_changed(&self, check: &mut FileCheck) {
         check.began = Instant::now();
         let stamps = stamps(&self.paths);
-        if stamps != check.stamps {
+        let has_changed = stamps != check.stamps;
+        if has_changed || check.has_read_failed {
+            let built = (self.build)();
             check.stamps = stamps;
-            match (self.build)() {
+            check.has_read_failed = matches!(built, Err(Error::Read { .. }));
+            match built {
                 Ok(value) => {
                     tracing::info!(files = ?self.paths, "reloaded the changed TLS files");
                     *self.value.lock() = Arc::new(value);
                 }
+                Err(Error::Read { .. }) if !has_changed => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot use the changed TLS files; their previous contents stay in use");
                 }
@@ -136,7 +143,23 @@ impl<T: Send + Sync + 'static> ReloadedFromFiles<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_read_that_failed_is_repeated_until_it_works() {
+        let (file, reads) = (tempfile::NamedTempFile::new().unwrap(), AtomicUsize::new(0));
+        let read = move || match reads.fetch_add(1, Ordering::Relaxed) {
+            1 | 2 => Err(Error::Read { path: PathBuf::new(), error: rustix::io::Errno::MFILE.into() }),
+            number => Ok(number),
+        };
+        let files = Arc::new(ReloadedFromFiles::new(vec![file.path().to_owned()], read).unwrap());
+        fs::write(&file, "new").unwrap();
+        for expected in [0, 0, 3, 3] {
+            assert_eq!(*files.current().await, expected);
+        }
+    }
 
     #[tokio::test]
     async fn a_file_that_hangs_delays_only_the_first_handshakes_and_is_used_afterwards() {

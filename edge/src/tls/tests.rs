@@ -64,10 +64,16 @@ impl<'a> CertificateSpec<'a> {
 
 impl Authority {
     fn new(name: &str) -> Authority {
+        Authority::with(name, |_| {})
+    }
+
+    /// An authority whose certificate differs from the usual one.
+    fn with(name: &str, change: fn(&mut CertificateParams)) -> Authority {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        change(&mut params);
         let issuer = CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.pem"), issuer.pem()).unwrap();

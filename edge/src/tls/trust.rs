@@ -8,17 +8,18 @@
 //! - a certificate for any usage
 //! - a certificate whose policies are marked as critical
 //!
-//! The library would also let every certificate in the file sign others. So it gets only those that may sign.
+//! The library would also let every certificate in the file sign others, whatever its dates, usages and path length.
+//! So it gets only those that may sign.
 
 use std::{path::Path, sync::Arc};
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, PeerMisbehaved, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, PeerMisbehaved, RootCertStore,
     client::danger::HandshakeSignatureValid,
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key},
     pki_types::{CertificateDer, UnixTime},
 };
-use webpki::RawPublicKeyEntity;
+use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity, VerifiedPath};
 
 use super::{
     Error, certificates,
@@ -27,6 +28,11 @@ use super::{
 
 /// Signatures that are verified for one certificate at most. The other side chooses how many there are to try.
 const SIGNATURES_MAX: usize = 32;
+
+/// The error for a certificate whose signatures are good, but whose chain has an authority that does not count.
+#[derive(Debug, thiserror::Error)]
+#[error("a CA has expired, is not valid yet, or may not sign this certificate")]
+pub(super) struct UnusableAuthority;
 
 /// The certificates in a file.
 #[derive(Debug)]
@@ -69,16 +75,21 @@ impl TrustedCertificates {
         read.map(|certificate| DistinguishedName::in_sequence(certificate.subject)).collect()
     }
 
-    /// Verifies a certificate that the TLS library refused. Returns the error if Go would refuse it as well.
+    /// Verifies a certificate by Go's rules. `ask_library` returns the verdict of the TLS library's own verifier. It is
+    /// asked only about unusual certificates, because its errors say what is wrong.
     pub(super) fn verify_as_go(
         &self,
-        refused: rustls::Error,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         usage: Usage,
         now: UnixTime,
+        ask_library: impl FnOnce() -> Result<(), rustls::Error>,
     ) -> Result<(), rustls::Error> {
         use CertificateError as E;
+        if self.has_usual_chain(leaf, intermediates, usage, now) {
+            return Ok(());
+        }
+        let refused = ask_library().err().unwrap_or_else(|| E::Other(OtherError(Arc::new(UnusableAuthority))).into());
         let is_about_shape = match &refused {
             rustls::Error::InvalidCertificate(E::UnknownIssuer | E::InvalidPurposeContext { .. }) => true,
             rustls::Error::InvalidCertificate(E::Other(other)) => matches!(
@@ -91,7 +102,7 @@ impl TrustedCertificates {
             ),
             _ => false,
         };
-        if !is_about_shape {
+        if !is_about_shape && !self.certificates.contains(leaf) {
             return Err(refused);
         }
         let certificate = Certificate::read(leaf).ok_or(E::BadEncoding)?;
@@ -107,17 +118,48 @@ impl TrustedCertificates {
         if !certificate.is_understood() {
             return Err(E::UnhandledCriticalExtension.into());
         }
-        let intermediates: Vec<Certificate<'_>> = intermediates.iter().filter_map(Certificate::read).collect();
+        let intermediates = intermediates.iter().filter_map(Certificate::read);
+        let intermediates = intermediates.filter(Certificate::may_be_intermediate).collect();
         let mut search = PathSearch { trusted: self, intermediates, usage, now, signatures: SIGNATURES_MAX };
         let is_trusted = self.certificates.contains(leaf) || search.leads_to_trusted(&certificate, 0);
         if is_trusted { Ok(()) } else { Err(E::UnknownIssuer.into()) }
+    }
+
+    /// Returns true if the library finds a chain in which Go accepts every authority.
+    fn has_usual_chain(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        usage: Usage,
+        now: UnixTime,
+    ) -> bool {
+        let usable = self.certificates.iter().filter_map(|der| {
+            let read = Certificate::read(der).filter(|ca| ca.may_sign() && ca.allows(usage) && ca.is_current(now))?;
+            Some((webpki::anchor_from_trusted_cert(der).ok()?, read))
+        });
+        let (anchors, roots): (Vec<_>, Vec<_>) = usable.unzip();
+        let check_path = |path: &VerifiedPath<'_>| {
+            let may_sign = |der: CertificateDer<'_>| Certificate::read(&der).is_some_and(|ca| ca.may_be_intermediate());
+            let below = path.intermediate_certificates().count();
+            let is_allowed = path.intermediate_certificates().all(|intermediate| may_sign(intermediate.der()))
+                && anchors.iter().zip(&roots).any(|(anchor, root)| anchor == path.anchor() && root.allows_below(below));
+            if is_allowed { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
+        };
+        let usage = match usage {
+            Usage::Server => KeyUsage::server_auth(),
+            Usage::Client => KeyUsage::client_auth(),
+        };
+        EndEntityCert::try_from(leaf).is_ok_and(|leaf| {
+            leaf.verify_for_usage(self.algorithms.all, &anchors, intermediates, now, usage, None, Some(&check_path))
+                .is_ok()
+        })
     }
 }
 
 /// Searches for a chain of signatures from a certificate to a trusted one.
 struct PathSearch<'a> {
     trusted: &'a TrustedCertificates,
-    /// The other certificates that were sent with the leaf.
+    /// The authorities that were sent with the leaf.
     intermediates: Vec<Certificate<'a>>,
     usage: Usage,
     now: UnixTime,

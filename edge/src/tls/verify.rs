@@ -1,25 +1,27 @@
-//! Verifies the certificate of the other side. The TLS library decides first. If it refuses a certificate that Go
-//! accepts, Go's rules apply.
+//! Verifies the certificate of the other side. The TLS library decides first. Where Go decides otherwise, Go's rules
+//! apply.
 
 use std::sync::Arc;
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme,
     client::{
-        WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor,
     },
     crypto::WebPkiSupportedAlgorithms,
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::danger::{ClientCertVerified, ClientCertVerifier},
+    server::{
+        ParsedCertificate,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
 };
-use webpki::EndEntityCert;
 
 use super::{
-    identity::AllowedCertificates,
+    identity::{AllowedCertificates, is_valid_for_name},
     revocation::RevocationLists,
     trust::{TrustedCertificates, verify_handshake},
-    x509::Usage,
+    x509::{Certificate, Usage},
 };
 
 /// Implements the methods for handshake signatures, which are the same in all verifiers.
@@ -72,11 +74,11 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = match &self.signed {
+        let ask_library = || match &self.signed {
             Some(signed) => signed.verify_client_cert(leaf, intermediates, now).map(drop),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        verified.or_else(|refused| self.trusted.verify_as_go(refused, leaf, intermediates, Usage::Client, now))?;
+        self.trusted.verify_as_go(leaf, intermediates, Usage::Client, now, ask_library)?;
         if let Some(revoked) = self.revoked.as_ref().map(|lists| lists.last()) {
             intermediates.iter().chain([leaf]).try_for_each(|certificate| revoked.check(certificate))?;
         }
@@ -94,8 +96,8 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub(super) trusted: TrustedCertificates,
-    /// The TLS library's verifier; `None` if no trusted certificate may sign others.
-    pub(super) signed: Option<Arc<WebPkiServerVerifier>>,
+    /// The trusted certificates that may sign others, if there are any.
+    pub(super) authorities: Option<Arc<RootCertStore>>,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -104,23 +106,24 @@ impl ServerCertVerifier for ServerVerifier {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified = match &self.signed {
-            Some(signed) => signed.verify_server_cert(leaf, intermediates, server_name, ocsp_response, now),
+        let algorithms = self.trusted.algorithms().all;
+        let ask_library = || match &self.authorities {
+            Some(authorities) => ParsedCertificate::try_from(leaf).and_then(|parsed| {
+                verify_server_cert_signed_by_trust_anchor(&parsed, authorities, intermediates, now, algorithms)
+            }),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        verified.or_else(|refused| {
-            self.trusted.verify_as_go(refused, leaf, intermediates, Usage::Server, now)?;
-            let read = EndEntityCert::try_from(leaf).map_err(|error| match error {
-                webpki::Error::UnsupportedCriticalExtension => CertificateError::UnhandledCriticalExtension,
-                // The certificate's version has no subject alternative names.
-                _ => CertificateError::NotValidForName,
-            })?;
-            read.verify_is_valid_for_subject_name(server_name).map_err(|_| CertificateError::NotValidForName)?;
-            Ok(ServerCertVerified::assertion())
-        })
+        self.trusted.verify_as_go(leaf, intermediates, Usage::Server, now, ask_library)?;
+        if is_valid_for_name(leaf, &server_name.to_str()) {
+            return Ok(ServerCertVerified::assertion());
+        }
+        let read = Certificate::read(leaf).ok_or(CertificateError::BadEncoding)?;
+        let hosts = read.hosts().map(|host| host.escape_debug().to_string());
+        let presented = hosts.chain(read.addresses().map(|address| address.to_string())).collect();
+        Err(CertificateError::NotValidForNameContext { expected: server_name.to_owned(), presented }.into())
     }
 
     handshake_signatures!(|verifier: &ServerVerifier| verifier.trusted.algorithms());

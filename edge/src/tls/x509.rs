@@ -3,6 +3,8 @@
 //! The TLS library reads only version 3. `openssl x509 -req` makes version 1 unless told otherwise, and Go, and
 //! therefore etcd, accepts it.
 
+use std::net::IpAddr;
+
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
 };
@@ -66,8 +68,8 @@ struct Extensions<'a> {
     /// The bits of the key usage.
     key_usage: Option<&'a [u8]>,
     usages: Option<Vec<&'a [u8]>>,
-    /// True if a host name or an IP address is among the subject alternative names.
-    has_names: bool,
+    /// The content of the list of subject alternative names.
+    alternative_names: &'a [u8],
     /// True if there is a critical extension that this module does not read.
     has_unread: bool,
 }
@@ -120,9 +122,23 @@ impl<'a> Certificate<'a> {
         common_name(self.subject)
     }
 
-    /// Returns true if the certificate has subject alternative names, such as hosts and addresses.
+    /// Returns true if a host name or an address is among the subject alternative names.
     pub(super) fn has_names(&self) -> bool {
-        self.extensions.has_names
+        Elements(self.extensions.alternative_names).any(|name| matches!(name.tag, DNS_NAME | IP_ADDRESS))
+    }
+
+    /// The host names among the subject alternative names. They may be wildcards.
+    pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> {
+        let hosts = Elements(self.extensions.alternative_names).filter(|name| name.tag == DNS_NAME);
+        hosts.filter_map(|host| str::from_utf8(host.content).ok())
+    }
+
+    /// The addresses among the subject alternative names.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        Elements(self.extensions.alternative_names).filter(|name| name.tag == IP_ADDRESS).filter_map(|address| {
+            let v4 = <[u8; 4]>::try_from(address.content).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(address.content).map(IpAddr::from)).ok()
+        })
     }
 
     /// Returns true if the certificate is valid at this time.
@@ -150,6 +166,12 @@ impl<'a> Certificate<'a> {
         let key_usage = self.extensions.key_usage;
         (!self.is_version_3 || self.extensions.is_authority)
             && key_usage.is_none_or(|bits| bits.first().is_some_and(|bits| bits & SIGNS != 0))
+    }
+
+    /// Returns true if the certificate may sign others although it is not trusted itself. It must be marked as an
+    /// authority, or every holder of a certificate of version 1 could make certificates for other names.
+    pub(super) fn may_be_intermediate(&self) -> bool {
+        self.extensions.is_authority && self.may_sign()
     }
 
     /// Returns true if this number of authorities may stand between the certificate and a leaf.
@@ -213,10 +235,7 @@ impl<'a> Extensions<'a> {
             let value = parts.content(OCTET_STRING)?;
             match id {
                 [0x55, 0x1d, 15] => read.key_usage = Some(Elements(value).bits()?),
-                [0x55, 0x1d, 17] => {
-                    let mut names = Elements(Elements(value).content(SEQUENCE)?);
-                    read.has_names = names.any(|name| matches!(name.tag, DNS_NAME | IP_ADDRESS));
-                }
+                [0x55, 0x1d, 17] => read.alternative_names = Elements(value).content(SEQUENCE)?,
                 [0x55, 0x1d, 19] => {
                     let mut parts = Elements(Elements(value).content(SEQUENCE)?);
                     read.is_authority = parts.optional(BOOLEAN).is_some_and(|flag| flag != [0]);

@@ -43,6 +43,17 @@ async fn clients_are_verified_by_the_rules_of_etcd() {
     let revoked = theirs.sign("revoked", &CertificateSpec { serial: 66, ..CertificateSpec::client("revoked") });
     let old = ours.sign("old", &CertificateSpec::client("old"));
     as_version_1(&ours, &old);
+    // The holder of that certificate signs one for another name, and sends both.
+    let mut params = CertificateParams::default();
+    params.distinguished_name.remove(DnType::CommonName);
+    params.distinguished_name.push(DnType::OrganizationName, "forebay");
+    params.distinguished_name.push(DnType::CommonName, "old");
+    let key = rcgen::KeyPair::from_pem(&fs::read_to_string(&old.key).unwrap()).unwrap();
+    let issuer = CertifiedIssuer::self_signed(params, key).unwrap();
+    let holder = Authority { dir: tempfile::tempdir().unwrap(), issuer };
+    let forged = holder.sign("forged", &CertificateSpec::client("root"));
+    let certificate = append(&[&forged.certificate, &old.certificate], &holder.path("chain"));
+    let forged = KeyPair { certificate, ..forged };
     let trusted = [&ours.ca(), &pinned.certificate, &late.certificate, &serves.certificate, &revoked.certificate];
     let trusted = append(&trusted.map(PathBuf::as_path), &ours.path("trusted.pem"));
     fs::write(ours.path("crl"), theirs.revoke(&[66])).unwrap();
@@ -71,6 +82,7 @@ async fn clients_are_verified_by_the_rules_of_etcd() {
         ("an authority's", ours.sign("authority", &authority("authority")), true),
         ("one for any usage", ours.sign("any", &any), true),
         ("one of version 1", old, true),
+        ("one that a leaf of version 1 signed", forged, false),
         ("one through an authority that is shown", through(between.sign("a", &CertificateSpec::client("a"))), true),
         ("an authority's through another one", through(between.sign("b", &authority("b"))), true),
         ("an authority's through one that is not shown", between.sign("c", &authority("c")), false),
@@ -114,16 +126,79 @@ async fn a_ca_beyond_the_path_length_limit_cannot_sign() {
 }
 
 #[tokio::test]
+async fn the_dates_and_limits_of_a_trusted_ca_count() {
+    type Change = fn(&mut CertificateParams);
+    let (ours, server) = (Authority::new("ours"), CertificateSpec::server(&["localhost"]));
+    // Each row says whether a client and a server with a certificate from below that CA are accepted.
+    let rows: [(&str, Change, [bool; 2]); 6] = [
+        ("usual", |_| {}, [true, true]),
+        ("with name constraints", |ca| ca.name_constraints = Some(only_localhost()), [true, true]),
+        ("expired", |ca| ca.not_after = date_time_ymd(2002, 1, 1), [false, false]),
+        ("not valid yet", |ca| ca.not_before = date_time_ymd(3000, 1, 1), [false, false]),
+        ("for servers", |ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth], [false, true]),
+        ("without intermediates", |ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), [false, false]),
+    ];
+    for (what, change, expected) in rows {
+        // The successor has the same name and another key, as after a rotation.
+        let (root, successor) = (Authority::with("root", change), Authority::new("root"));
+        let trusted = append(&[&successor.ca(), &root.ca(), &ours.ca()], &root.path("trusted.pem"));
+        let between = Authority::below(&root, "between");
+        let [as_client, as_server] = [("c", &CertificateSpec::client("c")), ("s", &server)].map(|(file, spec)| {
+            let pair = between.sign(file, spec);
+            KeyPair { certificate: append(&[&pair.certificate, &between.ca()], &root.path(file)), ..pair }
+        });
+        let verify = ClientVerification::Authorities(trusted.clone());
+        let connector = connector(client(ServerVerification::Authorities(trusted), Some(as_client)));
+        let found = [
+            handshake(&acceptor(ServerOptions { verify, ..asking(&ours) }), &connector).await,
+            handshake(&acceptor(ServerOptions::new(as_server)), &connector).await,
+        ];
+        assert_eq!(found.each_ref().map(Result::is_ok), expected, "{what}: {found:?}");
+        // The error is that of the server, so only the first one is about the CA.
+        assert!(found[0].as_ref().err().is_none_or(|error| error.contains("a CA of the peer's")), "{found:?}");
+    }
+}
+
+fn only_localhost() -> rcgen::NameConstraints {
+    let permitted_subtrees = vec![rcgen::GeneralSubtree::DnsName("localhost".to_owned())];
+    rcgen::NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() }
+}
+
+#[tokio::test]
+async fn name_constraints_also_hold_for_a_short_wildcard() {
+    let ours = Authority::with("ours", |ca| ca.name_constraints = Some(only_localhost()));
+    let acceptor = acceptor(ServerOptions::new(ours.sign("s", &CertificateSpec::server(&["localhost", "*.etcd"]))));
+    let connector = connector(client(ServerVerification::Authorities(ours.ca()), None));
+    let found = handshake_from("127.0.0.1:1", &acceptor, &connector, "m0.etcd").await;
+    assert!(found.is_err(), "{found:?}");
+}
+
+#[tokio::test]
+async fn a_key_may_have_the_label_of_another_format() {
+    let ours = Authority::new("ours");
+    let pair = ours.sign("s", &CertificateSpec::server(&["localhost"]));
+    fs::write(&pair.key, fs::read_to_string(&pair.key).unwrap().replace(" PRIVATE", " EC PRIVATE")).unwrap();
+    let connector = connector(client(ServerVerification::Authorities(ours.ca()), None));
+    handshake(&acceptor(ServerOptions::new(pair)), &connector).await.unwrap();
+}
+
+#[tokio::test]
 async fn servers_are_verified_by_the_rules_of_etcd() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let server = CertificateSpec::server(&["localhost"]);
     let authority = CertificateSpec { is_authority: true, ..CertificateSpec::server(&["localhost"]) };
     let pinned = theirs.sign("pinned", &server);
-    let trusted = append(&[&ours.ca(), &pinned.certificate], &ours.path("trusted.pem"));
+    let wildcard = ours.sign("wildcard", &CertificateSpec::server(&["*.etcd"]));
+    let with_policies = CertificateSpec { critical_extension: Some(&[2, 5, 29, 32]), ..server };
+    let namesake = Authority::new("theirs");
+    let trusted = append(&[&ours.ca(), &pinned.certificate, &namesake.ca()], &ours.path("trusted.pem"));
     let connector = connector(client(ServerVerification::Authorities(trusted), None));
     for (what, identity, host, is_believed) in [
         ("one that is trusted itself", &pinned, "localhost", true),
         ("one that is trusted itself, for another name", &pinned, "other", false),
+        ("a short wildcard", &wildcard, "m0.etcd", true),
+        ("a short wildcard, for two labels", &wildcard, "a.m0.etcd", false),
+        ("one with critical policies", &ours.sign("policies", &with_policies), "localhost", true),
         ("an authority's", &ours.sign("authority", &authority), "localhost", true),
         ("an authority's, for another name", &ours.sign("other", &authority), "other", false),
         ("an authority's of an unknown authority", &theirs.sign("authority", &authority), "localhost", false),

@@ -41,7 +41,9 @@ pub enum ConnectError {
     #[error("the endpoint does not speak TLS: use http://, or no TLS flags for a socket")]
     SpeaksPlaintext,
     /// The endpoint closed the connection because it requires a client certificate.
-    #[error("the endpoint requires a client certificate that it trusts: name one with --cert and --key")]
+    #[error(
+        "the endpoint requires a client certificate that it trusts: name one with --cert and --key, or check its dates, CA and revocation"
+    )]
     WantsCertificate,
     /// The endpoint's certificate is not valid.
     #[error("the endpoint's certificate cannot be verified ({0}): see --cacert and --tls-server-name")]
