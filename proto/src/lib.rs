@@ -68,7 +68,7 @@ pub mod suggest;
 pub mod tap;
 
 pub use error::Error;
-pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part};
+pub use nesting::{NestingError, TXN_DEPTH_MAX, decode_raft_request, decode_txn, each_part, txn_operations};
 pub use range::{KeyRange, key_after, prefix_end};
 
 /// The encoded `FileDescriptorSet` of all files, for server reflection.

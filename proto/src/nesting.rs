@@ -42,6 +42,21 @@ pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, NestingError> {
     })
 }
 
+/// Returns the ranges, puts and deletes of a txn, in both branches and in nested txns. Outer ones come first.
+pub fn txn_operations<'t>(txn: &'t TxnRequest) -> impl Iterator<Item = &'t Request> {
+    let requests = |txn: &'t TxnRequest| txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
+    let (mut current, mut nested) = (requests(txn), Vec::new());
+    std::iter::from_fn(move || {
+        loop {
+            match current.next() {
+                Some(Request::RequestTxn(txn)) => nested.push(txn),
+                Some(request) => return Some(request),
+                None => current = requests(nested.pop()?),
+            }
+        }
+    })
+}
+
 /// Visits all operations and compares of a txn, in both branches and in nested txns.
 pub fn each_part(txn: &mut TxnRequest, op: &mut impl FnMut(&mut Request), compare: &mut impl FnMut(&mut Compare)) {
     txn.compare.iter_mut().for_each(&mut *compare);

@@ -228,7 +228,10 @@ async fn keys_beyond_the_memory_limit_and_a_limit_below_the_keys_are_refused() -
             RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) }
         };
         let in_parts = TxnRequest { success: (0..20_000).step_by(2000).map(part).collect(), ..Default::default() };
-        for result in [kv.delete_range(all).await.map(drop), kv.txn(in_parts).await.map(drop)] {
+        let inner = RequestOp { request: Some(request_op::Request::RequestTxn(in_parts.clone())) };
+        let nested = TxnRequest { success: vec![inner], ..Default::default() };
+        let whole = kv.delete_range(all).await.map(drop);
+        for result in [whole, kv.txn(in_parts).await.map(drop), kv.txn(nested).await.map(drop)] {
             let refusal = result.expect_err("the tombstones would double the keys");
             assert!(refusal.message().contains("delete a tenth of the keys at a time"), "{refusal}");
         }

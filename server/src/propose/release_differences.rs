@@ -9,7 +9,10 @@
 //! members check space and permissions in the same way.
 
 use forebay_keyspace::eval::{OpResult, TxnResult};
-use forebay_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
+use forebay_proto::{
+    etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request},
+    txn_operations,
+};
 
 /// Returns true if members of older releases might apply this transaction differently.
 pub(crate) fn may_diverge(txn: &TxnRequest) -> bool {
@@ -38,22 +41,14 @@ pub(crate) fn unwrap(mut outer: TxnResult) -> TxnResult {
 /// Returns a write for the branch that is not executed: an empty put to a key that the transaction puts, or else one of
 /// its deletions.
 fn first_write(txn: &TxnRequest) -> Option<RequestOp> {
-    let mut delete = None;
-    let mut waiting = vec![txn];
-    while let Some(txn) = waiting.pop() {
-        for op in txn.success.iter().chain(&txn.failure) {
-            match &op.request {
-                Some(Request::RequestPut(put)) => {
-                    let put = PutRequest { key: put.key.clone(), ..PutRequest::default() };
-                    return Some(RequestOp { request: Some(Request::RequestPut(put)) });
-                }
-                Some(Request::RequestDeleteRange(_)) => delete = delete.or(Some(op)),
-                Some(Request::RequestTxn(txn)) => waiting.push(txn),
-                Some(Request::RequestRange(_)) | None => {}
-            }
+    let put = txn_operations(txn).find_map(|request| match request {
+        Request::RequestPut(put) => {
+            Some(Request::RequestPut(PutRequest { key: put.key.clone(), ..Default::default() }))
         }
-    }
-    delete.cloned()
+        _ => None,
+    });
+    let delete = || txn_operations(txn).find(|request| matches!(request, Request::RequestDeleteRange(_))).cloned();
+    put.or_else(delete).map(|request| RequestOp { request: Some(request) })
 }
 
 #[cfg(test)]

@@ -41,7 +41,8 @@ use forebay_policies::{
 };
 use forebay_proto::{
     KeyRange,
-    etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest, request_op::Request},
+    etcdserverpb::{InternalRaftRequest, TxnRequest, request_op::Request},
+    txn_operations,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -280,19 +281,8 @@ fn writes_of<'r>(request: &'r InternalRaftRequest, view: &StoredObjects<'_>) -> 
 /// All keys that a request may put.
 fn put_keys(request: &InternalRaftRequest) -> impl Iterator<Item = &[u8]> {
     let put = request.put.iter().map(|put| &put.key[..]);
-    let mut pending: Vec<&RequestOp> = request.txn.iter().flat_map(branches).collect();
-    let puts = std::iter::from_fn(move || {
-        loop {
-            match pending.pop()?.request.as_ref() {
-                Some(Request::RequestPut(put)) => return Some(&put.key[..]),
-                Some(Request::RequestTxn(txn)) => pending.extend(branches(txn)),
-                _ => {}
-            }
-        }
-    });
-    put.chain(puts)
-}
-
-fn branches(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
-    txn.success.iter().chain(&txn.failure)
+    put.chain(request.txn.iter().flat_map(txn_operations).filter_map(|request| match request {
+        Request::RequestPut(put) => Some(&put.key[..]),
+        _ => None,
+    }))
 }

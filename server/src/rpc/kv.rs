@@ -13,7 +13,7 @@ use forebay_keyspace::{
     eval::{self, RangeChunk, RangeChunks, RangeResult, Response as _, TxnResult},
     mirror::Ranges,
 };
-use forebay_proto::{Error, KeyRange, NestingError, decode_txn, etcdserverpb::*};
+use forebay_proto::{Error, KeyRange, NestingError, decode_txn, etcdserverpb::*, txn_operations};
 use forebay_services::{disk_threads, range};
 use futures::stream;
 use http::request::Parts;
@@ -249,7 +249,7 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
         return read(member, &parts, txn, deadline).await;
     }
     let caller = member.caller(&parts, deadline).await?;
-    check_deletes(member, &caller, txn.success.iter().chain(&txn.failure).filter_map(as_delete)).await?;
+    check_deletes(member, &caller, txn_operations(&txn).filter_map(as_delete)).await?;
     read_values_first(member, &caller, &txn).await?;
     let is_wrapped = member.has_older_members() && release_differences::may_diverge(&txn);
     let txn = if is_wrapped { release_differences::wrap(txn) } else { txn };
@@ -260,9 +260,9 @@ pub(super) async fn txn(member: &Member, request: Request) -> Result<Response, S
     reply(member, &parts, if is_wrapped { release_differences::unwrap(result) } else { result }, Effect::Applied).await
 }
 
-fn as_delete(op: &RequestOp) -> Option<&DeleteRangeRequest> {
-    match &op.request {
-        Some(request_op::Request::RequestDeleteRange(delete)) => Some(delete),
+fn as_delete(request: &request_op::Request) -> Option<&DeleteRangeRequest> {
+    match request {
+        request_op::Request::RequestDeleteRange(delete) => Some(delete),
         _ => None,
     }
 }

@@ -11,10 +11,11 @@ use forebay_keyspace::check;
 use forebay_proto::{
     Error, decode_txn,
     etcdserverpb::{
-        AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, RangeRequest, RequestOp, TxnRequest,
-        alarm_request::AlarmAction, range_request::SortTarget, request_op,
+        AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, RangeRequest, TxnRequest, alarm_request::AlarmAction,
+        range_request::SortTarget, request_op,
     },
     methods::{Method, RANGE},
+    txn_operations,
 };
 use forebay_storage::db::check_name_len;
 use http::Uri;
@@ -170,19 +171,17 @@ fn is_sortable(request: &RangeRequest) -> bool {
 }
 
 fn ranges_are_sortable(request: &TxnRequest) -> bool {
-    let is_fine = |op: &RequestOp| match &op.request {
-        Some(request_op::Request::RequestRange(range)) => is_sortable(range),
-        Some(request_op::Request::RequestTxn(txn)) => ranges_are_sortable(txn),
+    txn_operations(request).all(|request| match request {
+        request_op::Request::RequestRange(range) => is_sortable(range),
         _ => true,
-    };
-    request.success.iter().chain(&request.failure).all(is_fine)
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use forebay_proto::{
         authpb::Permission,
-        etcdserverpb::{AuthRoleAddRequest, DeleteRangeRequest, PutRequest},
+        etcdserverpb::{AuthRoleAddRequest, DeleteRangeRequest, PutRequest, RequestOp},
     };
     use http_body_util::BodyExt as _;
 
