@@ -29,6 +29,7 @@ use super::{
     codec::{BodyReader, StreamError},
     identity::{CLUSTER_ID, id_of, text_of},
     idle_connections::IdleConnections,
+    request_limiter::RequestLimiter,
     url::{PeerAddress, PeerUrl},
 };
 use crate::raft::BoxError;
@@ -47,6 +48,7 @@ pub(crate) struct PeerClient {
     from: Option<IpAddr>,
     addresses: PeerAddresses,
     idle: IdleConnections,
+    limiter: RequestLimiter,
 }
 
 /// Time limits for other members that do not respond.
@@ -116,7 +118,8 @@ impl ClientError {
 impl PeerClient {
     /// Creates a client. It can use https URLs only if there is a `tls` connector.
     pub(crate) fn new(tls: Option<Connector>, timeouts: Timeouts, from: Option<IpAddr>) -> PeerClient {
-        PeerClient { tls, timeouts, from, addresses: PeerAddresses::default(), idle: IdleConnections::default() }
+        let (addresses, idle, limiter) = Default::default();
+        PeerClient { tls, timeouts, from, addresses, idle, limiter }
     }
 
     /// The longest silence after which a stream is closed.
@@ -174,6 +177,7 @@ impl PeerClient {
         let pending = async {
             let url = self.parse(base)?;
             let request = request(&url, method, path, headers, body)?;
+            let _permit = self.limiter.acquire(format!("{base}{path}")).await;
             let mut connection = match self.idle.take(base).await {
                 Some(connection) => connection,
                 None => self.open(&url).await?,
@@ -362,6 +366,19 @@ mod tests {
         assert_eq!(tcp_user_timeout(&accepted).unwrap(), 7_000);
         timeouts.bound(&connected).unwrap();
         assert_eq!(tcp_user_timeout(&connected).unwrap(), 7_000);
+    }
+
+    #[tokio::test]
+    async fn a_request_waits_for_the_limit_of_its_target() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let client = PeerClient::new(None, Timeouts { read: IO_TIMEOUT, write: IO_TIMEOUT }, None);
+        let permit = client.limiter.acquire(format!("{url}/leases")).await;
+        let semaphore = permit.semaphore();
+        let _others = semaphore.try_acquire_many(semaphore.available_permits().try_into().unwrap()).unwrap();
+        let result = client.get(&url, "/leases", Duration::from_millis(100)).await;
+        assert!(matches!(result, Err(ClientError::Timeout(_))), "{result:?}");
+        assert!(futures::poll!(std::pin::pin!(listener.accept())).is_pending(), "it has not connected");
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ mod peers;
 mod probing;
 mod reader;
 mod receive;
+mod request_limiter;
 mod service;
 mod url;
 
