@@ -15,6 +15,9 @@ const WRITES: u32 = 500;
 /// Seats for long writes, which take them in addition to normal seats. Together they allow about one MiB under way: the
 /// upstream writes and syncs a long write as a whole, and every write behind it waits.
 pub(crate) const LONG_WRITES: u32 = 10;
+/// Seats for long scans, which take them in addition to normal seats. Together they allow about 64 MiB under way: etcd
+/// holds all objects of a scan in memory, several times.
+pub(crate) const LONG_SCANS: u32 = 16;
 
 /// A policy and the state that belongs to it. A request that was admitted under a policy also ends under it.
 pub(crate) struct ActivePolicy {
@@ -23,6 +26,7 @@ pub(crate) struct ActivePolicy {
     pub(crate) reads: Arc<Seats>,
     pub(crate) writes: Arc<Seats>,
     pub(crate) long_writes: Arc<Seats>,
+    pub(crate) long_scans: Arc<Seats>,
     /// Requests admitted by each rule. A rule of the same name in the next policy continues the count.
     admitted: Vec<IntCounter>,
 }
@@ -37,10 +41,10 @@ impl ActivePolicy {
         // Measured limits describe the upstream, not the policy, so the new policy starts with them.
         let reads = seats(previous.map_or(READS, |previous| previous.reads.seats().0));
         let writes = seats(previous.map_or(WRITES, |previous| previous.writes.seats().0));
-        let fixed =
-            GradientConfig { initial: LONG_WRITES, min: LONG_WRITES, max: LONG_WRITES, ..GradientConfig::default() };
-        let long_writes = Seats::new(&policy.levels, fixed);
-        ActivePolicy { reads, writes, long_writes, admitted, identity_rules, policy }
+        let [long_writes, long_scans] = [LONG_WRITES, LONG_SCANS].map(|seats| {
+            Seats::new(&policy.levels, GradientConfig { initial: seats, min: seats, max: seats, ..Default::default() })
+        });
+        ActivePolicy { reads, writes, long_writes, long_scans, admitted, identity_rules, policy }
     }
 
     /// Counts a request that the rule admitted.

@@ -3,7 +3,10 @@
 use forebay_policies::{ActualCost, ExpectedObjects, Request, ScannedObjects};
 
 use super::AdmissionState;
-use crate::{mirror::FilledMirror, request::summary::RequestSummary};
+use crate::{
+    mirror::FilledMirror,
+    request::{admitted::AdmittedRequest, summary::RequestSummary},
+};
 
 impl AdmissionState {
     /// Takes the number of objects from the mirror if it can, and all else from earlier responses. Returns `None` if
@@ -28,6 +31,16 @@ impl AdmissionState {
             }
         }
         scanned
+    }
+
+    /// Estimates how many bytes the upstream loads at once for a txn, or for a range that it sorts or filters. Returns
+    /// 0 if that is unknown, and for all other requests.
+    pub(crate) fn scanned_bytes(&self, admitted: &AdmittedRequest) -> u64 {
+        if !admitted.is_scanned_range() {
+            return admitted.scanned.bytes;
+        }
+        let learned = self.sizes.lock().expected(&admitted.request());
+        learned.map_or(0, |learned| learned.objects.saturating_mul(learned.object_bytes))
     }
 
     /// The mirror, if its counts may decide about requests. With auth, a refusal would tell a client how many keys

@@ -180,8 +180,7 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         // With other codes, the upstream has refused the request before it read anything.
         let may_have_run = [Code::Ok, Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable].contains(&self.code);
         let mut scanned = if may_have_run { self.admitted.scanned } else { ScannedObjects::default() };
-        let range = self.admitted.summary.as_ref().and_then(|summary| summary.range);
-        if let Some(count) = count.filter(|_| range.is_some_and(|range| range.is_scanned)) {
+        if let Some(count) = count.filter(|_| self.admitted.is_scanned_range()) {
             scanned.add_range(count, self.shared.sizes.lock().expected(&self.admitted.request()), actual);
         }
         scanned
@@ -230,6 +229,12 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
                 && admitted.expected.is_some_and(|expected| expected.is_met(actual, counted.total)))
         {
             shared.sizes.lock().learn(&request, actual, counted.total);
+        } else if self.code == Code::Ok && admitted.is_scanned_range() {
+            // Its objects are no fair sample, but its count corrects that of an earlier list.
+            let mut sizes = shared.sizes.lock();
+            if sizes.expected(&request).is_some() {
+                sizes.learn(&request, ActualCost::default(), counted.total);
+            }
         }
     }
 }

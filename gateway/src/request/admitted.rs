@@ -56,6 +56,11 @@ impl AdmittedRequest {
         self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.plain))
     }
 
+    /// Returns whether the request is a range whose objects etcd must all read, to sort or filter them.
+    pub(crate) fn is_scanned_range(&self) -> bool {
+        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.is_scanned))
+    }
+
     /// Returns the address and user name of a login; `None` if the request is not a login.
     pub(crate) fn login(&self) -> Option<(IpAddr, &[u8])> {
         let user = self.summary.as_ref()?.user.as_deref()?;

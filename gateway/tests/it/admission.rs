@@ -453,6 +453,22 @@ async fn long_writes_are_queued_and_short_ones_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sorted_ranges_take_turns_once_they_are_known_to_be_long() {
+    use forebay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+    for (value_bytes, at_once) in [(1 << 10, 8), (1 << 20, 2)] {
+        let setup = Setup::new(Store::new(28, value_bytes, Duration::from_millis(20)), Policy::builtin());
+        let first_page = RangeRequest { limit: 1, ..list() };
+        assert_eq!(setup.call(request(RANGE, first_page.encode_to_vec())).await.status().0, 0);
+        let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Mod.into());
+        // The limits differ, so that no two requests share a response.
+        let sorted = |limit| RangeRequest { limit, sort_order, sort_target, ..list() }.encode_to_vec();
+        let answers = join_all((1..=8).map(|limit| setup.call(request(RANGE, sorted(limit))))).await;
+        assert!(answers.iter().all(|answer| answer.status().0 == 0));
+        assert_eq!(setup.store.0.running_max.load(Ordering::SeqCst), at_once, "values of {value_bytes} bytes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_policy_file_is_followed_and_a_broken_one_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("policy.yaml");

@@ -34,7 +34,7 @@ use super::seats::{Seat, SeatFeedback, Seats};
 use crate::{
     admission::{
         Admission,
-        active_policy::LONG_WRITES,
+        active_policy::{LONG_SCANS, LONG_WRITES},
         memory::{MemoryReservation, SMALL},
         refusal::{Refusal, RefusalKind},
     },
@@ -51,6 +51,8 @@ const RESPONSE_WINDOW: usize = 1 << 20;
 
 /// A write of at least this size also takes seats for long writes: one for each multiple of this size.
 const LONG_WRITE: usize = 100 << 10;
+/// A scan of at least this size also takes seats for long scans, in the same way.
+const LONG_SCAN: u64 = 4 << 20;
 
 /// One of this many small requests takes the full path although most seats are free. The number is prime, so that a
 /// client that repeats a short sequence of reads and writes has each of them measured.
@@ -62,8 +64,8 @@ const WAIT_SPAN: &str = "wait for a seat";
 /// The permits that a request holds until the upstream has responded.
 struct SeatedRequest {
     seat: Seat,
-    /// The additional seat of a long write.
-    long_write_seat: Option<Seat>,
+    /// The seats of a long scan and of a long write.
+    additional_seats: Vec<Seat>,
     /// Memory for a response that is not small.
     reserved: Option<MemoryReservation>,
     /// The time at which the upstream could begin with the request.
@@ -96,9 +98,11 @@ impl<S> SeatLayer<S> {
     }
 
     /// Waits for every permit that a request needs. The error is the response to a request that did not get them.
+    /// `scanned` is the number of bytes that the upstream loads at once for it.
     async fn acquire(
         &self,
         admitted: &AdmittedRequest,
+        scanned: u64,
         deadline: Option<Instant>,
     ) -> Result<SeatedRequest, Box<Response>> {
         let shared = &self.admission.0;
@@ -108,25 +112,27 @@ impl<S> SeatLayer<S> {
         let arrived_at = Instant::now();
         let wait_max = crate::admission::wait_limit(arrived_at, deadline);
         let arrived_at = arrived_at.into_std();
-        let entry = SeatRequest { level, flow, seats: admitted.cost.seats, wait_max };
-        let bytes = admitted.bytes();
-        let long_write_seat = if kind == Work::Write && bytes >= LONG_WRITE {
-            let seats = u32::try_from(bytes / LONG_WRITE).map_or(LONG_WRITES, |seats| seats.min(LONG_WRITES));
-            let taken = admitted.policy.long_writes.take(arrived_at, SeatRequest { seats, ..entry }).boxed().await;
-            Some(taken.map_err(|rejected| self.refused(admitted, rejected))?)
-        } else {
-            None
-        };
+        let written = if kind == Work::Write { admitted.bytes() } else { 0 };
+        let long_work = [
+            (&admitted.policy.long_scans, (scanned / LONG_SCAN).min(LONG_SCANS.into()) as u32),
+            (&admitted.policy.long_writes, (written / LONG_WRITE).min(LONG_WRITES as usize) as u32),
+        ];
+        let (mut additional_seats, mut waited) = (Vec::new(), Duration::ZERO);
+        let entry = |seats, waited| SeatRequest { level, flow, seats, wait_max: wait_max.saturating_sub(waited) };
+        for (pool, seats) in long_work.into_iter().filter(|(_, seats)| *seats > 0) {
+            let taken = pool.take(arrived_at + waited, entry(seats, waited)).boxed().await;
+            let seat = taken.map_err(|rejected| self.refused(admitted, rejected))?;
+            waited += seat.waited;
+            additional_seats.push(seat);
+        }
         let span = trace::part(WAIT_SPAN);
-        let long_write_wait = long_write_seat.as_ref().map_or(Duration::ZERO, |long_write_seat| long_write_seat.waited);
-        let arrived_at = arrived_at + long_write_wait;
-        let taken =
-            seats.take(arrived_at, SeatRequest { wait_max: wait_max.saturating_sub(long_write_wait), ..entry }).await;
+        let taken = seats.take(arrived_at + waited, entry(admitted.cost.seats, waited)).await;
         drop(span);
         let seat = taken.map_err(|rejected| self.refused(admitted, rejected))?;
-        let mut began = arrived_at + seat.waited;
-        admitted.waits.seat(long_write_wait + seat.waited);
-        shared.metrics.waited_for_seat(long_write_wait + seat.waited);
+        waited += seat.waited;
+        let mut began = arrived_at + waited;
+        admitted.waits.seat(waited);
+        shared.metrics.waited_for_seat(waited);
         let mut reserved = None;
         let response_bytes = response_memory(admitted);
         if kind == Work::Read && response_bytes > SMALL {
@@ -136,7 +142,7 @@ impl<S> SeatLayer<S> {
             }
             began = now();
         }
-        Ok(SeatedRequest { seat, long_write_seat, reserved, began })
+        Ok(SeatedRequest { seat, additional_seats, reserved, began })
     }
 }
 
@@ -164,15 +170,17 @@ impl<S: Handler> Handler for SeatLayer<S> {
                 }
             };
         }
+        let scanned = self.admission.0.scanned_bytes(&admitted);
         if is_small(&admitted)
+            && scanned < LONG_SCAN
             && !is_sampled()
             && let Some(_seat) = seats_of(&admitted).take_free(admitted.class.level)
         {
             drop(trace::part(WAIT_SPAN));
             return response_future.await;
         }
-        let SeatedRequest { seat, long_write_seat, reserved, began } =
-            match self.acquire(&admitted, deadline).boxed().await {
+        let SeatedRequest { seat, additional_seats, reserved, began } =
+            match self.acquire(&admitted, scanned, deadline).boxed().await {
                 Ok(seated) => seated,
                 Err(refused) => return Ok(refused),
             };
@@ -194,7 +202,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
         // When the response's head arrives, the upstream has done the work, so the seat is released here. The rest of
         // the response only needs memory, however slowly the client reads.
         seat.release(now, feedback);
-        drop(long_write_seat);
+        drop(additional_seats);
         let response = response?;
         Ok(match reserved {
             Some(_reserved) => response.map(|inner| Body::new(MemoryBoundBody { inner, _reserved })).into(),

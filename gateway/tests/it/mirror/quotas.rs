@@ -198,6 +198,46 @@ async fn txn_objects_counts_the_ranges_that_a_txn_compares() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn txns_that_compare_many_objects_take_turns_without_a_policy() {
+    let etcd = FakeEtcd::new();
+    etcd.put_all((0..1_000).map(|number| format!("/q/{number}")), "v");
+    let setup = Setup::start(etcd.clone(), Config { mirror: Some(MirrorConfig::default()), ..Config::default() });
+    setup.serving().await;
+    // An object of unknown size counts as 1 KiB.
+    for (compares, at_once) in [(1, 8), (70, 1)] {
+        let compare = pb::Compare { key: "/q/".into(), range_end: "/q0".into(), ..Default::default() };
+        let txn = pb::TxnRequest { compare: vec![compare; compares], ..Default::default() };
+        let before = etcd.calls("Txn");
+        etcd.hold(true);
+        let sent = async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            let sent = etcd.calls("Txn") - before;
+            etcd.hold(false);
+            sent
+        };
+        let (answers, sent) =
+            tokio::join!(join_all((0..8).map(|_| setup.call("KV/Txn", txn.encode_to_vec(), None))), sent);
+        assert!(answers.iter().all(|answer| answer.status().0 == 0));
+        assert_eq!(sent, at_once, "{compares} compares");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sorted_range_corrects_the_count_of_an_earlier_list() {
+    use pb::range_request::{SortOrder, SortTarget};
+    let setup = limited_to("{objects: 50}", None);
+    let list = pb::RangeRequest { range_end: "/q0".into(), ..get("/q/") };
+    let first = pb::RangeRequest { limit: 1, ..list.clone() };
+    setup.range(&first, None).await.expect("a response with the count of 100");
+    (10..100).for_each(|number| _ = setup.etcd.delete(&format!("/q/{number}")));
+    assert_eq!(setup.range(&list, None).await.expect_err("the count is outdated").0, 8);
+    let oldest =
+        pb::RangeRequest { sort_order: SortOrder::Ascend.into(), sort_target: SortTarget::Create.into(), ..first };
+    setup.range(&oldest, None).await.expect("one object");
+    assert_eq!(setup.range(&list, None).await.expect("the count is 10").kvs.len(), 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sorted_range_with_a_limit_has_the_load_of_the_whole_range() {
     use pb::range_request::{SortOrder, SortTarget};
     for (order, passed) in [(SortOrder::None, 20), (SortOrder::Descend, 4)] {
