@@ -36,8 +36,6 @@ pub(super) enum HistoryRead {
 
 /// The part of the history that one watcher has read.
 pub(super) struct HistorySlice {
-    /// The store's revision at the time of the read.
-    pub(super) current: i64,
     /// The revision at which the next read continues.
     pub(super) next: i64,
     /// Number of changes that were read, also of other keys.
@@ -97,8 +95,7 @@ pub(super) fn read(
     }
     // Other reads wait while a slice is loaded.
     let bytes_max = bytes_max.min(history.cold_values().map_or_else(|| history.slice_bytes_max(), |_| PACED_BYTES_MAX));
-    let mut slice =
-        HistorySlice { current, next: next.max(current + 1), changes: 0, batches, watched: Vec::new(), compacted };
+    let mut slice = HistorySlice { next: next.max(current + 1), changes: 0, batches, watched: Vec::new(), compacted };
     let (mut last, mut revisions, mut bytes) = (0, 0, 0);
     'slice: for (batch, number) in slice.batches.iter().zip(0..) {
         let from = batch.changes.len() - batch.since(next).len();

@@ -87,9 +87,8 @@ pub(super) enum ContinueOutcome {
 
 /// The writing side of a stream.
 ///
-/// The revision in the headers of a stream never goes down. A synced watcher's response may have a lower revision than
-/// an earlier message, for example a created message or a response from the history. It then gets the higher revision,
-/// as a catch-up response does.
+/// The revision in the headers of a stream never goes down. A response may have a lower revision than an earlier
+/// message, for example a created message or a response to another watcher. It then gets the higher revision.
 pub(super) struct Outbox {
     revision: i64,
     /// A response of at least this size is split for a watcher that wants fragments.

@@ -176,7 +176,8 @@ impl WatchStream {
         let events = slice.events(watcher.target.prev_kv);
         let due = PendingResponse {
             to: watcher.target,
-            revision: slice.current,
+            // Some clients resume after the header's revision, so it is as low as the stream allows.
+            revision: slice.next - 1,
             bytes: slice.bytes(watcher.target.prev_kv),
             origin: EventSource::History(next),
         };
@@ -222,12 +223,8 @@ impl WatchStream {
                 let prev_kv = watcher.target.prev_kv;
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
                 let bytes = shown.clone().map(|event| event.len()).sum();
-                let due = PendingResponse {
-                    to: watcher.target,
-                    revision: current,
-                    bytes,
-                    origin: EventSource::Feed(feed_id),
-                };
+                let due =
+                    PendingResponse { to: watcher.target, revision: upto, bytes, origin: EventSource::Feed(feed_id) };
                 if self.outbox.respond(&due, shown, base, out) {
                     watcher.got_events();
                 }

@@ -45,7 +45,7 @@ fn b21_a_start_before_the_window_is_fed_and_spliced_at_a_revision_boundary() {
     client.stream.feed(catch_up.feed_id, said(&[5]));
     assert_eq!(
         client.shown(),
-        ["0@10 a=5@5", "0@10 a=6@6(was 5) a=7@7(was 6) a=8@8(was 7) a=9@9(was 8) a=10@10(was 9)"]
+        ["0@9 a=5@5", "0@10 a=6@6(was 5) a=7@7(was 6) a=8@8(was 7) a=9@9(was 8) a=10@10(was 9)"]
     );
     assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(catch_up.feed_id)));
     assert_eq!(world.hub.stats().unsynced, 0);

@@ -47,6 +47,20 @@ fn a_queue_is_bounded_in_bytes_but_takes_one_large_item() {
 }
 
 #[test]
+fn the_headers_of_a_lone_watcher_that_falls_behind_are_not_ahead_of_its_events() {
+    let world = World::new();
+    let mut client = world.open();
+    client.watch(on_key("a"));
+    let huge = Op::Put("a", Bytes::from(vec![b'v'; PENDING_BYTES_MAX]));
+    for _ in 0..4 {
+        world.txn(std::slice::from_ref(&huge));
+    }
+    let responses = client.read();
+    assert_eq!(revisions(&responses), [2, 3, 4, 5]);
+    assert_eq!(responses.iter().map(|response| response.header.unwrap().revision).collect::<Vec<_>>(), [2, 3, 4, 5]);
+}
+
+#[test]
 fn a_stream_with_many_watchers_queues_some_revisions_for_each() {
     let world = World::new();
     let mut client = world.open();
