@@ -160,15 +160,26 @@ impl MetricHandles {
 
     /// Looks up the handles of one endpoint, so that its calls need no lookup.
     pub(crate) fn endpoint(&self, name: &str) -> EndpointMetrics {
-        let outcome = |outcome| self.upstream_requests.with_label_values(&[name, outcome]);
+        let [answered, unsent, refused, broken] =
+            OUTCOMES.map(|outcome| self.upstream_requests.with_label_values(&[name, outcome]));
         EndpointMetrics {
-            answered: outcome("answered"),
-            unsent: outcome("unsent"),
-            refused: outcome("refused"),
-            broken: outcome("broken"),
+            answered,
+            unsent,
+            refused,
+            broken,
             seconds: self.upstream_seconds.with_label_values(&[name]),
             connections: self.upstream_connections.with_label_values(&[name]),
         }
+    }
+
+    /// Removes the series of an endpoint. Otherwise, dashboards would count a replaced member as down.
+    pub(crate) fn remove_endpoint(&self, name: &str) {
+        // A removal fails only if the series does not exist.
+        for outcome in OUTCOMES {
+            let _ = self.upstream_requests.remove_label_values(&[name, outcome]);
+        }
+        let _ = self.upstream_seconds.remove_label_values(&[name]);
+        let _ = self.upstream_connections.remove_label_values(&[name]);
     }
 }
 
@@ -179,6 +190,9 @@ struct MethodMetrics {
     ended: [OnceLock<IntCounter>; CODES],
     seconds: OnceLock<Histogram>,
 }
+
+/// The outcomes of an attempt at an endpoint.
+const OUTCOMES: [&str; 4] = ["answered", "unsent", "refused", "broken"];
 
 /// The metrics of one endpoint.
 #[derive(Debug)]

@@ -108,6 +108,7 @@ impl EndpointList {
         {
             for gone in list.extract_if(.., |endpoint| !is_wanted(endpoint)) {
                 tracing::info!(endpoint = %gone.address, "removed an endpoint that is no longer in the member list");
+                self.context.metrics.remove_endpoint(&gone.address.to_string());
                 let keeper = keepers.all.iter_mut().find(|keeper| Arc::ptr_eq(&keeper.endpoint, &gone));
                 keeper.expect("invariant: every endpoint has a keeper").removed_at = Some(Instant::now());
             }

@@ -1,6 +1,6 @@
 //! The gateway follows the member list only if its endpoints are the members themselves.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use forebay_gateway::{Config, EndpointSync};
 use forebay_proto::etcdserverpb::{Member, MemberListResponse};
@@ -27,7 +27,7 @@ async fn endpoints_after_a_restart(endpoints: &str, voters: &[&str], learner: Op
     }
     let endpoint_sync = Some(EndpointSync { interval: INTERVAL, is_explicit: false });
     let config = Config { endpoint_sync, ..Config::default() };
-    let (gateway, pool, _) = remote_gateway(&config, endpoints, 1, Arc::new(FakeConnector(fakes.to_vec())));
+    let (gateway, pool, registry) = remote_gateway(&config, endpoints, 1, Arc::new(FakeConnector(fakes.to_vec())));
     let restart = async {
         sleep(INTERVAL - Duration::from_millis(100)).await;
         fakes[0].set_up(false);
@@ -39,7 +39,12 @@ async fn endpoints_after_a_restart(endpoints: &str, voters: &[&str], learner: Op
         () = gateway.run(None) => panic!("the gateway's tasks have ended"),
         () = restart => {}
     }
-    pool.health().into_iter().map(|(address, _)| address.to_string()).collect()
+    let endpoints: Vec<String> = pool.health().into_iter().map(|(address, _)| address.to_string()).collect();
+    let families = registry.gather();
+    let labels = families.iter().flat_map(|family| family.get_metric()).flat_map(|series| series.get_label());
+    let shown: BTreeSet<&str> = labels.filter(|label| label.name() == "endpoint").map(|label| label.value()).collect();
+    assert_eq!(shown, endpoints.iter().map(String::as_str).collect(), "only current endpoints have series");
+    endpoints
 }
 
 #[tokio::test(start_paused = true)]

@@ -160,6 +160,9 @@ fn commit(db: &Db, group: &[QueuedChanges], checkpoint: Option<&Checkpoint>) -> 
     txn.commit()
 }
 
+/// The least growth after which a mirror that is far from its limit is measured again.
+const MEASURED_GROWTH_MIN: u64 = 4 << 20;
+
 /// Keeps the memory of a mirror below a limit.
 struct HotBudget {
     keyspace: Reader,
@@ -181,9 +184,14 @@ impl HotBudget {
         self.growth += added + self.keyspace.allow_keeping(0);
         let step = self.limit / 16;
         // Each measurement walks the whole tree, so it waits for some growth even if the keys alone are near the limit.
-        if self.used() > self.limit - step && self.growth >= step {
+        let is_near_limit = self.used() > self.limit - step && self.growth >= step;
+        // Growth includes versions that have been replaced since. Without a measurement, they would look like a leak.
+        let is_outdated = self.growth >= (self.evictor.memory().total() / 4).max(MEASURED_GROWTH_MIN);
+        if is_near_limit || is_outdated {
             let excess = self.evictor.measure().total().saturating_sub(self.limit - 3 * step);
-            self.evictor.evict(excess, stored);
+            if excess > 0 {
+                self.evictor.evict(excess, stored);
+            }
             self.growth = 0;
         }
         self.keyspace.allow_keeping(self.limit.saturating_sub(self.used()));
@@ -192,5 +200,20 @@ impl HotBudget {
 
     fn used(&self) -> u64 {
         self.evictor.memory().total() + self.growth
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_keyspace::Keyspace;
+
+    use super::*;
+
+    #[test]
+    fn versions_that_are_gone_do_not_count_as_memory_for_long() {
+        let empty = Keyspace::new();
+        let mut budget = HotBudget::new(empty.reader(), 1 << 30);
+        let highest = (0..100).map(|_| budget.enforce(1 << 20, 1)).max().unwrap();
+        assert!((1 << 20..=MEASURED_GROWTH_MIN).contains(&highest), "{highest}");
     }
 }
