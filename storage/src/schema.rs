@@ -126,6 +126,8 @@ pub fn create(txn: &mut WriteTxn<'_>) -> db::Result<()> {
 /// Every release since 3.4 creates all buckets at the first start, before it writes data to them. So a file with data
 /// and without one of the buckets is damaged. etcd 3.7 creates missing buckets again and continues without the lost
 /// keys, or without auth.
+///
+/// A file may lack all three buckets of the membership together, because `etcdctl backup` of 3.4 deletes them.
 pub fn lost_bucket(txn: &ReadTxn) -> Result<Option<&'static [u8]>, Error> {
     let is_present = |name| txn.bucket(name).map(|bucket| bucket.is_some());
     let holds_something = |name| match txn.bucket(name)? {
@@ -136,12 +138,17 @@ pub fn lost_bucket(txn: &ReadTxn) -> Result<Option<&'static [u8]>, Error> {
     for name in BUCKETS.into_iter().filter(|name| ![META, AUTH].contains(name)) {
         is_used = is_used || holds_something(name)?;
     }
+    let mut missing = Vec::new();
     for name in BUCKETS.into_iter().filter(|_| is_used) {
         if !is_present(name)? {
-            return Ok(Some(name));
+            missing.push(name);
         }
     }
-    Ok(None)
+    let membership = [CLUSTER, MEMBERS, MEMBERS_REMOVED];
+    if membership.iter().all(|name| missing.contains(name)) {
+        missing.retain(|name| !membership.contains(name));
+    }
+    Ok(missing.first().copied())
 }
 
 /// A key in bucket [`KEY`]: the main and the sub revision, big-endian, with `_` between them. A tombstone's key ends

@@ -111,6 +111,21 @@ async fn k12_a_db_file_that_has_lost_a_bucket_is_refused_and_left_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_by_etcdctl_3_4_opens_without_the_buckets_of_the_membership() {
+    let dir = files().await;
+    let opened = Db::open(db(&dir), Options::default()).unwrap();
+    let mut txn = opened.begin_write().unwrap();
+    for bucket in [schema::CLUSTER, schema::MEMBERS, schema::MEMBERS_REMOVED] {
+        assert!(txn.delete_bucket(bucket).unwrap());
+    }
+    txn.commit().unwrap();
+    drop(opened);
+    let node = Node::try_on_disk(dir, Arc::new(OsDisk), |config| config.force_new_cluster = true).await.unwrap();
+    node.put(put("after", "the backup")).await.unwrap();
+    node.member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn files_of_a_newer_release_are_refused_with_downgrade_instructions() {
     let dir = files().await;
     let write = |value: Value| {
