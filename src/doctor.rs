@@ -7,6 +7,7 @@
 //! running process judge itself in the same way, for the console and the health pages.
 
 pub mod backups;
+pub mod certificate_files;
 mod checks;
 mod command;
 mod data_dir;
@@ -185,10 +186,11 @@ fn examine(settings: &DoctorSettings, env: &Environment) -> anyhow::Result<Vec<F
             user: settings.user.split(':').next().unwrap_or_default().to_owned(),
             variables: env.iter().map(|(name, _)| name).filter(|name| name.starts_with("ETCDCTL_")).cloned().collect(),
         },
-        certificates: facts::certificates(path(&settings.cert).as_slice())
-            .into_iter()
-            .chain(path(&settings.cacert).and_then(facts::authorities))
-            .collect(),
+        certificates: certificate_files::CertificateFiles {
+            own: path(&settings.cert).into_iter().collect(),
+            authorities: path(&settings.cacert).into_iter().collect(),
+        }
+        .read(),
         machine: facts::machine(&targets),
         log: path(&settings.log).map(|path| log::read(&path)),
         data_dir: path(&settings.data_dir).map(|path| data_dir::inspect(&path)),

@@ -9,11 +9,7 @@ mod settings;
 mod sockets;
 mod tls;
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use forebay_edge::{
@@ -34,7 +30,7 @@ use prometheus::Registry;
 pub use self::forward::forward;
 use self::ports::{BoundPorts, PortHandlers, Ports};
 use crate::{
-    doctor::{backups, identify, live::LiveDoctor},
+    doctor::{backups, certificate_files::CertificateFiles, identify, live::LiveDoctor},
     flags::{
         gateway::GatewayConfig,
         server_config::{self, ServerConfig},
@@ -65,7 +61,7 @@ pub enum RoleExit {
 /// Runs the bundled server and the gateway in one process.
 pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
     let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
-    let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
+    let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
     let gateway_config = Config {
         max_message_bytes: member.config().max_message_bytes(),
         advertise_client_urls: Vec::new(),
@@ -94,7 +90,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
         probes,
         &registry,
         settings::member_http(&config),
-        &settings::member_limits(&config),
+        &limits,
     )?;
     let ended = run_member(&member, async {
         // The file may have changed while the member waited for its quorum.
@@ -117,7 +113,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
 
 /// Runs the bundled server alone.
 pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
-    let StartedMember { member, registry, bound, tls } = start_member(&config).await?;
+    let StartedMember { member, registry, bound, tls, limits } = start_member(&config).await?;
     let mut file = config.policy.clone().map(|path| PolicyFile::new(path, false));
     let policy = file.as_mut().map(PolicyFile::load).transpose()?;
     let traces = Traces::start(config.tracing.as_ref())?;
@@ -136,7 +132,7 @@ pub async fn server(config: ServerConfig) -> anyhow::Result<RoleExit> {
         probes,
         &registry,
         settings::member_http(&config),
-        &settings::member_limits(&config),
+        &limits,
     )?;
     let ended = run_member(&member, async {
         if let Some((file, policy)) = file.zip(policy) {
@@ -246,6 +242,7 @@ struct StartedMember {
     registry: Registry,
     bound: BoundPorts,
     tls: Option<Acceptor>,
+    limits: ListenerLimits,
 }
 
 /// Binds the ports before it starts the member, so that a port in use is reported before the member writes its files.
@@ -263,9 +260,10 @@ async fn start_member(config: &ServerConfig) -> anyhow::Result<StartedMember> {
     let bound = BoundPorts::new(clients, http, &config.listen_metrics_urls, config.socket_reuse_port).await?;
     let (tls, peer_tls) = tls::member(config)?;
     let peer_ports = ports::peers(&config.listen_peer_urls, peer_tls, config.socket_reuse_port).await?;
+    let limits = ListenerLimits { full_ports: peer_ports.full_ports.clone(), ..settings::member_limits(config) };
     let registry = registry(config.backups.as_deref())?;
     let member = forebay_server::start(member_config, peer_ports, &registry).await?;
-    Ok(StartedMember { member, registry, bound, tls })
+    Ok(StartedMember { member, registry, bound, tls, limits })
 }
 
 /// Locks all memory of the process, including later allocations, so that it is never swapped out.
@@ -299,8 +297,7 @@ struct Services {
     url: String,
     /// The settings with which a gateway reaches endpoints that use TLS.
     upstream_tls: Option<ClientOptions>,
-    /// The files with this process's certificates.
-    certificates: Vec<PathBuf>,
+    certificates: CertificateFiles,
 }
 
 /// Returns the URL that suggested commands use. Clients cannot connect to a listen address such as 0.0.0.0, so it is

@@ -12,7 +12,7 @@ use std::{
 };
 
 use forebay_edge::{
-    listener::{self, Drain, Listener, ListenerLimits, Port},
+    listener::{self, Drain, FullPortsGauge, Listener, ListenerLimits, Port},
     tls::Connector,
 };
 use forebay_keyspace::watch::Hub;
@@ -69,6 +69,8 @@ pub struct PeerPorts {
     pub ports: Vec<Port>,
     /// TLS for connections to members with https URLs.
     pub connector: Option<Connector>,
+    /// Shows that a port has reached a limit of connections. The caller registers it.
+    pub full_ports: FullPortsGauge,
 }
 
 /// Starts a member. It answers its peers and its probes, but may serve clients only after [`Member::join`].
@@ -282,7 +284,8 @@ pub async fn start_on(
     if member.config().advance_first_election {
         spawn(upkeep::advance_first_election(member.clone()));
     }
-    serve_peers(peer_ports.ports, &PeerService::new(peers, receiver, member.clone()), timeouts, &member);
+    let service = PeerService::new(peers, receiver, member.clone());
+    serve_peers(peer_ports.ports, &peer_ports.full_ports, &service, timeouts, &member);
     if let Err(error) = metrics::collector::register(registry, &member) {
         member.stop().await;
         return Err(error.into());
@@ -402,7 +405,13 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Serves requests of other members until this member stops.
-fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, member: &Member) {
+fn serve_peers(
+    ports: Vec<Port>,
+    full_ports: &FullPortsGauge,
+    service: &PeerService,
+    timeouts: Timeouts,
+    member: &Member,
+) {
     for port in ports {
         if let Listener::Tcp(listener) = &port.listener
             && let Err(error) = timeouts.bound(listener)
@@ -410,7 +419,8 @@ fn serve_peers(ports: Vec<Port>, service: &PeerService, timeouts: Timeouts, memb
             tracing::warn!(%error, "cannot set timeouts on the peer port; unresponsive members will be detected late");
         }
         let closing = member.0.peers_closing.clone();
-        spawn(listener::serve(port, service.clone(), ListenerLimits::default(), closing, PEER_GRACE));
+        let limits = ListenerLimits { full_ports: full_ports.clone(), ..ListenerLimits::default() };
+        spawn(listener::serve(port, service.clone(), limits, closing, PEER_GRACE));
     }
 }
 

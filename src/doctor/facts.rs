@@ -365,17 +365,6 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
     targets.iter().any(|target| is_here(&target.host)).then(this_machine).flatten()
 }
 
-/// Reads the certificates in these files.
-pub(super) fn certificates(paths: &[PathBuf]) -> Vec<(PathBuf, CertificateValidity)> {
-    let read = |path: &PathBuf| Some((std::path::absolute(path).ok()?, CertificateValidity::of_file(path)?));
-    paths.iter().filter_map(read).collect()
-}
-
-/// Reads the CA in a file that expires last. A file may keep replaced ones, which do no harm.
-pub(super) fn authorities(path: PathBuf) -> Option<(PathBuf, CertificateValidity)> {
-    CertificateValidity::longest_in_file(&path).map(|validity| (path, validity))
-}
-
 /// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and
 /// may be readable only by root, so its content does not tell.
 const NO_BACKUPS: [&str; 11] = ["part", "tmp", "lock", "pid", "log", "txt", "json", "sh", "md5", "sha256", "sum"];

@@ -5,7 +5,7 @@
 //! members behind it is down. Both respond at once, with the last findings. If these are old, new ones
 //! are collected for the next request.
 
-use std::{cmp::Reverse, path::PathBuf, sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use tokio::time::{self, Instant};
 
 use super::{
+    certificate_files::CertificateFiles,
     checks::{self, CheckStatus, Finding},
     facts::{self, Facts},
     machine::this_machine,
@@ -53,15 +54,14 @@ struct LiveDoctorInner {
     target: Target,
     /// The gateway's TLS settings for its endpoints. Without them, only members with http URLs are queried.
     upstream_tls: Option<ClientOptions>,
-    /// The files with this process's certificates.
-    certificates: Vec<PathBuf>,
+    certificates: CertificateFiles,
     last: Mutex<Option<(Instant, Arc<[Finding]>)>>,
     examining: tokio::sync::Mutex<()>,
 }
 
 impl LiveDoctor {
     /// Creates a doctor for this process. Suggested commands use `url`. A gateway reaches its endpoints with `tls`.
-    pub fn new(url: &str, http: HttpHandler, tls: Option<ClientOptions>, certificates: Vec<PathBuf>) -> LiveDoctor {
+    pub fn new(url: &str, http: HttpHandler, tls: Option<ClientOptions>, certificates: CertificateFiles) -> LiveDoctor {
         let upstream_tls = tls.map(|tls| ClientOptions { speaks: vec!["http/1.1"], ..tls });
         let target = Target::this_process(url.trim_end_matches('/').to_owned(), http, TIMEOUT);
         LiveDoctor(Arc::new(LiveDoctorInner {
@@ -96,7 +96,7 @@ impl LiveDoctor {
         let tls = self.0.upstream_tls.as_ref();
         let find = |url: &str| Target::parse(url, tls.is_some(), tls, MEMBER_TIMEOUT).ok();
         let endpoints = facts::ask_this_process(&self.0.target, find).await;
-        let certificates = facts::certificates(&self.0.certificates);
+        let certificates = self.0.certificates.read();
         let facts = Facts { endpoints, certificates, machine: this_machine(), ..Facts::default() };
         let mut findings = checks::examine(&facts);
         findings.retain(|finding| finding.verdict >= CheckStatus::Warn);

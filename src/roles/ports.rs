@@ -82,7 +82,7 @@ pub(super) async fn peers(urls: &[Url], tls: PeerTls, shares_ports: bool) -> any
         let tls = tls.acceptor.clone().filter(|_| url.is_tls());
         ports.push(Port { listener: bind(url, shares_ports).await?, tls });
     }
-    Ok(PeerPorts { ports, connector: tls.connector })
+    Ok(PeerPorts { ports, connector: tls.connector, ..PeerPorts::default() })
 }
 
 /// The handlers of all ports.

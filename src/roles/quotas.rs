@@ -12,8 +12,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The name of a policy that has none.
 const NAMELESS: &str = "policy";
 
-/// Writes the file's quotas to the cluster whenever they change. Runs until it is dropped. An invalid file changes
-/// nothing.
+/// Writes the file's quotas to the cluster whenever they change, or their key is deleted. Runs until it is dropped. An
+/// invalid file changes nothing.
+///
+/// Other content of the key stays, because members would overwrite each other while a new file is rolled out.
 pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Policy) {
     let mut stored: Option<Policy> = None;
     let mut ticks = time::interval(POLL_INTERVAL);
@@ -26,11 +28,15 @@ pub async fn keep_in_sync(member: Member, mut file: PolicyFile, mut policy: Poli
                 tracing::error!(%error, "the policy file cannot be used; the last good quotas stay in force");
             }
         }
-        if stored.as_ref().is_some_and(|stored| *stored == policy) {
-            continue;
-        }
         let enforced: Vec<Quota> = policy.quotas.iter().filter(|quota| quota.mode == Mode::Enforce).cloned().collect();
         let name = if policy.name.is_empty() { NAMELESS } else { &policy.name };
+        if stored.as_ref() == Some(&policy) {
+            if enforced.is_empty() || !member.stored_quotas(name).is_empty() {
+                continue;
+            }
+            tracing::warn!(policy = name, "the cluster's copy of the quotas was deleted; storing it again");
+            stored = None;
+        }
         match member.store_quotas(name, &enforced).await {
             Ok(()) => {
                 tracing::info!(policy = name, quotas = enforced.len(), "quotas are enforced");

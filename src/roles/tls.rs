@@ -16,6 +16,7 @@ use forebay_storage::{data_dir::LockedDataDir, disk::OsDisk};
 
 use crate::{
     discovery::dns::Resolver,
+    doctor::certificate_files::CertificateFiles,
     flags::{
         gateway::GatewayConfig,
         go,
@@ -111,15 +112,22 @@ pub(super) fn member(config: &ServerConfig) -> anyhow::Result<(Option<Acceptor>,
 }
 
 /// Returns the files with the certificates that a member was given.
-pub(super) fn member_certificates(config: &ServerConfig) -> Vec<PathBuf> {
+pub(super) fn member_certificates(config: &ServerConfig) -> CertificateFiles {
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
-    [&clients.cert_file, &peers.cert_file, &peers.client_cert_file].into_iter().flatten().cloned().collect()
+    CertificateFiles {
+        own: [&clients.cert_file, &peers.cert_file, &peers.client_cert_file].into_iter().flatten().cloned().collect(),
+        authorities: clients.trusted_ca_file.iter().chain(&peers.trusted_ca_file).cloned().collect(),
+    }
 }
 
 /// Returns the files with the certificates that a gateway was given.
-pub(super) fn gateway_certificates(config: &GatewayConfig) -> Vec<PathBuf> {
-    let upstream = config.tls.upstream.identity.iter().map(|(certificate, _)| certificate);
-    config.tls.clients.cert_file.iter().chain(upstream).cloned().collect()
+pub(super) fn gateway_certificates(config: &GatewayConfig) -> CertificateFiles {
+    let (clients, upstream) = (&config.tls.clients, &config.tls.upstream);
+    let shown_upstream = upstream.identity.iter().map(|(certificate, _)| certificate);
+    CertificateFiles {
+        own: clients.cert_file.iter().chain(shown_upstream).cloned().collect(),
+        authorities: clients.trusted_ca_file.iter().chain(&upstream.authorities).cloned().collect(),
+    }
 }
 
 /// TLS between members.

@@ -249,12 +249,24 @@ async fn g11_protocols_txns_leases_and_restarts_cannot_bypass_a_quota() {
 #[tokio::test]
 async fn a_gateway_stores_its_quotas_again_when_they_are_deleted() {
     let setup = Setup::new();
-    let ctl =
-        |words: &str| forebay(setup.dir.path(), &format!("ctl --endpoints=127.0.0.1:{} {words}", setup.server.port));
+    delete_quotas_twice(setup.dir.path(), &setup.server, &setup.gateway).await;
+}
+
+#[tokio::test]
+async fn a_member_stores_its_quotas_again_when_they_are_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("policy.yaml"), POLICY).unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &["--policy=policy.yaml"]);
+    delete_quotas_twice(dir.path(), &member, &member).await;
+}
+
+/// Deletes the key with the quotas at `member` twice. Each time, it waits until `storer` has written the key.
+async fn delete_quotas_twice(dir: &Path, member: &Role, storer: &Role) {
+    let delete = format!("ctl --endpoints=127.0.0.1:{} del forebay/quotas/policy", member.port);
     for _ in 0..2 {
         let began = Instant::now();
-        while ctl("del forebay/quotas/policy").unwrap().trim() != "1" {
-            assert!(began.elapsed() < Duration::from_secs(60), "{}", setup.gateway.log_text());
+        while forebay(dir, &delete).unwrap().trim() != "1" {
+            assert!(began.elapsed() < Duration::from_secs(60), "{}", storer.log_text());
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     }

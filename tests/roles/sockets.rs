@@ -14,7 +14,7 @@ use tokio::{
 
 use crate::{
     pki::{Authority, CertificateSpec},
-    role::{Role, exchange, forebay, free_port, program, request},
+    role::{Role, exchange, forebay, free_port, program, request, single_member_flags},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,4 +165,29 @@ async fn clients_leave_file_descriptors_for_the_log() {
         clients.push(client);
     }
     assert!(server.open_files() < 175, "{}", server.open_files());
+}
+
+#[tokio::test]
+async fn the_metrics_page_shows_that_the_peer_port_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = single_member_flags(&dir.path().join("data"));
+    let peer_address = flags.iter().find_map(|flag| flag.strip_prefix("--listen-peer-urls=http://")).unwrap();
+    let server = Role::start_plain(dir.path(), "server", &flags);
+    server.limit_open_files(250);
+    let mut peers = Vec::new();
+    for _ in 0..260 {
+        let mut peer = TcpStream::connect(peer_address).await.unwrap();
+        peer.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+        assert!(peer.read(&mut [0; 1024]).await.unwrap() > 0);
+        peers.push(peer);
+    }
+    // The client port must not reach the limit itself.
+    drop(peers);
+    let began = Instant::now();
+    while server.open_files() > 100 {
+        assert!(began.elapsed() < Duration::from_secs(60), "{}", server.open_files());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let page = server.ask_plain("/metrics", "").await;
+    assert!(page.contains("forebay_ports_at_connection_limit{limit=\"open_files\"} 1\n"), "{page}");
 }

@@ -128,3 +128,18 @@ async fn the_doctor_and_the_member_itself_report_an_expired_certificate() {
     let own = server.ask(&connector(ServerVerification::InsecureSkip), "/forebay/v1/doctor", "").await;
     assert!(own.contains(&format!("the certificate in {} expired ", pair.certificate.display())), "{own}");
 }
+
+#[tokio::test]
+async fn a_member_reports_a_ca_file_in_which_every_certificate_has_expired() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::new(dir.path(), "ca");
+    let expired = authority.sign("old", &CertificateSpec { expired: true, ..CertificateSpec::good("old") }).certificate;
+    let renewed = dir.path().join("renewed.pem");
+    std::fs::write(&renewed, [&expired, &authority.ca()].map(|path| std::fs::read(path).unwrap()).concat()).unwrap();
+    for (file, is_reported) in [(expired, true), (renewed, false)] {
+        let flag = format!("--peer-trusted-ca-file={}", file.display());
+        let member = Role::member(dir.path(), &file.with_extension("data"), "http", &[&flag]);
+        let own = member.ask_plain("/forebay/v1/doctor", "").await;
+        assert_eq!(own.contains(&format!("the certificate in {} expired ", file.display())), is_reported, "{own}");
+    }
+}

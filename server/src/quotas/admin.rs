@@ -64,7 +64,7 @@ impl Member {
     }
 
     /// The quotas of a policy as JSON. Empty if it has none.
-    pub(crate) fn stored_quotas(&self, policy: &str) -> Bytes {
+    pub fn stored_quotas(&self, policy: &str) -> Bytes {
         let key = record_key(policy);
         let view = self.reader().view();
         let found = view.evaluate(|snapshot| Ok(snapshot.get(&key, snapshot.revision())));

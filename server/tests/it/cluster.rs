@@ -611,7 +611,7 @@ async fn a_wiped_member_that_the_leader_does_not_refill_stops_with_advice() {
     eventually("the peer port to close", || async { TcpListener::bind(&address).is_ok() }).await;
     let port = tokio::net::TcpListener::bind(&address).await.unwrap();
     let config = Config { data_dir: dir.path().to_owned(), initial_state: InitialState::Existing, ..config };
-    let ports = forebay_server::PeerPorts { ports: vec![port.into()], connector: None };
+    let ports = forebay_server::PeerPorts { ports: vec![port.into()], ..Default::default() };
     let member = forebay_server::start(config, ports, &prometheus::Registry::new()).await.unwrap();
     let end = format!("{:?}", tokio::time::timeout(LIMIT, member.ended()).await.expect("it stops"));
     assert!(end.contains("has lost entries") && end.contains("utl heal --force"), "{end}");

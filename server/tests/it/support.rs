@@ -129,7 +129,7 @@ impl Node {
             listener.set_nonblocking(true).expect("a socket can be used without waiting");
             tokio::net::TcpListener::from_std(listener).expect("it is bound").into()
         };
-        let ports = PeerPorts { ports: listener.into_iter().map(port).collect(), connector: None };
+        let ports = PeerPorts { ports: listener.into_iter().map(port).collect(), ..PeerPorts::default() };
         let registry = Registry::new();
         let member = start_on(disk, config, ports, &registry).await;
         let member = member.unwrap_or_else(|error| panic!("the member does not start: {error}"));
