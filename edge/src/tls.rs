@@ -86,6 +86,9 @@ fn with_advice(error: io::Error) -> io::Error {
         Some(E::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<trust::UnusableAuthority>() => {
             "a CA of the peer's certificate has expired, is not valid yet, or may not sign it"
         }
+        Some(E::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => {
+            "the peer's certificate has none of the allowed common names or host names"
+        }
         Some(E::NoCertificatesPresented) => "the peer must present a certificate signed by a trusted CA",
         Some(E::AlertReceived(AlertDescription::UnknownCA)) => {
             "the peer does not trust our certificate; add our CA to the peer's trusted CA file, or append the \

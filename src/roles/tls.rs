@@ -37,12 +37,16 @@ fn given_key_pair(files: &TlsFiles) -> Option<KeyPair> {
     Some(KeyPair { certificate, key })
 }
 
-fn server_options(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> ServerOptions {
-    let allowed = match (&files.allowed_common_names, &files.allowed_hostnames) {
+fn allowed_certificates(files: &TlsFiles) -> AllowedCertificates {
+    match (&files.allowed_common_names, &files.allowed_hostnames) {
         (names, hosts) if names.is_empty() && hosts.is_empty() => AllowedCertificates::Any,
         (names, hosts) if hosts.is_empty() => AllowedCertificates::CommonNames(names.clone()),
         (_, hosts) => AllowedCertificates::Hostnames(hosts.clone()),
-    };
+    }
+}
+
+fn server_options(files: &TlsFiles, identity: KeyPair, protocol: Protocol) -> ServerOptions {
+    let allowed = allowed_certificates(files);
     let verify = match &files.trusted_ca_file {
         Some(authorities) => ClientVerification::Authorities(authorities.clone()),
         // With a self-signed certificate, etcd ignores the flag.
@@ -172,7 +176,9 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
     };
     let options =
         ClientOptions { verify, identity: shown, server_name: None, protocol: member_protocol(config), speaks };
-    let connector = Some(Connector::new(options).context("cannot set up TLS for connections to peers")?);
+    // Raft messages arrive on the connections that a member opens, so the allowed names apply to these too.
+    let connector = Connector::restricted(options, allowed_certificates(files));
+    let connector = Some(connector.context("cannot set up TLS for connections to peers")?);
     Ok(PeerTls { acceptor, connector })
 }
 

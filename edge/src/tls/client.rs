@@ -7,7 +7,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    Error, KeyPair, Protocol, certificates,
+    AllowedCertificates, Error, KeyPair, Protocol, certificates,
     reload::ReloadedFromFiles,
     trust::TrustedCertificates,
     verify::{AnyServer, ServerVerifier},
@@ -49,7 +49,7 @@ impl ClientOptions {
         authorities.into_iter().chain(identity).cloned().collect()
     }
 
-    fn build(&self) -> Result<ClientConfig, Error> {
+    fn build(&self, allowed: AllowedCertificates) -> Result<ClientConfig, Error> {
         let provider = self.protocol.provider()?;
         let builder =
             ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&self.protocol.versions())?;
@@ -60,7 +60,7 @@ impl ClientOptions {
                     ServerVerification::Authorities(path) => TrustedCertificates::read(path, &provider)?,
                     _ => TrustedCertificates::system(&provider)?,
                 };
-                Arc::new(ServerVerifier { authorities: trusted.authorities(), trusted })
+                Arc::new(ServerVerifier { authorities: trusted.authorities(), trusted, allowed })
             }
         };
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
@@ -83,8 +83,13 @@ pub struct Connector {
 impl Connector {
     /// Creates a connector. It reads the files once, so that errors are reported at start.
     pub fn new(options: ClientOptions) -> Result<Connector, Error> {
+        Connector::restricted(options, AllowedCertificates::Any)
+    }
+
+    /// Like [`Connector::new`], for servers whose verified certificate must also be among the `allowed` ones.
+    pub fn restricted(options: ClientOptions, allowed: AllowedCertificates) -> Result<Connector, Error> {
         let server_name = options.server_name.as_deref().map(server_name).transpose()?;
-        let config = ReloadedFromFiles::new(options.paths(), move || options.build())?;
+        let config = ReloadedFromFiles::new(options.paths(), move || options.build(allowed.clone()))?;
         Ok(Connector { config: Arc::new(config), server_name })
     }
 

@@ -92,12 +92,13 @@ impl ClientCertVerifier for ClientVerifier {
     handshake_signatures!(|verifier: &ClientVerifier| verifier.trusted.algorithms());
 }
 
-/// Accepts servers with a trusted certificate that is valid for their name.
+/// Accepts servers with a trusted certificate that is valid for their name, and that `allowed` accepts.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub(super) trusted: TrustedCertificates,
     /// The trusted certificates that may sign others, if there are any.
     pub(super) authorities: Option<Arc<RootCertStore>>,
+    pub(super) allowed: AllowedCertificates,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -117,6 +118,9 @@ impl ServerCertVerifier for ServerVerifier {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         self.trusted.verify_as_go(leaf, intermediates, Usage::Server, now, ask_library)?;
+        if !self.allowed.allows(leaf) {
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
         if is_valid_for_name(leaf, &server_name.to_str()) {
             return Ok(ServerCertVerified::assertion());
         }

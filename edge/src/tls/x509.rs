@@ -35,8 +35,14 @@ const BOOLEAN: u8 = 1;
 const INTEGER: u8 = 2;
 const BIT_STRING: u8 = 3;
 const OCTET_STRING: u8 = 4;
+const UTF8_STRING: u8 = 0x0c;
+const NUMERIC_STRING: u8 = 0x12;
+const PRINTABLE_STRING: u8 = 0x13;
+const T61_STRING: u8 = 0x14;
+const IA5_STRING: u8 = 0x16;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
+const BMP_STRING: u8 = 0x1e;
 const SEQUENCE: u8 = 0x30;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
@@ -93,7 +99,7 @@ impl<'a> Certificate<'a> {
         let validity = (unix_time(times.next()?.content)?, unix_time(times.next()?.content)?);
         let subject = fields.content(SEQUENCE)?;
         let public_key_info = fields.next().filter(|found| found.tag == SEQUENCE)?.whole;
-        let extensions = fields.find(|field| field.tag == EXTENSIONS);
+        let extensions = fields.find(|field| is_version_3 && field.tag == EXTENSIONS);
         let extensions = match extensions {
             Some(extensions) => Extensions::read(Elements(extensions.content).content(SEQUENCE)?)?,
             None => Extensions::default(),
@@ -221,8 +227,22 @@ pub(super) fn common_name(name: &[u8]) -> Option<String> {
         let mut parts = Elements(pair.content);
         (parts.next()?.content == COMMON_NAME).then(|| parts.next())?
     });
-    let last = str::from_utf8(names.last()?.content).ok()?;
-    (!last.is_empty()).then(|| last.to_owned())
+    text(&names.last()?).filter(|last| !last.is_empty())
+}
+
+/// Decodes a string by its type. Read as UTF-8, a name in another encoding could equal that of another user.
+fn text(string: &Element<'_>) -> Option<String> {
+    match string.tag {
+        UTF8_STRING | NUMERIC_STRING | PRINTABLE_STRING | IA5_STRING => String::from_utf8(string.content.to_vec()).ok(),
+        // Go reads this type as Latin-1.
+        T61_STRING => Some(string.content.iter().copied().map(char::from).collect()),
+        BMP_STRING => {
+            let (units, []) = string.content.as_chunks::<2>() else { return None };
+            let units = units.strip_suffix(&[[0, 0]]).unwrap_or(units);
+            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into())).collect()
+        }
+        _ => None,
+    }
 }
 
 impl<'a> Extensions<'a> {

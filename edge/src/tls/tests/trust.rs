@@ -209,6 +209,34 @@ async fn servers_are_verified_by_the_rules_of_etcd() {
     }
 }
 
+#[tokio::test]
+async fn a_restricted_connector_refuses_a_trusted_server_with_another_name() {
+    let ours = Authority::new("ours");
+    let options = client(ServerVerification::Authorities(ours.ca()), None);
+    let connector = Connector::restricted(options, AllowedCertificates::CommonNames(vec!["peer".to_owned()])).unwrap();
+    for (common_name, is_believed) in [("peer", true), ("web", false)] {
+        let identity = ours.sign("s", &CertificateSpec { common_name, ..CertificateSpec::server(&["localhost"]) });
+        let found = handshake(&acceptor(ServerOptions::new(identity)), &connector).await;
+        assert_eq!(found.is_ok(), is_believed, "{common_name}: {found:?}");
+    }
+}
+
+#[test]
+fn a_common_name_is_decoded_by_its_string_type() {
+    let (utf8, t61, bmp, octets) = (0x0c, 0x14, 0x1e, 4);
+    for (tag, bytes, expected) in [
+        (utf8, &b"root"[..], Some("root")),
+        (t61, b"j\xf6rg", Some("j\u{f6}rg")),
+        (bmp, b"\0c\0i\0\0", Some("ci")),
+        (bmp, b"root", Some("\u{726f}\u{6f74}")),
+        (bmp, b"odd", None),
+        (octets, b"root", None),
+    ] {
+        let pair = element(0x30, &[element(6, &[0x55, 4, 3]), element(tag, bytes)].concat());
+        assert_eq!(x509::common_name(&element(0x31, &pair)).as_deref(), expected, "{tag:#x}");
+    }
+}
+
 #[test]
 fn certificate_problems_that_peers_would_reject_are_reported() {
     let ours = Authority::new("ours");
