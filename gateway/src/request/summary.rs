@@ -26,6 +26,8 @@ pub(crate) struct RequestSummary {
     pub(crate) keys: SmallVec<[KeyRange; 3]>,
     /// The ranges that a txn compares or reads: the index into `keys`, and the most objects that etcd reads there.
     pub(crate) txn_ranges: Vec<(usize, u64)>,
+    /// True if a txn has a range that may return more than one object.
+    pub(crate) has_list: bool,
     /// Number of operations, including those of nested txns.
     pub(crate) ops: u32,
     /// Number of writes: first if the outermost compares succeed, then if they fail.
@@ -101,6 +103,10 @@ impl RequestSummary {
         }
         if self.lease == 0 || self.puts.is_empty() {
             return self.releases;
+        }
+        // Locks are exempt from the policy's rules, so no list or delete may come along.
+        if self.has_list || (self.writes[0] + self.writes[1]) as usize > self.puts.len() {
+            return false;
         }
         let suffix = format!("/{:x}", self.lease);
         self.puts.iter().all(|put| self.keys[put.key].start().ends_with(suffix.as_bytes()))
@@ -296,6 +302,8 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
                             1 => {
                                 let (keys, range) = scan_range(message, bytes)?;
                                 summary.ops += 1;
+                                summary.has_list |=
+                                    !matches!(keys, KeyRange::Key(_)) && range.limit != 1 && !range.count_only;
                                 summary.read_in_txn(keys, range.objects_max());
                             }
                             2 => scan_put(message, bytes, branch, summary)?,
@@ -404,6 +412,19 @@ mod tests {
         let mut more = lock(put("/my-lock/7b", 0x7b));
         more.success.push(op(Request::RequestPut(put("/elsewhere", 0x7b))));
         assert!(!elects(&more), "something else beside it");
+        let (key, range_end) = (Bytes::from("/my-lock/"), Bytes::from("/my-lock0"));
+        let range =
+            |limit| RangeRequest { key: key.clone(), range_end: range_end.clone(), limit, ..Default::default() };
+        let delete = DeleteRangeRequest { key: key.clone(), range_end: range_end.clone(), prev_kv: false };
+        for (beside, is_lock) in [
+            (Request::RequestRange(range(1)), true),
+            (Request::RequestRange(range(0)), false),
+            (Request::RequestDeleteRange(delete), false),
+        ] {
+            let mut txn = lock(put("/my-lock/7b", 0x7b));
+            txn.failure.push(op(beside));
+            assert_eq!(elects(&txn), is_lock, "{txn:?}");
+        }
     }
 
     #[test]

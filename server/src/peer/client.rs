@@ -177,7 +177,9 @@ impl PeerClient {
         let pending = async {
             let url = self.parse(base)?;
             let request = request(&url, method, path, headers, body)?;
-            let _permit = self.limiter.acquire(format!("{base}{path}")).await;
+            // Paths that end with a member's ID share one limit.
+            let kind = path.trim_end_matches(|character: char| character.is_ascii_digit());
+            let _permit = self.limiter.acquire(format!("{base}{kind}")).await;
             let mut connection = match self.idle.take(base).await {
                 Some(connection) => connection,
                 None => self.open(&url).await?,
