@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, process::Command};
 use anyhow::{Context as _, ensure};
 use forebay_conformance::{
     browser::{Page, chromium, flags},
-    network,
+    network::isolated,
     peers::{self, Missing},
     session,
     target::{Target, TargetKind, require},
@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use crate::harness::tests;
 
+// Chromium fails all open requests when any address that it sees changes, so each test has its own namespace.
 tests! {
     Heavy every_view_renders_without_errors = isolated(render_every_view());
     Heavy changes_need_the_admin_token = isolated(change_with_and_without_the_token());
@@ -23,16 +24,6 @@ tests! {
     OwnCore the_first_paint_is_fast_on_a_desktop_and_on_a_phone = isolated(time_the_first_paint());
     Heavy a_reader_of_the_manual_watches_keys_edits_a_policy_and_finds_the_refused_client =
         isolated(follow_the_manual());
-}
-
-/// Runs a test in its own network namespace. Chromium fails all open requests when any address of the machine changes,
-/// and other tests add and remove addresses.
-fn isolated(test: impl Future<Output = anyhow::Result<()>>) -> impl Future<Output = anyhow::Result<()>> {
-    let isolation = network::isolate_this_thread();
-    async {
-        isolation?;
-        test.await
-    }
 }
 
 fn require_chromium() -> Result<PathBuf, Missing> {

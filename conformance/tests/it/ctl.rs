@@ -34,7 +34,7 @@ tests! {
     Light endpoints_that_accept_and_do_not_serve_get_no_request;
     Light commands_that_wait_outlast_a_lost_quorum;
     Light a_compaction_does_not_end_a_watch_whose_output_is_not_read;
-    Light a_waiting_lock_leaves_a_member_that_is_cut_off;
+    Light a_waiting_lock_leaves_a_member_that_is_cut_off = network::isolated(cut_off_waiting_locks());
     Light a_closed_pipe_is_not_a_success;
     Light a_dial_timeout_of_zero_is_no_limit;
     Light commands_for_snapshot_files_exit_as_those_of_etcdctl_3_5;
@@ -293,7 +293,7 @@ async fn a_compaction_does_not_end_a_watch_whose_output_is_not_read() -> anyhow:
     Ok(())
 }
 
-async fn a_waiting_lock_leaves_a_member_that_is_cut_off() -> anyhow::Result<()> {
+async fn cut_off_waiting_locks() -> anyhow::Result<()> {
     // The member that gets a lock's watch depends on which connections are ready first. With so many, each gets some.
     const LOCKS: usize = 15;
     require(&[TargetKind::Server])?;

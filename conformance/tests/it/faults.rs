@@ -22,7 +22,7 @@ tests! {
         survives(faults::defragmentations(cycles(6), seed()));
     Light l1_renewed_leases_survive_leader_changes;
     OwnCore l4_a_leader_takes_over_a_hundred_thousand_leases;
-    Medium n1_n2_the_network_is_partitioned_in_one_or_both_directions;
+    Medium n1_n2_the_network_is_partitioned_in_one_or_both_directions = network::isolated(partition_the_network());
     Medium n3_peer_connections_are_slow_lossy_throttled_and_reset = survives(faults::bad_networks(cycles(1), seed()));
     Medium n4_leaders_are_stopped_and_go_on_when_others_lead = survives(faults::pauses(cycles(5), seed()));
     Medium n5_the_leader_moves_all_the_time = survives(faults::moves(cycles(3), seed()));
@@ -60,7 +60,7 @@ async fn l4_a_leader_takes_over_a_hundred_thousand_leases() -> anyhow::Result<()
     Ok(())
 }
 
-async fn n1_n2_the_network_is_partitioned_in_one_or_both_directions() -> anyhow::Result<()> {
+async fn partition_the_network() -> anyhow::Result<()> {
     network::check_available().map_err(Missing::optional)?;
     survives(faults::partitions(cycles(1), seed())).await
 }

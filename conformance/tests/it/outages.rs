@@ -1,6 +1,7 @@
 //! While members fail, clients of a gateway must get the same errors as clients of a member, and as soon.
 
 use forebay_conformance::{
+    network::isolated,
     outages::{
         Outage,
         membership::{beside_another_cluster, remove_the_leader, replace_a_follower},
@@ -19,14 +20,15 @@ tests! {
     Light an_etcd_3_7_whose_peers_are_killed = quorum_is_lost(TargetKind::Etcd(Release::V3_7), Outage::Killed);
     Light an_etcd_3_7_whose_peers_are_frozen = quorum_is_lost(TargetKind::Etcd(Release::V3_7), Outage::Frozen);
     Light an_etcd_3_7_whose_peers_stop = quorum_is_lost(TargetKind::Etcd(Release::V3_7), Outage::Stopping);
-    Light an_etcd_3_7_that_reaches_no_peer = quorum_is_lost(TargetKind::Etcd(Release::V3_7), Outage::CutOff);
+    Light an_etcd_3_7_that_reaches_no_peer = isolated(quorum_is_lost(TargetKind::Etcd(Release::V3_7), Outage::CutOff));
     Light a_member_whose_peers_are_killed = quorum_is_lost(TargetKind::Server, Outage::Killed);
     Light a_member_whose_peers_are_frozen = quorum_is_lost(TargetKind::Server, Outage::Frozen);
     Light a_follower_of_etcd_3_4_stops = follower_fails(TargetKind::Etcd(Release::V3_4), Outage::Stopping);
     Light a_follower_of_etcd_3_7_is_killed = follower_fails(TargetKind::Etcd(Release::V3_7), Outage::Killed);
     Light a_follower_of_etcd_3_7_freezes = follower_fails(TargetKind::Etcd(Release::V3_7), Outage::Frozen);
     Light a_follower_of_etcd_3_7_stops = follower_fails(TargetKind::Etcd(Release::V3_7), Outage::Stopping);
-    Light a_follower_of_etcd_3_7_is_cut_off = follower_fails(TargetKind::Etcd(Release::V3_7), Outage::CutOff);
+    Light a_follower_of_etcd_3_7_is_cut_off =
+        isolated(follower_fails(TargetKind::Etcd(Release::V3_7), Outage::CutOff));
     Light the_leader_of_etcd_3_5_stops = leader_fails(TargetKind::Etcd(Release::V3_5), Outage::Stopping);
     Light the_leader_of_etcd_3_7_freezes = leader_fails(TargetKind::Etcd(Release::V3_7), Outage::Frozen);
     Light the_leader_of_ours_is_killed = leader_fails(TargetKind::Server, Outage::Killed);
