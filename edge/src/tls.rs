@@ -84,7 +84,7 @@ fn with_advice(error: io::Error) -> io::Error {
             "the signature was made with a different key, or with an unsupported RSA key of less than 2048 bits"
         }
         Some(E::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<trust::UnusableAuthority>() => {
-            "a CA of the peer's certificate has expired, is not valid yet, or may not sign it"
+            trust::UnusableAuthority::TEXT
         }
         Some(E::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => {
             "the peer's certificate has none of the allowed common names or host names"

@@ -60,7 +60,7 @@ impl ClientOptions {
                     ServerVerification::Authorities(path) => TrustedCertificates::read(path, &provider)?,
                     _ => TrustedCertificates::system(&provider)?,
                 };
-                Arc::new(ServerVerifier { authorities: trusted.authorities(), trusted, allowed })
+                Arc::new(ServerVerifier { trusted, allowed })
             }
         };
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);

@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 use rustls::{
     NamedGroup, ServerConfig,
     crypto::CryptoProvider,
-    server::{self, ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier},
+    server::{self, ClientHello, NoServerSessionStorage, ResolvesServerCert},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
@@ -128,11 +128,7 @@ impl ServerOptions {
             // The system has too many authorities to name them in each handshake.
             ClientVerification::System => (Vec::new(), TrustedCertificates::system(provider)?),
         };
-        let signed = trusted.authorities().map(|roots| {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-            verifier.build().expect("invariant: there is an authority, and the library gets no revocation list")
-        });
-        Ok(Some(ClientVerifier { hints, trusted, signed, revoked, allowed: self.allowed.clone() }))
+        Ok(Some(ClientVerifier { hints, trusted, revoked, allowed: self.allowed.clone() }))
     }
 }
 

@@ -9,15 +9,15 @@
 //! - a certificate whose policies are marked as critical
 //!
 //! The library would also let every certificate in the file sign others, whatever its dates, usages and path length.
-//! So it gets only those that may sign.
+//! So each chain that it finds is checked for these.
 
-use std::{path::Path, sync::Arc};
+use std::{cell::Cell, path::Path, sync::Arc};
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, PeerMisbehaved, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, ExtendedKeyPurpose, OtherError, PeerMisbehaved,
     client::danger::HandshakeSignatureValid,
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key},
-    pki_types::{CertificateDer, UnixTime},
+    pki_types::{CertificateDer, TrustAnchor, UnixTime},
 };
 use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity, VerifiedPath};
 
@@ -31,13 +31,21 @@ const SIGNATURES_MAX: usize = 32;
 
 /// The error for a certificate whose signatures are good, but whose chain has an authority that does not count.
 #[derive(Debug, thiserror::Error)]
-#[error("a CA has expired, is not valid yet, or may not sign this certificate")]
+#[error("{}", UnusableAuthority::TEXT)]
 pub(super) struct UnusableAuthority;
+
+impl UnusableAuthority {
+    pub(super) const TEXT: &str = "a CA of the peer's certificate has expired, is not valid yet, or may not sign it";
+}
 
 /// The certificates in a file.
 #[derive(Debug)]
 pub(super) struct TrustedCertificates {
     certificates: Vec<CertificateDer<'static>>,
+    /// The certificates that may sign others.
+    authorities: Vec<CertificateDer<'static>>,
+    /// What the library needs of each of the `authorities`.
+    anchors: Vec<TrustAnchor<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -54,19 +62,15 @@ impl TrustedCertificates {
 
     fn new(certificates: Vec<CertificateDer<'static>>, provider: &CryptoProvider) -> TrustedCertificates {
         let algorithms = provider.signature_verification_algorithms;
-        TrustedCertificates { certificates, algorithms }
+        let authorities = certificates.iter().filter(|der| Certificate::read(der).is_some_and(|read| read.may_sign()));
+        let (anchors, authorities) = authorities
+            .filter_map(|der| Some((webpki::anchor_from_trusted_cert(der).ok()?.to_owned(), der.clone())))
+            .unzip();
+        TrustedCertificates { certificates, authorities, anchors, algorithms }
     }
 
     pub(super) fn algorithms(&self) -> WebPkiSupportedAlgorithms {
         self.algorithms
-    }
-
-    /// The certificates that may sign others, for the TLS library; `None` if there are none.
-    pub(super) fn authorities(&self) -> Option<Arc<RootCertStore>> {
-        let may_sign = |der: &&CertificateDer<'_>| Certificate::read(der).is_some_and(|read| read.may_sign());
-        let mut roots = RootCertStore::empty();
-        let (usable, _) = roots.add_parsable_certificates(self.certificates.iter().filter(may_sign).cloned());
-        (usable > 0).then(|| Arc::new(roots))
     }
 
     /// The subjects of the certificates. Clients use them to choose the certificate that they send.
@@ -75,24 +79,19 @@ impl TrustedCertificates {
         read.map(|certificate| DistinguishedName::in_sequence(certificate.subject)).collect()
     }
 
-    /// Verifies a certificate by Go's rules. `ask_library` returns the verdict of the TLS library's own verifier. It is
-    /// asked only about unusual certificates, because its errors say what is wrong.
-    pub(super) fn verify_as_go(
+    /// Verifies a certificate by Go's rules.
+    pub(super) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         usage: Usage,
         now: UnixTime,
-        ask_library: impl FnOnce() -> Result<(), rustls::Error>,
-    ) -> Result<(), rustls::Error> {
+    ) -> Result<(), CertificateError> {
         use CertificateError as E;
-        if self.has_usual_chain(leaf, intermediates, usage, now) {
-            return Ok(());
-        }
-        let refused = ask_library().err().unwrap_or_else(|| E::Other(OtherError(Arc::new(UnusableAuthority))).into());
+        let Err(refused) = self.verify_with_library(leaf, intermediates, usage, now) else { return Ok(()) };
         let is_about_shape = match &refused {
-            rustls::Error::InvalidCertificate(E::UnknownIssuer | E::InvalidPurposeContext { .. }) => true,
-            rustls::Error::InvalidCertificate(E::Other(other)) => matches!(
+            E::UnknownIssuer | E::InvalidPurposeContext { .. } => true,
+            E::Other(other) => matches!(
                 other.0.downcast_ref(),
                 Some(
                     webpki::Error::CaUsedAsEndEntity
@@ -108,51 +107,83 @@ impl TrustedCertificates {
         let certificate = Certificate::read(leaf).ok_or(E::BadEncoding)?;
         if !certificate.is_current(now) {
             let is_early = i64::try_from(now.as_secs()).is_ok_and(|now| now < certificate.validity.0);
-            return Err(if is_early { E::NotValidYet } else { E::Expired }.into());
+            return Err(if is_early { E::NotValidYet } else { E::Expired });
         }
         if !certificate.allows(usage) {
             // The library's own error also names the purposes that the certificate has.
-            let is_told = matches!(refused, rustls::Error::InvalidCertificate(E::InvalidPurposeContext { .. }));
-            return Err(if is_told { refused } else { E::InvalidPurpose.into() });
+            let is_told = matches!(refused, E::InvalidPurposeContext { .. });
+            return Err(if is_told { refused } else { E::InvalidPurpose });
         }
         if !certificate.is_understood() {
-            return Err(E::UnhandledCriticalExtension.into());
+            return Err(E::UnhandledCriticalExtension);
         }
         let intermediates = intermediates.iter().filter_map(Certificate::read);
         let intermediates = intermediates.filter(Certificate::may_be_intermediate).collect();
         let mut search = PathSearch { trusted: self, intermediates, usage, now, signatures: SIGNATURES_MAX };
         let is_trusted = self.certificates.contains(leaf) || search.leads_to_trusted(&certificate, 0);
-        if is_trusted { Ok(()) } else { Err(E::UnknownIssuer.into()) }
+        if is_trusted { Ok(()) } else { Err(E::UnknownIssuer) }
     }
 
-    /// Returns true if the library finds a chain in which Go accepts every authority.
-    fn has_usual_chain(
+    /// Lets the library search for a chain in which Go accepts every authority.
+    fn verify_with_library(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         usage: Usage,
         now: UnixTime,
-    ) -> bool {
-        let usable = self.certificates.iter().filter_map(|der| {
-            let read = Certificate::read(der).filter(|ca| ca.may_sign() && ca.allows(usage) && ca.is_current(now))?;
-            Some((webpki::anchor_from_trusted_cert(der).ok()?, read))
-        });
-        let (anchors, roots): (Vec<_>, Vec<_>) = usable.unzip();
+    ) -> Result<(), CertificateError> {
+        let has_unusable_authority = Cell::new(false);
         let check_path = |path: &VerifiedPath<'_>| {
             let may_sign = |der: CertificateDer<'_>| Certificate::read(&der).is_some_and(|ca| ca.may_be_intermediate());
             let below = path.intermediate_certificates().count();
+            // A renewed CA has the same anchor as its predecessor.
+            let roots = self.anchors.iter().zip(&self.authorities).filter(|(anchor, _)| *anchor == path.anchor());
             let is_allowed = path.intermediate_certificates().all(|intermediate| may_sign(intermediate.der()))
-                && anchors.iter().zip(&roots).any(|(anchor, root)| anchor == path.anchor() && root.allows_below(below));
+                && (roots.filter_map(|(_, der)| Certificate::read(der)))
+                    .any(|root| root.allows(usage) && root.is_current(now) && root.allows_below(below));
+            has_unusable_authority.set(!is_allowed);
             if is_allowed { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
         };
-        let usage = match usage {
+        let key_usage = match usage {
             Usage::Server => KeyUsage::server_auth(),
             Usage::Client => KeyUsage::client_auth(),
         };
-        EndEntityCert::try_from(leaf).is_ok_and(|leaf| {
-            leaf.verify_for_usage(self.algorithms.all, &anchors, intermediates, now, usage, None, Some(&check_path))
-                .is_ok()
+        let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
+            let algorithms = self.algorithms.all;
+            leaf.verify_for_usage(algorithms, &self.anchors, intermediates, now, key_usage, None, Some(&check_path))
+                .map(drop)
+        });
+        verified.map_err(|error| match has_unusable_authority.get() {
+            true => CertificateError::Other(OtherError(Arc::new(UnusableAuthority))),
+            false => certificate_error(error),
         })
+    }
+}
+
+/// Converts the library's error. The result decides which alert the other side gets, and which advice the log has.
+fn certificate_error(error: webpki::Error) -> CertificateError {
+    use webpki::Error as E;
+    let purpose = |oid: Vec<usize>| match &oid[..] {
+        KeyUsage::CLIENT_AUTH_REPR => ExtendedKeyPurpose::ClientAuth,
+        KeyUsage::SERVER_AUTH_REPR => ExtendedKeyPurpose::ServerAuth,
+        _ => ExtendedKeyPurpose::Other(oid),
+    };
+    match error {
+        E::BadDer | E::BadDerTime | E::TrailingData(_) => CertificateError::BadEncoding,
+        E::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
+        E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        E::InvalidCertValidity => CertificateError::Expired,
+        E::UnknownIssuer => CertificateError::UnknownIssuer,
+        E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        E::UnsupportedSignatureAlgorithmContext(context) => CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id: context.signature_algorithm_id,
+            supported_algorithms: context.supported_algorithms,
+        },
+        E::RequiredEkuNotFoundContext(context) => CertificateError::InvalidPurposeContext {
+            required: purpose(context.required.oid_values().collect()),
+            presented: context.present.into_iter().map(purpose).collect(),
+        },
+        error => CertificateError::Other(OtherError(Arc::new(error))),
     }
 }
 

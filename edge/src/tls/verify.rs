@@ -1,20 +1,11 @@
-//! Verifies the certificate of the other side. The TLS library decides first. Where Go decides otherwise, Go's rules
-//! apply.
-
-use std::sync::Arc;
+//! The verifiers that the TLS library calls for the certificate of the other side.
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme,
-    client::{
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor,
-    },
+    CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     crypto::WebPkiSupportedAlgorithms,
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::{
-        ParsedCertificate,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 
 use super::{
@@ -55,8 +46,6 @@ macro_rules! handshake_signatures {
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub(super) trusted: TrustedCertificates,
-    /// The TLS library's verifier; `None` if no trusted certificate may sign others.
-    pub(super) signed: Option<Arc<dyn ClientCertVerifier>>,
     pub(super) revoked: Option<RevocationLists>,
     pub(super) allowed: AllowedCertificates,
     /// The subjects of the trusted certificates.
@@ -74,11 +63,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let ask_library = || match &self.signed {
-            Some(signed) => signed.verify_client_cert(leaf, intermediates, now).map(drop),
-            None => Err(CertificateError::UnknownIssuer.into()),
-        };
-        self.trusted.verify_as_go(leaf, intermediates, Usage::Client, now, ask_library)?;
+        self.trusted.verify(leaf, intermediates, Usage::Client, now)?;
         if let Some(revoked) = self.revoked.as_ref().map(|lists| lists.last()) {
             intermediates.iter().chain([leaf]).try_for_each(|certificate| revoked.check(certificate))?;
         }
@@ -96,8 +81,6 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub(super) trusted: TrustedCertificates,
-    /// The trusted certificates that may sign others, if there are any.
-    pub(super) authorities: Option<Arc<RootCertStore>>,
     pub(super) allowed: AllowedCertificates,
 }
 
@@ -110,14 +93,7 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let algorithms = self.trusted.algorithms().all;
-        let ask_library = || match &self.authorities {
-            Some(authorities) => ParsedCertificate::try_from(leaf).and_then(|parsed| {
-                verify_server_cert_signed_by_trust_anchor(&parsed, authorities, intermediates, now, algorithms)
-            }),
-            None => Err(CertificateError::UnknownIssuer.into()),
-        };
-        self.trusted.verify_as_go(leaf, intermediates, Usage::Server, now, ask_library)?;
+        self.trusted.verify(leaf, intermediates, Usage::Server, now)?;
         if !self.allowed.allows(leaf) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
