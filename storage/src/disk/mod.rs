@@ -22,11 +22,13 @@ use nix::{
     libc,
 };
 
+mod descriptors;
 mod direct;
 mod retire;
 pub mod sim;
 mod work;
 
+use self::descriptors::with_descriptor;
 pub use self::{direct::DirectFile, work::BackgroundWork};
 
 /// The operations of a file system that this crate needs.
@@ -153,23 +155,23 @@ pub struct OsDisk;
 
 impl Disk for OsDisk {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(OsFile(OpenOptions::new().read(true).write(true).open(path)?)))
+        Ok(Box::new(OsFile(with_descriptor(|| OpenOptions::new().read(true).write(true).open(path))?)))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(OsFile(File::open(path)?)))
+        Ok(Box::new(OsFile(with_descriptor(|| File::open(path))?)))
     }
 
     fn open_or_create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        Ok(Box::new(OsFile(options.open(path)?)))
+        Ok(Box::new(OsFile(with_descriptor(|| options.open(path))?)))
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        Ok(Box::new(OsFile(options.open(path)?)))
+        Ok(Box::new(OsFile(with_descriptor(|| options.open(path))?)))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -205,7 +207,7 @@ impl Disk for OsDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(dir)? {
+        for entry in with_descriptor(|| fs::read_dir(dir))? {
             // All our file names are UTF-8, so ignore others.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
@@ -220,7 +222,7 @@ impl Disk for OsDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        File::open(dir)?.sync_all()
+        with_descriptor(|| File::open(dir))?.sync_all()
     }
 
     fn space(&self, path: &Path) -> io::Result<Space> {

@@ -93,12 +93,13 @@ impl RecordCollector {
             return Err(("a normal entry or a conf change".into(), format!("an entry of type {kind}")));
         }
         let index = followed(entry.index())?;
-        self.last_index = index;
+        let is_first = std::mem::replace(&mut self.last_index, index) == 0;
         let next = self.base.saturating_add(1 + self.entries.len() as u64);
         if index > next {
-            // A gap in the log is valid only after a snapshot that the leader sent.
-            let jump = self.snapshots.iter().rev().find(|snapshot| snapshot.index() == index - 1);
-            if jump.is_none() || self.wanted.is_some() {
+            // A gap in the log is valid only after a snapshot that the leader sent. `etcdutl backup` writes the record
+            // of its snapshot after the entries, and `finish` requires it.
+            let follows_snapshot = self.snapshots.iter().rev().any(|snapshot| snapshot.index() == index - 1);
+            if !(follows_snapshot || is_first) || self.wanted.is_some() {
                 return Err((format!("an entry up to index {next}"), format!("index {index}")));
             }
             self.entries.clear();

@@ -120,6 +120,21 @@ fn a_gap_between_entries_is_refused() {
     assert!(error.contains("expected an entry up to index 2, found index 3"), "{error}");
 }
 
+#[test]
+fn a_log_may_begin_with_the_entries_after_a_snapshot_only_if_its_record_follows() {
+    for has_record in [false, true] {
+        let (disk, dir) = simulated();
+        let mut wal = create(&disk, dir, SMALL);
+        wal.append(Some(&state(1, 22)), &[entry(22, 1, b"x")], true).unwrap();
+        if has_record {
+            wal.save_snapshot(&snapshot(21, 1)).unwrap();
+        }
+        drop(wal);
+        let opened = open(&disk, dir, SMALL).ok().map(|(_, log)| (log.snapshot.index(), log.entries.len()));
+        assert_eq!(opened, has_record.then_some((21, 1)));
+    }
+}
+
 /// Changes the order of the last two appends: either only the later one reached the disk, or both were written to each
 /// other's place.
 #[test]
