@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpSocket, TcpStream},
     time,
@@ -17,6 +18,9 @@ use tokio::{
 
 /// How long an attempt runs alone before the next address is tried as well.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// The time between TCP keepalive probes, as in etcd. HTTP/1.1 has no pings, so only these probes find that the other
+/// machine has vanished, and keep a quiet watch open through a NAT.
+const KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Connects to the first address that accepts, and returns that address. The caller limits the time.
 ///
@@ -43,8 +47,15 @@ async fn attempt(address: SocketAddr, source: Option<IpAddr>) -> io::Result<(Tcp
         socket.bind((source, 0).into())?;
     }
     let stream = socket.connect(address).await?;
-    stream.set_nodelay(true)?;
+    set_options(&stream)?;
     Ok((stream, address))
+}
+
+/// Sets the options of all TCP connections, whichever side has opened them.
+pub(crate) fn set_options(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+    SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
 fn no_address(source: Option<IpAddr>) -> io::Error {

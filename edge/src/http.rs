@@ -40,6 +40,7 @@ pub use self::{
     exposition::encode as encode_metrics,
     metadata::FORWARDED_FOR,
     plain_response::ErrorShape,
+    plain_response::only_grpc,
     probes::{Probes, Versions},
 };
 use crate::{Api, Body, Request, Response};

@@ -41,13 +41,10 @@ pub use self::{
     drain::Drain,
     limit_alarm::FullPortsGauge,
     limits::ListenerLimits,
-    memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT},
+    memory::{MemoryExhausted, MemoryPermit, RequestMemory, ResponseInProgress, SHORT, with_guard},
     request::{Peer, is_grpc},
 };
-pub(crate) use self::{
-    host::without_default_port,
-    memory::{RequestBuffer, with_guard},
-};
+pub(crate) use self::{host::without_default_port, memory::RequestBuffer};
 use crate::{Api, Service, tls::Acceptor};
 
 /// A port to serve.
@@ -97,7 +94,7 @@ impl Listener {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
-                let _ = stream.set_nodelay(true);
+                let _ = crate::dial::set_options(&stream);
                 // On a port for both families, an IPv4 client appears with an IPv6 address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((Stream::Left(ping_batcher.add(stream)), address))

@@ -171,9 +171,12 @@ struct PortService {
 
 impl Service for PortService {
     fn call(&self, request: Request) -> BoxFuture<'_, Response> {
-        if self.serves == PortProtocols::Grpc || self.serves == PortProtocols::Both && is_grpc(&request) {
-            return self.handlers.grpc.call(inflated(request, self.handlers.max_message_bytes));
+        match self.serves {
+            PortProtocols::Grpc | PortProtocols::Both if is_grpc(&request) => {
+                self.handlers.grpc.call(inflated(request, self.handlers.max_message_bytes))
+            }
+            PortProtocols::Grpc => Box::pin(std::future::ready(forebay_edge::http::only_grpc())),
+            _ => Box::pin(forebay_edge::http::serve(&self.router, request)),
         }
-        Box::pin(forebay_edge::http::serve(&self.router, request))
     }
 }

@@ -2,6 +2,10 @@
 
 use std::path::Path;
 
+use forebay_edge::Body;
+use http::Request;
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+
 use crate::role::Role;
 
 /// Secrets that only clients know. Each is sent where a secret may appear.
@@ -103,19 +107,19 @@ async fn series(role: &Role) -> usize {
 async fn labels_are_of_a_fixed_set_whatever_clients_ask() {
     let dir = tempfile::tempdir().unwrap();
     let roles = start(dir.path());
+    let grpc_client = Client::builder(TokioExecutor::new()).http2_only(true).build_http();
     for role in &roles {
         let odd = async |from: usize| {
             for n in from..from + 150 {
                 let version = format!("3.{n}");
-                let fields = [
-                    ("Content-Type", "application/grpc"),
-                    ("Client-Api-Version", &version),
-                    ("User-Agent", &version),
-                    ("Token", &version),
-                ];
-                role.ask_with(&format!("/odd{n}.Service{n}/Method{n}"), &fields, "x").await;
-                role.ask_with(&format!("/etcdserverpb.KV/Method{n}"), &fields, "x").await;
-                role.ask_with(&format!("/path{n}?query={n}"), &fields[1..], "").await;
+                let fields = ["Client-Api-Version", "User-Agent", "Token"].map(|name| (name, version.as_str()));
+                for path in [format!("/odd{n}.Service{n}/Method{n}"), format!("/etcdserverpb.KV/Method{n}")] {
+                    let call = Request::post(format!("http://127.0.0.1:{}{path}", role.port));
+                    let call = fields.iter().fold(call, |call, (name, value)| call.header(*name, *value));
+                    let call = call.header("content-type", "application/grpc").body(Body::full("x")).unwrap();
+                    grpc_client.request(call).await.unwrap();
+                }
+                role.ask_with(&format!("/path{n}?query={n}"), &fields, "").await;
                 role.ask_with("/v3/kv/range", &[], &format!(r#"{{"key":"{n:04}"}}"#)).await;
             }
         };

@@ -335,6 +335,9 @@ impl http_body::Body for JsonRequestBody {
             match self.take_message(at_end) {
                 Ok(Some(message)) => {
                     self.has_begun = true;
+                    let buffered = self.values.buffered();
+                    // This cannot fail, because the buffer has shrunk.
+                    let _ = self.collected.set(buffered);
                     return Poll::Ready(Some(Ok(Frame::data(message))));
                 }
                 Ok(None) => {}

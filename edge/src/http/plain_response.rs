@@ -24,6 +24,11 @@ pub(super) fn not_found() -> Response {
     plain_error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
+/// The response to other requests on a port that serves only gRPC.
+pub fn only_grpc() -> Response {
+    plain_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, "this port serves only gRPC; use one of --listen-client-http-urls")
+}
+
 /// An error in the format of Go's HTTP library: one line of text.
 pub(super) fn plain_error(status: StatusCode, text: &str) -> Response {
     with_nosniff(with_type(status, "text/plain; charset=utf-8", format!("{text}\n")))

@@ -4,6 +4,8 @@
 //! Web pages can use streams this way. They cannot set header fields, so the token may also come as a subprotocol or a
 //! cookie.
 
+mod bounded_connection;
+
 use std::{sync::Arc, time::Duration};
 
 use ::http::{
@@ -29,15 +31,16 @@ use tokio_tungstenite::{
     },
 };
 
+use self::bounded_connection::{BoundedConnection, PartialMessage};
 use super::{
-    HttpState,
+    FORWARDED_FOR, HttpState,
     plain_response::{empty, plain_error},
 };
 use crate::{Body, BoxError, Request, Response, http1::Upgrade, listener::RequestMemory};
 
 /// Header fields of the handshake that are copied to the call, besides metadata. Policies can name clients by their
-/// agent and by metadata.
-const FORWARDED: [HeaderName; 4] = [ORIGIN, REFERER, HOST, USER_AGENT];
+/// agent, by metadata, and by the address that a proxy reports.
+const FORWARDED: [HeaderName; 5] = [ORIGIN, REFERER, HOST, USER_AGENT, FORWARDED_FOR];
 
 /// The size of an idle connection's buffers. Larger messages use more memory while they are handled.
 const BUFFER_BYTES: usize = 4 << 10;
@@ -97,6 +100,9 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
         let _permit = permit;
         let Some(upgrade) = upgrade else { return };
         let Some(connection) = upgrade.upgraded().await else { return };
+        memory.release_connection();
+        let partial = PartialMessage::default();
+        let connection = BoundedConnection::new(connection, partial.clone(), memory.of_request());
         let config = WebSocketConfig::default()
             .read_buffer_size(BUFFER_BYTES)
             .write_buffer_size(BUFFER_BYTES)
@@ -108,7 +114,7 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
         // When the client or the call ends, the other one ends too. Dropping the call releases everything that it
         // holds.
         tokio::select! {
-            () = receive(stream, values, one_value) => {}
+            () = receive(stream, &partial, values, one_value) => {}
             () = memory.aborted() => return,
             _ = answer(&shared, &path, call, &mut sink) => {}
         }
@@ -148,6 +154,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 /// first message, so that the call begins.
 async fn receive(
     mut stream: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin,
+    partial: &PartialMessage,
     values: mpsc::Sender<Bytes>,
     one_value: bool,
 ) {
@@ -157,7 +164,10 @@ async fn receive(
             Message::Text(text) => Bytes::from(text),
             Message::Binary(bytes) => bytes,
             Message::Close(_) => return,
-            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
+            Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {
+                partial.skip_control_frame(message.len());
+                continue;
+            }
         };
         if let Some(open) = &values {
             // A number has no end of its own, so white space must follow the value.
@@ -168,6 +178,7 @@ async fn receive(
                 values = None;
             }
         }
+        partial.clear();
     }
 }
 

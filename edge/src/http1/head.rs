@@ -162,9 +162,14 @@ fn uri(method: &Method, target: &[u8]) -> Option<Uri> {
 
 fn fields<'l>(lines: impl Iterator<Item = &'l [u8]>) -> Result<HeaderMap, InvalidRequestHead> {
     const MALFORMED: InvalidRequestHead = bad("malformed header field");
+    /// A field takes some hundred bytes of memory, however short it is.
+    const FIELDS_MAX: usize = 1_000;
     let mut headers = HeaderMap::new();
     let mut add = |(name, value): (HeaderName, Cow<'_, [u8]>)| {
         let value = HeaderValue::from_bytes(&value).map_err(|_| bad("invalid header value"))?;
+        if headers.len() == FIELDS_MAX {
+            return Err(TOO_LONG);
+        }
         headers.try_append(name, value).map_err(|_| TOO_LONG).map(drop)
     };
     let mut last: Option<(HeaderName, Cow<'l, [u8]>)> = None;

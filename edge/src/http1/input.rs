@@ -48,6 +48,8 @@ enum RemainingBody {
     ChunkEnd,
     /// The trailer fields, of which this many bytes were read.
     Trailers(usize),
+    /// The chunks are malformed, so the next request cannot be found.
+    Malformed,
 }
 
 /// The reason why there is no head.
@@ -153,7 +155,7 @@ impl<S: AsyncRead + Unpin> Input<S> {
     /// The next piece of the body; `None` at its end.
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
         loop {
-            if let Some(data) = self.next()? {
+            if let Some(data) = self.next().inspect_err(|_| self.rest = RemainingBody::Malformed)? {
                 return Poll::Ready(Ok(Some(data)));
             }
             if self.is_over() {
@@ -172,6 +174,7 @@ impl<S: AsyncRead + Unpin> Input<S> {
         loop {
             self.rest = match self.rest {
                 RemainingBody::Nothing => return Ok(None),
+                RemainingBody::Malformed => return Err(malformed()),
                 RemainingBody::Bytes(left) | RemainingBody::Chunk(left) => {
                     let len = left.min(self.buffer.len() as u64);
                     if len == 0 {

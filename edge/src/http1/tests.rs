@@ -196,6 +196,21 @@ async fn response_framing_matches_what_the_client_supports() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nothing_after_a_malformed_chunk_is_served() {
+    let next = "POST / HTTP/1.1\r\nContent-Length: 6\r\n\r\nhidden";
+    let said = said_to(&format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n0\r\n\r\n{next}")).await;
+    assert!(said.starts_with("HTTP/1.1 400 ") && !said.contains("hidden"), "{said}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_has_at_most_a_thousand_header_fields() {
+    for (fields, status) in [(1_000, "HTTP/1.1 200 "), (1_001, "HTTP/1.1 431 ")] {
+        let said = said_to(&format!("GET / HTTP/1.1\r\n{}\r\n", "a:\r\n".repeat(fields))).await;
+        assert!(said.starts_with(status), "{said}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unread_body_is_skipped_or_closes_the_connection() {
     for (len, is_lasting) in [(100_000, true), (10_000_000, false)] {
         let (client, _serving, _leaving) = connect();

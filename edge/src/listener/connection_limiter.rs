@@ -48,6 +48,8 @@ struct OpenConnections {
     /// Connections that are opening, in the order of their arrival.
     opening: BTreeMap<u64, Arc<ConnectionActivity>>,
     established: HashMap<u64, Arc<ConnectionActivity>>,
+    /// The number of connections to which another limit applies. They still take file descriptors.
+    released: usize,
 }
 
 impl OpenConnections {
@@ -127,8 +129,10 @@ impl ConnectionLimiter {
         self.limits.max_connections
     }
 
+    /// All connections that take a file descriptor.
     pub(super) fn open_connections(&self) -> usize {
-        self.connections.lock().count()
+        let connections = self.connections.lock();
+        connections.count() + connections.released
     }
 
     /// Returns true if one more connection can be accepted, possibly after closing another one.
@@ -194,8 +198,8 @@ struct PermitInner {
 impl Drop for PermitInner {
     fn drop(&mut self) {
         let mut connections = self.limiter.connections.lock();
-        if connections.opening.remove(&self.id).is_none() {
-            connections.established.remove(&self.id);
+        if connections.opening.remove(&self.id).is_none() && connections.established.remove(&self.id).is_none() {
+            connections.released -= 1;
         }
     }
 }
@@ -212,6 +216,14 @@ impl ConnectionPermit {
         if let Some(activity) = connections.opening.remove(&self.0.id) {
             activity.idle_since_ms.store(self.0.limiter.now_ms(), Ordering::Relaxed);
             connections.established.insert(self.0.id, activity);
+        }
+    }
+
+    /// Stops counting the connection, because another limit applies to it from now on.
+    pub(super) fn release(&self) {
+        let mut connections = self.0.limiter.connections.lock();
+        if connections.established.remove(&self.0.id).is_some() {
+            connections.released += 1;
         }
     }
 

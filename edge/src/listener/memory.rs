@@ -119,6 +119,11 @@ impl RequestMemory {
         ResponseInProgress(self.clone())
     }
 
+    /// Takes the connection out of the listener's count of connections. Its memory still counts.
+    pub(crate) fn release_connection(&self) {
+        self.exchange.iter().for_each(|exchange| exchange.connection.release());
+    }
+
     /// Waits until the connection is closed for being too slow.
     pub(crate) async fn aborted(&self) {
         match &self.exchange {
@@ -224,7 +229,7 @@ impl MemoryPermit {
 }
 
 /// Returns the same bytes, which also keep `kept` until they are freed.
-pub(crate) fn with_guard(bytes: impl AsRef<[u8]> + Send + 'static, kept: impl Send + 'static) -> Bytes {
+pub fn with_guard(bytes: impl AsRef<[u8]> + Send + 'static, kept: impl Send + 'static) -> Bytes {
     struct GuardedBytes<B, K>(B, K);
     impl<B: AsRef<[u8]>, K> AsRef<[u8]> for GuardedBytes<B, K> {
         fn as_ref(&self) -> &[u8] {
@@ -247,6 +252,11 @@ impl RequestBuffer {
     /// Creates an empty buffer.
     pub(crate) fn new(memory: RequestMemory) -> RequestBuffer {
         RequestBuffer { memory, bytes: 0, permits: Vec::new() }
+    }
+
+    /// The number of buffered bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Sets the number of buffered bytes, after new data has arrived.

@@ -43,7 +43,7 @@ impl ConnectionContext<'_> {
         &self,
         request: http::Request<B>,
     ) -> impl Future<Output = http::Response<ResponseBody>> + use<'_, B> {
-        let mut request = request.map(Into::into);
+        let mut request: Request = request.map(Into::into);
         let memory = RequestMemory::new(self.permit.clone());
         let extensions = request.extensions_mut();
         extensions.insert(Peer { address: self.address });
@@ -52,7 +52,7 @@ impl ConnectionContext<'_> {
             extensions.insert(tls.clone());
         }
         let open = self.permit.open();
-        let is_grpc = content_type_is_grpc(request.headers());
+        let is_grpc = is_grpc(&request);
         let only_reads = only_reads(is_grpc, request.method(), request.uri().path());
         let request =
             if is_grpc { request.map(|body| body.counting_partial_messages(memory.clone())) } else { request };
@@ -78,9 +78,10 @@ impl ConnectionContext<'_> {
     }
 }
 
-/// Returns true if a request is a gRPC call. Other requests belong to the HTTP side of the port.
+/// Returns true if a request is a gRPC call. Other requests belong to the HTTP side of the port, which checks hosts and
+/// origins. gRPC needs HTTP/2, which a web page cannot speak without TLS.
 pub fn is_grpc(request: &Request) -> bool {
-    content_type_is_grpc(request.headers())
+    request.version() == http::Version::HTTP_2 && content_type_is_grpc(request.headers())
 }
 
 pub(super) fn content_type_is_grpc(headers: &http::HeaderMap) -> bool {

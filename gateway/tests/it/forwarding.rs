@@ -27,8 +27,6 @@ async fn metadata_and_bytes_pass_both_ways() {
     {
         sent.headers_mut().insert(name, value.parse().unwrap());
     }
-    sent.headers_mut().insert("connection", "x-hop".parse().unwrap());
-    sent.headers_mut().insert("x-hop", "1".parse().unwrap());
     let answer = call(&setup.gateway.api(), sent).await;
     assert_eq!(answer.status(), (0, String::new()));
     assert_eq!(answer.messages, ["answer"]);
@@ -47,7 +45,6 @@ async fn metadata_and_bytes_pass_both_ways() {
     assert_eq!(seen.headers["user-agent"], "grpc-go/1.79.3");
     assert_eq!(seen.headers["te"], "trailers");
     assert_eq!(seen.headers["grpc-timeout"], "5000000u");
-    assert!(!seen.headers.contains_key("x-hop"));
 }
 
 #[tokio::test(start_paused = true)]

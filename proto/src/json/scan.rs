@@ -10,6 +10,9 @@ use bytes::{Bytes, BytesMut};
 
 use super::{DEPTH_MAX, Error, Position};
 
+/// The memory of values up to this length is used again.
+const KEPT_BYTES_MAX: usize = 64 << 10;
+
 /// A buffer for received bytes, from which complete values are taken.
 #[derive(Debug, Default)]
 pub struct Values {
@@ -69,7 +72,12 @@ impl Values {
     fn split(&mut self, len: usize) -> Bytes {
         self.scanned = 0;
         self.scanner = Scanner::default();
-        self.buffer.split_to(len).freeze()
+        let value = self.buffer.split_to(len).freeze();
+        // The rest would keep the memory of a long value for as long as the stream lasts.
+        if len > KEPT_BYTES_MAX.max(self.buffer.len()) {
+            self.buffer = self.buffer[..].into();
+        }
+        value
     }
 }
 

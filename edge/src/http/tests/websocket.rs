@@ -2,10 +2,17 @@ use std::time::Duration;
 
 use ::http::HeaderName;
 use futures::{SinkExt as _, StreamExt as _};
-use tokio::{io::DuplexStream, sync::Notify};
+use tokio::{io::DuplexStream, sync::Notify, time::timeout};
 use tokio_tungstenite::{
     WebSocketStream,
-    tungstenite::{Error, Message, client::IntoClientRequest as _},
+    tungstenite::{
+        Error, Message,
+        client::IntoClientRequest as _,
+        protocol::frame::{
+            Frame,
+            coding::{Data, OpCode},
+        },
+    },
 };
 
 use super::*;
@@ -96,6 +103,40 @@ async fn unread_responses_keep_their_memory_reserved() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_longest_message_keeps_its_memory_reserved() {
+    let memory = RequestMemory::with_budget(4 << 20);
+    let handshake = "ws://here:2379/v3/watch".into_client_request().unwrap();
+    let connection = connect_with(front().0, memory.clone());
+    let (mut socket, _) = tokio_tungstenite::client_async(handshake, connection).await.unwrap();
+    let fragment = |data, text: Vec<u8>, is_final| Message::Frame(Frame::message(text, OpCode::Data(data), is_final));
+    socket.send(fragment(Data::Text, vec![b' '; 1 << 20], false)).await.unwrap();
+    socket.send(Message::Ping("between".into())).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(memory.taken() > 900 << 10, "{}", memory.taken());
+    socket.send(fragment(Data::Continue, b"{}".to_vec(), true)).await.unwrap();
+    socket.send(fragment(Data::Text, [&b"{}"[..], &[b' '; 1 << 10]].concat(), true)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(memory.taken() <= 1 << 20, "{}", memory.taken());
+    drop(socket);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(memory.taken(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pings_are_not_read_while_their_pongs_are_unread() {
+    let (mut socket, _) = open(&front().0, "/v3/watch", &[]).await.unwrap();
+    let mut sent = 0;
+    while let Ok(result) = timeout(Duration::from_secs(1), socket.send(Message::Ping(vec![0; 125].into()))).await {
+        result.unwrap();
+        sent += 1;
+        assert!(sent < 2_000, "the buffers of the connection hold about 1,000");
+    }
+    for _ in 0..sent {
+        assert!(timeout(Duration::from_secs(1), socket.next()).await.unwrap().unwrap().unwrap().is_pong());
+    }
+}
+
 #[tokio::test]
 async fn a_token_comes_as_a_cookie_or_as_a_subprotocol() {
     let (front, echo) = front();
@@ -120,12 +161,13 @@ async fn a_token_comes_as_a_cookie_or_as_a_subprotocol() {
 #[tokio::test]
 async fn the_agent_and_the_metadata_of_the_handshake_reach_the_call() {
     let (front, echo) = front();
-    let fields = [("user-agent", "page/1"), ("grpc-metadata-x-client", "team")];
+    let fields = [("user-agent", "page/1"), ("grpc-metadata-x-client", "team"), ("x-forwarded-for", "192.0.2.1")];
     let (mut socket, _) = open(&front, "/v3/kv/range", &fields).await.unwrap();
     socket.send(Message::text(r#"{"key":"YQ=="}"#)).await.unwrap();
     text(&mut socket).await;
     let (_, metadata) = echo.calls.lock().unwrap().pop().unwrap();
     assert_eq!([&metadata["grpcgateway-user-agent"], &metadata["x-client"]], ["page/1", "team"]);
+    assert_eq!(metadata["x-forwarded-for"], "192.0.2.1");
 }
 
 #[tokio::test]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use forebay_edge::grpc;
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Uri,
-    header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING, UPGRADE},
+    HeaderValue, Uri,
+    header::{CONTENT_LENGTH, HOST, TE},
     request,
 };
 use tokio::time::Instant;
@@ -27,10 +27,6 @@ pub(super) fn outbound(head: &request::Parts, address: &Address, deadline: Optio
     }
     let headers = outbound.headers_mut();
     *headers = head.headers.clone();
-    // HTTP/2 has no header fields about the connection.
-    if head.version != http::Version::HTTP_2 {
-        strip_connection(headers);
-    }
     for name in [HOST, CONTENT_LENGTH] {
         // Few calls have these fields, and looking for one costs less than removing it.
         if grpc::field(headers, &name).is_some() {
@@ -43,23 +39,6 @@ pub(super) fn outbound(head: &request::Parts, address: &Address, deadline: Optio
         headers.insert(grpc::TIMEOUT, timeout(left));
     }
     outbound
-}
-
-/// Removes header fields that concern the client's connection and not the call.
-fn strip_connection(headers: &mut HeaderMap) {
-    while let Some(named) = headers.remove(CONNECTION) {
-        for name in named.to_str().unwrap_or_default().split(',') {
-            if let Ok(name) = HeaderName::try_from(name.trim()) {
-                headers.remove(name);
-            }
-        }
-    }
-    for name in [UPGRADE, TRANSFER_ENCODING] {
-        headers.remove(name);
-    }
-    for name in ["keep-alive", "proxy-connection", "http2-settings"] {
-        headers.remove(name);
-    }
 }
 
 /// Formats a `grpc-timeout`: at most eight digits, in the finest unit in which the value fits.
@@ -88,10 +67,8 @@ mod tests {
     }
 
     #[test]
-    fn metadata_passes_and_connection_fields_do_not() {
+    fn metadata_passes_and_the_host_does_not() {
         let request = http::Request::post("/etcdserverpb.KV/Range")
-            .header("connection", "x-hop, keep-alive")
-            .header("x-hop", "1")
             .header("host", "gateway:2379")
             .header("te", "gzip")
             .header("user-agent", "grpc-go/1.79")
@@ -105,9 +82,7 @@ mod tests {
         let outbound = outbound(&request.into_parts().0, &address, None);
         assert_eq!(outbound.uri(), "http://etcd:2379/etcdserverpb.KV/Range");
         let headers = outbound.headers();
-        for gone in ["connection", "x-hop", "host"] {
-            assert!(!headers.contains_key(gone), "{gone}");
-        }
+        assert!(!headers.contains_key("host"));
         assert_eq!(headers["te"], "trailers");
         assert_eq!(headers["user-agent"], "grpc-go/1.79");
         assert_eq!(headers["token"], "abc");

@@ -1,0 +1,41 @@
+//! Tests what a port allows clients of HTTP/1.1, such as web pages.
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::{Duration, timeout},
+};
+
+use crate::role::{Role, exchange, free_port};
+
+#[tokio::test]
+async fn a_web_page_cannot_call_grpc_past_the_host_whitelist() {
+    let separate = format!("--listen-client-http-urls=http://127.0.0.1:{}", free_port());
+    for (flag, refusal) in [("--host-whitelist=127.0.0.1", "HTTP/1.1 421 "), (&separate, "HTTP/1.1 415 ")] {
+        let dir = tempfile::tempdir().unwrap();
+        let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[flag]);
+        let put = "POST /etcdserverpb.KV/Put HTTP/1.1\r\nHost: rebound.example\r\nContent-Type: application/grpc\r\n\
+                   Connection: close\r\nContent-Length: 8\r\n\r\n\0\0\0\0\x03\x0a\x01k";
+        let response = exchange(TcpStream::connect(("127.0.0.1", member.port)).await.unwrap(), put).await;
+        assert!(response.starts_with(refusal), "{response}");
+    }
+}
+
+#[tokio::test]
+async fn websockets_leave_the_limit_of_connections_to_other_clients() {
+    const UPGRADE: &str = "GET /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+                           Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    let dir = tempfile::tempdir().unwrap();
+    let member = Role::member(dir.path(), &dir.path().join("data"), "http", &[]);
+    let flags = [format!("--endpoints=http://127.0.0.1:{}", member.port), "--max-connections=4".to_owned()];
+    let gateway = Role::start_plain(dir.path(), "gateway", &flags);
+    let mut websockets = Vec::new();
+    for _ in 0..12 {
+        let mut stream = TcpStream::connect(("127.0.0.1", gateway.port)).await.unwrap();
+        stream.write_all(UPGRADE.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        timeout(Duration::from_secs(20), stream.read_exact(&mut status)).await.expect("it is accepted").unwrap();
+        assert_eq!(&status, b"HTTP/1.1 101");
+        websockets.push(stream);
+    }
+}
