@@ -7,6 +7,6 @@ pub(crate) mod cluster;
 pub(crate) mod cluster_version;
 pub(crate) mod downgrade;
 pub(crate) mod history;
-mod peer_urls;
+pub mod peer_urls;
 pub mod releases;
 pub(crate) mod requests;

@@ -135,6 +135,10 @@ impl Member {
     /// Checks the raised alarms and the caller's permissions in the same way as apply.
     fn check_proposal(&self, caller: &Caller, request: &InternalRaftRequest) -> Result<(), Error> {
         alarms::check(request, |alarm| self.is_alarm_raised(alarm))?;
+        if request.lease_revoke.is_some() {
+            // etcd before 3.5.10 refuses an old token here even for root, and would keep the lease's keys.
+            self.auth().confirm(caller)?;
+        }
         self.auth().authorize(caller, |rights| rights.request(request, &self.lessor()))
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod error;
 
 use std::{
+    collections::BTreeSet,
     fs,
     os::unix::fs::PermissionsExt as _,
     path::Path,
@@ -16,6 +17,7 @@ use forebay_edge::{
     tls::Connector,
 };
 use forebay_keyspace::watch::Hub;
+use forebay_proto::raftpb::ConfState;
 use forebay_services::{db_values::DbValues, watch::WatchService};
 use forebay_storage::{
     data_dir::{LockedDataDir, is_member_dir},
@@ -126,6 +128,8 @@ pub async fn start_on(
             let peer_urls = task_config.advertise_peer_urls.clone();
             let own = MemberRecord { peer_urls, ..MemberRecord::default() };
             log.force_new_cluster(state.applied.index, &own, &state.membership.members)?;
+        } else {
+            bootstrap::check_learners(&state.membership.members, task_config.max_learners)?;
         }
         let version_changed_at = match log.entries() {
             Ok(Some((base, entries))) if history::has_other_version(base.as_ref(), entries, &state) => {
@@ -352,17 +356,34 @@ fn repair_members(
     log: &raft::OpenedLog,
 ) -> Result<Vec<BackendOp>, StartError> {
     let may_be_stale = history::may_have_stale_members(state);
-    // A file that etcd 3.4 began has no conf state, even after an upgrade. Raft would then count the changes in the log
-    // that were refused.
+    // When etcdutl restores a snapshot, it keeps the conf state of the old members, which may be some of the new ones.
+    // If the log confirms the conf state, the members are wrong instead.
+    let confirmations = [Some(state.membership.conf_state()), log.conf_state_at(state.applied.index).ok()];
+    (state.applied.conf_state)
+        .take_if(|stored| !confirmations.iter().flatten().any(|other| has_same_members(stored, other)));
+    // A file that etcd 3.4 began or that etcdutl restored has no conf state, even after an upgrade. Raft would then
+    // count the changes in the log that were refused.
     if !may_be_stale && (state.applied.conf_state.is_some() || state.applied.index == 0) {
         return Ok(Vec::new());
     }
     let Some((base, entries)) = log.entries()? else { return Ok(Vec::new()) };
-    let from_log = history::members(base.as_ref(), entries, state.applied.index, config.max_learners);
+    let from_log =
+        history::members(base.as_ref(), entries, state.applied.index, &state.membership, config.max_learners);
     // In a newer file the members are right, so the log may only confirm them.
     let stored = state.membership.conf_state();
+    if from_log.is_none() && !may_be_stale {
+        // The snapshots of etcd 3.7 list no members. It takes the voters from the db file, too.
+        state.applied.conf_state = Some(stored);
+        return Ok(Vec::new());
+    }
     let from_log = from_log.filter(|from_log| may_be_stale || from_log.conf_state() == stored);
     Ok(from_log.map_or_else(Vec::new, |from_log| history::repair(state, &from_log)))
+}
+
+/// Returns true if two conf states have the same voters and the same learners.
+fn has_same_members(one: &ConfState, other: &ConfState) -> bool {
+    let sets = |of: &ConfState| [&of.voters, &of.learners].map(|ids| ids.iter().copied().collect::<BTreeSet<_>>());
+    sets(one) == sets(other)
 }
 
 /// Waits until the member has applied all entries that were committed before, and then publishes its attributes.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use forebay_server::membership::peer_urls;
 use forebay_utl::{gotext, hashkv, restore::Restore, status, table::OutputFormat, verify};
 
 use super::{
@@ -103,11 +104,19 @@ fn restore(args: &[String], out: Out<'_>) -> CommandResult {
     }
     let mut peer_urls: Vec<String> = settings.peer_urls.iter().map(Url::to_string).collect();
     peer_urls.sort_unstable();
+    let initial_cluster = initial_cluster(&settings.initial_cluster)?;
+    // As in etcd, a host name may stand for its address.
+    if let Some((_, listed)) = initial_cluster.iter().find(|(member, _)| *member == name) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        if runtime.block_on(peer_urls::are_same(&peer_urls, listed)) {
+            peer_urls.clone_from(listed);
+        }
+    }
     let restore = Restore {
         snapshot,
         data_dir: PathBuf::from(if data_dir.is_empty() { format!("{name}.etcd") } else { data_dir }),
         wal_dir: (!wal_dir.is_empty()).then(|| PathBuf::from(wal_dir)),
-        initial_cluster: initial_cluster(&settings.initial_cluster)?,
+        initial_cluster,
         name,
         peer_urls,
         token,

@@ -86,7 +86,8 @@ async fn only_root_takes_a_snapshot_and_a_restore_keeps_users_and_permissions() 
         "restore",
         path,
         &format!("--data-dir={}", into.display()),
-        &format!("--initial-advertise-peer-urls={url}"),
+        // As in etcdutl, a name stands for its address.
+        &format!("--initial-advertise-peer-urls=http://localhost:{peer}"),
         &format!("--initial-cluster=default={url}"),
     ]);
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));

@@ -110,6 +110,13 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Adds a member that only a later [`Cluster::restore`] makes known to the others.
+    pub fn add_unstarted(&mut self, kind: TargetKind) -> anyhow::Result<()> {
+        let member = self.new_member(kind)?;
+        self.members.push(member);
+        Ok(())
+    }
+
     /// Sets additional flags for the Forebay members that are started from now on.
     pub fn set_server_args(&mut self, args: &[&str]) {
         self.server_args = args.iter().map(|arg| (*arg).to_owned()).collect();

@@ -118,7 +118,9 @@ impl Cluster {
                 continue;
             }
             let data = self.data_dir(member);
-            std::fs::remove_dir_all(&data)?;
+            if data.exists() {
+                std::fs::remove_dir_all(&data)?;
+            }
             let node = &mut self.members[member];
             (node.initial_cluster, node.is_joining) = (initial.clone(), false);
             let url = format!("http://{}", node.advertised_peer());

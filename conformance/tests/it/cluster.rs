@@ -1,9 +1,11 @@
 //! Clusters of real processes: members are killed, replaced, moved between etcd and Forebay, and lose nothing.
 
+use anyhow::Context as _;
 use forebay_conformance::{
     cluster::{Cluster, SLOW_ELECTIONS},
     peers::{self, Release},
     target::{TargetKind, require},
+    tools::Tool,
 };
 use forebay_loadtest::{
     client::Target,
@@ -22,6 +24,8 @@ tests! {
     Light a_cluster_moves_from_etcd_to_forebay_and_back_member_by_member;
     Light a_member_that_lags_far_behind_gets_a_snapshot;
     Light a_learner_is_promoted_and_a_removed_member_ends_by_itself;
+    Light a_member_with_too_low_a_limit_of_learners_does_not_start;
+    Light after_a_restore_into_a_larger_cluster_all_members_vote;
     Light a_gateway_follows_while_all_members_are_replaced_and_no_call_fails;
 }
 
@@ -133,6 +137,41 @@ async fn a_learner_is_promoted_and_a_removed_member_ends_by_itself() -> anyhow::
     cluster.agree().await?;
     cluster.spawn(second)?;
     assert!(!cluster.wait_for_exit(second).await?, "and does not come back");
+    Ok(())
+}
+
+async fn a_member_with_too_low_a_limit_of_learners_does_not_start() -> anyhow::Result<()> {
+    require(&[TargetKind::Server])?;
+    let mut cluster = Cluster::start(&[TargetKind::Server], &["--max-learners=2"]).await?;
+    for _ in 0..2 {
+        cluster.join(0, TargetKind::Server, true).await?;
+    }
+    cluster.stop(0).await?;
+    cluster.set_server_args(&["--max-learners=1"]);
+    cluster.spawn(0)?;
+    let log = cluster.wait_for_refusal(0).await?;
+    assert!(log.contains("the cluster has 2 learners, more than --max-learners allows"), "{log}");
+    Ok(())
+}
+
+/// etcdutl leaves the voters of the old cluster in the db file, and the first member keeps its ID.
+async fn after_a_restore_into_a_larger_cluster_all_members_vote() -> anyhow::Result<()> {
+    require(&[TargetKind::Server, ETCD_3_7])?;
+    let etcdctl = Tool::etcd("3.7/etcdctl").context("it comes with etcd")?;
+    let etcdutl = Tool::etcd("3.7/etcdutl").context("it comes with etcd")?;
+    let mut cluster = Cluster::start(&[ETCD_3_7], &[]).await?;
+    cluster.put(0, "before", "alone").await?;
+    let snapshot = cluster.scratch().join("snapshot");
+    etcdctl.run(&["snapshot", "save", &snapshot.to_string_lossy(), "--endpoints", &cluster.members[0].url()])?;
+    for _ in 0..2 {
+        cluster.add_unstarted(TargetKind::Server)?;
+    }
+    cluster.restore(&snapshot, &etcdutl)?;
+    cluster.start_all_as(TargetKind::Server).await?;
+    cluster.kill(0);
+    cluster.put(1, "after", "without the first").await?;
+    cluster.restart_as(0, TargetKind::Server).await?;
+    assert_eq!(cluster.agree().await?, 3);
     Ok(())
 }
 

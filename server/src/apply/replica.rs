@@ -155,7 +155,11 @@ impl StateMachine for Replica {
                 Ok(Outcome::Done)
             }
             Ok(_) => Err(Error::MemberNotFound),
-            Err(error) => Err(error),
+            Err(error) => {
+                let member = format_args!("{:x}", change.node_id());
+                tracing::warn!(%error, %member, "refused a change of the membership");
+                Err(error)
+            }
         };
         self.machine.set_conf_state(conf_state);
         self.finish(entry, vec![(change.id(), outcome)], began);

@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, time::Instant};
 
 use forebay_keyspace::{Keyspace, RecordError, Restore};
-use forebay_proto::{KeyRange, raftpb::ConfState};
+use forebay_proto::KeyRange;
 use forebay_storage::{
     db::{self, ReadTxn},
     schema,
@@ -113,13 +113,7 @@ impl StoredState {
         }
         let (index, term) = schema::read_applied(txn)?;
         let (membership, downgrade) = (schema::read_membership(txn)?, schema::read_downgrade(txn)?);
-        // When etcdutl restores a snapshot for new members, it keeps the conf state of the old members. Ignore that
-        // one; the log has the new conf state.
-        let is_of = |conf_state: &ConfState| {
-            let mut ids = conf_state.voters.iter().chain(&conf_state.learners);
-            ids.all(|id| membership.members.iter().any(|member| member.id == *id))
-        };
-        let applied = raft::AppliedPosition { index, conf_state: schema::read_conf_state(txn)?.filter(is_of) };
+        let applied = raft::AppliedPosition { index, conf_state: schema::read_conf_state(txn)? };
         let auth = schema::read_auth(txn)?;
         let versions = [
             ("storage version", &schema::read_storage_version(txn)?),

@@ -168,13 +168,15 @@ impl Lessor {
     pub fn observe(&mut self, change: &Change) {
         let old = change.prev.as_ref().map_or(0, |prev| prev.lease());
         let new = if change.version.is_tombstone() { 0 } else { change.version.lease() };
-        if old == new {
+        let key = change.version.key();
+        // A key can name a lease without being attached to it: old etcd releases lose leases, and the ID is used again.
+        if old == new && (new == 0 || self.leases.get(&new).is_some_and(|lease| lease.keys.contains(key))) {
             return;
         }
-        if self.leases.get_mut(&old).is_some_and(|lease| lease.keys.remove(change.version.key())) {
-            self.memory -= key_memory(change.version.key());
+        if self.leases.get_mut(&old).is_some_and(|lease| lease.keys.remove(key)) {
+            self.memory -= key_memory(key);
         }
-        self.attach(new, change.version.key());
+        self.attach(new, key);
     }
 
     /// Attaches a key to a lease. Also used for keys read from the db file at start.
@@ -378,6 +380,22 @@ mod tests {
         let now = start();
         lessor.promote(1, now, Duration::ZERO);
         (lessor, now)
+    }
+
+    #[test]
+    fn a_put_attaches_a_key_to_a_lease_that_was_lost_and_granted_again() {
+        let (mut lessor, now) = primary();
+        let mut keyspace = forebay_keyspace::Keyspace::new();
+        let mut put = |lessor: &mut Lessor| {
+            let mut txn = keyspace.write();
+            drop(txn.put(b"key", b"value", 7));
+            txn.changes().iter().for_each(|change| lessor.observe(change));
+            txn.end();
+        };
+        put(&mut lessor);
+        lessor.grant(7, 10, now).unwrap();
+        put(&mut lessor);
+        assert_eq!(lessor.keys(7).collect::<Vec<_>>(), [b"key"]);
     }
 
     #[test]

@@ -68,6 +68,15 @@ pub enum BootstrapError {
          leader"
     )]
     NoVersion,
+    /// The cluster has more learners than this member allows.
+    #[error("the cluster has {0} learners, more than --max-learners allows; give all members the same value")]
+    TooManyLearners(usize),
+}
+
+/// Fails if there are more learners than the limit. This member would refuse changes that the others have accepted.
+pub(crate) fn check_learners(members: &[MemberRecord], max_learners: usize) -> Result<(), BootstrapError> {
+    let learners = members.iter().filter(|member| member.is_learner).count();
+    if learners > max_learners { Err(BootstrapError::TooManyLearners(learners)) } else { Ok(()) }
 }
 
 /// The way in which a member without a log starts.
@@ -197,6 +206,7 @@ async fn join(
     let fetched = fetch_members(client, &listed, own.id, MEMBERS_LIMIT).await;
     let (cluster_id, members) = fetched.map_err(|error| BootstrapError::Unreachable { reason: error.to_string() })?;
     let member_id = match_members(&listed, &members, &own).await?;
+    check_learners(&members, config.max_learners)?;
     if members.iter().any(|member| member.id == member_id && !member.client_urls.is_empty()) {
         tracing::warn!(
             "this member has run before, and has lost its log with its votes and acknowledgements; {}",

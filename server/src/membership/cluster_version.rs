@@ -26,7 +26,8 @@ pub(crate) async fn watch(member: Member) {
         let mut next = tokio::time::Instant::now();
         loop {
             let status = member.raft_status();
-            let leads = status.role == Role::Leader && status.applied > 0;
+            // The lessor is primary once all entries of earlier terms are applied. They may set a higher version.
+            let leads = status.role == Role::Leader && member.lessor().is_primary();
             if leads && status.term != term {
                 repeat_old_version(&member).await;
             }

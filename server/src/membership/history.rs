@@ -36,11 +36,12 @@ use crate::{
 const ANNOUNCEMENT_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the members after the entries up to `applied`. `base` is the snapshot with which the log begins, if there is
-/// one.
+/// one. `stored` are the members in the db file.
 pub(crate) fn members(
     base: Option<&Snapshot>,
     entries: &[Entry],
     applied: u64,
+    stored: &Membership,
     max_learners: usize,
 ) -> Option<Membership> {
     let mut from_log = match base {
@@ -52,6 +53,10 @@ pub(crate) fn members(
         match entry.r#type() {
             EntryType::EntryConfChange => {
                 let change = ConfChange::decode(data).ok()?;
+                // The limit may have been higher then. The db file shows if the member was added.
+                let id = change.node_id();
+                let was_added = stored.members.iter().any(|member| member.id == id) || stored.removed.contains(&id);
+                let max_learners = if was_added { usize::MAX } else { max_learners };
                 // A change that was refused when it was first applied is refused here, too.
                 if let Ok(change) = change::decide(&from_log, &change, max_learners) {
                     change.apply(&mut from_log);
@@ -192,12 +197,18 @@ mod tests {
         let metadata = SnapshotMetadata { index: Some(3), term: Some(1), conf_state: None };
         let first = Membership { members: vec![member(1, false)], ..Membership::default() };
         let base = Snapshot { data: Some(first.to_snapshot_data().into()), metadata: Some(metadata) };
-        let from_log = |applied| members(Some(&base), &log, applied, 1).unwrap().members;
+        let from_log = |applied| members(Some(&base), &log, applied, &first, 1).unwrap().members;
         assert_eq!(from_log(3), [member(1, false)]);
         assert_eq!(from_log(5), [member(1, false), member(2, true)]);
         // The second learner exceeded the limit, so it was not added.
         assert_eq!(from_log(7), [member(1, false), member(2, false)]);
-        assert_eq!(members(Some(&Snapshot::default()), &log, 7, 1), None, "an etcd of today leaves the data out");
+        let stored = Membership { members: vec![member(3, true)], ..Membership::default() };
+        assert_eq!(members(Some(&base), &log, 7, &stored, 1).unwrap().members.len(), 3, "the limit was higher then");
+        assert_eq!(
+            members(Some(&Snapshot::default()), &log, 7, &first, 1),
+            None,
+            "an etcd of today leaves the data out"
+        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::{net::lookup_host, time::timeout};
 const RESOLVE_MAX: Duration = Duration::from_secs(15);
 
 /// Returns true if both lists name the same ports, in any order.
-pub(super) async fn are_same(ours: &[String], theirs: &[String]) -> bool {
+pub async fn are_same(ours: &[String], theirs: &[String]) -> bool {
     let mut unmatched: Vec<&String> = theirs.iter().filter(|url| !ours.contains(url)).collect();
     'ours: for url in ours.iter().filter(|url| !theirs.contains(url)) {
         let own = resolve(url).await;

@@ -122,6 +122,11 @@ impl PeerClient {
         PeerClient { tls, timeouts, from, addresses, idle, limiter }
     }
 
+    /// Returns a client whose new connections have at least this write timeout.
+    pub(super) fn with_write_timeout(&self, write: Duration) -> PeerClient {
+        PeerClient { timeouts: Timeouts { write: write.max(self.timeouts.write), ..self.timeouts }, ..self.clone() }
+    }
+
     /// The longest silence after which a stream is closed.
     pub(super) fn read_timeout(&self) -> Duration {
         self.timeouts.read

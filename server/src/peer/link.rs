@@ -45,6 +45,8 @@ const CHUNKS_AHEAD: usize = 8;
 /// The bounds of the pause after a refused snapshot.
 const RESEND_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RESEND_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long the receiver of a snapshot may read nothing. It reads no more while it syncs what it has.
+const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One other member.
 pub(super) struct Link {
@@ -124,9 +126,12 @@ impl Link {
         urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).cloned().unwrap_or_default()
     }
 
-    /// Changes to the next URL, because the one of [`Link::url`] does not respond.
-    pub(super) fn try_next_url(&self) {
-        self.picked.fetch_add(1, Ordering::Relaxed);
+    /// Changes to the next URL, because `failed` does not respond. Several tasks may report the same failure.
+    pub(super) fn try_next_url(&self, failed: &str) {
+        let urls = self.urls.lock();
+        if urls.get(self.picked.load(Ordering::Relaxed) % urls.len().max(1)).is_some_and(|url| url == failed) {
+            self.picked.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn slot(&self, kind: StreamKind) -> &StreamSlot {
@@ -201,8 +206,8 @@ impl Link {
             let label = id_text(link.id);
             let index = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()).map(|m| m.index());
             tracing::info!(remote_peer_id = label, index, bytes = db.len(), "sending database snapshot");
-            let began = Instant::now();
-            let arrived = match post_snapshot(&link, message, db).await {
+            let (began, url) = (Instant::now(), link.url());
+            let arrived = match post_snapshot(&link, &url, message, db).await {
                 Ok(()) => {
                     tracing::info!(remote_peer_id = label, index, "sent database snapshot");
                     link.network.metrics.snapshots_sent.with_label_values(&[&label]).inc();
@@ -211,7 +216,7 @@ impl Link {
                 Err(error) => {
                     tracing::warn!(remote_peer_id = label, %error, "failed to send database snapshot");
                     link.network.metrics.snapshots_sent_failures.with_label_values(&[&label]).inc();
-                    link.try_next_url();
+                    link.try_next_url(&url);
                     // A member that has refused a whole db will probably refuse the next one, which raft sends at once.
                     if matches!(error, ClientError::Status(..)) {
                         tokio::time::sleep(began.elapsed().clamp(RESEND_PAUSE_MIN, RESEND_PAUSE_MAX)).await;
@@ -250,7 +255,7 @@ async fn post(link: Arc<Link>, message: Message) {
             link.sent(bytes);
         }
         Err(error) => {
-            link.try_next_url();
+            link.try_next_url(&url);
             link.deactivate(error);
             link.lost();
         }
@@ -268,7 +273,12 @@ fn accepted(link: &Link, status: StatusCode, text: &str) -> Result<(), ClientErr
     Err(ClientError::Status(status, text.to_owned()))
 }
 
-async fn post_snapshot(link: &Arc<Link>, message: Message, mut db: Box<dyn SnapshotData>) -> Result<(), ClientError> {
+async fn post_snapshot(
+    link: &Arc<Link>,
+    url: &str,
+    message: Message,
+    mut db: Box<dyn SnapshotData>,
+) -> Result<(), ClientError> {
     let mut head = BytesMut::new();
     put_message(&message, &mut head);
     let (sender, chunks) = mpsc::channel::<Result<Bytes, std::io::Error>>(CHUNKS_AHEAD);
@@ -294,9 +304,10 @@ async fn post_snapshot(link: &Arc<Link>, message: Message, mut db: Box<dyn Snaps
     let body = Body::new(StreamBody::new(frames.map(|chunk| chunk.map(Frame::data))));
     let mut headers = link.network.identity.headers();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    // The member responds when it has processed the whole snapshot. There is no time limit for this: TCP detects a dead
-    // connection.
-    let answer = link.network.client.send(&link.url(), Method::POST, "/raft/snapshot", headers, body).await?;
+    // The member responds when it has processed the whole snapshot. There is no time limit for this: TCP's keepalive
+    // detects a dead connection.
+    let client = link.network.client.with_write_timeout(SNAPSHOT_WRITE_TIMEOUT);
+    let answer = client.send(url, Method::POST, "/raft/snapshot", headers, body).await?;
     let (parts, body) = answer.into_parts();
     let text = BodyReader::new(body, IO_TIMEOUT).all(4 << 10).await.map_err(body_error)?;
     accepted(link, parts.status, String::from_utf8_lossy(&text).trim_end())

@@ -57,7 +57,7 @@ pub(super) async fn read(link: Arc<Link>, kind: StreamKind) {
                 if warn_at.take_if(|at| *at <= Instant::now()).is_some() && kind == StreamKind::Message {
                     tracing::warn!(remote_peer_id = id_text(link.id), url, %error, "cannot reach a member; still trying");
                 }
-                link.try_next_url();
+                link.try_next_url(&url);
                 link.deactivate(error);
             }
         }

@@ -162,6 +162,8 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
+        /// The encoded term and index of an entry.
+        const ENTRY_BYTES_MIN: u64 = 4;
         if low <= self.base_index {
             return Err(StorageError::Compacted.into());
         }
@@ -171,8 +173,15 @@ impl Storage for Log {
             self.last()
         );
         let position = |index: u64| (index - self.base_index - 1) as usize;
-        let mut entries: Vec<_> = self.entries.range(position(low)..position(high)).cloned().collect();
-        limit_size(&mut entries, max_size.into());
+        // The library asks for the whole rest of the log for each message, so only what may fit is copied.
+        let (max_size, mut bytes) = (max_size.into(), 0);
+        let may_fit = |entry: &&Entry| {
+            let before = bytes;
+            bytes += ENTRY_BYTES_MIN + entry.data.len() as u64;
+            max_size.is_none_or(|max_size| before <= max_size)
+        };
+        let mut entries = self.entries.range(position(low)..position(high)).take_while(may_fit).cloned().collect();
+        limit_size(&mut entries, max_size);
         Ok(entries)
     }
 

@@ -87,7 +87,14 @@ pub(super) struct Node {
     drawn_for: (u64, StateRole, u64),
     timeout: usize,
     election_ticks: usize,
+    /// The number of reads that other members have requested from this one as their leader.
+    forwarded_reads: u64,
+    /// Those of them that came before this leader had committed an entry. The library would drop them.
+    early_reads: Vec<Message>,
 }
+
+/// The most reads that wait for a new leader's first commit. Their members ask again for those that are dropped.
+const EARLY_READS_MAX: usize = 1024;
 
 impl Node {
     /// Creates a node that continues `log`. Entries up to `applied` are not returned again.
@@ -116,6 +123,8 @@ impl Node {
             rng: SmallRng::seed_from_u64(config.seed),
             timeout: 0,
             election_ticks: config.election_ticks,
+            forwarded_reads: 0,
+            early_reads: Vec::new(),
         };
         node.redraw_timeout();
         Ok(node)
@@ -196,7 +205,7 @@ impl Node {
 
     /// Processes a message from another member.
     pub(super) fn step(&mut self, message: raftpb::Message) -> Result<(), StepError> {
-        let message = message_to_library(message).map_err(|unknown| StepError::Message(unknown.to_string()))?;
+        let mut message = message_to_library(message).map_err(|unknown| StepError::Message(unknown.to_string()))?;
         self.vet(&message).map_err(StepError::Message)?;
         let raft = &self.raw.raft;
         if message.msg_type == MessageType::MsgHeartbeat
@@ -204,6 +213,17 @@ impl Node {
             && message.commit > raft.raft_log.last_index()
         {
             return Err(StepError::LostLog);
+        }
+        if message.msg_type == MessageType::MsgReadIndex && raft.state == StateRole::Leader && message.from != raft.id {
+            // Heartbeats carry a read's context, and older etcd releases repeat theirs. The late response to an earlier
+            // heartbeat would then confirm the repetition and all reads before it. `outgoing` removes this suffix.
+            self.forwarded_reads += 1;
+            let context = &mut message.entries[0].data;
+            *context = [&context[..], &self.forwarded_reads.to_be_bytes()].concat().into();
+            if !self.is_settled_leader() && self.early_reads.len() < EARLY_READS_MAX {
+                self.early_reads.push(message);
+                return Ok(());
+            }
         }
         let is_proposal = message.msg_type == MessageType::MsgPropose;
         let result = self.raw.step(message);
@@ -277,6 +297,12 @@ impl Node {
 
     /// Returns the work to do now, if there is any.
     pub(super) fn ready(&mut self) -> Option<Ready> {
+        if self.role() != StateRole::Leader {
+            self.early_reads.clear();
+        } else if !self.early_reads.is_empty() && self.is_settled_leader() {
+            // A leader accepts every read.
+            self.early_reads.drain(..).for_each(|read| drop(self.raw.step(read)));
+        }
         if !self.raw.has_ready() {
             return None;
         }
@@ -304,6 +330,10 @@ impl Node {
         for message in &mut messages {
             if message.get_msg_type() == MessageType::MsgAppend && message.entries.len() > 1 && is_probe(message) {
                 message.entries.truncate(1);
+            }
+            if message.get_msg_type() == MessageType::MsgReadIndexResp {
+                let context = &mut message.entries[0].data;
+                context.truncate(context.len() - size_of_val(&self.forwarded_reads));
             }
         }
         messages.iter().map(message_from_library).collect()

@@ -55,6 +55,10 @@ impl<S: StateMachine, T: Transport> Driver<S, T> {
             SnapshotWork::Saving { metadata, file } => {
                 let took = file.join().map_err(|panic| RaftError::Panicked(panic_text(&*panic)))??;
                 self.metrics.snapshot_save_seconds.observe(took.as_secs_f64());
+                // The leader has sent a newer snapshot meanwhile. etcd 3.7 opens a log at its last snapshot record.
+                if metadata.index() < self.snapshot_index {
+                    return Ok(());
+                }
                 let written = self.wal.save_snapshot(&wal_record(&metadata))?;
                 self.observe_write(written);
                 self.wal.release_to(metadata.index());

@@ -192,6 +192,11 @@ impl OpenedLog {
         Ok(())
     }
 
+    /// Returns the conf state after the log's changes up to an index, including changes that were refused.
+    pub(crate) fn conf_state_at(&self, index: u64) -> Result<ConfState, RaftError> {
+        configuration(&AppliedPosition { index, conf_state: None }, &self.recovered)
+    }
+
     /// Continues a log that ends before the position of the db file. An etcd before 3.5.5 may apply an entry before it
     /// is in the log, and a log that was not synced may lose its end. Applied entries were committed, so the db file
     /// can be used like a snapshot from the leader.
@@ -214,7 +219,10 @@ impl OpenedLog {
         );
         let conf_state = applied.conf_state.clone().unwrap_or_else(|| members.conf_state());
         let conf_state = ConfState { auto_leave: Some(false), ..conf_state };
-        let (index, term) = (Some(applied.index), Some(term.max(recovered.hard_state.term())));
+        let current_term = Some(term.max(recovered.hard_state.term()));
+        // A higher term than the entry's own would win elections that the member must lose. etcd 3.4 stores none.
+        let is_known = term >= recovered.entries.last().map_or(recovered.snapshot.term(), Entry::term).max(1);
+        let (index, term) = (Some(applied.index), if is_known { Some(term) } else { current_term });
         // Write the file first. Older releases look for it as soon as the log has its record.
         self.snapshots.save(&Snapshot {
             data: Some(members.to_snapshot_data().into()),
@@ -222,8 +230,8 @@ impl OpenedLog {
         })?;
         let snapshot = walpb::Snapshot { index, term, conf_state: Some(conf_state) };
         self.wal.save_snapshot(&snapshot)?;
-        let vote = if term == recovered.hard_state.term { recovered.hard_state.vote } else { None };
-        let hard_state = HardState { term, vote, commit: index };
+        let vote = if current_term == recovered.hard_state.term { recovered.hard_state.vote } else { None };
+        let hard_state = HardState { term: current_term, vote, commit: index };
         self.wal.append(Some(&hard_state), &[], true)?;
         (recovered.snapshot, recovered.hard_state) = (snapshot, hard_state);
         recovered.entries.clear();

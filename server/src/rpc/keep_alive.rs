@@ -18,6 +18,7 @@ use futures::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
+use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 use self::queue::{OldestRequest, RenewalQueue, Renewed, ResponseSlot};
@@ -102,7 +103,15 @@ impl KeepAliveSession {
     }
 
     fn begin(&mut self, id: i64, slot: ResponseSlot) {
-        self.running.push(self.renew(id).map(move |result| _ = slot.set(result)).boxed());
+        let renewal = self.renew(id).map(move |result| _ = slot.set(result));
+        if self.is_on_leader() {
+            return self.running.push(renewal.boxed());
+        }
+        // The stream is not polled while its client does not read. A forwarded renewal must end even then, because it
+        // holds permits that all clients share.
+        let mut task = JoinSet::new();
+        task.spawn(renewal);
+        self.running.push(task.join_all().map(drop).boxed());
     }
 
     fn is_on_leader(&self) -> bool {

@@ -73,6 +73,47 @@ fn a_follower_hands_proposals_and_reads_to_the_leader() {
 }
 
 #[test]
+fn an_old_confirmation_does_not_count_for_a_read_request_that_is_repeated() {
+    let mut cluster = Cluster::new(&[1, 2, 3], 6);
+    let leader = cluster.elect();
+    cluster.tick_all();
+    let (old_etcd, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.member(old_etcd).node.read_index(9);
+    let request = cluster.member(old_etcd).work().remove(0);
+    cluster.member(leader).node.step(request.clone()).unwrap();
+    let mut confirmations = BTreeMap::new();
+    for heartbeat in cluster.member(leader).work() {
+        let follower = cluster.member(heartbeat.to());
+        follower.node.step(heartbeat).unwrap();
+        confirmations.extend(follower.work().into_iter().map(|response| (response.from(), response)));
+    }
+    let leader = cluster.member(leader);
+    leader.node.step(confirmations[&old_etcd].clone()).unwrap();
+    leader.node.read_index(1);
+    leader.node.step(request).unwrap();
+    leader.node.step(confirmations[&other].clone()).unwrap();
+    let _lost = leader.work();
+    assert_eq!(leader.reads, [], "no follower has heard of the leader since this read began");
+}
+
+#[test]
+fn a_new_leader_answers_a_read_that_came_before_its_first_commit() {
+    let mut cluster = Cluster::new(&[1, 2, 3, 4, 5], 6);
+    cluster.member(1).node.campaign();
+    cluster.work(1);
+    while cluster.member(2).node.leader() != 1 {
+        let message = cluster.network.remove(0);
+        cluster.deliver(message);
+    }
+    cluster.member(2).node.read_index(9);
+    let request = cluster.member(2).work().remove(0);
+    assert!(!cluster.member(1).node.is_settled_leader());
+    cluster.deliver(request);
+    cluster.settle();
+    assert_eq!(cluster.member(2).reads, [(9, 1)]);
+}
+
+#[test]
 fn a_follower_that_is_slow_to_answer_a_probe_does_not_get_the_log_again_and_again() {
     let mut cluster = Cluster::new(&[1, 2, 3], 7);
     let leader = cluster.elect();
