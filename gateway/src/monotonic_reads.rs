@@ -7,6 +7,7 @@
 //!   state. Then everything known about the upstream is discarded.
 //! - Serializable reads: the read is sent again as a linearizable one, and fails without a quorum. So is one for a
 //!   revision that the member lacks. RangeStream sends its revision last, so it is sent as a linearizable read at once.
+//! - Txns that only compare: etcd always answers them locally, so they are repeated until a member has caught up.
 //! - Other unary calls that any member may answer: the header gets the highest known revision.
 //! - Calls about one member: the header keeps that member's own revision.
 //! - Renewals of leases: as those other unary calls.
@@ -48,6 +49,8 @@ use crate::{
 
 /// How long a quorum may take to answer a serializable read, after a lagging member answered it with an old state.
 const QUORUM_MAX: Duration = Duration::from_secs(2);
+/// The pause before a read is repeated that only a lagging member has answered. It doubles each time.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
 
 /// Checks the revisions in the responses to forwarded calls.
 pub(crate) struct MonotonicReadLayer<S> {
@@ -98,6 +101,7 @@ impl<S: Handler> Handler for MonotonicReadLayer<S> {
             ResponseRevision::Local(linearizable_request) => {
                 tracker.read(&**inner, call, linearizable_request, before).boxed().await
             }
+            ResponseRevision::OnlyLocal => tracker.read_until_current(&**inner, call, before).boxed().await,
             ResponseRevision::LocalStream(linearizable_request) => {
                 let (head, _) = call.request.into_parts();
                 inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
@@ -119,6 +123,8 @@ enum ResponseRevision {
     Present,
     /// The revision is that of a member that may lag. Contains the same request as a linearizable one.
     Local(Bytes),
+    /// Like `Local`, but there is no linearizable form of the request.
+    OnlyLocal,
     /// Like `Local`, but the revision comes at the end of a stream.
     LocalStream(Bytes),
     /// Like `Local`, but the rest of the response does not depend on the revision, so the header can be changed.
@@ -147,6 +153,7 @@ impl ResponseRevision {
             },
             (Rpc::Txn, _) if writes(call) => ResponseRevision::Present,
             (Rpc::Txn, _) => match TxnRequest::decode(call.message.clone()) {
+                Ok(txn) if txn.success.is_empty() && txn.failure.is_empty() => ResponseRevision::OnlyLocal,
                 Ok(txn) if eval::is_serializable(&txn) => {
                     ResponseRevision::Local(linearizable(txn).encode_to_vec().into())
                 }
@@ -243,6 +250,30 @@ impl RevisionTracker {
         let answered = time::timeout(QUORUM_MAX, inner.handle(linearizable_request)).await;
         let response = answered.map_err(|_| CallFailure::Refused(Error::Timeout.into()))??;
         Ok(self.record_when_sent(response, before))
+    }
+
+    /// Repeats a serializable read until a member answers that does not lag.
+    async fn read_until_current(
+        &self,
+        inner: &impl Handler,
+        call: Box<Call>,
+        before: UpstreamPosition,
+    ) -> Result<Box<Response>, CallFailure> {
+        let (head, _) = call.request.into_parts();
+        let (mut pause, mut give_up_at) = (FIRST_PAUSE, None);
+        loop {
+            let attempt = framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &call.message);
+            let (response_header, response) = read_header(inner.handle(attempt).await?).await?;
+            if !response_header.as_ref().is_some_and(|response_header| is_older(response_header, &before)) {
+                response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
+                return Ok(response);
+            }
+            if *give_up_at.get_or_insert(Instant::now() + QUORUM_MAX) < Instant::now() + pause {
+                return Err(CallFailure::Refused(Error::Timeout.into()));
+            }
+            time::sleep(pause).await;
+            pause *= 2;
+        }
     }
 
     /// Notes the revision of a current response before the client sees it.

@@ -74,6 +74,8 @@ const FILE_FAILURES_MAX: u32 = 2;
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long watch streams stay open while the mirror is built again.
 const ORPHANED_MAX: Duration = Duration::from_secs(5);
+/// How long streams may take to tell their clients that the watchers are compacted.
+const PURGE_GRACE: Duration = Duration::from_millis(500);
 
 /// The task that keeps a mirror filled.
 pub(super) struct MirrorFeed {
@@ -98,6 +100,8 @@ pub(super) struct MirrorFeed {
     is_rolled_back: bool,
     /// How long the mirror may lag before it is listed again.
     behind_max: Duration,
+    /// When the mirror last followed the upstream. Its streams have received nothing since.
+    orphaned_at: Instant,
 }
 
 impl MirrorFeed {
@@ -117,6 +121,7 @@ impl MirrorFeed {
             is_reduced: false,
             is_rolled_back: false,
             behind_max: BEHIND,
+            orphaned_at: Instant::now(),
         }
     }
 
@@ -155,31 +160,31 @@ impl MirrorFeed {
                 }
                 FeedError::TooLarge if !self.is_reduced && !self.config.prefixes.is_empty() => {
                     self.is_reduced = true;
-                    self.drop_mirror();
+                    self.drop_mirror().await;
                     continue;
                 }
                 FeedError::File(_) => {
                     self.file_failures += 1;
-                    self.drop_mirror();
+                    self.drop_mirror().await;
                 }
                 FeedError::Late => {
                     if !self.is_resumed {
                         self.config.past_revisions = 0;
                     }
-                    self.drop_mirror();
+                    self.drop_mirror().await;
                     continue;
                 }
                 // The gateway had access before. Since then, auth was enabled or permissions were changed. The next
                 // session logs in again.
                 FeedError::Unauthorised(status) if listed || self.gateway_user.is_passing(status) => {}
                 FeedError::Unauthorised(_) | FeedError::TooOld | FeedError::Namespaces => {
-                    self.drop_mirror();
+                    self.drop_mirror().await;
                     self.state.set_unavailable();
                     time::sleep(PAUSE_MISCONFIGURED).await;
                     continue;
                 }
                 FeedError::TooLarge => {
-                    self.drop_mirror();
+                    self.drop_mirror().await;
                     self.state.set_unavailable();
                     // The keys may have been deleted since the past revision that was listed.
                     self.config.past_revisions = 0;
@@ -200,27 +205,43 @@ impl MirrorFeed {
     }
 
     /// Drops the mirror, and ends the streams that it serves.
-    fn drop_mirror(&mut self) {
-        (self.file, self.saved_cluster) = (None, None);
-        if self.mirror.take().is_some() {
+    async fn drop_mirror(&mut self) {
+        if self.mirror.is_some() {
+            self.end_streams().await;
             self.reached = Arc::default();
-            self.state.end_streams();
+        }
+        (self.mirror, self.file, self.saved_cluster) = (None, None, None);
+    }
+
+    /// Returns a future that ends the mirror's streams. After a rollback, their watchers end as compacted first.
+    /// Otherwise clients would resume them at revisions that the upstream has yet to reach, and miss those below.
+    fn end_streams(&self) -> impl Future<Output = ()> + use<> {
+        let state = Arc::clone(&self.state);
+        let outdated_hub = self.mirror.as_ref().filter(|_| self.is_rolled_back).map(|mirror| mirror.hub().clone());
+        async move {
+            if let Some(hub) = outdated_hub {
+                // Nothing is known about the new history, and any history has this revision.
+                hub.purge(|| 1);
+                time::sleep(PURGE_GRACE).await;
+            }
+            state.end_streams();
         }
     }
 
     /// Lists the upstream and follows it once. Returns whether the list succeeded, and why the session ended.
     async fn session(&mut self) -> (bool, FeedError) {
         let listed = {
-            let (state, has_streams) = (Arc::clone(&self.state), self.mirror.is_some());
+            let (end_streams, deadline) = (self.end_streams(), self.orphaned_at + ORPHANED_MAX);
+            let has_streams = self.mirror.is_some();
             let mut listing = std::pin::pin!(self.fill());
             tokio::select! {
-                listed = &mut listing => listed,
-                () = time::sleep(ORPHANED_MAX), if has_streams => {
+                biased;
+                () = time::sleep_until(deadline), if has_streams => {
                     // The streams have received nothing for too long. Their clients may still reach the upstream
                     // directly.
-                    state.end_streams();
-                    listing.await
+                    tokio::join!(end_streams, listing).1
                 }
+                listed = &mut listing => listed,
             }
         };
         let (serving, present) = match listed {
@@ -239,6 +260,7 @@ impl MirrorFeed {
             self.behind_max,
         )
         .await;
+        self.orphaned_at = Instant::now();
         if filled.elapsed() > PAUSE_TOO_LARGE {
             self.file_failures = 0;
         }
@@ -287,7 +309,7 @@ impl MirrorFeed {
             tracing::info!(revision = reader.revision(), "the mirror resumes from its file");
         } else {
             tracing::info!(revision = reader.revision(), "the upstream no longer has the state in the mirror's file");
-            self.drop_mirror();
+            self.drop_mirror().await;
         }
         Ok(continues)
     }

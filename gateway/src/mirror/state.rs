@@ -200,9 +200,13 @@ impl MirrorState {
         self.stream_generation.send_modify(|count| *count += 1);
     }
 
-    /// Resolves when the streams that the mirror serves now must end.
-    pub(super) fn streams_ended(&self) -> impl Future<Output = ()> + Send + 'static {
+    /// Resolves when a stream that `serving` begins to serve now must end.
+    pub(super) fn streams_ended(&self, serving: &Arc<ServingMirror>) -> impl Future<Output = ()> + Send + use<> {
         let mut stream_generation = self.stream_generation.subscribe();
+        // The mirror may have been dropped just before the subscription.
+        if !self.is_serving(serving) {
+            stream_generation.mark_changed();
+        }
         async move {
             // An error means that the mirror was dropped, which ends its streams too.
             let _ = stream_generation.changed().await;

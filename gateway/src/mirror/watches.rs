@@ -22,7 +22,7 @@ use forebay_proto::{Error, KeyRange, etcdserverpb::WatchCreateRequest};
 use forebay_services::watch::{CreateDecision, WatchService, WatchSource};
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
 use tokio::{sync::watch, time};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use self::{authorizer::StreamAuthorization, catch_up::catch_up};
 use super::{
@@ -41,7 +41,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Serves a watch stream until the mirror, the permissions or a required leader are lost.
 pub(super) fn serve(mirror: &ActiveMirror, serving: Arc<ServingMirror>, request: Request) -> Response {
     let (authorization, mut denied) = mirror.authorizer.admit(CallerIdentity::of(request.headers()));
-    let streams_ended = mirror.state.streams_ended();
+    let streams_ended = mirror.state.streams_ended(&serving);
     let lost_leader = mirror.state.leader.lost_by(request.headers());
     let ended = async move {
         tokio::select! {
@@ -90,11 +90,13 @@ impl WatchSource for MirroredWatch {
             start_revision: request.start_revision,
             prev_kv: request.prev_kv,
         };
-        let (state, authorization) = (Arc::clone(&self.state), Arc::clone(&self.authorization));
         let admitted = async move {
             let admission = create.admit().await;
-            if !matches!(admission, CreateDecision::Refuse(_)) && !state.may_be_user(authorization.identity()) {
-                authorization.record_auth_disabled();
+            let PendingWatcher { state, authorization, range, .. } = create;
+            match admission {
+                CreateDecision::Refuse(_) => {}
+                _ if state.may_be_user(authorization.identity()) => authorization.add(range),
+                _ => authorization.record_auth_disabled(),
             }
             admission
         };
@@ -151,7 +153,7 @@ struct PendingWatcher {
 impl PendingWatcher {
     /// Asks the upstream whether the watcher may be created. Like etcd itself, this asks one member and needs no
     /// quorum. If the upstream may have been restored meanwhile, a quorum is asked.
-    async fn admit(self) -> CreateDecision {
+    async fn admit(&self) -> CreateDecision {
         let identity = self.authorization.identity();
         let checked_range = self.range.clone();
         // For an empty range, check the permission for its first key. The hub then refuses the range.
@@ -163,7 +165,12 @@ impl PendingWatcher {
         };
         loop {
             let is_following = self.state.is_following();
-            let authorized = self.state.quorum_reads.authorize(identity, is_following, &read_check).await;
+            let mut authorized = self.state.quorum_reads.authorize(identity, is_following, &read_check).await;
+            // These errors may be about another watcher in the same round.
+            if let Err(FeedError::Compacted | FeedError::Unauthorised(_)) = authorized.clone().map_err(FeedError::from)
+            {
+                authorized = self.state.quorum_reads.alone(identity, is_following, &read_check).await;
+            }
             // If the upstream watch broke meanwhile, another cluster may have answered. If the mirror does not serve,
             // it may contain revisions that the upstream has lost.
             let is_sure = self.state.serving().is_some() && (!is_following || self.state.is_following());
@@ -176,7 +183,7 @@ impl PendingWatcher {
                 // The private upstream watch reports the compaction with its revision. An error has no header, so it
                 // does not show a rollback. Believe it only while the upstream watch is open.
                 FeedError::Compacted if is_following && is_sure => return CreateDecision::Feed,
-                FeedError::Unauthorised(status) => return self.denied(identity, &read_check, status).await,
+                FeedError::Unauthorised(status) => return CreateDecision::Refuse(cancel_reason(&status)),
                 // etcd 3.5.1 refuses every txn while it has no space, also one that only reads.
                 _ if status.message() == Error::NoSpace.message() => return CreateDecision::Feed,
                 // The client waits, as with an unreachable member, or connects elsewhere.
@@ -207,25 +214,7 @@ impl PendingWatcher {
     /// Decides how to serve a watcher that may be created. The upstream's revision is known by now. If the mirror lags,
     /// it delivers later events as soon as it has them.
     fn granted(&self) -> CreateDecision {
-        if !self.serving.reader.ranges().covers(&self.range) {
-            return CreateDecision::Feed;
-        }
-        if self.state.may_be_user(self.authorization.identity()) {
-            self.authorization.add(self.range.clone());
-        }
-        CreateDecision::Serve
-    }
-
-    /// Asks again in a round of its own, because the refusal may be about another caller in the same round.
-    async fn denied(&self, identity: &CallerIdentity, read_check: &ReadCheck, status: Status) -> CreateDecision {
-        let alone = self.state.quorum_reads.alone(identity, true, read_check).await;
-        match alone {
-            Ok(_) => self.granted(),
-            Err(own) => {
-                let status = if own.code() == Code::Unavailable { status } else { own };
-                CreateDecision::Refuse(cancel_reason(&status))
-            }
-        }
+        if self.serving.reader.ranges().covers(&self.range) { CreateDecision::Serve } else { CreateDecision::Feed }
     }
 }
 

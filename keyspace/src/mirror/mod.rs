@@ -203,6 +203,7 @@ impl Mirror {
         hub.purge(|| {
             window.forget_compacted();
             current.reset_to(keyspace);
+            current.revision()
         });
         Ok(())
     }

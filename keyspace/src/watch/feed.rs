@@ -23,8 +23,8 @@ use forebay_proto::{
 use super::held_progress::HeldProgress;
 use crate::{record::Version, revision::Revision};
 
-/// Maximum number of open feeds of a stream, not counting lasting ones. If a client returns after a long time, its
-/// watchers are fed one after the other.
+/// Maximum number of open feeds of a stream, not counting lasting and quiet ones. If a client returns after a long
+/// time, its watchers are fed one after the other.
 const OPEN_MAX: usize = 16;
 
 /// Identifies a feed of a stream.
@@ -73,6 +73,8 @@ pub enum FeedItem {
     Progress(i64),
     /// The next revision is compacted. Contains the compacted revision.
     Compacted(i64),
+    /// Nothing has come for a while, and the upstream reports no progress. So the feed lasts until its next event.
+    Quiet,
 }
 
 /// Events from an upstream.
@@ -138,7 +140,7 @@ pub(super) struct Feeds {
     serials: u32,
     /// Feeds that wait to be opened, in order.
     waiting: VecDeque<FeedRequest>,
-    /// Number of open feeds, not counting lasting ones.
+    /// Number of open feeds that count towards [`OPEN_MAX`].
     open: usize,
     commands: VecDeque<FeedCommand>,
     fed: VecDeque<(FeedId, FeedItem)>,
@@ -147,7 +149,8 @@ pub(super) struct Feeds {
 
 struct Feed {
     serial: u32,
-    lasting: bool,
+    /// True if the feed counts towards [`OPEN_MAX`] while it is open.
+    is_counted: bool,
     is_open: bool,
     /// An item that must wait until the history reaches its revision.
     deferred: Option<FeedItem>,
@@ -158,7 +161,7 @@ impl Feeds {
     pub(super) fn begin(&mut self, watcher: u32, request: WatchCreateRequest, lasting: bool) {
         self.serials = self.serials.wrapping_add(1);
         let feed_id = FeedId { watcher, serial: self.serials };
-        let feed = Feed { serial: self.serials, lasting, is_open: false, deferred: None };
+        let feed = Feed { serial: self.serials, is_counted: !lasting, is_open: false, deferred: None };
         let before = self.of.insert(watcher, feed);
         assert!(before.is_none(), "a watcher has one feed at a time");
         self.waiting.push_back(FeedRequest { feed_id, request, lasting });
@@ -167,7 +170,7 @@ impl Feeds {
 
     /// Ends the feed of a watcher, if there is one.
     pub(super) fn end(&mut self, watcher: u32) {
-        let Some(Feed { serial, lasting, is_open, .. }) = self.of.remove(&watcher) else { return };
+        let Some(Feed { serial, is_counted, is_open, .. }) = self.of.remove(&watcher) else { return };
         let feed_id = FeedId { watcher, serial };
         self.commands.retain(|order| *order != FeedCommand::More(feed_id));
         self.fed.retain(|(of, _)| *of != feed_id);
@@ -182,7 +185,14 @@ impl Feeds {
             Some(unopened) => drop(self.commands.remove(unopened)),
             None => self.commands.push_back(FeedCommand::Close(feed_id)),
         }
-        self.open -= usize::from(!lasting);
+        self.open -= usize::from(is_counted);
+        self.open_next();
+    }
+
+    /// Lets another feed be opened beside the open feed of this watcher.
+    pub(super) fn stop_counting(&mut self, watcher: u32) {
+        let feed = self.of.get_mut(&watcher).expect("what was fed came through a feed");
+        self.open -= usize::from(std::mem::take(&mut feed.is_counted));
         self.open_next();
     }
 
@@ -191,7 +201,7 @@ impl Feeds {
             let next = self.waiting.remove(next).expect("it was found there");
             let feed = self.of.get_mut(&next.feed_id.watcher).expect("who waits for a feed has one");
             feed.is_open = true;
-            self.open += usize::from(!feed.lasting);
+            self.open += usize::from(feed.is_counted);
             self.commands.push_back(FeedCommand::Open(next));
         }
     }

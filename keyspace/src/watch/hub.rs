@@ -235,18 +235,17 @@ impl Hub {
     }
 
     /// Replaces the history with one that does not continue it, and may be at a lower revision. `replace` does the
-    /// replacement. Every watcher ends as compacted. Then its stream ends too, because the client knows revisions of
-    /// the old history.
-    pub fn purge(&self, replace: impl FnOnce()) {
+    /// replacement, and returns the revision at which every watcher ends as compacted. Then its stream ends too, because
+    /// the client knows revisions of the old history.
+    pub fn purge(&self, replace: impl FnOnce() -> i64) {
         let mut wakes = Vec::new();
         {
             let mut state = self.shared.state.lock();
             // Raise the epoch before the new history is visible. So a stream that has read the new history notices the
             // purge.
             self.shared.epoch.fetch_add(1, Ordering::SeqCst);
-            replace();
+            state.purged_at = replace().max(1);
             state.published = self.shared.history.revision();
-            state.purged_at = state.published.max(1);
             state.waiting.clear();
             let HubState { entries, unsynced, .. } = &mut *state;
             for (_, entry) in entries.iter_mut() {

@@ -219,6 +219,12 @@ pub(crate) fn has_reliable_progress(version: (u32, u32, u32)) -> bool {
     }
 }
 
+/// Returns whether members of this version answer progress requests once all watchers are synced. After a request that
+/// came earlier than that, older releases answer none until the next event.
+pub(crate) fn always_reports_progress(version: (u32, u32, u32)) -> bool {
+    version >= (3, 5, 13) || ((3, 4, 31)..(3, 5, 0)).contains(&version)
+}
+
 #[cfg(test)]
 mod tests {
     use forebay_proto::{etcdserverpb::ResponseHeader, mvccpb::KeyValue};

@@ -31,7 +31,7 @@ use tonic::Code;
 
 use crate::{
     mirror::{
-        feed::watch_protocol::{has_reliable_progress, split_unfinished},
+        feed::watch_protocol::{always_reports_progress, has_reliable_progress, split_unfinished},
         fragments::fragments,
         metrics::OpenWatches,
         state::MirrorState,
@@ -73,7 +73,7 @@ pub(super) fn catch_up(
 ) -> BoxStream<'static, (FeedItem, MemoryPermit)> {
     state.metrics.catch_up_started();
     let private = PrivateWatch {
-        requests_progress: state.caller.upstream().version().is_some_and(has_reliable_progress),
+        requests_progress: false,
         state: Arc::clone(&state),
         identity,
         memory,
@@ -186,6 +186,8 @@ impl PrivateWatch {
                 time::sleep(REOPEN_PAUSE).await;
             }
             self.attempts += 1;
+            let version = state.caller.upstream().version();
+            self.requests_progress = version.is_some_and(has_reliable_progress);
             let behind = state.rollback_detector.revision().saturating_sub(self.request.start_revision);
             let mut catch_up_permit = match self.is_lasting && behind < RECENT_REVISIONS {
                 true => None,
@@ -211,6 +213,9 @@ impl PrivateWatch {
                         Ok(received) => received,
                         Err(_) => {
                             catch_up_permit = None;
+                            if !version.is_some_and(always_reports_progress) {
+                                slot.send((FeedItem::Quiet, MemoryPermit::default()));
+                            }
                             continue;
                         }
                     },

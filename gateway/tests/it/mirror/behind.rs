@@ -102,6 +102,30 @@ async fn b45_revisions_never_decrease_between_calls() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b45_a_lagging_member_is_no_rollback_for_a_large_list_or_a_txn_that_only_compares() {
+    let (setup, _) = behind().await;
+    let written = setup.put("k", "mine").await;
+    setup.etcd.lag_at(written - 1);
+    let list = pb::RangeRequest { range_end: "l".into(), serializable: true, revision: -1, ..get("k") };
+    for revision in [0, -1] {
+        assert_eq!(value(&setup.range(&pb::RangeRequest { revision, ..list.clone() }, None).await.unwrap()), "mine");
+    }
+    let compare = vec![pb::Compare { key: "k".into(), ..Default::default() }];
+    let txn = async || {
+        setup
+            .call("KV/Txn", pb::TxnRequest { compare: compare.clone(), ..Default::default() }.encode_to_vec(), None)
+            .await
+    };
+    assert_eq!(txn().await.status().0, 14);
+    let catch_up = async {
+        sleep(Duration::from_millis(100)).await;
+        setup.etcd.lag_at(written);
+    };
+    assert_eq!(tokio::join!(txn(), catch_up).0.status().0, 0);
+    assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "revision"), 0.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b45_a_revision_that_a_client_has_written_is_not_in_the_future() {
     let setup = Setup::new().await;
     setup.etcd.set_mute(true);

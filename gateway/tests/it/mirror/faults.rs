@@ -136,6 +136,20 @@ async fn b40_a_rollback_discards_the_mirror_and_cancels_watchers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn b40_a_rollback_cancels_watchers_even_if_the_new_list_takes_long() {
+    let setup = Setup::new().await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
+    setup.etcd.hold_lists(true);
+    setup.etcd.restore(7);
+    setup.get("k").await;
+    sleep(Duration::from_secs(4)).await;
+    let canceled = stream.next().await;
+    assert_eq!((canceled.canceled, canceled.compact_revision), (true, 1));
+    assert_eq!(stream.try_next().await.unwrap_err().0, 14);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b40_a_rollback_below_a_watched_revision_is_detected() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;

@@ -83,6 +83,20 @@ async fn b33_a_revocation_reaches_new_reads_at_once_and_open_streams_within_a_se
 }
 
 #[tokio::test(start_paused = true)]
+async fn b33_a_revocation_also_ends_a_watcher_that_has_a_private_watch() {
+    let setup = with_auth().await;
+    setup.etcd.compact(3);
+    // The previous values would be read before the compaction, so the mirror does not serve this watcher.
+    let watch = pb::WatchCreateRequest { key: "a".into(), start_revision: 3, prev_kv: true, ..Default::default() };
+    let mut alice = setup.watch(Some("alice")).await;
+    assert!(!alice.create(watch).await.canceled);
+    setup.etcd.put("a", "allowed");
+    assert_eq!(alice.events(1).await, ["4 a allowed"]);
+    setup.etcd.enable_auth(&[("gateway", &[KeyRange::all()]), ("alice", &[])]);
+    assert_eq!(timeout(Duration::from_secs(1), alice.try_next()).await.unwrap().unwrap_err().0, 14);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b33_without_rechecks_a_revocation_applies_only_to_new_reads_and_watchers() {
     let setup = with_auth_and(MirrorConfig { rechecks_watches: false, ..MirrorConfig::default() }).await;
     let watch = || pb::WatchCreateRequest { key: "a".into(), ..Default::default() };

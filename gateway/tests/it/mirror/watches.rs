@@ -230,6 +230,20 @@ async fn b16_a_compacted_start_reports_the_upstreams_compact_revision() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_compacted_start_costs_the_watchers_in_its_round_no_private_watch() {
+    let setup = Setup::over(compacted_etcd(), MirrorConfig::default()).await;
+    let before = setup.etcd.calls("Watch");
+    let create = async |start_revision| {
+        let mut stream = setup.watch(None).await;
+        assert!(stream.create(all_from(start_revision)).await.created);
+        stream.next().await.canceled
+    };
+    let is_canceled = futures::future::join_all([5, 5, 2, 5, 5].map(create)).await;
+    assert_eq!(is_canceled, [false, false, true, false, false]);
+    assert_eq!(setup.etcd.calls("Watch") - before, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn b17_a_start_in_the_future_is_waited_for() {
     let setup = Setup::new().await;
     let mut stream = setup.watch(None).await;

@@ -208,7 +208,12 @@ impl WatchStream {
         let SyncState::Fed { entry, next, lasting } = watcher.sync else { unreachable!("who is not fed has no feed") };
         let feeds = self.feeds.as_mut().expect("what was fed came through a feed");
         let current = self.shared.history.revision();
+        let mut has_skipped = false;
         let next = match fed {
+            FeedItem::Quiet => {
+                feeds.stop_counting(handle);
+                next
+            }
             FeedItem::Compacted(compact_revision) => return self.end(handle, compact_revision),
             FeedItem::Progress(revision) => next.max(revision.saturating_add(1)),
             FeedItem::Events(events) if lasting && events.last() > current => {
@@ -219,6 +224,7 @@ impl WatchStream {
             FeedItem::Events(events) => {
                 // Events at later revisions come from the history.
                 let upto = events.last().min(current);
+                has_skipped = upto < events.last();
                 let shown = events.between(next, upto).iter().filter(|(version, _)| watcher.watches(version));
                 let prev_kv = watcher.target.prev_kv;
                 let shown = shown.map(|(version, prev)| Event { version, prev: prev.as_ref().filter(|_| prev_kv) });
@@ -231,7 +237,8 @@ impl WatchStream {
                 next.max(upto + 1)
             }
         };
-        if lasting || next < self.shared.history.retained() {
+        // The history may have moved on since `current` was read, but the feed would not repeat skipped events.
+        if lasting || (next < self.shared.history.retained() && !has_skipped) {
             watcher.sync = SyncState::Fed { entry, next, lasting };
             feeds.request_more(feed_id);
             self.release_progress(handle, next);

@@ -194,6 +194,25 @@ fn a_stream_opens_some_feeds_at_a_time_and_the_rest_in_turn() {
 }
 
 #[test]
+fn a_quiet_feed_stays_open_and_makes_room_for_the_next() {
+    let world = world(6);
+    let mut client = world.open();
+    for _ in 0..17 {
+        client.create(from(3));
+    }
+    client.read();
+    let open: Vec<FeedId> = (0..16).map(|_| opened(&mut client)).collect();
+    assert_eq!(client.stream.take_feed_command(), None);
+    client.stream.feed(open[0], FeedItem::Quiet);
+    assert!(client.shown().is_empty());
+    opened(&mut client);
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::More(open[0])));
+    client.stream.feed(open[0], said(&[3, 4, 5]));
+    client.read();
+    assert_eq!(client.stream.take_feed_command(), Some(FeedCommand::Close(open[0])));
+}
+
+#[test]
 fn an_unmirrored_range_keeps_its_feed() {
     let world = World::new();
     let mut client = world.open();
@@ -234,6 +253,7 @@ fn b40_a_purge_ends_every_watcher_and_then_the_stream() {
     world.hub.purge(|| {
         let mut content = world.store.0.lock();
         *content = Content { revision: 4, ..Content::default() };
+        content.revision
     });
     world.put("a", "new");
     client.create(from(0));
