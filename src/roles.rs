@@ -68,6 +68,7 @@ pub async fn up(config: ServerConfig) -> anyhow::Result<RoleExit> {
         admission: AdmissionConfig {
             policy: policy(file.as_mut())?,
             lists_in_pages: false,
+            has_certificate_users: member.config().client_cert_auth,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
             ..AdmissionConfig::default()
         },
@@ -172,6 +173,7 @@ pub async fn gateway(config: GatewayConfig) -> anyhow::Result<RoleExit> {
             },
             memory_bytes: config.memory_limit,
             lists_in_pages: true,
+            has_certificate_users: false,
             slow_request: config.slow_request,
             admin_token: config.admin_token_file.as_deref().map(admin_token).transpose()?,
         },

@@ -109,7 +109,7 @@ impl Admission {
         Admission(Arc::new(AdmissionState {
             active_policy: ArcSwap::from_pointee(ActivePolicy::new(config.policy, &metrics, None)),
             accounts: Mutex::new(Accounts::new()),
-            identities: Identities::new(),
+            identities: Identities::new(config.has_certificate_users),
             logins: LoginLimiter::default(),
             lock_leases: lock_leases::LockLeases::new(),
             policy_text: Mutex::default(),

@@ -1,9 +1,9 @@
 //! The layer that admits requests or refuses them.
 
-use std::{mem, sync::Arc};
+use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_edge::{Response, grpc::PREFIX};
+use forebay_edge::{Response, grpc::PREFIX, listener::RequestMemory};
 use forebay_policies::{Charge, ChargeDecision, Client, Cost, Request, Rpc};
 use forebay_proto::{Error, methods::Shape};
 use futures::FutureExt as _;
@@ -29,7 +29,7 @@ use crate::{
     request::{
         admitted::{AdmittedRequest, WaitTimes, attributes},
         call::{Call, CallFailure, Handler},
-        summary::{refuse_unreadable, scan},
+        summary::{RequestSummary, refuse_unreadable, scan},
     },
     upstream::Upstream,
 };
@@ -89,7 +89,7 @@ impl<S: Handler> AdmitLayer<S> {
     async fn admit(&self, call: &mut Call) -> Result<AdmittedCall<&AdmissionState>, AdmissionError> {
         let shared = &self.admission.0;
         let short = (memory::SMALL - PREFIX).min(self.message_bytes_max);
-        let (message, reserved) = match call.request.body().message(short) {
+        let (message, mut reserved) = match call.request.body().message(short) {
             _ if call.method.shape == Shape::Duplex => (None, None),
             Some(message) => (Some(message), None),
             None => match receive(call, &shared.memory, self.message_bytes_max).boxed().await {
@@ -111,7 +111,16 @@ impl<S: Handler> AdmitLayer<S> {
             self.find_user(call, &policy, &mut client, token).boxed().await?;
             began = Instant::now();
         }
+        let received = message.as_ref().map_or(0, Bytes::len);
         let (admitted, namespace) = self.classify_call(call, message, policy, client, token)?;
+        let summary_bytes = admitted.summary.as_ref().map_or(0, RequestSummary::memory_bytes);
+        let added = summary_bytes + admitted.message.len().saturating_sub(received);
+        if added > memory::SMALL {
+            // The summary and the prefixes of a namespace are in memory by now, so the request cannot wait for room.
+            let reserved = reserved.get_or_insert_with(|| shared.memory.empty_reservation());
+            let refuse = |_| AdmissionError::Refused(shared.reporter.refuse(&admitted, &Refusal::no_memory(), began));
+            reserved.grow(added, Duration::ZERO).boxed().await.map_err(refuse)?;
+        }
         let login_permit = match admitted.login() {
             Some((address, user)) => {
                 let login_permit = shared.logins.acquire(address, user).boxed().await;
@@ -199,10 +208,9 @@ impl<S: Handler> AdmitLayer<S> {
     ) -> Result<(Arc<AdmittedRequest>, Option<ClientNamespace>), CallFailure> {
         let shared = &self.admission.0;
         let rpc = call.method.rpc;
-        let namespace = policy
-            .policy
-            .namespace(&client)
-            .map(|namespace| ClientNamespace::new(&namespace.prefix, namespace.keys_only));
+        let namespace = policy.policy.namespace(&client).map(|namespace| {
+            ClientNamespace::new(&namespace.prefix, namespace.keys_only, RequestMemory::of(call.request.extensions()))
+        });
         if let Some(namespace) = &namespace {
             message = confine(namespace, rpc, message, &mut call.request, self.message_bytes_max)?;
         }

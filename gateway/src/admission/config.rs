@@ -22,6 +22,9 @@ pub struct AdmissionConfig {
     /// Secret that identifies the operator. Requests with this token are accepted from any address, and no limit
     /// applies to them.
     pub admin_token: Option<AdminToken>,
+    /// True if the upstream sees the certificates of clients and takes their common names as users. Only a member in
+    /// the same process does.
+    pub has_certificate_users: bool,
 }
 
 impl Default for AdmissionConfig {
@@ -32,6 +35,7 @@ impl Default for AdmissionConfig {
             lists_in_pages: true,
             slow_request: Duration::from_secs(1),
             admin_token: None,
+            has_certificate_users: false,
         }
     }
 }

@@ -44,6 +44,8 @@ const AGENT_BYTES_MAX: usize = 128;
 pub(crate) struct Identities {
     hasher: RandomState,
     users: Cache<TokenId, Arc<str>>,
+    /// See [`AdmissionConfig::has_certificate_users`](super::AdmissionConfig::has_certificate_users).
+    has_certificate_users: bool,
 }
 
 /// The parts of a policy that are about client names.
@@ -101,10 +103,10 @@ impl IdentityRules {
 }
 
 impl Identities {
-    pub(crate) fn new() -> Identities {
+    pub(crate) fn new(has_certificate_users: bool) -> Identities {
         // By default, a full cache would not admit a token before it was used several times.
         let users = Cache::builder().max_capacity(TOKENS_MAX).eviction_policy(EvictionPolicy::lru()).build();
-        Identities { hasher: RandomState::new(), users }
+        Identities { hasher: RandomState::new(), users, has_certificate_users }
     }
 
     fn token_id(&self, token: &[u8]) -> TokenId {
@@ -146,9 +148,15 @@ impl Identities {
         let token = has_token.then(|| token(request.headers())).flatten().map(|token| self.token_id(token));
         let extensions = request.extensions();
         let tls = extensions.get::<TlsPeer>().or_else(|| extensions.get::<JsonTlsPeer>().map(|json| &json.0));
+        let common_name = tls.and_then(|tls| tls.common_name.as_deref()).map(Arc::from);
+        let user = match token {
+            Some(token) => self.users.get(&token),
+            // As in etcd, the certificate of a JSON client is no user.
+            None => common_name.clone().filter(|_| self.has_certificate_users && extensions.get::<TlsPeer>().is_some()),
+        };
         let client = Client {
-            common_name: tls.and_then(|tls| tls.common_name.as_deref()).map(Arc::from),
-            user: token.and_then(|token| self.users.get(&token)),
+            common_name,
+            user,
             metadata,
             agent: identity_rules.agents.then(|| agent(request.headers())).flatten(),
             listener: is_admin.then(|| Arc::from(ADMIN_LISTENER)),
@@ -206,6 +214,23 @@ mod tests {
     }
 
     #[test]
+    fn a_certificate_is_a_user_only_where_the_upstream_takes_it_as_one() {
+        let user = |has_certificate_users, headers: &[(&str, &str)], is_json| {
+            let (mut request, tls) = (head("10.1.2.3:1", headers), TlsPeer { common_name: Some("alice".into()) });
+            match is_json {
+                true => drop(request.extensions_mut().insert(JsonTlsPeer(tls))),
+                false => drop(request.extensions_mut().insert(tls)),
+            }
+            Identities::new(has_certificate_users).identify(&mut request, &IdentityRules::default(), None).0.user
+        };
+        assert_eq!(user(true, &[], false).as_deref(), Some("alice"));
+        assert_eq!(
+            [user(false, &[], false), user(true, &[("token", "t")], false), user(true, &[], true)],
+            [None, None, None]
+        );
+    }
+
+    #[test]
     fn only_a_trusted_peer_names_the_client() {
         let policy = Policy {
             identity: vec![IdentitySource::Metadata("x-client".into())],
@@ -213,7 +238,7 @@ mod tests {
             ..Policy::builtin()
         };
         let identity_rules = IdentityRules::new(&policy);
-        let identities = Identities::new();
+        let identities = Identities::new(false);
         let presented = [("x-client", "alice"), ("x-client", "bob"), ("forebay-client", "carol"), ("token", "t")];
         let mut trusted = head("10.1.2.3:1", &presented);
         assert_eq!(identities.identify(&mut trusted, &identity_rules, None).0.metadata.as_deref(), Some("alice"));
@@ -241,7 +266,7 @@ mod tests {
             (&["10.0.0.7, 10.1.2.3"], "10.0.0.7"),
         ] {
             let fields: Vec<_> = fields.iter().map(|field| ("x-forwarded-for", *field)).collect();
-            let (found, _) = Identities::new().identify(&mut head("10.1.2.3:1", &fields), &identity_rules, None);
+            let (found, _) = Identities::new(false).identify(&mut head("10.1.2.3:1", &fields), &identity_rules, None);
             assert_eq!(found.metadata.as_deref(), Some(client), "{fields:?}");
         }
     }
@@ -249,7 +274,7 @@ mod tests {
     #[test]
     fn the_admin_token_identifies_the_operator_and_is_not_forwarded() {
         let (identities, identity_rules, token) =
-            (Identities::new(), IdentityRules::default(), AdminToken::new("s3cret").unwrap());
+            (Identities::new(false), IdentityRules::default(), AdminToken::new("s3cret").unwrap());
         let listener = |presented: &str, token: Option<&AdminToken>| {
             let mut head = head("192.0.2.1:1", &[("forebay-admin-token", presented)]);
             let listener = identities.identify(&mut head, &identity_rules, token).0.listener;
@@ -262,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_token_has_the_user_that_the_upstream_gave_it_to() {
-        let (identities, identity_rules) = (Identities::new(), IdentityRules::default());
+        let (identities, identity_rules) = (Identities::new(false), IdentityRules::default());
         let identify = || identities.identify(&mut head("1.2.3.4:1", &[("token", "abc.7")]), &identity_rules, None);
         assert_eq!(identify().0.user, None);
         identities.logged_in("alice", "abc.7");

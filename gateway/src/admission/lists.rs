@@ -33,7 +33,7 @@ use bytes::Bytes;
 use forebay_edge::{Body, Response};
 use forebay_proto::{Error, KeyRange, methods::Method};
 use futures::FutureExt as _;
-use http::request;
+use http::{HeaderValue, request};
 use tokio::time::Instant;
 
 use self::{
@@ -46,6 +46,7 @@ use super::{
     metrics::AdmissionMetrics,
     refusal::{Refusal, RefusalKind},
 };
+use crate::own_calls::caller::{HAS_NAMESPACES, MIRROR};
 use crate::request::{
     admitted::AdmittedRequest,
     call::{Call, CallFailure, Handler, SkippableLayer},
@@ -137,14 +138,16 @@ impl<S: Handler> PagedListLayer<S> {
         admitted: Arc<AdmittedRequest>,
         page: u64,
     ) -> Result<Box<Response>, CallFailure> {
-        let (head, _body) = call.request.into_parts();
+        let (head, body) = call.request.into_parts();
         let summary = admitted.summary.as_ref().expect("a list has a summary");
         let keys = summary.keys.first().expect("a list has keys").clone();
-        let identity = RequestIdentity::new(&head.headers, &admitted.message);
+        let keys = (keys, admitted.token.filter(|_| admitted.client.user.is_none()));
+        let identity = RequestIdentity::new(&head.headers, &call.message);
         let reading = PagedRead {
             inner: Arc::clone(&self.inner),
             method: call.method,
-            head: page_head(head),
+            head: page_head(head.clone()),
+            message: call.message.clone(),
             admitted: Arc::clone(&admitted),
             range: summary.range.expect("a list is a range"),
             page,
@@ -154,6 +157,10 @@ impl<S: Handler> PagedListLayer<S> {
         let list =
             self.list_queue.take(keys, identity, reading.read().boxed(), wait_max, || self.metrics.joined_lists.inc());
         match list.await {
+            // Only the upstream knows which of the calls get the same keys.
+            Ok(Ok(list)) if list.has_status(HAS_NAMESPACES) => {
+                self.inner.handle(Box::new(Call { request: http::Request::from_parts(head, body), ..*call })).await
+            }
             Ok(Ok(list)) => Ok(list.response().into()),
             Ok(Err(failure)) => Err(failure.duplicate()),
             Err(QueueFull) => {
@@ -166,11 +173,11 @@ impl<S: Handler> PagedListLayer<S> {
     }
 }
 
-/// The head for the requests of the pages. It is the client's head without the timeout and the mark of a mirror,
-/// because other clients may wait for the same list.
+/// The head for the requests of the pages. Other clients may wait for the same list, so it has no timeout, and it has
+/// the mark of a mirror, which a gateway with namespaces refuses.
 fn page_head(mut head: request::Parts) -> request::Parts {
     head.headers.remove(forebay_edge::grpc::TIMEOUT);
-    head.headers.remove(crate::own_calls::caller::MIRROR);
+    head.headers.insert(MIRROR, HeaderValue::from_static("true"));
     head
 }
 
@@ -179,6 +186,8 @@ struct PagedRead<S> {
     inner: Arc<S>,
     method: &'static Method,
     head: request::Parts,
+    /// The request. It may be linearizable although the admitted one is not.
+    message: Bytes,
     admitted: Arc<AdmittedRequest>,
     range: RangeSummary,
     /// Objects in the first page.
@@ -203,10 +212,11 @@ impl<S: Handler> PagedRead<S> {
     /// Reads all pages. Returns `None` if their revision was compacted before the end.
     async fn attempt(&self, mut objects: u64) -> Result<Option<AssembledList>, CallFailure> {
         let limit = limit(self.range);
-        let mut assembly = ListAssembly::new(self.memory.empty_reservation(), self.range.revision);
+        // For etcd, a negative revision is the current one, too.
+        let mut assembly = ListAssembly::new(self.memory.empty_reservation(), self.range.revision.max(0));
         loop {
             let left = limit - assembly.objects();
-            let request = page::request(&self.admitted.message, assembly.next(), objects.min(left));
+            let request = page::request(&self.message, assembly.next(), objects.min(left));
             let response = self.inner.handle(self.call(request)).boxed().await?;
             let message = match page::read(response, assembly.reserved(), MEMORY_WAIT_MAX).await? {
                 Ok(message) => message,

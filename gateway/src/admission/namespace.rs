@@ -13,6 +13,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use forebay_edge::{
     Body, Request as HttpRequest,
     grpc::{self, Messages},
+    listener::RequestMemory,
 };
 use forebay_policies::{Rpc, prefix};
 use forebay_proto::{
@@ -38,10 +39,12 @@ use self::messages::each_message;
 use crate::request::call::CallFailure;
 
 /// The part of the key space that a client sees.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct ClientNamespace {
     prefix: Bytes,
     keys_only: bool,
+    /// The memory for the responses of the client's call.
+    memory: RequestMemory,
 }
 
 /// Returns true if the method does the same in every namespace, and without one.
@@ -93,15 +96,18 @@ pub(super) fn confine(
 /// Rewrites the body of a response if the client is confined.
 pub(super) fn rewrite_response_body(namespace: Option<ClientNamespace>, rpc: Rpc, body: Body) -> Body {
     match namespace {
-        Some(namespace) => each_message(body, move |message| namespace.rewrite_response(rpc, message)),
+        Some(namespace) => {
+            let (memory, may_refuse) = (namespace.memory.clone(), matches!(rpc, Rpc::Range | Rpc::RangeStream));
+            each_message(body, memory, may_refuse, move |message| namespace.rewrite_response(rpc, message))
+        }
         None => body,
     }
 }
 
 impl ClientNamespace {
     /// With `keys_only`, methods that affect more than keys are refused.
-    pub(super) fn new(prefix: &[u8], keys_only: bool) -> ClientNamespace {
-        ClientNamespace { prefix: Bytes::copy_from_slice(prefix), keys_only }
+    pub(super) fn new(prefix: &[u8], keys_only: bool, memory: RequestMemory) -> ClientNamespace {
+        ClientNamespace { prefix: Bytes::copy_from_slice(prefix), keys_only, memory }
     }
 
     /// Rewrites a request for the upstream.
@@ -279,7 +285,7 @@ mod tests {
     use super::*;
 
     fn confined() -> ClientNamespace {
-        ClientNamespace::new(b"/t1/", true)
+        ClientNamespace::new(b"/t1/", true, RequestMemory::default())
     }
 
     fn range_in(key: &'static [u8], end: &'static [u8]) -> (Bytes, Bytes) {

@@ -214,7 +214,7 @@ mod tests {
         let keys =
             [KeyRange::Key("/a/b".into()), KeyRange::Key("/a/b".into()), KeyRange::new("/a/".into(), "/a0".into())];
         let put = Request { keys: &keys, bytes: 300, writes: 1, limit: 7, ..Request::new(&alice, Rpc::Txn) };
-        let puts = [PutSummary { key: 1, value_bytes: 200 }];
+        let puts = [PutSummary { keeps_value: false, key: 1, value_bytes: 200 }];
         let refused = TrafficOutcome::Refused { by: "puts", reason: "requests" };
         recorder.add(&entry(&put, &puts), at(500), Duration::ZERO, refused);
         let watch = Request::new(&bob, Rpc::Watch);

@@ -4,8 +4,10 @@
 //! method, the result is `None`. The request is still forwarded, so that the upstream reports the error in its own
 //! words.
 //!
-//! This reader must accept every message that the upstream's decoder accepts. Otherwise, a client could write requests
-//! that admission does not see and the upstream carries out.
+//! A message that the upstream's decoder might accept is either read here or refused ([`refuse_unreadable`]). Otherwise,
+//! a client could write requests that admission does not see and the upstream carries out.
+
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use forebay_edge::grpc;
@@ -50,6 +52,8 @@ pub(crate) struct PutSummary {
     /// Index into [`RequestSummary::keys`].
     pub(crate) key: usize,
     pub(crate) value_bytes: usize,
+    /// True if the put has `ignore_value`.
+    pub(crate) keeps_value: bool,
 }
 
 /// Options of a Range or RangeStream request.
@@ -93,6 +97,13 @@ impl RequestSummary {
     /// Returns the number of writes in the branch that has more of them.
     pub(crate) fn writes_max(&self) -> u32 {
         self.writes[0].max(self.writes[1])
+    }
+
+    /// Returns the memory that the summary takes. For a txn of many short operations, it is more than the message's.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.keys.capacity() * size_of::<KeyRange>()
+            + self.txn_ranges.capacity() * size_of::<(usize, u64)>()
+            + self.puts.capacity() * size_of::<PutSummary>()
     }
 
     /// Returns whether a small request takes or releases a lock or a leadership. Their keys end with a lease ID.
@@ -205,15 +216,7 @@ pub(crate) fn refuse_unreadable(message: &[u8]) -> Result<(), Status> {
 
 /// Reads a message of a Watch stream.
 pub(crate) fn scan_watch(message: &Bytes) -> Option<WatchRequestSummary> {
-    let mut create = None;
-    fields(message, |tag, value| {
-        if let (1..=3, FieldValue::Bytes(bytes)) = (tag, value) {
-            // If there are several requests, the last one counts.
-            create = (tag == 1).then_some(bytes);
-        }
-        Some(())
-    })?;
-    let Some(create) = create else { return Some(WatchRequestSummary::Other) };
+    let Some((1, create)) = oneof(message, 1..=3)? else { return Some(WatchRequestSummary::Other) };
     let (mut key, mut end, mut start_revision) = (Bytes::new(), Bytes::new(), 0);
     fields(create, |tag, value| {
         match (tag, value) {
@@ -225,6 +228,19 @@ pub(crate) fn scan_watch(message: &Bytes) -> Option<WatchRequestSummary> {
         Some(())
     })?;
     Some(WatchRequestSummary::Create { keys: KeyRange::new(key, end), start_revision })
+}
+
+/// Returns the tag and the bytes of the field that is set in a oneof of messages, if any.
+///
+/// A message that sets it twice counts as invalid. etcd 3.7 would merge the two and older releases would use the last,
+/// so the gateway cannot know which keys are meant. No encoder writes such a message.
+fn oneof(message: &[u8], tags: RangeInclusive<u32>) -> Option<Option<(u32, &[u8])>> {
+    let mut found = None;
+    fields(message, |tag, value| match value {
+        FieldValue::Bytes(bytes) if tags.contains(&tag) => found.replace((tag, bytes)).is_none().then_some(()),
+        _ => Some(()),
+    })?;
+    Some(found)
 }
 
 fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)> {
@@ -256,17 +272,18 @@ fn scan_range(message: &Bytes, range: &[u8]) -> Option<(KeyRange, RangeSummary)>
 
 fn scan_put(message: &Bytes, put: &[u8], branch: Branch, summary: &mut RequestSummary) -> Option<()> {
     let mut key = Bytes::new();
-    let mut value_bytes = 0;
+    let (mut value_bytes, mut keeps_value) = (0, false);
     fields(put, |tag, value| {
         match (tag, value) {
             (1, FieldValue::Bytes(bytes)) => key = message.slice_ref(bytes),
             (2, FieldValue::Bytes(bytes)) => value_bytes = bytes.len(),
             (3, FieldValue::Varint(number)) => summary.lease = number.cast_signed(),
+            (5, FieldValue::Varint(number)) => keeps_value = number != 0,
             _ => {}
         }
         Some(())
     })?;
-    summary.puts.push(PutSummary { key: summary.keys.len(), value_bytes });
+    summary.puts.push(PutSummary { key: summary.keys.len(), value_bytes, keeps_value });
     summary.write(KeyRange::Key(key), branch);
     Some(())
 }
@@ -296,23 +313,19 @@ fn scan_txn(message: &Bytes, summary: &mut RequestSummary) -> Option<()> {
                 2 | 3 => {
                     let own = if tag == 2 { Branch::Success } else { Branch::Failure };
                     let branch = outer.unwrap_or(own);
-                    fields(bytes, |tag, value| {
-                        let FieldValue::Bytes(bytes) = value else { return Some(()) };
-                        match tag {
-                            1 => {
-                                let (keys, range) = scan_range(message, bytes)?;
-                                summary.ops += 1;
-                                summary.has_list |=
-                                    !matches!(keys, KeyRange::Key(_)) && range.limit != 1 && !range.count_only;
-                                summary.read_in_txn(keys, range.objects_max());
-                            }
-                            2 => scan_put(message, bytes, branch, summary)?,
-                            3 => scan_delete(message, bytes, branch, summary)?,
-                            4 => pending.push((bytes, Some(branch))),
-                            _ => {}
+                    match oneof(bytes, 1..=4)? {
+                        Some((1, range)) => {
+                            let (keys, range) = scan_range(message, range)?;
+                            summary.ops += 1;
+                            summary.has_list |=
+                                !matches!(keys, KeyRange::Key(_)) && range.limit != 1 && !range.count_only;
+                            summary.read_in_txn(keys, range.objects_max());
                         }
-                        Some(())
-                    })?;
+                        Some((2, put)) => scan_put(message, put, branch, summary)?,
+                        Some((3, delete)) => scan_delete(message, delete, branch, summary)?,
+                        Some((_, txn)) => pending.push((txn, Some(branch))),
+                        None => {}
+                    }
                 }
                 _ => {}
             }
@@ -446,6 +459,22 @@ mod tests {
         PutRequest { key: "limited".into(), ..Default::default() }.encode(&mut message).unwrap();
         let summary = scan(Rpc::Put, &message.into()).unwrap();
         assert_eq!(summary.keys.as_slice(), [key("limited")]);
+    }
+
+    #[test]
+    fn an_operation_that_is_given_in_two_parts_is_refused() {
+        let key = op(Request::RequestPut(PutRequest { key: "limited".into(), ..Default::default() }));
+        let value = op(Request::RequestPut(PutRequest { value: "large".into(), ..Default::default() }));
+        let mut txn = Vec::new();
+        encoding::bytes::encode(2, &[key.encode_to_vec(), value.encode_to_vec()].concat(), &mut txn);
+        assert!(refuse_unreadable(&txn).is_err());
+        assert_eq!(scan(Rpc::Txn, &txn.into()), None);
+
+        let create = |create| WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
+        let key = create(WatchCreateRequest { key: "limited".into(), ..Default::default() });
+        let watch = [key, create(WatchCreateRequest { start_revision: 1, ..Default::default() })].concat();
+        assert!(refuse_unreadable(&watch).is_err());
+        assert_eq!(scan_watch(&watch.into()), None);
     }
 
     #[test]

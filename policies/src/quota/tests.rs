@@ -227,6 +227,9 @@ fn all_revisions_count_until_they_are_compacted() {
     assert_eq!(store.write(vec![put("/e/a", 10)]), None);
     assert_eq!(store.write(vec![put("/e/a", 10)]), None);
     assert_eq!(store.write(vec![put("/e/a", 10)]), Some(Resource::UncompactedBytes));
+    let same = PutRequest { key: "/e/a".into(), ignore_value: true, ..PutRequest::default() };
+    let same = RequestOp { request: Some(Request::RequestPut(same)) };
+    assert_eq!(store.write(vec![same]), Some(Resource::UncompactedBytes), "the value is stored again");
     assert_eq!(store.write(vec![put("/e/a", 5)]), None, "smaller ones are the way out");
     store.ledger.compact(b"/e/a", 10);
     store.ledger.compact(b"/e/a", 10);

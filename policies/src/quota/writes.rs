@@ -21,9 +21,10 @@ pub enum Branch {
 /// The puts and deletes of a request.
 #[derive(Clone, Debug, Default)]
 pub struct Writes<'r> {
-    /// The keys with the sizes of their new objects. A put with `ignore_value` does not change the size, so it is not
-    /// included.
+    /// The keys with the sizes of their new objects.
     puts: BTreeMap<&'r [u8], u64>,
+    /// The keys of puts with `ignore_value`. They do not change the size, but they store the object once more.
+    kept_values: Vec<&'r [u8]>,
     /// The deleted ranges, in order and without overlaps, so that no object counts as deleted twice.
     deletes: Vec<KeyRange>,
     /// True if the branches of all txns are known. Then either all of these writes happen or none.
@@ -79,12 +80,23 @@ impl<'r> Writes<'r> {
 
     /// Returns true if there are no puts, so that nothing can grow.
     pub fn is_empty(&self) -> bool {
-        self.puts.is_empty()
+        self.puts.is_empty() && self.kept_values.is_empty()
     }
 
     /// The keys that are put, with the sizes of their objects.
     pub fn puts(&self) -> impl Iterator<Item = (&'r [u8], u64)> {
         self.puts.iter().map(|(key, size)| (*key, *size))
+    }
+
+    /// Like [`Writes::puts`], including the stored objects that are put with `ignore_value`.
+    pub(super) fn revisions(&self, objects: &impl Objects) -> impl Iterator<Item = (&'r [u8], u64)> {
+        let kept = self.kept_values.iter().filter_map(|key| Some((*key, objects.object(key)?)));
+        Writes::of_puts(self.puts().chain(kept)).puts.into_iter()
+    }
+
+    /// Adds a put with `ignore_value`.
+    pub fn keep_value(&mut self, key: &'r [u8]) {
+        self.kept_values.push(key);
     }
 
     /// Returns true if these writes are certain.
@@ -134,8 +146,9 @@ impl<'r> Writes<'r> {
     }
 
     fn put(&mut self, put: &'r PutRequest) {
-        if !put.ignore_value {
-            self.add(&put.key, (put.key.len() + put.value.len()) as u64);
+        match put.ignore_value {
+            true => self.keep_value(&put.key),
+            false => self.add(&put.key, (put.key.len() + put.value.len()) as u64),
         }
     }
 

@@ -122,6 +122,11 @@ impl AssembledList {
         AssembledList::status(grpc::trailers(&Status::resource_exhausted(text)))
     }
 
+    /// Returns true if the upstream returned a status with this text.
+    pub(super) fn has_status(&self, text: &str) -> bool {
+        response::status_text(&self.trailers) == text
+    }
+
     pub(super) fn response(self: &Arc<AssembledList>) -> Response {
         if self.pieces.is_empty() {
             let mut response = grpc::respond(Body::empty());

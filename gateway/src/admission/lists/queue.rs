@@ -19,6 +19,12 @@ use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::time;
 
+use crate::admission::identity::TokenId;
+
+/// The keys of a list, and its token if the user is not known. Such a list may hang, because etcd waits for a simple
+/// token that names a future raft index, so lists of other tokens must not wait behind it.
+pub(super) type QueueKey = (KeyRange, Option<TokenId>);
+
 /// Identifies equal calls. Two calls with the same message and the same credentials get the same response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RequestIdentity {
@@ -35,7 +41,7 @@ impl RequestIdentity {
 
 /// The lists that run and those that wait, by their keys.
 pub(super) struct ListQueue<T: Clone> {
-    by_keys: Mutex<HashMap<KeyRange, KeyRangeQueue<T>>>,
+    by_keys: Mutex<HashMap<QueueKey, KeyRangeQueue<T>>>,
 }
 
 struct KeyRangeQueue<T: Clone> {
@@ -78,7 +84,7 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
     /// so it ends when all of them are gone.
     pub(super) async fn take(
         self: &Arc<Self>,
-        keys: KeyRange,
+        keys: QueueKey,
         identity: RequestIdentity,
         work: BoxFuture<'static, T>,
         wait_max: Duration,
@@ -96,7 +102,7 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
 
     fn join(
         self: &Arc<Self>,
-        keys: &KeyRange,
+        keys: &QueueKey,
         identity: RequestIdentity,
         work: BoxFuture<'static, T>,
         joined: impl FnOnce(),
@@ -132,7 +138,7 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
     }
 
     /// Removes a list from those that can be joined, because it begins now.
-    fn begin(&self, keys: &KeyRange, identity: &RequestIdentity) {
+    fn begin(&self, keys: &QueueKey, identity: &RequestIdentity) {
         if let Some(queue) = self.by_keys.lock().get_mut(keys) {
             queue.waiting.retain(|waiting| waiting.identity != *identity);
         }
@@ -142,7 +148,7 @@ impl<T: Clone + Send + Sync + 'static> ListQueue<T> {
 /// Removes the queue of some keys if no list uses it any more.
 struct QueueCleanup<'a, T: Clone> {
     list_queue: &'a ListQueue<T>,
-    keys: &'a KeyRange,
+    keys: &'a QueueKey,
 }
 
 impl<T: Clone> Drop for QueueCleanup<'_, T> {
@@ -169,8 +175,8 @@ mod tests {
         RequestIdentity::new(&headers, &message.into())
     }
 
-    fn keys() -> KeyRange {
-        KeyRange::Range("a".into(), "b".into())
+    fn keys() -> QueueKey {
+        (KeyRange::Range("a".into(), "b".into()), None)
     }
 
     struct Lists {

@@ -1,69 +1,127 @@
 //! Rewrites the messages of a response.
+//!
+//! A message is rewritten as a whole, so it stays in memory until the client has read it. If it came in one frame, the
+//! copy keeps that frame and so its memory permit. Otherwise the listener's memory is reserved before it is collected.
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll, ready},
-};
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use forebay_edge::{
     Body, BoxError,
     grpc::{self, PREFIX},
+    listener::{MemoryExhausted, MemoryPermit, RequestMemory, SHORT, with_guard},
 };
+use futures::stream;
 use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use tokio::time;
 
-use crate::request::call::CallFailure;
+use crate::{admission::WAIT_MAX, request::call::CallFailure};
 
-/// Rewrites each message of a response while it passes. The body buffers one whole message at a time.
+/// The most memory that is reserved for one message. More would need the part that its source has already reserved.
+const RESERVED_MAX: usize = 16 << 20;
+
+/// Rewrites each message of a response while it passes. A message waits for its memory. If that takes long and
+/// `may_refuse` is set, the response ends with an error.
 pub(crate) fn each_message(
     body: Body,
+    memory: RequestMemory,
+    may_refuse: bool,
     rewrite: impl FnMut(Bytes) -> Result<Bytes, CallFailure> + Send + 'static,
 ) -> Body {
     if http_body::Body::is_end_stream(&body) {
         return body;
     }
-    Body::new(RewrittenBody { body, buffer: BytesMut::new(), rewrite: Box::new(rewrite) })
+    let (buffer, source, permit) = Default::default();
+    let rewriter = MessageRewriter { body, buffer, source, permit, memory, may_refuse, rewrite };
+    let frames = stream::try_unfold(rewriter, |mut rewriter| async move {
+        Ok::<_, BoxError>(rewriter.next().await?.map(|frame| (frame, rewriter)))
+    });
+    Body::new(StreamBody::new(frames))
 }
 
-struct RewrittenBody {
+struct MessageRewriter<R> {
     body: Body,
     buffer: BytesMut,
-    rewrite: Box<dyn FnMut(Bytes) -> Result<Bytes, CallFailure> + Send>,
+    /// The frame with which `buffer` ends.
+    source: Bytes,
+    /// The memory of the message that is being collected.
+    permit: Option<MemoryPermit>,
+    memory: RequestMemory,
+    may_refuse: bool,
+    rewrite: R,
 }
 
-impl RewrittenBody {
-    fn next_message(&mut self) -> Option<Result<Bytes, CallFailure>> {
-        let &[flag, a, b, c, d] = self.buffer.first_chunk::<PREFIX>()?;
-        if flag != 0 {
-            return Some(Err(CallFailure::Broken("the upstream compressed a response without being asked".into())));
+impl<R: FnMut(Bytes) -> Result<Bytes, CallFailure>> MessageRewriter<R> {
+    async fn next(&mut self) -> Result<Option<Frame<Bytes>>, BoxError> {
+        loop {
+            let len = self.message_len()?;
+            if let Some(len) = len.filter(|len| self.buffer.len() >= PREFIX + len) {
+                return Ok(Some(Frame::data(self.rewritten(len)?)));
+            }
+            self.source = Bytes::new();
+            // A response that is collected for JSON has memory for all of it.
+            if let Some(len) = len.filter(|_| self.permit.is_none() && !self.memory.is_collecting()) {
+                let wait_max = if self.may_refuse { WAIT_MAX } else { Duration::MAX };
+                self.permit = time::timeout(wait_max, self.memory.hold(len.min(RESERVED_MAX))).await.ok();
+                if self.permit.is_none() {
+                    (self.body, self.buffer) = Default::default();
+                    return Ok(Some(Frame::trailers(grpc::trailers(&MemoryExhausted.into()))));
+                }
+            }
+            match self.body.frame().await.transpose()?.map(Frame::into_data) {
+                Some(Ok(data)) => {
+                    self.buffer.extend_from_slice(&data);
+                    self.source = data;
+                }
+                Some(Err(trailers)) => return Ok(Some(trailers)),
+                None => return Ok(None),
+            }
         }
-        let len = u32::from_be_bytes([a, b, c, d]) as usize;
-        if self.buffer.len() < PREFIX + len {
-            return None;
+    }
+
+    /// Returns the length of the next message, if its prefix has arrived.
+    fn message_len(&self) -> Result<Option<usize>, CallFailure> {
+        match self.buffer.first_chunk::<PREFIX>() {
+            None => Ok(None),
+            Some(&[0, a, b, c, d]) => Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize)),
+            Some(_) => Err(CallFailure::Broken("the upstream compressed a response without being asked".into())),
         }
+    }
+
+    /// Takes a complete message from the buffer, and returns its framed replacement.
+    fn rewritten(&mut self, len: usize) -> Result<Bytes, CallFailure> {
         self.buffer.advance(PREFIX);
         let message = self.buffer.split_to(len).freeze();
-        Some((self.rewrite)(message).map(|message| grpc::framed(&message)))
+        let guard = (self.permit.take(), self.source.clone());
+        if self.buffer.is_empty() {
+            // An empty buffer would keep the memory of the message.
+            (self.buffer, self.source) = Default::default();
+        }
+        let framed = grpc::framed(&(self.rewrite)(message)?);
+        Ok(if len > SHORT { with_guard(framed, guard) } else { framed })
     }
 }
 
-impl http_body::Body for RewrittenBody {
-    type Data = Bytes;
-    type Error = BoxError;
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let this = &mut *self;
-        loop {
-            if let Some(message) = this.next_message() {
-                return Poll::Ready(Some(message.map(Frame::data).map_err(Into::into)));
-            }
-            match ready!(http_body::Body::poll_frame(Pin::new(&mut this.body), cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => this.buffer.extend_from_slice(&data),
-                    Err(frame) => return Poll::Ready(Some(Ok(frame))),
-                },
-                other => return Poll::Ready(other),
-            }
-        }
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_collected_message_keeps_its_memory_until_it_is_sent() {
+        let memory = RequestMemory::with_budget(2 << 20);
+        let respond = async || {
+            let message = grpc::framed(&vec![7; 1 << 20]);
+            let frames: Vec<_> = message.chunks(1 << 14).map(|piece| Frame::data(message.slice_ref(piece))).collect();
+            let body = Body::new(StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, BoxError>))));
+            each_message(body, memory.clone(), true, Ok).frame().await.unwrap().unwrap()
+        };
+        let unsent = respond().await.into_data().unwrap();
+        assert_eq!((unsent.len(), memory.taken()), (PREFIX + (1 << 20), 1 << 20));
+        assert_eq!(grpc::code(respond().await.trailers_ref().unwrap()), Some(Code::ResourceExhausted));
+        drop(unsent);
+        assert!(respond().await.is_data());
     }
 }

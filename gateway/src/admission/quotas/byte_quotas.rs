@@ -88,6 +88,11 @@ impl<S> QuotaLayer<S> {
             return Ok(None);
         }
         let mut writes = Writes::of_puts(puts.clone());
+        summary
+            .puts
+            .iter()
+            .filter(|put| put.keeps_value)
+            .for_each(|put| writes.keep_value(summary.keys[put.key].start()));
         writes.is_termination = admitted.txn().is_some_and(|txn| is_termination(&txn));
         let shadowed = own_byte_quotas(shared, &active_policy, Mode::Shadow);
         if let Some(mirror) = self.mirror_view.as_ref().and_then(MirrorView::filled)

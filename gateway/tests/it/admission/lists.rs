@@ -68,3 +68,17 @@ async fn a_list_is_charged_its_actual_cost() {
     assert_eq!(listed().await.status().0, 0, "it was charged what it was, not what it might have been");
     assert!(setup.metric("forebay_admission_load_bytes_total") > 2e6);
 }
+
+#[tokio::test(start_paused = true)]
+async fn lists_are_not_shared_in_front_of_a_gateway_with_namespaces() {
+    let namespaces = "  namespaces:\n    - {name: team, subjects: [agent=team], prefix: /r/k0001}\n";
+    let central = Setup::new(Store::new(12_345, 300, Duration::from_millis(20)), policy(namespaces));
+    let (sidecar, _) = local_gateway(&Config::default(), central.gateway.api());
+    let count = async |agent: &'static str| {
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let mut list = request(RANGE, all.encode_to_vec());
+        list.headers_mut().insert("user-agent", agent.parse().unwrap());
+        RangeResponse::decode(call(&sidecar.api(), list).await.messages[0].clone()).unwrap().kvs.len()
+    };
+    assert_eq!(join_all(["other", "other", "team"].map(count)).await, [12_345, 12_345, 100]);
+}

@@ -46,3 +46,12 @@ async fn a_refusal_is_the_same_in_the_response_the_tap_and_the_metrics() {
         assert_eq!(counted, 1.0, "{by}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_txn_of_many_short_compares_needs_memory_for_each() {
+    // The gateway has 64 MiB. It keeps about 64 bytes for a compare of two.
+    let setup = Setup::new(Store::new(0, 0, Duration::from_secs(1)), Policy::builtin());
+    let txn = |compares| request("/etcdserverpb.KV/Txn", b"\x0a\0".repeat(compares));
+    let (first, second) = tokio::join!(setup.call(txn(500_000)), setup.call(txn(500_000)));
+    assert_eq!((first.status().0, second.status().0), (0, EXHAUSTED));
+}
