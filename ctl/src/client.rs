@@ -35,7 +35,7 @@ pub use self::{
     error::{Error, is_http_not_found},
     keep_alive::KeepAlive,
     links::{Connection, Dial},
-    watch::{WatchEvents, WatchMessage},
+    watch::{WatchEvents, WatchMessage, WithoutLeader},
 };
 
 /// Maximum number of attempts for a request.
@@ -107,12 +107,12 @@ impl Client {
         let links = Links::open(&settings);
         let logged_in_at = Cell::new(Instant::now());
         let client = Rc::new(Client { settings, links, token: RefCell::new(None), logged_in_at });
-        client.log_in(client.settings.dial_timeout.map(|limit| Instant::now() + limit)).await?;
+        client.log_in(client.settings.dial_timeout.map(|limit| Instant::now() + limit), false).await?;
         Ok(client)
     }
 
     /// Gets a token for the user of the settings.
-    async fn log_in(&self, until: Option<Instant>) -> Result<(), Error> {
+    async fn log_in(&self, until: Option<Instant>, requires_leader: bool) -> Result<(), Error> {
         let token = match &self.settings.login {
             Login::Anonymous => return Ok(()),
             Login::User { name, password } if name.is_empty() || password.is_empty() => return Ok(()),
@@ -120,7 +120,7 @@ impl Client {
             Login::User { name, password } => {
                 let ask = AuthenticateRequest { name: name.clone(), password: password.clone() };
                 let answered = Box::pin(self.attempts(RetryPolicy::Never, until, ask, async |channel, ask| {
-                    AuthClient::new(channel).authenticate(ask).await
+                    AuthClient::new(channel).authenticate(requiring_leader(ask, requires_leader)).await
                 }));
                 match answered.await {
                     Ok(answer) => answer.token,
@@ -138,15 +138,22 @@ impl Client {
     /// Opens a stream of responses on any connection. If this fails, it is not tried again.
     ///
     /// Like etcd's Go client, it first gets a new token. A server reports an expired one only inside the stream.
-    pub async fn open<Q, A, S>(&self, until: Option<Instant>, ask: Q, send: S) -> Result<ResponseStream<A>, Error>
+    /// With `requires_leader`, a member that has no leader refuses that login at once, and ends the stream.
+    pub async fn open<Q, A, S>(
+        &self,
+        until: Option<Instant>,
+        requires_leader: bool,
+        ask: Q,
+        send: S,
+    ) -> Result<ResponseStream<A>, Error>
     where
         S: AsyncFnOnce(Channel, Request<Q>) -> Result<Response<Streaming<A>>, Status>,
     {
         if self.logged_in_at.get().elapsed() > TOKEN_AGE_MAX {
-            self.log_in(until).await?;
+            self.log_in(until, requires_leader).await?;
         }
         let (link, channel) = self.links.ready(until).await?;
-        match within(until, send(channel, self.request(ask))).await? {
+        match within(until, send(channel, requiring_leader(self.request(ask), requires_leader))).await? {
             Ok(answer) => Ok(ResponseStream { link, stream: answer.into_inner() }),
             Err(status) => Err(self.failed(link, &status)),
         }
@@ -189,7 +196,7 @@ impl Client {
             match self.attempts(repeat, until, ask.clone(), &send).await {
                 Err(error) if !has_logged_in && self.needs_login(&error) => {
                     has_logged_in = true;
-                    self.log_in(until).await?;
+                    self.log_in(until, false).await?;
                 }
                 answered => return answered,
             }
@@ -250,6 +257,14 @@ impl Client {
             crate::screen::print_error(&format!("attempt {attempt} failed: {why}"));
         }
     }
+}
+
+/// Marks a request as one that a member without a leader refuses.
+fn requiring_leader<Q>(mut request: Request<Q>, requires_leader: bool) -> Request<Q> {
+    if requires_leader {
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    }
+    request
 }
 
 /// Waits for a future until the deadline.

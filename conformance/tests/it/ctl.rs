@@ -35,6 +35,7 @@ tests! {
     Light commands_that_wait_outlast_a_lost_quorum;
     Light a_compaction_does_not_end_a_watch_whose_output_is_not_read;
     Light a_waiting_lock_leaves_a_member_that_is_cut_off = network::isolated(cut_off_waiting_locks());
+    Light a_compaction_does_not_end_a_mirror_that_is_still_copying;
     Light a_closed_pipe_is_not_a_success;
     Light a_dial_timeout_of_zero_is_no_limit;
     Light commands_for_snapshot_files_exit_as_those_of_etcdctl_3_5;
@@ -263,6 +264,10 @@ async fn commands_that_wait_outlast_a_lost_quorum() -> anyhow::Result<()> {
     let keys = || run(&url, &["get", "--prefix", "--keys-only", "name/"], "");
     cluster.wait("the lock's key", async |_| Ok(keys()?.1.matches("name/").count() == 2)).await?;
     sleep(Duration::from_secs(1)).await;
+    // The lock cannot resume its watch after this.
+    cluster.members[0].put("other", "1").await?;
+    let revision = cluster.members[0].put("other", "2").await?;
+    cluster.members[0].kv().compact(CompactionRequest { revision, physical: true }).await?;
 
     cluster.kill(1);
     // A member ends the streams that require a leader after three election timeouts.
@@ -290,6 +295,31 @@ async fn a_compaction_does_not_end_a_watch_whose_output_is_not_read() -> anyhow:
     cluster.put(0, "key", "last").await?;
     let lines = watch.lines_before("last").await?;
     assert_eq!(lines.iter().filter(|line| *line == "PUT").count(), EVENTS + 1);
+    Ok(())
+}
+
+async fn a_compaction_does_not_end_a_mirror_that_is_still_copying() -> anyhow::Result<()> {
+    // More than two pages.
+    const KEYS: usize = 2_100;
+    require(&[TargetKind::Server])?;
+    let start = || Cluster::start(&[TargetKind::Server], &["--unsafe-no-fsync"]);
+    let (source, destination) = (start().await?, start().await?);
+    let (from, to) = (&source.members[0], &destination.members[0]);
+    for n in 0..KEYS {
+        from.put(&format!("key{n:04}"), "copied").await?;
+    }
+    let _mirror = KillOnDrop(spawn(&from.url(), &["make-mirror", &to.url()])?);
+    let has = async |key: &str| anyhow::Ok(!to.get(key, false).await?.kvs.is_empty());
+    destination.wait("the first key", async |_| has("key0000").await).await?;
+    destination.signal(0, "STOP")?;
+    sleep(Duration::from_secs(2)).await;
+    from.put("other", "changed").await?;
+    let revision = from.put("last", "changed").await?;
+    sleep(Duration::from_secs(1)).await;
+    from.kv().compact(CompactionRequest { revision, physical: true }).await?;
+    destination.signal(0, "CONT")?;
+    destination.wait("the last change", async |_| has("last").await).await?;
+    assert!(has("other").await? && has(&format!("key{}", KEYS - 1)).await?);
     Ok(())
 }
 

@@ -11,7 +11,6 @@ use forebay_proto::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Request, metadata::MetadataValue};
 
 use super::{Client, Error, ResponseStream};
 
@@ -91,20 +90,17 @@ impl KeepAlive {
                 // Send a request first, because servers return no response headers before that.
                 let _ = sender.send(ask);
                 let (receive_max, requires_leader) = (self.client.settings.receive_max, self.requires_leader);
-                let opened = self.client.open(None, UnboundedReceiverStream::new(asks), async |channel, mut asks| {
-                    if requires_leader {
-                        require_leader(&mut asks);
-                    }
-                    LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_keep_alive(asks).await
-                });
+                let opened = self.client.open(
+                    None,
+                    requires_leader,
+                    UnboundedReceiverStream::new(asks),
+                    async |channel, asks| {
+                        LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_keep_alive(asks).await
+                    },
+                );
                 none.insert((sender, opened.await?))
             }
         };
         self.client.next(answers).await?.ok_or_else(|| Error::Broken("the server ended the stream".to_owned()))
     }
-}
-
-/// Makes the server end the stream when it has no leader.
-pub(super) fn require_leader<Q>(request: &mut Request<Q>) {
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
 }

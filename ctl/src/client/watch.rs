@@ -13,7 +13,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
-use super::{Client, Error, ResponseStream, keep_alive::require_leader};
+use super::{Client, Error, ResponseStream};
 
 /// Pause after a stream has broken.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -26,6 +26,13 @@ pub struct WatchMessage {
     pub error: Option<Error>,
 }
 
+impl WatchMessage {
+    /// Returns true if the watch has ended because its revision is compacted.
+    pub fn is_compacted(&self) -> bool {
+        self.response.compact_revision != 0
+    }
+}
+
 /// A watch of some keys.
 pub struct WatchEvents {
     client: Rc<Client>,
@@ -35,18 +42,24 @@ pub struct WatchEvents {
     /// The fragments of a message that is not complete yet.
     parts: Option<WatchResponse>,
     is_over: bool,
-    ends_without_leader: bool,
+    without_leader: WithoutLeader,
+}
+
+/// What a watch does when its member has no leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WithoutLeader {
+    /// It ends with an error.
+    End,
+    /// It tries the endpoints in turn, because a member that is cut off would never report an event. If the watch was
+    /// quiet for long, its revision may be compacted by then.
+    Move,
+    /// It stays on that member.
+    Wait,
 }
 
 impl WatchEvents {
-    pub fn new(client: Rc<Client>, create: WatchCreateRequest) -> WatchEvents {
-        WatchEvents { client, create, stream: None, parts: None, is_over: false, ends_without_leader: false }
-    }
-
-    /// Makes the watch end with an error when its member has no leader. Otherwise it tries the endpoints in turn,
-    /// because a member that is cut off would never report an event.
-    pub fn ending_without_leader(self) -> WatchEvents {
-        WatchEvents { ends_without_leader: true, ..self }
+    pub fn new(client: Rc<Client>, create: WatchCreateRequest, without_leader: WithoutLeader) -> WatchEvents {
+        WatchEvents { client, create, stream: None, parts: None, is_over: false, without_leader }
     }
 
     /// Receives the messages in a task, and requests progress for each item of `progress`.
@@ -107,8 +120,9 @@ impl WatchEvents {
             let (sender, asks) = mpsc::unbounded_channel();
             let _ = sender.send(request(RequestUnion::CreateRequest(self.create.clone())));
             let receive_max = self.client.settings.receive_max;
-            let opened = self.client.open(None, UnboundedReceiverStream::new(asks), async |channel, mut asks| {
-                require_leader(&mut asks);
+            let (asks, requires_leader) =
+                (UnboundedReceiverStream::new(asks), self.without_leader != WithoutLeader::Wait);
+            let opened = self.client.open(None, requires_leader, asks, async |channel, asks| {
                 WatchClient::new(channel).max_decoding_message_size(receive_max).watch(asks).await
             });
             self.stream = Some((sender, opened.await?));
@@ -166,7 +180,7 @@ impl WatchEvents {
     /// Returns true if a new stream would fail in the same way.
     fn is_final(&self, error: &Error) -> bool {
         match error {
-            _ if error.is(Known::NoLeader) => self.ends_without_leader,
+            _ if error.is(Known::NoLeader) => self.without_leader == WithoutLeader::End,
             _ if error.is(Known::NotSupportedForLearner) => self.client.settings.endpoints.len() == 1,
             Error::Etcd { code, .. } | Error::Status { code, .. } => {
                 !matches!(code, Code::Unavailable | Code::Internal)

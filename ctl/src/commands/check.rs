@@ -18,6 +18,8 @@ use tokio::{
 };
 
 use super::endpoint::defragment_one;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use crate::{
     call::{Call, connect},
     client::{Client, Error, RetryPolicy},
@@ -51,6 +53,9 @@ fn load<L: Copy>(call: &Call, loads: [L; 4]) -> Result<L, Failure> {
 async fn clients(call: &Call, count: usize) -> Result<Vec<Rc<Client>>, Failure> {
     call.printer()?;
     let settings = call.settings(call.endpoints().await?)?;
+    // Each client connects to each endpoint, and shells often allow only a thousand open files.
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     join_all((0..count).map(|_| connect(settings.clone()))).await.into_iter().collect()
 }
 

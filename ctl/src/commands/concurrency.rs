@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::{
     call::{Call, os_string, wait_with_notice, without_timeout},
-    client::{Client, Error, KeepAlive, RetryPolicy, WatchEvents},
+    client::{Client, Error, KeepAlive, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader},
     outcome::{CommandResult, Failure, status},
     process,
 };
@@ -136,16 +136,17 @@ impl WaitingKey {
         }
     }
 
-    /// Waits until a key is deleted.
+    /// Waits until a key is deleted, or until a compaction may have hidden that.
     async fn wait_until_deleted(&self, key: &Bytes, revision: i64) -> Result<(), Error> {
         let create = WatchCreateRequest { key: key.clone(), start_revision: revision, ..WatchCreateRequest::default() };
-        let mut events = WatchEvents::new(self.client.clone(), create);
+        let mut events = WatchEvents::new(self.client.clone(), create, WithoutLeader::Move);
         while let Some(message) = events.next().await {
+            if message.is_compacted() || message.response.events.iter().any(|event| event.r#type() == EventType::Delete)
+            {
+                return Ok(());
+            }
             if let Some(error) = message.error {
                 return Err(error);
-            }
-            if message.response.events.iter().any(|event| event.r#type() == EventType::Delete) {
-                return Ok(());
             }
         }
         Err(Error::Local("lost watcher waiting for delete".to_owned()))
@@ -339,17 +340,21 @@ async fn leader(client: &Rc<Client>, prefix: &Bytes) -> Result<RangeResponse, Fa
             start_revision: answer.header.map_or(0, |header| header.revision),
             ..WatchCreateRequest::default()
         };
-        let mut events = WatchEvents::new(client.clone(), create);
+        let mut events = WatchEvents::new(client.clone(), create, WithoutLeader::Move);
         // The new key may already be deleted, so the loop reads the leader again.
-        let is_put = |message: &crate::client::WatchMessage| {
-            message.response.events.iter().any(|event| event.r#type() == EventType::Put)
-        };
-        while !is_put(&events.next().await.filter(|message| message.error.is_none()).ok_or_else(lost)?) {}
+        let is_put =
+            |message: &WatchMessage| message.response.events.iter().any(|event| event.r#type() == EventType::Put);
+        while next_unless_compacted(&mut events).await?.is_some_and(|message| !is_put(&message)) {}
     }
 }
 
-fn lost() -> Failure {
-    Failure::new(status::ERROR, "elect: observer lost")
+/// Returns the next message for an observer. After `None`, it must read the leader again.
+async fn next_unless_compacted(events: &mut WatchEvents) -> Result<Option<WatchMessage>, Failure> {
+    match events.next().await {
+        Some(message) if message.is_compacted() => Ok(None),
+        Some(message) if message.error.is_none() => Ok(Some(message)),
+        _ => Err(Failure::new(status::ERROR, "elect: observer lost")),
+    }
 }
 
 /// Prints the values of a leader until its key is deleted.
@@ -357,9 +362,8 @@ async fn follow(call: &Call, client: &Rc<Client>, leader: &RangeResponse) -> Com
     let key = leader.kvs.first().map(|kv| kv.key.clone()).unwrap_or_default();
     let start_revision = leader.header.map_or(0, |header| header.revision) + 1;
     let create = WatchCreateRequest { key, start_revision, ..WatchCreateRequest::default() };
-    let mut events = WatchEvents::new(client.clone(), create);
-    loop {
-        let message = events.next().await.filter(|message| message.error.is_none()).ok_or_else(lost)?;
+    let mut events = WatchEvents::new(client.clone(), create, WithoutLeader::Move);
+    while let Some(message) = next_unless_compacted(&mut events).await? {
         for event in &message.response.events {
             if event.r#type() == EventType::Delete {
                 return Ok(());
@@ -368,4 +372,5 @@ async fn follow(call: &Call, client: &Rc<Client>, leader: &RangeResponse) -> Com
             call.print(&RangeResponse { header: message.response.header, kvs, ..RangeResponse::default() })?;
         }
     }
+    Ok(())
 }

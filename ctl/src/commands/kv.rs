@@ -60,7 +60,7 @@ async fn range_stream(client: &Client, ask: RangeRequest) -> Result<RangeRespons
     let receive_max = client.settings.receive_max;
     let send =
         async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range_stream(ask).await;
-    let mut pieces = client.open(None, ask, send).await?;
+    let mut pieces = client.open(None, false, ask, send).await?;
     let mut whole = RangeResponse::default();
     while let Some(piece) = client.next(&mut pieces).await? {
         let Some(mut piece) = piece.range_response else { continue };
@@ -160,7 +160,8 @@ pub fn is_serializable(given: &ParsedArguments) -> Result<bool, Failure> {
 pub async fn put(call: Rc<Call>) -> CommandResult {
     let ask = put_request(&call.given, io::stdin())?;
     let client = call.client().await?;
-    let send = async |channel, ask| KvClient::new(channel).put(ask).await;
+    let receive_max = client.settings.receive_max;
+    let send = async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).put(ask).await;
     call.print(&client.call(RetryPolicy::Never, call.deadline(), ask, send).await?)
 }
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use forebay_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, lease_client::LeaseClient,
 };
+use tokio::{sync::mpsc, task};
 
 use crate::{
     call::{Call, without_timeout},
@@ -52,14 +53,19 @@ pub async fn remaining(call: Rc<Call>) -> CommandResult {
     let has_keys = call.given.is("keys");
     let client = call.client().await?;
     let ask = LeaseTimeToLiveRequest { id, keys: has_keys };
-    let send = async |channel, ask| LeaseClient::new(channel).lease_time_to_live(ask).await;
+    let receive_max = client.settings.receive_max;
+    let send = async |channel, ask| {
+        LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_time_to_live(ask).await
+    };
     let answer = without_connection(without_timeout(client.call(RetryPolicy::Safe, None, ask, send)).await)?;
     call.print(&LeaseTimeToLive { answer, has_keys })
 }
 
 pub async fn list(call: Rc<Call>) -> CommandResult {
     let client = call.client().await?;
-    let send = async |channel, ask| LeaseClient::new(channel).lease_leases(ask).await;
+    let receive_max = client.settings.receive_max;
+    let send =
+        async |channel, ask| LeaseClient::new(channel).max_decoding_message_size(receive_max).lease_leases(ask).await;
     let answered = without_timeout(client.call(RetryPolicy::Safe, None, LeaseLeasesRequest {}, send)).await;
     call.print(&without_connection(answered)?)
 }
@@ -80,10 +86,18 @@ pub async fn keep_alive(call: Rc<Call>) -> CommandResult {
         return call.print(&without_connection(renewed)?);
     }
     let mut renewals = KeepAlive::new(client, id);
-    while let Some(renewed) = renewals.next().await {
-        call.print(&renewed)?;
+    // The renewals go on while nobody reads the output. As in etcd's Go client, their responses are dropped then.
+    let (queue, mut responses) = mpsc::channel(16);
+    task::spawn_local(async move {
+        while let Some(renewed) = renewals.next().await {
+            let _ = queue.try_send(renewed);
+        }
+    });
+    let printer = call.printer()?;
+    while let Some(renewed) = responses.recv().await {
+        task::spawn_blocking(move || printer.print(&renewed)).await.map_err(std::io::Error::other)??;
     }
-    if call.printer()?.format == Format::Simple {
+    if printer.format == Format::Simple {
         screen::print_line(&format!("lease {id:016x} expired or revoked."))?;
     }
     Ok(())

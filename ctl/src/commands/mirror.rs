@@ -12,10 +12,11 @@ use forebay_proto::{
     mvccpb::{Event, KeyValue, event::EventType},
     prefix_end,
 };
+use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use crate::{
     call::{Call, connect, login, without_timeout},
-    client::{Client, Error, RetryPolicy, WatchEvents},
+    client::{Client, Error, RetryPolicy, WatchEvents, WatchMessage, WithoutLeader},
     host::TlsFiles,
     outcome::{CommandResult, Failure},
     screen::{self, Progress},
@@ -23,6 +24,8 @@ use crate::{
 
 /// Number of keys that are read at once.
 const PAGE: i64 = 1000;
+/// Number of pages that may wait to be written, as in etcdctl.
+const PAGES_AHEAD: usize = 1024;
 /// Interval at which the number of copied keys is printed.
 const REPORT: Duration = Duration::from_secs(30);
 
@@ -68,11 +71,11 @@ pub async fn run(call: Rc<Call>) -> CommandResult {
         total: Cell::new(0),
     };
     let copying = async {
-        let revision = match given.int("rev") {
-            revision if revision > 1 => revision,
-            _ => without_timeout(mirror.copy()).await? + 1,
+        let changes = match given.int("rev") {
+            revision if revision > 1 => mirror.watch(revision),
+            _ => without_timeout(mirror.copy()).await?,
         };
-        Ok::<(), Failure>(mirror.follow(revision).await?)
+        Ok::<(), Failure>(mirror.follow(changes).await?)
     };
     tokio::select! {
         done = copying => done,
@@ -102,17 +105,37 @@ impl Mirror {
         }
     }
 
-    /// Copies all keys at one revision, and returns this revision.
-    async fn copy(&self) -> Result<i64, Error> {
-        let is_all = self.prefix.is_empty();
-        let mut ask = RangeRequest {
-            key: if is_all { Bytes::from_static(b"\0") } else { self.prefix.clone() },
-            range_end: prefix_end(&self.prefix),
-            limit: PAGE,
-            ..RangeRequest::default()
+    /// Returns the first key and the end of the copied range.
+    fn range(&self) -> (Bytes, Bytes) {
+        let key = if self.prefix.is_empty() { Bytes::from_static(b"\0") } else { self.prefix.clone() };
+        (key, prefix_end(&self.prefix))
+    }
+
+    /// Copies all keys at one revision, and returns the changes after it.
+    ///
+    /// Writing takes much longer than reading. Pages and changes are read ahead, because the source may compact them.
+    async fn copy(&self) -> Result<UnboundedReceiver<WatchMessage>, Error> {
+        let (queue, mut pages) = mpsc::channel(PAGES_AHEAD);
+        let writing = async {
+            let mut progress = Progress::new();
+            while let Some(page) = pages.recv().await {
+                for KeyValue { key, value, .. } in page {
+                    let put = PutRequest { key: self.renamed(&key), value, ..PutRequest::default() };
+                    let send = async |channel, ask| KvClient::new(channel).put(ask).await;
+                    self.destination.call(RetryPolicy::Never, None, put, send).await?;
+                    self.copied(&mut progress);
+                }
+            }
+            Ok(())
         };
+        Ok(tokio::try_join!(self.read_pages(queue), writing)?.0)
+    }
+
+    /// Reads all keys at one revision, and then begins to watch after it.
+    async fn read_pages(&self, queue: mpsc::Sender<Vec<KeyValue>>) -> Result<UnboundedReceiver<WatchMessage>, Error> {
+        let (key, range_end) = self.range();
+        let mut ask = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
         let receive_max = self.source.settings.receive_max;
-        let mut progress = Progress::new();
         loop {
             let send =
                 async |channel, ask| KvClient::new(channel).max_decoding_message_size(receive_max).range(ask).await;
@@ -120,30 +143,25 @@ impl Mirror {
             if ask.revision == 0 {
                 ask.revision = page.header.map_or(0, |header| header.revision);
             }
-            let last = page.kvs.last().map(|kv| kv.key.clone());
-            for KeyValue { key, value, .. } in page.kvs {
-                let put = PutRequest { key: self.renamed(&key), value, ..PutRequest::default() };
-                let send = async |channel, ask| KvClient::new(channel).put(ask).await;
-                self.destination.call(RetryPolicy::Never, None, put, send).await?;
-                self.copied(&mut progress);
-            }
-            match last {
-                Some(last) if page.more => ask.key = key_after(&last),
-                _ => return Ok(ask.revision),
+            let next = page.kvs.last().filter(|_| page.more).map(|kv| key_after(&kv.key));
+            queue.send(page.kvs).await.expect("invariant: the writer ends this future when it fails");
+            match next {
+                Some(next) => ask.key = next,
+                None => return Ok(self.watch(ask.revision + 1)),
             }
         }
     }
 
-    /// Copies all changes from a revision on. Each revision is one txn, unless it has too many operations.
-    async fn follow(&self, revision: i64) -> Result<(), Error> {
-        let create = WatchCreateRequest {
-            key: if self.prefix.is_empty() { Bytes::from_static(b"\0") } else { self.prefix.clone() },
-            range_end: prefix_end(&self.prefix),
-            start_revision: revision,
-            ..WatchCreateRequest::default()
-        };
+    /// Begins to receive the changes from a revision on.
+    fn watch(&self, start_revision: i64) -> UnboundedReceiver<WatchMessage> {
+        let (key, range_end) = self.range();
+        let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
         let (_, no_requests) = tokio::sync::broadcast::channel(1);
-        let mut messages = WatchEvents::new(self.source.clone(), create).read_ahead(no_requests);
+        WatchEvents::new(self.source.clone(), create, WithoutLeader::Wait).read_ahead(no_requests)
+    }
+
+    /// Copies changes. Each revision is one txn, unless it has too many operations.
+    async fn follow(&self, mut messages: UnboundedReceiver<WatchMessage>) -> Result<(), Error> {
         let mut progress = Progress::new();
         while let Some(message) = messages.recv().await {
             if let Some(error) = message.error {

@@ -32,7 +32,7 @@ pub async fn save(call: Rc<Call>) -> CommandResult {
     let receive_max = client.settings.receive_max;
     let send =
         async |channel, ask| MaintenanceClient::new(channel).max_decoding_message_size(receive_max).snapshot(ask).await;
-    let opened = wait_with_notice(client.open(until, SnapshotRequest {}, send), "the member").await;
+    let opened = wait_with_notice(client.open(until, false, SnapshotRequest {}, send), "the member").await;
     let mut pieces = opened.map_err(|error| interrupted(&error))?;
     let mut progress = Progress::new();
     let next = async || match until {

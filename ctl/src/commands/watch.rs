@@ -14,7 +14,7 @@ use super::{table::ROOT, txn};
 use crate::{
     arguments::ParsedArguments,
     call::Call,
-    client::{Client, WatchEvents, WatchMessage},
+    client::{Client, WatchEvents, WatchMessage, WithoutLeader},
     outcome::{CommandResult, Failure, status},
     print::{Printer, event},
     process, screen,
@@ -94,7 +94,7 @@ async fn follow(
     printer: Printer,
     progress: broadcast::Receiver<()>,
 ) -> CommandResult {
-    let mut messages = WatchEvents::new(client, asked.create).ending_without_leader().read_ahead(progress);
+    let mut messages = WatchEvents::new(client, asked.create, WithoutLeader::End).read_ahead(progress);
     // The output of a command must follow the events that it ran for.
     let batch_max = if asked.command.is_empty() { 256 } else { 1 };
     let mut batch = Vec::new();
