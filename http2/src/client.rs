@@ -58,7 +58,7 @@ struct CallQueue {
     waiting: Mutex<QueuedCalls>,
     slot: Waker,
     read: Arc<crate::incoming_body::UnacknowledgedBytes>,
-    steps: (usize, usize),
+    stream_step: usize,
     /// The last limit that the server has sent.
     streams_max: AtomicUsize,
     /// True if this number of streams is open. It is written only when it changes, because every caller reads it.
@@ -90,8 +90,7 @@ impl Sender {
     /// Sends a request. Dropping the response or its body cancels the request.
     pub fn send(&self, request: Request<Upload>) -> Result<ResponseFuture, Error> {
         let (head, upload) = request.into_parts();
-        let (stream_step, connection_step) = self.0.steps;
-        let inbox = Arc::new(Inbox::new(self.0.read.clone(), stream_step, connection_step));
+        let inbox = Arc::new(Inbox::new(self.0.read.clone(), self.0.stream_step));
         let call = Call { head: Request::from_parts(head, ()), upload, inbox: inbox.clone() };
         let mut waiting = self.0.waiting.lock();
         if waiting.is_closed {
@@ -240,7 +239,7 @@ pub fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, settings: &ClientSe
         waiting: Mutex::new(QueuedCalls { calls: VecDeque::new(), is_closed: false }),
         slot: ready_streams.waker(CALLERS),
         read: wire.unacknowledged().clone(),
-        steps: (wire.stream_step(), wire.connection_step()),
+        stream_step: wire.stream_step(),
         streams_max: AtomicUsize::new(wire.streams_max()),
         is_full: AtomicBool::new(false),
         has_begun: AtomicBool::new(false),

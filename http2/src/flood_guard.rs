@@ -24,6 +24,11 @@ const BUCKET: u64 = 256 << 10;
 const DRAINED_PER_SECOND: u64 = 4 << 10;
 /// Number of response bytes that remove one byte from the bucket.
 const SENT_PER_BYTE: u64 = 2;
+/// The least that a response message removes from the bucket. grpc-go may follow each one with a ping, a window update,
+/// an empty DATA frame and a rapid reset.
+const MESSAGE_CREDIT: u64 = 80;
+/// The shortest DATA frame that counts as a message. A client can cause shorter ones with tiny window updates.
+const MESSAGE_BYTES_MIN: usize = 17;
 /// The length of a RST_STREAM frame.
 const RESET: u64 = (HEADER + 4) as u64;
 /// The additional charge for a stream that is reset soon after its start. Our work for it was wasted, and the limit of
@@ -101,7 +106,9 @@ impl FloodGuard {
     /// Counts a frame that we have sent.
     pub(crate) fn sent(&mut self, head: FrameHead) {
         if matches!(head.kind, HEADERS | DATA) {
-            self.bucket_bytes = self.bucket_bytes.saturating_sub((HEADER + head.len) as u64 / SENT_PER_BYTE);
+            let least = if head.kind == DATA && head.len >= MESSAGE_BYTES_MIN { MESSAGE_CREDIT } else { 0 };
+            let credit = ((HEADER + head.len) as u64 / SENT_PER_BYTE).max(least);
+            self.bucket_bytes = self.bucket_bytes.saturating_sub(credit);
             self.strikes = 0;
         }
     }
@@ -141,6 +148,20 @@ mod tests {
         assert_eq!(taken(HEADERS, 50, None), 100_000);
         assert_eq!(taken(DATA, 50, None), 100_000);
         assert_eq!(taken(8, 4, Some((DATA, 91))), 100_000, "window updates for what we send");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_go_client_may_renew_its_lease_on_a_new_stream_each_time() {
+        let now = Instant::now();
+        let mut flood_guard = FloodGuard::new(now, NEVER_TOO_OFTEN);
+        for _ in 0..100_000 {
+            flood_guard.sent(head(DATA, 0, 30));
+            for (kind, len) in [(8, 4), (PING, 8), (DATA, 0), (3, 4)] {
+                assert!(flood_guard.received(head(kind, 0, len), now).is_ok());
+            }
+            assert!(flood_guard.client_reset(Duration::ZERO, now).is_ok());
+        }
+        assert!(taken(8, 4, Some((DATA, 1))) < 50_000, "a window of one byte makes no progress");
     }
 
     #[tokio::test(start_paused = true)]

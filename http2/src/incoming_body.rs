@@ -141,16 +141,24 @@ impl Body for IncomingBody {
 
 /// Number of bytes that were read or dropped on a connection since its window was last opened.
 #[derive(Debug, Default)]
-pub(crate) struct UnacknowledgedBytes(AtomicUsize);
+pub(crate) struct UnacknowledgedBytes {
+    bytes: AtomicUsize,
+    /// The number at which the connection opens its window.
+    due_at: AtomicUsize,
+}
 
 impl UnacknowledgedBytes {
-    pub(crate) fn add(&self, bytes: usize) -> usize {
-        self.0.fetch_add(bytes, Ordering::AcqRel) + bytes
+    /// Returns true if the connection must be woken to open its window.
+    pub(crate) fn add(&self, bytes: usize) -> bool {
+        self.bytes.fetch_add(bytes, Ordering::SeqCst) + bytes >= self.due_at.load(Ordering::SeqCst)
     }
 
     /// Takes the number and resets it to 0, if it is at least `least`.
     pub(crate) fn take(&self, least: usize) -> Option<usize> {
-        (self.0.load(Ordering::Acquire) >= least).then(|| self.0.swap(0, Ordering::AcqRel))
+        if self.due_at.load(Ordering::Relaxed) != least {
+            self.due_at.store(least, Ordering::SeqCst);
+        }
+        (self.bytes.load(Ordering::SeqCst) >= least).then(|| self.bytes.swap(0, Ordering::SeqCst))
     }
 }
 
@@ -160,9 +168,8 @@ pub(crate) struct Inbox {
     state: Mutex<InboxState>,
     /// The count of the whole connection.
     read: Arc<UnacknowledgedBytes>,
-    /// When this number of bytes was read, the connection is woken to open a window.
+    /// When this number of bytes was read, the connection is woken to open the stream's window.
     stream_step: usize,
-    connection_step: usize,
 }
 
 #[derive(Debug, Default)]
@@ -190,8 +197,8 @@ impl InboxState {
 }
 
 impl Inbox {
-    pub(crate) fn new(read: Arc<UnacknowledgedBytes>, stream_step: usize, connection_step: usize) -> Inbox {
-        Inbox { state: Mutex::default(), read, stream_step, connection_step }
+    pub(crate) fn new(read: Arc<UnacknowledgedBytes>, stream_step: usize) -> Inbox {
+        Inbox { state: Mutex::default(), read, stream_step }
     }
 
     /// Sets the waker of the stream's slot in its connection.
@@ -213,7 +220,7 @@ impl Inbox {
             state.unread -= data.len();
             state.read += data.len();
             let is_due = state.end.is_none() && state.read >= self.stream_step;
-            if self.read.add(data.len()) >= self.connection_step || is_due {
+            if self.read.add(data.len()) || is_due {
                 state.stream.as_ref().inspect(|stream| stream.wake_by_ref());
             }
             return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -255,8 +262,8 @@ impl Inbox {
         let mut state = self.state.lock();
         state.is_reader_gone = true;
         state.pieces = Default::default();
-        let read = self.read.add(std::mem::take(&mut state.unread));
-        if state.end.is_none() || read >= self.connection_step {
+        let is_due = self.read.add(std::mem::take(&mut state.unread));
+        if state.end.is_none() || is_due {
             state.stream.as_ref().inspect(|stream| stream.wake_by_ref());
         }
     }

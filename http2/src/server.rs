@@ -39,7 +39,10 @@ const RECENTLY_RESET_MAX: usize = 256;
 /// Maximum number of streams of which only the head has arrived. Further streams are refused. Normal calls send their
 /// first message together with the head, but a client can open streams without a message at almost no cost.
 const HEAD_ONLY_STREAMS_MAX: usize = 1000;
-/// The time that a client has to receive the reason for the end of its connection.
+/// For each such number of bytes that a client has sent in DATA frames, one more of those streams is allowed. A client
+/// that has used up the connection's window still sends the heads of new calls, and their messages follow later.
+const BYTES_PER_HEAD_ONLY_STREAM: usize = 16;
+/// The time that a client has to receive the last frames of its connection.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The limits and settings for a client.
@@ -100,6 +103,8 @@ enum ConnectionState {
     GoingAway,
     /// Only the open streams continue.
     Draining,
+    /// Everything is written. The client can receive it until the timer ends.
+    Lingering(Pin<Box<Sleep>>),
     /// The connection has failed. The client can receive the reason until the timer ends.
     Failed(Pin<Box<Sleep>>, &'static str),
 }
@@ -324,7 +329,8 @@ where
             return Ok(());
         }
         self.last_stream_id = id;
-        if self.streams.len() >= self.streams_max || self.head_only_streams >= HEAD_ONLY_STREAMS_MAX {
+        let head_only_max = HEAD_ONLY_STREAMS_MAX + self.wire.received_data_bytes() / BYTES_PER_HEAD_ONLY_STREAM;
+        if self.streams.len() >= self.streams_max || self.head_only_streams >= head_only_max {
             let now = self.wire.now();
             self.reset(id, Reason::REFUSED_STREAM);
             return self.wire.flood_guard().map_or(Ok(()), |flood_guard| flood_guard.refused(now));
@@ -477,7 +483,7 @@ where
         let Connection { wire, streams, ready_streams, .. } = self;
         let stream = streams.get(slot).expect("the slot has a stream");
         stream.inbox.get_or_insert_with(|| {
-            let inbox = Inbox::new(wire.unacknowledged().clone(), wire.stream_step(), wire.connection_step());
+            let inbox = Inbox::new(wire.unacknowledged().clone(), wire.stream_step());
             inbox.set_stream_waker(ready_streams.waker(slot));
             if let ResponseState::Deferred(deferred) = &mut stream.response {
                 inbox.put_data(std::mem::take(&mut deferred.data), false);
@@ -609,6 +615,14 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        if let ConnectionState::Lingering(timer) = &mut this.state {
+            // If the socket were closed, the client's next frame would make the system drop what it has not sent yet.
+            return if timer.as_mut().poll(cx).is_ready() {
+                Poll::Ready(Ok(()))
+            } else {
+                this.wire.poll_end(cx).map(Ok)
+            };
+        }
         this.ready_streams.register(cx);
         this.wire.poll_alive(true, cx)?;
         let mut has_delayed_write = std::mem::take(&mut this.has_delayed_write);
@@ -635,7 +649,9 @@ where
                     return Poll::Ready(Err(io::Error::other(text)));
                 }
                 ConnectionState::Draining if is_written && this.streams.len() == 0 => {
-                    return this.wire.poll_shutdown(cx);
+                    ready!(this.wire.poll_shutdown(cx))?;
+                    this.state = ConnectionState::Lingering(Box::pin(tokio::time::sleep(GOAWAY_TIMEOUT)));
+                    return Pin::new(this).poll(cx);
                 }
                 _ => {}
             }

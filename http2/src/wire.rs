@@ -127,6 +127,8 @@ pub(crate) struct Wire<S> {
     window: i64,
     /// Number of bytes that the peer may still send.
     receive_window: i64,
+    /// The bytes of all DATA frames that were received.
+    received_data_bytes: usize,
     unacknowledged: Arc<UnacknowledgedBytes>,
     /// Only set for untrusted peers.
     flood_guard: Option<FloodGuard>,
@@ -162,6 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             has_settings: false,
             window: i64::from(INITIAL_WINDOW),
             receive_window: i64::from(INITIAL_WINDOW),
+            received_data_bytes: 0,
             unacknowledged: Arc::default(),
             flood_guard,
             now,
@@ -276,6 +279,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
+    /// Discards the input until the peer has closed its side, or the connection has failed.
+    pub(crate) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            self.input.clear();
+            if !matches!(ready!(self.poll_read(cx)), Ok(1..)) {
+                return Poll::Ready(());
+            }
+        }
+    }
+
+    pub(crate) fn received_data_bytes(&self) -> usize {
+        self.received_data_bytes
+    }
+
     /// The next event from the input; `None` if more must be read first.
     pub(crate) fn next(&mut self) -> Result<Option<WireEvent>, ConnectionFault> {
         while let Some(head) = FrameHead::read(&self.input) {
@@ -376,6 +393,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     fn read_data(&mut self, head: FrameHead) -> Result<WireEvent, ConnectionFault> {
         self.receive_window -= head.len as i64;
+        self.received_data_bytes = self.received_data_bytes.saturating_add(head.len);
         if self.receive_window < 0 {
             return Err(ConnectionFault(Reason::FLOW_CONTROL_ERROR, "DATA frame exceeds the flow-control window"));
         }
@@ -544,7 +562,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Number of bytes to read before the connection's window is opened.
-    pub(crate) fn connection_step(&self) -> usize {
+    fn connection_step(&self) -> usize {
         self.options.connection_window as usize / 2
     }
 
@@ -555,7 +573,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     /// Opens the connection's window by the number of bytes read, if it is due.
     pub(crate) fn open_windows(&mut self) {
-        if let Some(by) = self.unacknowledged.take(self.connection_step()) {
+        loop {
+            // Unread data may hold so much of the window that the rest is less than a step.
+            let left = usize::try_from(self.receive_window).unwrap_or(0).max(1);
+            let Some(by) = self.unacknowledged.take(self.connection_step().min(left)) else { return };
             self.open_window(0, by);
         }
     }

@@ -69,10 +69,12 @@ async fn expect_100_continue_gets_an_interim_response() {
 async fn head_only_streams_have_their_own_limit() {
     const STREAMS: u32 = 1500;
     let settings = server::ServerSettings { max_concurrent_streams: u32::MAX, ..server_settings() };
-    for (data, refused) in [(&b""[..], 500), (b"abc", 0)] {
+    // The bytes of the first stream, those of all others, and the streams that are refused.
+    for (first, rest, refused) in [(&b""[..], &b""[..], 500), (b"abc", b"abc", 0), (&[0; 16_000], b"", 0)] {
         let mut stream = serve(settings.clone());
         stream.write_all(&[PREFACE, SETTINGS].concat()).await.unwrap();
         for id in (0..STREAMS).map(|number| 2 * number + 1) {
+            let data = if id == 1 { first } else { rest };
             stream.write_all(&[frame(1, 4, id, POST), frame(0, 0, id, data)].concat()).await.unwrap();
         }
         let mut said = Vec::new();
@@ -80,6 +82,27 @@ async fn head_only_streams_have_their_own_limit() {
         let resets = frames(&said).iter().filter(|(kind, _, _, reason)| (*kind, *reason) == (3, &[0, 0, 0, 7])).count();
         assert_eq!(resets, refused);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_data_of_some_streams_does_not_keep_the_window_closed_for_others() {
+    let mut stream = serve(server_settings());
+    stream.write_all(&[PREFACE, SETTINGS].concat()).await.unwrap();
+    // Of the connection's 200,000 bytes, 120,000 are not read. What is read is less than half of the window.
+    for (id, head) in [(1, POST_LATER), (3, POST_LATER), (5, POST)] {
+        let data = frame(0, 0, id, &[0; 15_000]).repeat(4);
+        stream.write_all(&[frame(1, 4, id, head), data].concat()).await.unwrap();
+    }
+    let mut said = Vec::new();
+    // No time passes, so the other two handlers do not begin to read.
+    for _ in 0..100 {
+        tokio::select! {
+            read = stream.read_buf(&mut said) => assert!(read.unwrap() > 0),
+            () = tokio::task::yield_now() => {}
+        }
+    }
+    let updates = frames(&said).iter().filter(|(kind, _, id, _)| (*kind, *id) == (8, 0)).count();
+    assert!(updates > 1, "the first one only sets the window");
 }
 
 #[tokio::test(start_paused = true)]
