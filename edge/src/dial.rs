@@ -18,9 +18,11 @@ use tokio::{
 
 /// How long an attempt runs alone before the next address is tried as well.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The time between TCP keepalive probes, as in etcd. HTTP/1.1 has no pings, so only these probes find that the other
+/// The silence before a TCP keepalive probe, as in etcd. HTTP/1.1 has no pings, so only these probes find that the other
 /// machine has vanished, and keep a quiet watch open through a NAT.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// The time until an unanswered probe is repeated. The system gives up after nine.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Connects to the first address that accepts, and returns that address. The caller limits the time.
 ///
@@ -54,7 +56,7 @@ async fn attempt(address: SocketAddr, source: Option<IpAddr>) -> io::Result<(Tcp
 /// Sets the options of all TCP connections, whichever side has opened them.
 pub(crate) fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 

@@ -27,6 +27,7 @@ use forebay_proto::{
 use futures::{FutureExt as _, ready, stream};
 use http::HeaderMap;
 use http_body::Frame;
+use http_body_util::{BodyStream, StreamBody};
 use prost::Message as _;
 use tokio::{
     sync::Semaphore,
@@ -36,7 +37,7 @@ use tonic::Status;
 
 use forebay_edge::{
     Body, BoxError, Response, grpc,
-    listener::{MemoryPermit, RequestMemory},
+    listener::{MemoryExhausted, MemoryPermit, RequestMemory},
 };
 
 use crate::disk_threads::{self, DiskWork};
@@ -117,7 +118,7 @@ pub fn check_len(len: usize) -> Result<(), Status> {
     Err(Status::resource_exhausted(text))
 }
 
-/// The response to a Range, or an error if there is no memory for it. The header has the revision of the result, and
+/// The response to a Range, or an error if there is no memory for it in time. The header has the revision of the result, and
 /// its other fields are those of `base`.
 pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemory) -> Response {
     let (len, longest) = result.encoded_lens(base);
@@ -126,10 +127,38 @@ pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemor
     }
     // A client that reads slowly can keep one piece in the connection's buffers while the next one waits behind it.
     let at_once = if memory.is_collecting() { len } else { (2 * (PIECE_BYTES + longest)).min(len) };
-    let permit = match memory.try_hold(result.kvs.capacity() * size_of::<Version>() + at_once) {
-        Ok(permit) => permit,
+    let pointers = result.kvs.capacity() * size_of::<Version>();
+    match memory.try_hold(pointers + at_once) {
+        Ok(permit) => respond_with(result, base, len, permit),
+        Err(MemoryExhausted) => {
+            // The values of a small result may have been loaded for it alone.
+            let (kept, base) = (pointers + if len <= LOADED_BYTES_MAX { len } else { 0 }, *base);
+            respond_later(memory, pointers + at_once, kept, move |permit| respond_with(result, &base, len, permit))
+        }
+    }
+}
+
+/// A response that waits for its memory, and keeps `kept_bytes` meanwhile. Its head is sent at once, because a gateway
+/// keeps the call's seat until then.
+fn respond_later(
+    memory: &RequestMemory,
+    bytes: usize,
+    kept_bytes: usize,
+    respond: impl FnOnce(MemoryPermit) -> Response + Send + 'static,
+) -> Response {
+    let reserving = match memory.queue_for_read(bytes, kept_bytes) {
+        Ok(reserving) => reserving,
         Err(too_many) => return grpc::refuse(too_many.into()),
     };
+    let body = reserving.map(|reserved| match reserved {
+        Ok(permit) => respond(permit).into_body(),
+        Err(too_many) => Body::grpc_stream(stream::iter([Err(Status::from(too_many))])),
+    });
+    grpc::respond(Body::new(StreamBody::new(body.map(BodyStream::new).flatten_stream())))
+}
+
+/// The response to a Range whose message has `len` bytes.
+fn respond_with(result: RangeResult, base: &ResponseHeader, len: usize, permit: MemoryPermit) -> Response {
     if len <= PIECE_BYTES && !result.is_cold() {
         let mut out = grpc::frame(len);
         result.encode(base, &mut out);
@@ -291,7 +320,7 @@ pub fn respond_stream(
     at_once: Option<usize>,
     memory: RequestMemory,
 ) -> Response {
-    let room = match at_once.map(|bytes| memory.try_hold(bytes)).transpose() {
+    let room = match at_once.map(|bytes| memory.try_hold_with_reserve(bytes)).transpose() {
         Ok(room) => room,
         Err(too_many) => return grpc::refuse(too_many.into()),
     };
@@ -392,6 +421,21 @@ mod tests {
             assert_eq!(sent[..grpc::PREFIX], grpc::prefix(whole.len()));
             assert!(sent[grpc::PREFIX..] == whole[..], "{keys} keys of {value_bytes} bytes");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_waits_for_the_memory_of_another_and_is_then_refused() {
+        let (reader, memory) = (keyspace(1, 200 << 10).reader(), RequestMemory::with_budget(2 << 20));
+        let result = || reader.evaluate(|snapshot| eval::range(snapshot, &everything())).unwrap();
+        let mut unread: Vec<Response> = (0..10).map(|_| respond(result(), &BASE, &memory)).collect();
+        let status = async || {
+            let response = respond(result(), &BASE, &memory);
+            assert_eq!(grpc::code(response.headers()), None, "the head does not wait");
+            grpc::code(response.into_body().collect().await.unwrap().trailers().unwrap())
+        };
+        assert_eq!(status().await, Some(tonic::Code::ResourceExhausted));
+        let read_one = tokio::time::sleep(Duration::from_secs(1)).map(|()| drop(unread.pop()));
+        assert_eq!(tokio::join!(status(), read_one).0, Some(tonic::Code::Ok));
     }
 
     #[tokio::test]

@@ -2,9 +2,9 @@
 //!
 //! A client that requests much data and reads slowly keeps memory in use. So does a client that sends a long request
 //! slowly. All long messages of a listener share one budget; short ones are not counted. The memory for a long
-//! response, or for its next piece, is reserved *before* it is made. If there is none, a read or a long request is
-//! refused with etcd's error for too many requests. A response that should not be refused waits, because its request has
-//! changed data, or because it belongs to a stream. While any request needs memory, connections that move no data, or
+//! response, or for its next piece, is reserved *before* it is made. If there is none, a long request is refused
+//! with etcd's error for too many requests, and so is a range after a short wait. Other responses wait, because their
+//! request has changed data, or because they belong to a stream. While any request needs memory, connections that move no data, or
 //! too little for the memory that they hold, are closed.
 //!
 //! Data that was given to a connection still uses memory. If the client's window is too small for its last byte, all of
@@ -15,16 +15,19 @@
 pub(super) mod budget;
 mod progress;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use bytes::Bytes;
 use http::Extensions;
 use parking_lot::Mutex;
 
-use self::budget::{ExchangeMemory, MemoryShare, ReservedUnits};
+use self::budget::{ExchangeMemory, MemoryShare, ReservedUnits, UNIT};
 use super::connection_limiter::ConnectionPermit;
 
 /// Messages up to this size are not counted. With a large value, a thousand streams can use more than the budget. With
@@ -34,6 +37,10 @@ pub const SHORT: usize = 16 << 10;
 const STEP: usize = 64 << 10;
 /// The memory for a message and its JSON, in relation to the size of the message.
 const JSON_FACTOR: usize = 3;
+/// How long a read waits for the memory of its response.
+const READ_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The memory of a call that waits, without its data.
+const CALL_BYTES: usize = 4 << 10;
 
 /// The memory of one request and its response, from the budget of the listener. It is an extension of the request.
 /// Requests that were made in this process have no limit.
@@ -44,11 +51,12 @@ pub struct RequestMemory {
     factor: usize,
     /// Keeps all permits until the whole response was sent, if its pieces are collected first.
     kept: Option<Arc<Mutex<MemoryPermit>>>,
+    reads_may_wait: bool,
 }
 
 impl Default for RequestMemory {
     fn default() -> RequestMemory {
-        RequestMemory { exchange: None, factor: 1, kept: None }
+        RequestMemory { exchange: None, factor: 1, kept: None, reads_may_wait: true }
     }
 }
 
@@ -81,6 +89,12 @@ impl RequestMemory {
     /// [`RequestMemory::kept`] is dropped.
     pub(crate) fn collecting(&self) -> RequestMemory {
         RequestMemory { kept: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// The same memory, for a read that will need a second reservation. If such reads waited for their first, they could
+    /// take all memory, and none would get its second.
+    pub fn refusing_reads(&self) -> RequestMemory {
+        RequestMemory { reads_may_wait: false, ..self.clone() }
     }
 
     /// The same memory, for the request instead of the response.
@@ -134,9 +148,36 @@ impl RequestMemory {
 
     /// Reserves memory until the permit is dropped. Returns an error if there is not enough.
     pub fn try_hold(&self, bytes: usize) -> Result<MemoryPermit, MemoryExhausted> {
+        self.try_reserve(bytes, false)
+    }
+
+    /// Like [`RequestMemory::try_hold`], for what cannot wait, such as a request that is being received. Responses that
+    /// wait do not keep it out.
+    pub fn try_hold_with_reserve(&self, bytes: usize) -> Result<MemoryPermit, MemoryExhausted> {
+        self.try_reserve(bytes, true)
+    }
+
+    fn try_reserve(&self, bytes: usize, may_use_reserve: bool) -> Result<MemoryPermit, MemoryExhausted> {
         let Some((exchange, share)) = self.counted(bytes) else { return Ok(MemoryPermit::default()) };
-        let reserved = exchange.try_reserve(share).ok_or(MemoryExhausted)?;
+        let reserved = exchange.try_reserve(share, may_use_reserve).ok_or(MemoryExhausted)?;
         Ok(self.keep(MemoryPermit::of(reserved)))
+    }
+
+    /// Returns a future that waits some seconds for the memory of a read's response. The caller keeps `kept_bytes`
+    /// meanwhile, and is refused at once if those that wait already keep too much.
+    pub fn queue_for_read(
+        &self,
+        bytes: usize,
+        kept_bytes: usize,
+    ) -> Result<impl Future<Output = Result<MemoryPermit, MemoryExhausted>> + use<>, MemoryExhausted> {
+        let units = u32::try_from((CALL_BYTES + kept_bytes).div_ceil(UNIT)).map_err(|_| MemoryExhausted)?;
+        let exchange = self.exchange.as_ref().filter(|_| self.reads_may_wait).ok_or(MemoryExhausted)?;
+        let room = Arc::clone(&exchange.budget().waiting_room).try_acquire_many_owned(units);
+        let (room, memory) = (room.map_err(|_| MemoryExhausted)?, self.clone());
+        Ok(async move {
+            let _room = room;
+            tokio::time::timeout(READ_WAIT_MAX, memory.hold(bytes)).await.map_err(|_| MemoryExhausted)
+        })
     }
 
     /// Reserves memory as soon as there is enough, in the order of the calls.
@@ -266,7 +307,7 @@ impl RequestBuffer {
         self.memory.record_transfer(bytes.saturating_sub(self.bytes));
         self.bytes = bytes;
         while self.permits.len() < steps {
-            self.permits.push(self.memory.try_hold(STEP)?);
+            self.permits.push(self.memory.try_hold_with_reserve(STEP)?);
         }
         Ok(())
     }
@@ -325,6 +366,23 @@ mod tests {
         drop(waits);
         drop(first);
         assert_eq!(memory.taken(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_waits_for_a_while_and_keeps_no_request_out() {
+        let memory = RequestMemory::with_budget(2 << 20);
+        let mut all: Vec<MemoryPermit> = (0..8).map(|_| memory.try_hold(256 << 10).unwrap()).collect();
+        assert!(memory.try_hold_with_reserve(STEP).is_err(), "without a line, the budget is the limit");
+        let mut read = Box::pin(memory.queue_for_read(256 << 10, 400 << 10).unwrap());
+        assert!(poll!(&mut read).is_pending());
+        assert!(memory.try_hold_with_reserve(STEP).is_ok());
+        assert!(memory.queue_for_read(256 << 10, 400 << 10).is_err(), "the line is full");
+        assert!(memory.refusing_reads().queue_for_read(256 << 10, 0).is_err());
+        all.pop();
+        all.push(read.await.unwrap());
+        let began = tokio::time::Instant::now();
+        assert!(memory.queue_for_read(256 << 10, 0).unwrap().await.is_err());
+        assert_eq!(began.elapsed(), READ_WAIT_MAX);
     }
 
     #[tokio::test]

@@ -65,7 +65,7 @@ impl ConnectionContext<'_> {
             }
         };
         response_future.map(move |response| {
-            let response = match memory.try_hold(response.body().uncounted()) {
+            let response = match memory.try_hold_with_reserve(response.body().uncounted()) {
                 Ok(memory_permit) if memory_permit.is_counted() => response.map(|body| body.holding(memory_permit)),
                 Ok(_) => response,
                 Err(_) if only_reads => too_many_requests(is_grpc),

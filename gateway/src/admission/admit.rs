@@ -212,6 +212,9 @@ impl<S: Handler> AdmitLayer<S> {
             ClientNamespace::new(&namespace.prefix, namespace.keys_only, RequestMemory::of(call.request.extensions()))
         });
         if let Some(namespace) = &namespace {
+            // The copy of the response without the prefix needs memory of its own.
+            let memory = RequestMemory::of(call.request.extensions()).refusing_reads();
+            call.request.extensions_mut().insert(memory);
             message = confine(namespace, rpc, message, &mut call.request, self.message_bytes_max)?;
         }
         let mut summary = message.as_ref().and_then(|message| scan(rpc, message));

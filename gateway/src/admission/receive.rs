@@ -44,8 +44,9 @@ pub(super) async fn receive(
     let reserve = |whole| {
         bytes = whole;
         if bytes > memory::SMALL {
-            listener_permit =
-                listener_memory.try_hold(bytes).map_err(|_| ReceiveError::Refused(Refusal::no_memory()))?;
+            listener_permit = listener_memory
+                .try_hold_with_reserve(bytes)
+                .map_err(|_| ReceiveError::Refused(Refusal::no_memory()))?;
         }
         Ok::<(), ReceiveError>(())
     };

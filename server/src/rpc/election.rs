@@ -104,7 +104,7 @@ pub(super) async fn leader(member: &Member, request: Request) -> Result<Response
     let found = caller.with_deadline(caller.range(&first)).await?;
     let kv = found.kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
     let response = LeaderResponse { header: found.header, kv: Some(kv) };
-    let permit = memory.try_hold(response.encoded_len())?;
+    let permit = memory.try_hold_with_reserve(response.encoded_len())?;
     Ok(grpc::reply_message(&response).map(|body| body.holding(permit)))
 }
 

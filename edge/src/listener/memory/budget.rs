@@ -2,6 +2,9 @@
 //!
 //! Large reservations can use only half of the budget. So even if one fills that half and others wait for it, smaller
 //! requests have the other half.
+//!
+//! Responses wait for memory in line. A request that is being received cannot wait, because its data would block the
+//! connection. So while there is a line, what cannot wait can use a reserve beside the two halves.
 
 use std::{
     collections::HashMap,
@@ -22,24 +25,28 @@ use crate::{
 };
 
 /// The size of the units in which the budget is counted.
-const UNIT: usize = 1 << 10;
+pub(super) const UNIT: usize = 1 << 10;
 /// A reservation is large if it needs more than this fraction of the budget: an eighth.
 const LARGE_PART: usize = 8;
 /// The indexes of the two halves.
 const SMALL: usize = 0;
 const LARGE: usize = 1;
+/// The index of the reserve. It is a quarter of the budget.
+const RESERVE: usize = 2;
 
 /// The memory for all long messages of a listener.
 pub(crate) struct MemoryBudget {
-    /// Free memory units: the half reserved for requests below [`LARGE_PART`], then the shared half.
-    free: [Semaphore; 2],
-    /// The number of units in each half.
-    units: [usize; 2],
+    /// Free memory units: the half reserved for requests below [`LARGE_PART`], the shared half, and the reserve.
+    free: [Semaphore; 3],
+    /// The number of units in each of them.
+    units: [usize; 3],
     /// How long a connection may move no data while other requests need its memory.
     stall_timeout: Duration,
     start: Instant,
     /// The number of requests that wait for memory.
     pub(super) waiting: AtomicUsize,
+    /// The memory, in units, that responses may take while they wait.
+    pub(super) waiting_room: Arc<Semaphore>,
     /// Set when a request was refused for lack of memory. The next search for slow connections clears it.
     refused: AtomicBool,
     open: Mutex<OpenExchanges>,
@@ -62,13 +69,14 @@ pub(super) struct MemoryShare {
 impl MemoryBudget {
     pub(crate) fn new(limits: &ListenerLimits) -> MemoryBudget {
         let half = (limits.max_answer_bytes / UNIT / 2).clamp(1, Semaphore::MAX_PERMITS);
-        let units = [half; 2];
+        let units = [half, half, half / 2];
         MemoryBudget {
             free: units.map(Semaphore::new),
             units,
             stall_timeout: limits.answer_timeout,
             start: Instant::now(),
             waiting: AtomicUsize::new(0),
+            waiting_room: Arc::new(Semaphore::new(half / 2)),
             refused: AtomicBool::new(false),
             open: Mutex::default(),
             gate: limits.max_resident_bytes.map(|limit| ResidentGate::new(limit, resident)),
@@ -122,9 +130,13 @@ impl ExchangeMemory {
     }
 
     /// Reserves memory if there is enough now.
-    pub(super) fn try_reserve(self: &Arc<Self>, share: MemoryShare) -> Option<ReservedUnits> {
+    pub(super) fn try_reserve(self: &Arc<Self>, share: MemoryShare, may_use_reserve: bool) -> Option<ReservedUnits> {
         // A small reservation may use either half.
-        let halves: &[usize] = if share.is_large { &[LARGE] } else { &[SMALL, LARGE] };
+        let halves: &[usize] = match share.is_large {
+            true => &[LARGE],
+            false if may_use_reserve && self.budget().waiting.load(Ordering::Relaxed) > 0 => &[SMALL, LARGE, RESERVE],
+            false => &[SMALL, LARGE],
+        };
         for half in halves.iter().copied() {
             if let Ok(permit) = self.budget().free[half].try_acquire_many(share.units) {
                 permit.forget();

@@ -67,8 +67,8 @@ struct JoinedList<T: Clone> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct QueueFull;
 
-/// Different lists of the same keys that may wait. Each holds its request in memory.
-const WAITING_MAX: usize = 64;
+/// Different lists of the same keys that may wait. With auth, each client's list differs from all others.
+const WAITING_MAX: usize = 1024;
 
 impl<T: Clone> Default for ListQueue<T> {
     fn default() -> ListQueue<T> {

@@ -18,8 +18,9 @@ use tokio::time;
 
 use crate::{admission::WAIT_MAX, request::call::CallFailure};
 
-/// The most memory that is reserved for one message. More would need the part that its source has already reserved.
-const RESERVED_MAX: usize = 16 << 20;
+/// The most memory that is reserved for one message, so that it need not wait for what its own source has reserved. With
+/// the default budget, such a reservation leaves half of it to shorter messages.
+const RESERVED_MAX: usize = 32 << 20;
 
 /// Rewrites each message of a response while it passes. A message waits for its memory. If that takes long and
 /// `may_refuse` is set, the response ends with an error.
