@@ -59,8 +59,11 @@ impl Reader {
     }
 
     /// Computes the same hash as [`Reader::hash`], but never returns a stored compaction hash.
+    ///
+    /// A compaction makes it start again. It gives up as compacted, because it may take longer than their interval.
     pub fn fresh_hash(&self, revision: i64) -> Result<(RevisionHash, i64), ReadError> {
-        loop {
+        const ATTEMPTS: usize = 5;
+        for _ in 0..ATTEMPTS {
             let (published, compacted) = (self.shared.published(), self.shared.compacted());
             if revision > 0 && revision < compacted {
                 return Err(Error::Compacted.into());
@@ -74,6 +77,7 @@ impl Reader {
                 return Ok((hash?, published.revision));
             }
         }
+        Err(Error::Compacted.into())
     }
 
     /// The stored hashes of the last compactions, ascending by revision.

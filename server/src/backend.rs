@@ -308,10 +308,10 @@ impl Backend {
         self.shared.work.notify_one();
     }
 
-    /// Replaces the file by another one, which contains all changes up to the entry at `index`.
+    /// Replaces the file by another one, which contains all changes up to the entry at `index`, and to `revision`.
     ///
     /// The caller must ensure that no other changes are added meanwhile.
-    pub fn replace(&self, replacement: db::Replacement, index: u64, term: u64) -> Result<(), Status> {
+    pub fn replace(&self, replacement: db::Replacement, index: u64, term: u64, revision: i64) -> Result<(), Status> {
         self.flush()?;
         let _committing = self.shared.committing.lock();
         reach(Point::BackendReplace);
@@ -321,6 +321,7 @@ impl Backend {
         schema::create(&mut txn).and_then(|()| txn.commit()).map_err(unknown)?;
         let mut pending = self.shared.pending.lock();
         (pending.index, pending.term, pending.durable_index) = (index, term, index);
+        self.shared.committed_revision.fetch_max(revision, Ordering::Relaxed);
         Ok(())
     }
 

@@ -133,7 +133,11 @@ impl Branch {
             self.remove_separator(index.saturating_sub(1));
             return;
         }
-        let fits = |left: usize| self.children.size(left) + self.children.size(left + 1) <= NODE_LEN / 2;
+        let fits = |left: usize| {
+            self.children.size(left) + self.children.size(left + 1) <= NODE_LEN / 2
+                && !self.children.has_long_chain(left)
+                && !self.children.has_long_chain(left + 1)
+        };
         let is_small = self.children.size(index) < NODE_LEN / 4;
         let left = match index {
             _ if !is_small => return,
@@ -187,6 +191,11 @@ impl Children {
             Children::Branches(branches) if branches[index].len() == 1 && branches[index].has_no_keys() => 0,
             Children::Branches(branches) => branches[index].len(),
         }
+    }
+
+    /// Returns true if a merge of this child would copy a key with many versions.
+    fn has_long_chain(&self, index: usize) -> bool {
+        matches!(self, Children::Leaves(leaves) if leaves[index].has_long_chain())
     }
 
     fn remove(&mut self, index: usize) {

@@ -165,6 +165,11 @@ impl Leaf {
         Split { separator, left: Some(left), right }
     }
 
+    /// Returns true if one of the keys has many versions.
+    pub(super) fn has_long_chain(&self) -> bool {
+        self.read().chains.iter().any(Chain::is_long)
+    }
+
     /// Creates one leaf with the content of two neighbours, which do not change.
     pub(super) fn merged(&self, right: &Leaf) -> Leaf {
         let left = self.read();

@@ -197,3 +197,22 @@ fn new_keys_beside_a_key_with_many_versions_do_not_copy_it_again_and_again() {
         assert_eq!(keys(&writer.tree, &KeyRange::all(), writer.revision, Direction::Ascending), expected);
     }
 }
+
+#[test]
+fn removing_keys_beside_a_key_with_many_versions_does_not_copy_it() {
+    let mut writer = Writer::new();
+    (0..2000).for_each(|_| writer.put(b"a"));
+    writer.garbage.clear();
+    let queue: Vec<Vec<u8>> = (5000..6000).map(|number| format!("k{number}").into_bytes()).collect();
+    queue.iter().for_each(|key| writer.put(key));
+    let mut copies = Vec::new();
+    for key in &queue {
+        writer.delete(key);
+        writer.compact();
+        writer.tree.for_each_in(&KeyRange::Key(Bytes::from_static(b"a")), &mut |chain| {
+            copies.push(chain.versions().next().map(std::ptr::from_ref));
+        });
+    }
+    copies.dedup();
+    assert_eq!(copies.len(), 1);
+}

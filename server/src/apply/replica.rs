@@ -223,9 +223,10 @@ impl StateMachine for Replica {
         let Some(PreparedSnapshot { loaded: Some((replacement, state)), .. }) = prepared else {
             return Err(format!("invariant: an accepted snapshot has a db file (entry {index})").into());
         };
-        let backend = &self.backend;
+        let (backend, revision) = (&self.backend, state.keyspace.revision());
         let snapshot_membership = Membership::from_snapshot_data(snapshot.data.as_deref().unwrap_or_default());
-        self.machine.restore(state, snapshot_membership.as_ref(), || backend.replace(replacement, index, term))?;
+        self.machine
+            .restore(state, snapshot_membership.as_ref(), || backend.replace(replacement, index, term, revision))?;
         // Watchers continue at their current revision, in the new history.
         self.hub.resync();
         Ok(())

@@ -276,7 +276,8 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
         quotas.compacted(version);
     };
     let (is_last, removed) = match keyspace.compact_step_showing(limit, &mut count) {
-        CompactStep::Waiting => (false, 0),
+        // After a snapshot from the leader, the first compaction may be a later one. It waits for its own request's hash.
+        CompactStep::Waiting => (keyspace.compacting().next().is_some_and(|first| first > revision), 0),
         CompactStep::Removed(removed) => {
             let count = removed.len();
             backend.add_untracked([BackendOp::Compacted(removed)]);
@@ -297,20 +298,24 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use forebay_storage::db::{self, Db};
     use prometheus::Registry;
 
     use super::*;
     use crate::{backend, metrics::Metrics};
 
-    #[test]
-    fn stopping_does_not_wait_for_a_running_compaction() {
-        let dir = tempfile::tempdir().unwrap();
-        let db = Db::open(dir.path().join("db"), db::Options::default()).unwrap();
+    fn fail(message: String) {
+        panic!("{message}");
+    }
+
+    /// Returns a backend, and a keyspace at revision 101 whose versions are all of one key.
+    fn store(dir: &Path) -> (Arc<Backend>, Keyspace, CompactionMetrics) {
+        let db = Db::open(dir.join("db"), db::Options::default()).unwrap();
         let mut txn = db.begin_write().unwrap();
         schema::create(&mut txn).unwrap();
         txn.commit().unwrap();
-        let fail = |message| panic!("{message}");
         let pace = backend::CommitInterval { interval: Duration::from_millis(1), limit: 1, bytes_max: usize::MAX };
         let metrics = Metrics::register(&Registry::new()).unwrap();
         let backend = Arc::new(Backend::start(db, 0, 0, pace, metrics.backend, Default::default(), fail));
@@ -320,13 +325,36 @@ mod tests {
             keyspace.write().put(b"key", b"value", 0);
         }
         keyspace.publish();
+        (backend, keyspace, metrics.compaction)
+    }
+
+    #[test]
+    fn a_request_from_before_a_snapshot_does_not_block_later_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let (backend, mut keyspace, metrics) = store(dir.path());
+        let hash = keyspace.compact(101).unwrap();
+        keyspace.publish();
+        let keyspace = Arc::new(Mutex::new(keyspace));
+        let quotas = Arc::new(Quotas::new(keyspace.clone()));
+        let (compactor, mut compaction) = Compactor::new(keyspace, quotas, backend.clone(), 1000, metrics);
+        drop(compactor.schedule(50, None));
+        let mut finished = compactor.schedule(101, hash);
+        (0..10).for_each(|_| _ = compaction.step());
+        assert_eq!(finished.try_recv(), Ok(()));
+        backend.stop();
+    }
+
+    #[test]
+    fn stopping_does_not_wait_for_a_running_compaction() {
+        let dir = tempfile::tempdir().unwrap();
+        let (backend, mut keyspace, metrics) = store(dir.path());
         let hash = keyspace.compact(101).unwrap();
         keyspace.publish();
         let keyspace = Arc::new(Mutex::new(keyspace));
         let pace = CompactionPace { limit: 1, pause: Duration::from_secs(3600) };
         let quotas = Arc::new(Quotas::new(keyspace.clone()));
         let (compactor, thread) =
-            Compactor::start(keyspace.clone(), quotas, backend.clone(), pace, metrics.compaction, || (), fail);
+            Compactor::start(keyspace.clone(), quotas, backend.clone(), pace, metrics, || (), fail);
         let mut finished = compactor.schedule(101, hash);
         drop(compactor);
         thread.join().unwrap();

@@ -3,6 +3,8 @@
 //! Each client that waits for a lock or an election puts a key under the same prefix. The client whose key was created
 //! first has the lock, or is the leader.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use forebay_proto::{
     etcdserverpb::{
@@ -22,6 +24,8 @@ use super::local_client::LocalClient;
 
 /// The TTL in seconds of a lease that is granted because the request has none.
 const SESSION_TTL: i64 = 60;
+/// How long a member that stops tries to delete the key of a waiting client. There may be no quorum any more.
+const LEAVE_AT_STOP_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the lease of a request, or grants a new one.
 pub(super) async fn session(caller: &LocalClient, lease: i64) -> Result<i64, Status> {
@@ -148,6 +152,20 @@ impl WaitingKey {
         Ok(own.header.filter(|_| own.kvs.iter().any(|kv| kv.create_revision == self.created)))
     }
 
+    /// Deletes the key now. A later delete could hit the client's next attempt, which uses the same key.
+    pub(super) async fn leave(self) {
+        let delete = delete(&self.key, self.created);
+        let stopped = async {
+            self.caller.member().draining().await;
+            tokio::time::sleep(LEAVE_AT_STOP_MAX).await;
+        };
+        tokio::select! {
+            () = delete_or_warn(&self.caller, &delete) => {}
+            () = stopped => {}
+        }
+        self.keep();
+    }
+
     /// Keeps the key when this value is dropped.
     pub(super) fn keep(mut self) {
         self.is_kept = true;
@@ -160,12 +178,14 @@ impl Drop for WaitingKey {
             return;
         }
         let (caller, delete) = (self.caller.clone(), delete(&self.key, self.created));
-        self.runtime.spawn(async move {
-            if let Err(status) = caller.txn(&delete).await {
-                // The key is deleted when its lease expires.
-                tracing::warn!(error = status.message(), "failed to delete the key of a client that disconnected");
-            }
-        });
+        self.runtime.spawn(async move { delete_or_warn(&caller, &delete).await });
+    }
+}
+
+async fn delete_or_warn(caller: &LocalClient, delete: &TxnRequest) {
+    if let Err(status) = caller.txn(delete).await {
+        // The key is deleted when its lease expires.
+        tracing::warn!(error = status.message(), "failed to delete the key of a client that no longer waits");
     }
 }
 

@@ -36,6 +36,10 @@ impl LocalClient {
         Ok(LocalClient { member: member.clone(), headers, extensions, deadline })
     }
 
+    pub(super) fn member(&self) -> &Member {
+        &self.member
+    }
+
     /// Runs `work` until the client's deadline.
     pub(super) async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let Some(deadline) = self.deadline else { return work.await };

@@ -36,9 +36,12 @@ async fn acquire(caller: &LocalClient, request: &LockRequest) -> Result<LockResp
         return Ok(LockResponse { header: taken.header, key });
     }
     let waiting_key = WaitingKey::new(caller, key.clone(), created);
-    let header = waiting_key.wait_until_first(&prefix).await?;
-    waiting_key.keep();
-    let header = header.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+    let waited = waiting_key.wait_until_first(&prefix).await;
+    match waited {
+        Ok(_) => waiting_key.keep(),
+        Err(_) => waiting_key.leave().await,
+    }
+    let header = waited?.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
     Ok(LockResponse { header: Some(header), key })
 }
 

@@ -22,9 +22,12 @@ use tokio::sync::watch::Receiver;
 use tonic::Status;
 
 use crate::{
-    auth::{Caller, Credentials, KeySet, watched},
+    auth::{Caller, Credentials, IdentityLookup, KeySet, watched},
     member::Member,
 };
+
+/// The pause before a member that could not catch up with its leader tries again.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn watch(member: &Member, request: Request) -> Response {
     let owner = Arc::new(StreamOwner { credentials: Member::credentials(&request), granted_rights: Mutex::default() });
@@ -182,6 +185,13 @@ impl MemberWatches {
 }
 
 async fn grant(member: &Member, owner: &StreamOwner, range: KeyRange) -> Result<(), Status> {
+    // Clients do not create a refused watcher again, so a member that lags behind the token must catch up first.
+    let is_ahead = |lookup| matches!(lookup, IdentityLookup::Later(index) if index >= member.raft_status().applied);
+    while is_ahead(member.auth().identify(&owner.credentials))
+        && member.linearize(member.internal_deadline()).await.is_err()
+    {
+        tokio::time::sleep(CATCH_UP_PAUSE).await;
+    }
     let caller = member.identify(&owner.credentials, member.internal_deadline()).await?;
     let mut granted_rights = owner.granted_rights.lock();
     let revision = member.auth().revision();

@@ -209,7 +209,7 @@ fn bugs_that_are_planted_are_found() {
     for bug in Bug::ALL {
         let finds = |seed| catch_unwind(AssertUnwindSafe(|| run(seed, Plan::with_bug(seed, bug)))).is_err();
         // Few seeds find this bug. Beginning with one that is known to do so saves minutes.
-        let first = if matches!(bug, Bug::ForgottenCheckpoint) { 65 } else { 0 };
+        let first = if matches!(bug, Bug::ForgottenCheckpoint) { 27 } else { 0 };
         let seed = (first..first + 50)
             .chain(0..first)
             .find(|seed| finds(*seed))
