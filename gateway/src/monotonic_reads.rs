@@ -259,10 +259,13 @@ impl RevisionTracker {
         call: Box<Call>,
         before: UpstreamPosition,
     ) -> Result<Box<Response>, CallFailure> {
-        let (head, _) = call.request.into_parts();
+        let (head, body) = call.request.into_parts();
         let (mut pause, mut give_up_at) = (FIRST_PAUSE, None);
+        // The first attempt has the client's own body, which may lack a valid message.
+        let request = http::Request::from_parts(head.clone(), body);
+        let mut attempt = Call::new(call.method, call.deadline, call.admitted.clone(), request);
+        attempt.message = call.message.clone();
         loop {
-            let attempt = framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &call.message);
             let (response_header, response) = read_header(inner.handle(attempt).await?).await?;
             if !response_header.as_ref().is_some_and(|response_header| is_older(response_header, &before)) {
                 response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
@@ -273,6 +276,7 @@ impl RevisionTracker {
             }
             time::sleep(pause).await;
             pause *= 2;
+            attempt = framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &call.message);
         }
     }
 

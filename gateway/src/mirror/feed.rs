@@ -11,7 +11,8 @@
 //!   the mirror.
 //! - The upstream has compacted that revision, or violates the watch protocol: the mirror serves nothing until it is
 //!   listed again. Then watches continue where they were.
-//! - The upstream was restored to an older state, or is another cluster: the same, but every watch ends as compacted.
+//! - The upstream was restored to an older state, is another cluster, or has other keys than the mirror: the same, but
+//!   every watch ends as compacted.
 //! - Loading the history takes too long: the keys are listed at the current revision instead. The mirror has served
 //!   nothing yet.
 //! - The mirror lags for too long: it is listed again. Then watches continue where they were.
@@ -35,7 +36,7 @@ pub(super) mod watch_protocol;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use forebay_keyspace::mirror::{Mirror, MirrorLoader, Ranges};
+use forebay_keyspace::mirror::{Desync, Mirror, MirrorLoader, Ranges};
 use tokio::time::{self, Instant};
 
 use self::{
@@ -96,8 +97,8 @@ pub(super) struct MirrorFeed {
     reached: Arc<RevisionWaiters>,
     /// True if all keys did not fit, so that only the configured prefixes are mirrored.
     is_reduced: bool,
-    /// True if the upstream's history does not continue that of the mirror.
-    is_rolled_back: bool,
+    /// True if the upstream's history does not continue that of the mirror, and so not what watchers have seen.
+    is_contradicted: bool,
     /// How long the mirror may lag before it is listed again.
     behind_max: Duration,
     /// When the mirror last followed the upstream. Its streams have received nothing since.
@@ -119,7 +120,7 @@ impl MirrorFeed {
             file_failures: 0,
             reached: Arc::default(),
             is_reduced: false,
-            is_rolled_back: false,
+            is_contradicted: false,
             behind_max: BEHIND,
             orphaned_at: Instant::now(),
         }
@@ -155,8 +156,11 @@ impl MirrorFeed {
             }
             match &end {
                 FeedError::Rollback(_) => {
-                    self.is_rolled_back = true;
+                    self.is_contradicted = true;
                     self.state.forget();
+                }
+                FeedError::Audit | FeedError::Desync(Desync::Unknown { .. } | Desync::Discontinuous { .. }) => {
+                    self.is_contradicted = true;
                 }
                 FeedError::TooLarge if !self.is_reduced && !self.config.prefixes.is_empty() => {
                     self.is_reduced = true;
@@ -188,7 +192,11 @@ impl MirrorFeed {
                     self.state.set_unavailable();
                     // The keys may have been deleted since the past revision that was listed.
                     self.config.past_revisions = 0;
-                    time::sleep(PAUSE_TOO_LARGE).await;
+                    // Only this task handles a rollback, after which the keys may also fit.
+                    let mut rollbacks = self.state.rollbacks();
+                    if time::timeout(PAUSE_TOO_LARGE, rollbacks.wait_for(Option::is_some)).await.is_ok() {
+                        self.state.forget();
+                    }
                     // The disk may have room again.
                     self.file_failures = self.file_failures.saturating_sub(1);
                     continue;
@@ -213,11 +221,11 @@ impl MirrorFeed {
         (self.mirror, self.file, self.saved_cluster) = (None, None, None);
     }
 
-    /// Returns a future that ends the mirror's streams. After a rollback, their watchers end as compacted first.
-    /// Otherwise clients would resume them at revisions that the upstream has yet to reach, and miss those below.
+    /// Returns a future that ends the mirror's streams. If the upstream contradicts the mirror, their watchers end as
+    /// compacted first. Otherwise clients would resume them, and keep their wrong state.
     fn end_streams(&self) -> impl Future<Output = ()> + use<> {
         let state = Arc::clone(&self.state);
-        let outdated_hub = self.mirror.as_ref().filter(|_| self.is_rolled_back).map(|mirror| mirror.hub().clone());
+        let outdated_hub = self.mirror.as_ref().filter(|_| self.is_contradicted).map(|mirror| mirror.hub().clone());
         async move {
             if let Some(hub) = outdated_hub {
                 // Nothing is known about the new history, and any history has this revision.
@@ -355,7 +363,7 @@ impl MirrorFeed {
             listed => listed?,
         };
         match &mut self.mirror {
-            Some(mirror) if self.is_rolled_back => mirror.restart(load)?,
+            Some(mirror) if self.is_contradicted => mirror.restart(load)?,
             Some(mirror) => mirror.replace(load)?,
             None => self.mirror = Some(Mirror::new(load, self.config.window(), self.config.max_request_bytes)?),
         }
@@ -382,7 +390,7 @@ impl MirrorFeed {
         if self.is_reduced {
             tracing::warn!("only the keys under --mirror-prefix are mirrored, because all keys did not fit");
         }
-        if std::mem::take(&mut self.is_rolled_back) {
+        if std::mem::take(&mut self.is_contradicted) {
             // The reached revisions belong to the old history.
             self.reached = Arc::default();
         }

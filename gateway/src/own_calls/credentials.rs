@@ -124,6 +124,13 @@ impl GatewayUser {
         if needs_login(&error) && *logins <= LOGINS_MAX { self.authenticate(caller).await } else { Err(error) }
     }
 
+    /// Drops the token unless it is a JWT, so that the next call is refused and leads to a login.
+    pub(crate) fn forget_simple_token(&mut self) {
+        if self.identity.auth_revision().is_none() {
+            self.identity = CallerIdentity::default();
+        }
+    }
+
     /// Gets a new token if a user is configured. An upstream with auth disabled needs no token.
     pub(crate) async fn authenticate(&mut self, caller: &UpstreamCaller) -> Result<(), Status> {
         self.identity = CallerIdentity::default();

@@ -64,6 +64,14 @@ impl GatewayClient {
         loop {
             let identity = self.own.lock().await.identity().clone();
             let answered = caller.unary_bytes(path, request.clone(), &identity, timeout).await;
+            // After a restore, etcd does not refuse an old simple token. It waits for the token's raft index.
+            if self.has_user
+                && answered.as_ref().is_err_and(|status| status.message() == Error::Timeout.message())
+                && let Ok(mut own) = self.own.try_lock()
+                && *own.identity() == identity
+            {
+                own.forget_simple_token();
+            }
             if !self.has_user || logins == LOGINS_MAX || !answered.as_ref().err().is_some_and(wants_token) {
                 return answered;
             }

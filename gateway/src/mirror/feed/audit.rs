@@ -18,6 +18,7 @@ use forebay_proto::{
     methods::RANGE,
     mvccpb::KeyValue,
 };
+use forebay_services::disk_threads;
 use tonic::Status;
 
 use crate::own_calls::{caller::UpstreamCaller, identity::CallerIdentity};
@@ -100,7 +101,13 @@ pub(super) async fn compare(
     request: &RangeRequest,
 ) -> Result<(AuditResult, RangeResponse), Status> {
     let theirs = caller.unary::<RangeResponse>(RANGE, request, identity, TIMEOUT).await?;
-    let ours = reader.range(request).ok().and_then(|mut ours| ours.load().is_ok().then_some(ours));
+    let ours = match reader.range(request).ok() {
+        // The feed polls this future, and must go on while the disk hangs.
+        Some(mut ours) if ours.is_cold() => {
+            disk_threads::spawn(move || ours.load().is_ok().then_some(ours)).await.ok().flatten()
+        }
+        ours => ours,
+    };
     let outcome = match ours {
         Some(ours) if is_same(&ours, &theirs) => AuditResult::Same,
         Some(_) => AuditResult::Different,

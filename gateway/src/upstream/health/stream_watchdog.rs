@@ -29,7 +29,8 @@ pub(crate) async fn move_client_streams(endpoint: &Arc<Endpoint>, all: &ArcSwap<
         leader_report(endpoint).await;
         leaderless_since = endpoint.liveness.is_leaderless().then(|| leaderless_since.unwrap_or_else(Instant::now));
         let unusable_for = leaderless_since.map_or_else(|| endpoint.liveness.silent_for(), |since| since.elapsed());
-        if unusable_for >= UNUSABLE_MAX && other_has_leader(endpoint, &all.load_full()).await {
+        let is_unusable = unusable_for >= UNUSABLE_MAX || endpoint.rank() == EndpointRank::Foreign;
+        if is_unusable && other_has_leader(endpoint, &all.load_full()).await {
             tracing::warn!(endpoint = %endpoint.address, "moving the streams of clients away from an unusable endpoint");
             endpoint.liveness.move_client_streams();
             leaderless_since = None;

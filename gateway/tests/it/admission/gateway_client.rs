@@ -25,6 +25,8 @@ struct AuthUpstream(Arc<Mutex<AuthState>>);
 struct AuthState {
     /// Number of issued tokens, which makes each token unique.
     given: usize,
+    /// A token whose calls get no response, like one from before a restore.
+    awaited: Option<&'static str>,
     /// The calls that were carried out: method and token.
     done: Vec<(String, String)>,
 }
@@ -59,6 +61,9 @@ impl Service for AuthUpstream {
     fn call(&self, request: Request) -> BoxFuture<'static, Response> {
         let token = request.headers().get("token").map(|token| token.to_str().unwrap().to_owned());
         let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
+        if token.is_some() && token.as_deref() == self.0.lock().awaited {
+            return Box::pin(std::future::pending());
+        }
         let response = self.0.lock().answer(&method, token.as_deref());
         Box::pin(std::future::ready(response))
     }
@@ -99,6 +104,8 @@ async fn only_the_gateways_own_calls_use_its_user() {
     // The token has expired.
     upstream.0.lock().given = 6;
     shares_are_written_as("gateway-7").await;
+    upstream.0.lock().awaited = Some("gateway-7");
+    shares_are_written_as("gateway-8").await;
     running.abort();
     let done = std::mem::take(&mut upstream.0.lock().done);
     let puts: Vec<_> = done.iter().filter(|(method, _)| method == "Put").collect();

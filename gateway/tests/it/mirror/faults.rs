@@ -98,8 +98,11 @@ async fn b32_a_lost_event_is_fatal_for_the_mirror_and_not_for_its_clients() {
 async fn b32_the_audit_finds_a_difference_that_no_event_shows() {
     let setup = Setup::new().await;
     setup.until("a page is compared", || setup.metric("forebay_mirror_audits_total", "same") >= 1.0).await;
+    let mut stream = setup.watch(None).await;
+    stream.create(all_from(0)).await;
     setup.etcd.falsify("k", "another past");
     setup.until("it is found out", || setup.metric("forebay_mirror_rebuilds_total", "audit") == 1.0).await;
+    assert!(stream.next().await.compact_revision > 0, "the client must read again");
     setup.serving().await;
     assert_eq!(value(&setup.get("k").await), "another past");
 }
@@ -303,4 +306,18 @@ async fn a_lost_leader_is_reported_in_time_although_the_stream_of_the_renewals_b
     assert_eq!((response, keep_alive.status()), (None, (14, "etcdserver: no leader".to_owned())));
     let waited = lost.elapsed();
     assert!((LEADERLESS_MAX..LEADERLESS_MAX + Duration::from_millis(500)).contains(&waited), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn b40_a_rollback_is_handled_while_the_keys_do_not_fit() {
+    let etcd = FakeEtcd::new();
+    for number in 0..10 {
+        etcd.put(&format!("k{number}"), &"v".repeat(100 << 10));
+    }
+    let mirror = MirrorConfig { max_bytes: 200 << 10, past_revisions: 0, ..MirrorConfig::default() };
+    let setup = Setup::start(etcd, Config { mirror: Some(mirror), ..Config::default() });
+    setup.until("the list fails", || setup.metric("forebay_mirror_rebuilds_total", "too_large") == 1.0).await;
+    setup.etcd.restore(7);
+    assert_eq!(setup.put("k", "anew").await, 2);
+    setup.serving().await;
 }
