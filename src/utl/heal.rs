@@ -5,15 +5,18 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context as _, ensure};
 use forebay_proto::{
     Error, MEMBER_URLS_KEY,
-    etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, cluster_client::ClusterClient},
+    etcdserverpb::{
+        AlarmRequest, AlarmType, Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
+        alarm_request::AlarmAction, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
+    },
 };
 use forebay_utl::heal::{Files, Identity};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, metadata::MetadataValue};
 
 use super::{
     arguments::read,
-    live::{self, PortState},
+    live::{self, PortState, Session},
     outcome::{CommandResult, Failure, Out},
 };
 use crate::flags::{
@@ -83,7 +86,9 @@ pub(super) fn run(args: &[String], out: Out<'_>) -> CommandResult {
     let files = Files {
         data_dir: PathBuf::from(&settings.data_dir),
         wal_dir: (!settings.wal_dir.is_empty()).then(|| PathBuf::from(&settings.wal_dir)),
-    };
+    }
+    .with_linked_log();
+    files.check_member_dir()?;
     files.check_wal_dir()?;
     match files.damage(settings.timeout.to_std())? {
         Some(damage) => writeln!(out, "damaged: {damage}")?,
@@ -142,14 +147,16 @@ async fn replace(
     logged: Option<Identity>,
     out: Out<'_>,
 ) -> anyhow::Result<Identity> {
-    let session = settings.live.any().await?;
-    let mut cluster = ClusterClient::new(session.channel.clone());
     // A linearizable list needs a quorum, so a response proves that the cluster works without the damaged member.
-    let mut list = session.request(MemberListRequest { linearizable: true });
-    // A gateway would list its own URL for every member.
-    list.metadata_mut().insert(MEMBER_URLS_KEY, MetadataValue::from_static("true"));
-    let listed = cluster.member_list(list).await;
-    let listed = listed.context("the cluster does not work without this member")?.into_inner();
+    let list = async |session: &Session| {
+        let mut list = session.request(MemberListRequest { linearizable: true });
+        // A gateway would list its own URL for every member.
+        list.metadata_mut().insert(MEMBER_URLS_KEY, MetadataValue::from_static("true"));
+        let listed = ClusterClient::new(session.channel.clone()).member_list(list).await;
+        Ok(listed.context("the cluster does not work without this member")?.into_inner())
+    };
+    let (session, listed) = settings.live.first(list).await?;
+    let mut cluster = ClusterClient::new(session.channel.clone());
     let cluster_id = listed.header.unwrap_or_default().cluster_id;
     if let Some(logged) = logged {
         ensure!(
@@ -163,7 +170,7 @@ async fn replace(
     let add = match listed.members.iter().find(|member| member.id == old) {
         Some(member) => {
             for url in &member.client_ur_ls {
-                let port = settings.live.probe(url).await;
+                let port = settings.live.probe(url, old).await;
                 ensure!(port != PortState::Serving, "member {old:x} is still running: it answers at {url}");
                 ensure!(
                     port == PortState::Closed || settings.force,
@@ -199,6 +206,13 @@ async fn replace(
             MemberAddRequest { peer_ur_ls: peer_urls, is_learner: settings.is_learner }
         }
     };
+    // The alarm of a removed member would stay, and with it the cluster would refuse requests.
+    let (action, alarm) = (AlarmAction::Deactivate.into(), AlarmType::Corrupt.into());
+    let mut maintenance = MaintenanceClient::new(session.channel.clone());
+    let disarm = async || maintenance.alarm(session.request(AlarmRequest { action, member_id: old, alarm })).await;
+    if let Err(status) = retry_while_unavailable(disarm).await {
+        let _ = writeln!(out, "cannot clear an alarm CORRUPT ({}); check `forebay ctl alarm list`", status.message());
+    }
     let add_member = async || match cluster.member_add(session.request(add.clone())).await {
         // IDs depend on the second. A member that was added in this second and removed again has used this one.
         Err(status) if status.message() == Error::MemberNotFound.message() => {
@@ -225,7 +239,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 async fn retry_while_unavailable<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let began = Instant::now();
     loop {
-        match change().await {
+        let answered = timeout(RETRY_TIMEOUT, change()).await;
+        match answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("the member does not answer"))) {
             Err(status) if status.code() == Code::Unavailable && began.elapsed() < RETRY_TIMEOUT => sleep(PAUSE).await,
             result => return result,
         }

@@ -72,7 +72,8 @@ const PROBE_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortState {
     Closed,
-    /// It accepts a connection but no call: a member that refuses this client, or a proxy in front of a stopped one.
+    /// It accepts a connection, but the member does not answer: it refuses this client, or this is a proxy or a URL
+    /// that several members share.
     Refusing,
     Serving,
 }
@@ -119,23 +120,31 @@ impl ConnectionSettings {
         })
     }
 
-    /// Connects to the first endpoint that responds, and logs in.
-    pub async fn any(&self) -> anyhow::Result<Session> {
+    /// Logs in at one endpoint after the other, until `call` succeeds in time. Returns that session and the result.
+    pub async fn first<T>(&self, call: impl AsyncFn(&Session) -> anyhow::Result<T>) -> anyhow::Result<(Session, T)> {
         let mut failed = anyhow::anyhow!("--endpoints names no member");
         for endpoint in self.addresses()? {
-            match self.open(&endpoint).await {
-                Ok(session) => return Ok(session),
+            let attempt = async {
+                let session = self.open(&endpoint).await?;
+                let answered = tokio::time::timeout(TIMEOUT, call(&session)).await;
+                let answer = answered.with_context(|| format!("{endpoint} does not answer"))??;
+                Ok((session, answer))
+            };
+            match attempt.await {
+                Ok(answered) => return Ok(answered),
                 Err(error) => failed = error,
             }
         }
         Err(failed)
     }
 
-    /// Finds out what is behind a member's client URL.
-    pub async fn probe(&self, url: &str) -> PortState {
-        match Address::list(url).as_deref() {
-            Ok([endpoint]) if self.connect_to_api(endpoint).await.is_ok() => PortState::Serving,
-            Ok([endpoint]) if self.connect(endpoint).await.is_ok() => PortState::Refusing,
+    /// Finds out what is behind a client URL of a member.
+    pub async fn probe(&self, url: &str, member_id: u64) -> PortState {
+        let addresses = Address::list(url);
+        let Ok([endpoint]) = addresses.as_deref() else { return PortState::Closed };
+        match self.connect_to_api(endpoint).await {
+            Ok((_, answered_by)) if answered_by.is_none_or(|id| id == member_id) => PortState::Serving,
+            _ if self.connect(endpoint).await.is_ok() => PortState::Refusing,
             _ => PortState::Closed,
         }
     }
@@ -151,7 +160,7 @@ impl ConnectionSettings {
     }
 
     async fn open(&self, endpoint: &Address) -> anyhow::Result<Session> {
-        let channel = self.connect_to_api(endpoint).await?;
+        let (channel, _) = self.connect_to_api(endpoint).await?;
         let token = if let Some((name, password)) = self.user.split_once(':') {
             let ask = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
             let answer = tokio::time::timeout(TIMEOUT, AuthClient::new(channel.clone()).authenticate(ask)).await;
@@ -165,14 +174,15 @@ impl ConnectionSettings {
     }
 
     /// Connects, and fails if a call shows that the server speaks no gRPC or refuses this client. A busy member is not
-    /// waited for.
-    async fn connect_to_api(&self, endpoint: &Address) -> anyhow::Result<Channel> {
+    /// waited for. Also returns the ID of the member, if it has answered.
+    async fn connect_to_api(&self, endpoint: &Address) -> anyhow::Result<(Channel, Option<u64>)> {
         let channel = self.connect(endpoint).await?;
         let mut client = MaintenanceClient::new(channel.clone());
         let cause = match tokio::time::timeout(PROBE_MAX, client.status(StatusRequest {})).await {
             Ok(Err(status)) if is_http_not_found(status.message()) => "404 Not Found".to_owned(),
             Ok(Err(status)) if status.source().is_some() => anyhow::Error::new(status).root_cause().to_string(),
-            _ => return Ok(channel),
+            Ok(Ok(status)) => return Ok((channel, status.into_inner().header.map(|header| header.member_id))),
+            _ => return Ok((channel, None)),
         };
         anyhow::bail!(
             "{endpoint} does not answer a call ({cause}); check that it is a client port and not a peer port, and \

@@ -1,6 +1,6 @@
 //! `utl snapshot`: save, status, restore, verify.
 
-use std::path::PathBuf;
+use std::{io, path::PathBuf, thread};
 
 use forebay_server::membership::peer_urls;
 use forebay_utl::{gotext, hashkv, restore::Restore, status, table::OutputFormat, verify};
@@ -91,6 +91,15 @@ pub fn flags() -> Vec<Flag<RestoreSettings>> {
     ]
 }
 
+/// Compares peer URLs. It uses a thread of its own, because `etcdctl snapshot restore` calls it from a runtime.
+fn are_same(advertised: &[String], listed: &[String]) -> io::Result<bool> {
+    let compare = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(runtime.block_on(peer_urls::are_same(advertised, listed)))
+    };
+    thread::scope(|scope| scope.spawn(compare).join().expect("comparing URLs does not panic"))
+}
+
 fn restore(args: &[String], out: Out<'_>) -> CommandResult {
     let mut settings = RestoreSettings::default();
     let mut flags = flags();
@@ -106,11 +115,10 @@ fn restore(args: &[String], out: Out<'_>) -> CommandResult {
     peer_urls.sort_unstable();
     let initial_cluster = initial_cluster(&settings.initial_cluster)?;
     // As in etcd, a host name may stand for its address.
-    if let Some((_, listed)) = initial_cluster.iter().find(|(member, _)| *member == name) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        if runtime.block_on(peer_urls::are_same(&peer_urls, listed)) {
-            peer_urls.clone_from(listed);
-        }
+    if let Some((_, listed)) = initial_cluster.iter().find(|(member, _)| *member == name)
+        && are_same(&peer_urls, listed)?
+    {
+        peer_urls.clone_from(listed);
     }
     let restore = Restore {
         snapshot,

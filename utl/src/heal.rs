@@ -25,7 +25,7 @@ use forebay_storage::{
     },
 };
 use prost::Message as _;
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
 
 use crate::{
     check,
@@ -55,6 +55,13 @@ pub struct Identity {
 impl Files {
     fn wal_dir(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| files::wal_dir(&self.data_dir))
+    }
+
+    /// Takes a log that is a link in the member's directory as one in a directory of its own, so that the link stays.
+    #[must_use]
+    pub fn with_linked_log(self) -> Files {
+        let linked = Some(self.wal_dir()).filter(|dir| dir.is_symlink());
+        Files { wal_dir: self.wal_dir.or(linked), ..self }
     }
 
     /// Returns the first damage found, if there is any. Fails if the member is running, or if this user may not read
@@ -100,15 +107,19 @@ impl Files {
         !members.is_empty() && members.iter().all(|member| member.id != member_id)
     }
 
+    /// Refuses a directory `member` that [`Files::begin_anew`] cannot rename.
+    pub fn check_member_dir(&self) -> Result<()> {
+        let Ok(dir) = self.data_dir.join("member").canonicalize() else { return Ok(()) };
+        check_renamable(&dir, "move its content into a directory `member` below it, and mount it as the data directory")
+    }
+
     /// Refuses a directory of the log that [`Files::begin_anew`] cannot or must not rename.
     pub fn check_wal_dir(&self) -> Result<()> {
         let Some(dir) = self.wal_dir.as_ref().and_then(|dir| dir.canonicalize().ok()) else { return Ok(()) };
-        if is_mount_point(&dir)? {
-            return Err(Error::refused_with(
-                format!("{} is a mount point, so it cannot be set aside", dir.display()),
-                "move the log into a directory below it, and give that as --wal-dir here and to the member",
-            ));
-        }
+        check_renamable(
+            &dir,
+            "move the log into a directory below it, and give that as --wal-dir here and to the member",
+        )?;
         let paths: Vec<PathBuf> =
             fs::read_dir(&dir).context("list", &dir)?.flatten().map(|entry| entry.path()).collect();
         let is_of_log =
@@ -138,13 +149,14 @@ impl Files {
         // The user that runs the member must be able to use the new files.
         let owner = Ownership::of_db(&snap_dir.join("db")).or_else(|_| Ownership::in_dir(&self.data_dir));
         let owner = owner.context("look at", &self.data_dir)?;
-        // A link stays, so that the new log is on the same disk as the old one.
-        let wal_dir = self.wal_dir.as_ref().map(|dir| match dir.components().as_path().is_symlink() {
+        // A link stays, so that the new files are on the same disk as the old ones.
+        let behind_link = |dir: &PathBuf| match dir.components().as_path().is_symlink() {
             true => dir.canonicalize().unwrap_or_else(|_| dir.clone()),
             false => dir.clone(),
-        });
-        let target = Files { data_dir: self.data_dir.clone(), wal_dir };
-        for path in [Some(self.data_dir.join("member")), target.wal_dir.clone()].into_iter().flatten() {
+        };
+        let member_dir = behind_link(&self.data_dir.join("member"));
+        let target = Files { data_dir: self.data_dir.clone(), wal_dir: self.wal_dir.as_ref().map(behind_link) };
+        for path in [Some(member_dir.clone()), target.wal_dir.clone()].into_iter().flatten() {
             if path.exists() {
                 let aside = free_name(&path);
                 fs::rename(&path, &aside).context("rename", &path)?;
@@ -153,7 +165,9 @@ impl Files {
                 set_aside.push(aside);
             }
         }
-        create_dir_all_durably(&OsDisk, &snap_dir).context("create", &snap_dir)?;
+        for dir in [&member_dir, &snap_dir] {
+            create_dir_all_durably(&OsDisk, dir).context("create", dir)?;
+        }
         // A link in the member's directory was set aside with it.
         if let (Some(link), Some(dir)) = (&self.wal_dir, &target.wal_dir)
             && link != dir
@@ -164,12 +178,24 @@ impl Files {
         let metadata = Metadata { node_id: Some(identity.member_id), cluster_id: Some(identity.cluster_id) };
         let metadata = metadata.encode_to_vec().into();
         Wal::create(&target.lock(Duration::from_secs(1))?, wal::Options::default(), metadata)?;
-        for path in [self.data_dir.join("member"), target.wal_dir()] {
+        for path in [member_dir, target.wal_dir()] {
             owner.give(&path).context("change the owner of", &path)?;
         }
         drop(locked);
         Ok(set_aside)
     }
+}
+
+/// Refuses a directory that cannot be set aside. `if_mounted` is the advice for a mount point.
+fn check_renamable(dir: &Path, if_mounted: &'static str) -> Result<()> {
+    if is_mount_point(dir)? {
+        let problem = format!("{} is a mount point, so it cannot be set aside", dir.display());
+        return Err(Error::refused_with(problem, if_mounted));
+    }
+    access(dir.join(".."), Access::WRITE_OK).map_err(|error| {
+        let problem = format!("{} cannot be set aside: {error}", dir.display());
+        Error::refused_with(problem, "run this command as a user who may write the directory above it")
+    })
 }
 
 fn is_mount_point(dir: &Path) -> Result<bool> {

@@ -36,9 +36,14 @@ impl ClusterMember {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
+    /// Returns a client of the member's Maintenance service.
+    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.channel.clone())
+    }
+
     /// Returns the member's own status.
     pub async fn status(&self) -> Result<StatusResponse, Status> {
-        let mut client = MaintenanceClient::new(self.channel.clone());
+        let mut client = self.maintenance();
         Ok(client.status(StatusRequest {}).await?.into_inner())
     }
 
@@ -55,7 +60,7 @@ impl ClusterMember {
 
     /// Asks this leader to transfer leadership. If the follower is too slow, the leader gives up without a response.
     pub async fn hand_over(&self, target_id: u64) -> anyhow::Result<()> {
-        let mut client = MaintenanceClient::new(self.channel.clone());
+        let mut client = self.maintenance();
         tokio::time::timeout(Duration::from_secs(3), client.move_leader(MoveLeaderRequest { target_id })).await??;
         Ok(())
     }
@@ -68,7 +73,7 @@ impl ClusterMember {
 
     /// Returns the hash of the member's keys at a revision.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Status> {
-        let mut client = MaintenanceClient::new(self.channel.clone());
+        let mut client = self.maintenance();
         Ok(client.hash_kv(HashKvRequest { revision }).await?.into_inner())
     }
 

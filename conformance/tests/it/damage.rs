@@ -8,6 +8,7 @@ use forebay_conformance::{
     target::{TargetKind, require},
     tools::Tool,
 };
+use forebay_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 
 use crate::{harness::tests, within};
 
@@ -75,6 +76,9 @@ async fn damage_and_heal(others: TargetKind, is_log: bool) -> anyhow::Result<()>
     assert_eq!(fs::read(&path)?, damaged, "a refused file is left as it is");
     cluster.put(0, "meanwhile", "the others go on").await?;
     cluster.members[0].get("meanwhile", false).await?;
+    // Without its alarm, the cluster accepts the writes below again.
+    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    cluster.members[0].maintenance().alarm(AlarmRequest { action, member_id: id, alarm }).await?;
     let done = heal.run(&words)?;
     assert!(done.contains(&format!("which replaces {id:x}")), "{done}");
     cluster.restart_as(2, TargetKind::Server).await?;

@@ -103,9 +103,23 @@ fn a_link_to_the_log_stays() {
         let new = Identity { member_id: 0xbeef, cluster_id: old.run().unwrap().cluster_id };
         let link = if is_in_member { wal_dir(&old.data_dir) } else { dir.path().join("link") };
         std::os::unix::fs::symlink(&log, &link).unwrap();
-        let files = Files { data_dir: old.data_dir, wal_dir: Some(link.clone()) };
+        let files = Files { data_dir: old.data_dir, wal_dir: (!is_in_member).then(|| link.clone()) }.with_linked_log();
         files.begin_anew(files.lock(WAIT).unwrap(), new).unwrap();
         assert!(link.is_symlink() && dir.path().join("disk/log.damaged").is_dir());
         assert_eq!(files.identity(), Some(new));
     }
+}
+
+#[test]
+fn a_link_to_the_members_directory_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = restore(&snapshot(dir.path(), &[]));
+    let new = Identity { member_id: 0xbeef, cluster_id: old.run().unwrap().cluster_id };
+    let (link, real) = (old.data_dir.join("member"), dir.path().join("disk"));
+    std::fs::rename(&link, &real).unwrap();
+    std::os::unix::fs::symlink(&real, &link).unwrap();
+    let files = Files { data_dir: old.data_dir, wal_dir: None };
+    files.begin_anew(files.lock(WAIT).unwrap(), new).unwrap();
+    assert!(link.is_symlink() && dir.path().join("disk.damaged/wal").is_dir());
+    assert_eq!(files.identity(), Some(new));
 }
