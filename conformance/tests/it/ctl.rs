@@ -263,8 +263,12 @@ async fn commands_that_wait_outlast_a_lost_quorum() -> anyhow::Result<()> {
     let mut lock = KillOnDrop(spawn(&url, &["lock", "--ttl=600", "name", "echo", "locked"])?);
     let keys = || run(&url, &["get", "--prefix", "--keys-only", "name/"], "");
     cluster.wait("the lock's key", async |_| Ok(keys()?.1.matches("name/").count() == 2)).await?;
+    // This command ends by itself when the key is there, or when it loses its parent.
+    let script = r#"echo leads; until [ "$("$F" ctl get end 2>/dev/null)" ]; do kill -0 $PPID || exit; sleep 1; done"#;
+    let mut leader = KillOnDrop(spawn(&url, &["elect", "job", "me", "--", "sh", "-c", script])?);
+    leader.lines_before("leads").await?;
     sleep(Duration::from_secs(1)).await;
-    // The lock cannot resume its watch after this.
+    // Neither can resume its watch after this.
     cluster.members[0].put("other", "1").await?;
     let revision = cluster.members[0].put("other", "2").await?;
     cluster.members[0].kv().compact(CompactionRequest { revision, physical: true }).await?;
@@ -275,7 +279,11 @@ async fn commands_that_wait_outlast_a_lost_quorum() -> anyhow::Result<()> {
     assert_eq!(KillOnDrop(spawn(&url, &["lease", "keep-alive", "--once", &lease])?).status().await?, Some(2));
     cluster.restart_as(1, TargetKind::Server).await?;
     cluster.wait("the release", async |_| Ok(run(&url, &["del", "name/first"], "")?.0 == Some(0))).await?;
-    lock.lines_before("locked").await.map(drop)
+    lock.lines_before("locked").await?;
+    sleep(Duration::from_secs(1)).await;
+    cluster.put(0, "end", "now").await?;
+    assert_eq!(leader.status().await?, Some(0), "the leader is not deposed");
+    Ok(())
 }
 
 async fn a_compaction_does_not_end_a_watch_whose_output_is_not_read() -> anyhow::Result<()> {

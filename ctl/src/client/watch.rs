@@ -26,13 +26,6 @@ pub struct WatchMessage {
     pub error: Option<Error>,
 }
 
-impl WatchMessage {
-    /// Returns true if the watch has ended because its revision is compacted.
-    pub fn is_compacted(&self) -> bool {
-        self.response.compact_revision != 0
-    }
-}
-
 /// A watch of some keys.
 pub struct WatchEvents {
     client: Rc<Client>,

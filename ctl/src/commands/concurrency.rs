@@ -8,6 +8,7 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use forebay_proto::{
+    Error as Known,
     etcdserverpb::{
         Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
         TxnResponse, WatchCreateRequest,
@@ -132,21 +133,24 @@ impl WaitingKey {
             let answer = range(&self.client, before).await?;
             let Some(last) = answer.kvs.first() else { return Ok(()) };
             let revision = answer.header.map_or(0, |header| header.revision);
-            self.wait_until_deleted(&last.key, revision).await?;
+            match self.wait_until_deleted(&last.key, revision).await {
+                // The next read shows whether the key is still there.
+                Err(error) if error.is(Known::Compacted) => {}
+                waited => waited?,
+            }
         }
     }
 
-    /// Waits until a key is deleted, or until a compaction may have hidden that.
+    /// Waits until a key is deleted.
     async fn wait_until_deleted(&self, key: &Bytes, revision: i64) -> Result<(), Error> {
         let create = WatchCreateRequest { key: key.clone(), start_revision: revision, ..WatchCreateRequest::default() };
         let mut events = WatchEvents::new(self.client.clone(), create, WithoutLeader::Move);
         while let Some(message) = events.next().await {
-            if message.is_compacted() || message.response.events.iter().any(|event| event.r#type() == EventType::Delete)
-            {
-                return Ok(());
-            }
             if let Some(error) = message.error {
                 return Err(error);
+            }
+            if message.response.events.iter().any(|event| event.r#type() == EventType::Delete) {
+                return Ok(());
             }
         }
         Err(Error::Local("lost watcher waiting for delete".to_owned()))
@@ -351,7 +355,7 @@ async fn leader(client: &Rc<Client>, prefix: &Bytes) -> Result<RangeResponse, Fa
 /// Returns the next message for an observer. After `None`, it must read the leader again.
 async fn next_unless_compacted(events: &mut WatchEvents) -> Result<Option<WatchMessage>, Failure> {
     match events.next().await {
-        Some(message) if message.is_compacted() => Ok(None),
+        Some(WatchMessage { error: Some(error), .. }) if error.is(Known::Compacted) => Ok(None),
         Some(message) if message.error.is_none() => Ok(Some(message)),
         _ => Err(Failure::new(status::ERROR, "elect: observer lost")),
     }
