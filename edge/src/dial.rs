@@ -18,8 +18,8 @@ use tokio::{
 
 /// How long an attempt runs alone before the next address is tried as well.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The silence before a TCP keepalive probe, as in etcd. HTTP/1.1 has no pings, so only these probes find that the other
-/// machine has vanished, and keep a quiet watch open through a NAT.
+/// The silence before a TCP keepalive probe, as in etcd. HTTP/1.1 has no pings, so only these probes find that the
+/// other machine has vanished, and keep a quiet watch open through a NAT.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// The time until an unanswered probe is repeated. The system gives up after nine.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);

@@ -118,8 +118,8 @@ pub fn check_len(len: usize) -> Result<(), Status> {
     Err(Status::resource_exhausted(text))
 }
 
-/// The response to a Range, or an error if there is no memory for it in time. The header has the revision of the result, and
-/// its other fields are those of `base`.
+/// The response to a Range, or an error if there is no memory for it in time. The header has the revision of the
+/// result, and its other fields are those of `base`.
 pub fn respond(result: RangeResult, base: &ResponseHeader, memory: &RequestMemory) -> Response {
     let (len, longest) = result.encoded_lens(base);
     if let Err(status) = check_len(len) {

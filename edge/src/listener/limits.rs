@@ -35,8 +35,8 @@ pub struct ListenerLimits {
     /// Memory for long responses that are being sent and for long requests that are being received. With the overhead
     /// of allocator and connections, they use less than a quarter of a GiB.
     ///
-    /// When it is used up, long responses wait, and ranges are refused after a while. Long requests can use a reserve of
-    /// another quarter meanwhile, and are refused beyond that. Requests that need more than an eighth of it at once
+    /// When it is used up, long responses wait, and ranges are refused after a while. Long requests can use a reserve
+    /// of another quarter meanwhile, and are refused beyond that. Requests that need more than an eighth of it at once
     /// share one half.
     pub max_answer_bytes: usize,
     /// How long a client may stop reading a long response, or sending a long request, while other requests need the

@@ -4,8 +4,8 @@
 //! slowly. All long messages of a listener share one budget; short ones are not counted. The memory for a long
 //! response, or for its next piece, is reserved *before* it is made. If there is none, a long request is refused
 //! with etcd's error for too many requests, and so is a range after a short wait. Other responses wait, because their
-//! request has changed data, or because they belong to a stream. While any request needs memory, connections that move no data, or
-//! too little for the memory that they hold, are closed.
+//! request has changed data, or because they belong to a stream. While any request needs memory, connections that move
+//! no data, or too little for the memory that they hold, are closed.
 //!
 //! Data that was given to a connection still uses memory. If the client's window is too small for its last byte, all of
 //! it stays in the buffers. So the permit is [attached to the bytes](MemoryPermit::with) until they are freed.
@@ -91,8 +91,8 @@ impl RequestMemory {
         RequestMemory { kept: Some(Arc::default()), ..self.clone() }
     }
 
-    /// The same memory, for a read that will need a second reservation. If such reads waited for their first, they could
-    /// take all memory, and none would get its second.
+    /// The same memory, for a read that will need a second reservation. If such reads waited for their first, they
+    /// could take all memory, and none would get its second.
     pub fn refusing_reads(&self) -> RequestMemory {
         RequestMemory { reads_may_wait: false, ..self.clone() }
     }

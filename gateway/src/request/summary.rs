@@ -4,8 +4,8 @@
 //! method, the result is `None`. The request is still forwarded, so that the upstream reports the error in its own
 //! words.
 //!
-//! A message that the upstream's decoder might accept is either read here or refused ([`refuse_unreadable`]). Otherwise,
-//! a client could write requests that admission does not see and the upstream carries out.
+//! A message that the upstream's decoder might accept is either read here or refused ([`refuse_unreadable`]).
+//! Otherwise, a client could write requests that admission does not see and the upstream carries out.
 
 use std::ops::RangeInclusive;
 

@@ -235,8 +235,8 @@ impl Hub {
     }
 
     /// Replaces the history with one that does not continue it, and may be at a lower revision. `replace` does the
-    /// replacement, and returns the revision at which every watcher ends as compacted. Then its stream ends too, because
-    /// the client knows revisions of the old history.
+    /// replacement, and returns the revision at which every watcher ends as compacted. Then its stream ends too,
+    /// because the client knows revisions of the old history.
     pub fn purge(&self, replace: impl FnOnce() -> i64) {
         let mut wakes = Vec::new();
         {

@@ -276,7 +276,8 @@ fn step(revision: i64, keyspace: &Mutex<Keyspace>, quotas: &Quotas, backend: &Ba
         quotas.compacted(version);
     };
     let (is_last, removed) = match keyspace.compact_step_showing(limit, &mut count) {
-        // After a snapshot from the leader, the first compaction may be a later one. It waits for its own request's hash.
+        // After a snapshot from the leader, the first compaction may be a later one. It waits for its own request's
+        // hash.
         CompactStep::Waiting => (keyspace.compacting().next().is_some_and(|first| first > revision), 0),
         CompactStep::Removed(removed) => {
             let count = removed.len();

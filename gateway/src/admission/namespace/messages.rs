@@ -18,8 +18,8 @@ use tokio::time;
 
 use crate::{admission::WAIT_MAX, request::call::CallFailure};
 
-/// The most memory that is reserved for one message, so that it need not wait for what its own source has reserved. With
-/// the default budget, such a reservation leaves half of it to shorter messages.
+/// The most memory that is reserved for one message, so that it need not wait for what its own source has reserved.
+/// With the default budget, such a reservation leaves half of it to shorter messages.
 const RESERVED_MAX: usize = 32 << 20;
 
 /// Rewrites each message of a response while it passes. A message waits for its memory. If that takes long and
