@@ -150,10 +150,15 @@ fn respond_later(
         Ok(reserving) => reserving,
         Err(too_many) => return grpc::refuse(too_many.into()),
     };
-    let body = reserving.map(|reserved| match reserved {
+    let refusal = |status: Status| Body::grpc_stream(stream::iter([Err(status)]));
+    // The wait runs in a task, because the body is not polled while its client does not read.
+    let mut task = JoinSet::new();
+    task.spawn(reserving.map(move |reserved| match reserved {
         Ok(permit) => respond(permit).into_body(),
-        Err(too_many) => Body::grpc_stream(stream::iter([Err(Status::from(too_many))])),
-    });
+        Err(too_many) => refusal(too_many.into()),
+    }));
+    let body =
+        async move { task.join_next().await.and_then(Result::ok).unwrap_or_else(|| refusal(Error::Stopped.into())) };
     grpc::respond(Body::new(StreamBody::new(body.map(BodyStream::new).flatten_stream())))
 }
 
@@ -436,6 +441,13 @@ mod tests {
         assert_eq!(status().await, Some(tonic::Code::ResourceExhausted));
         let read_one = tokio::time::sleep(Duration::from_secs(1)).map(|()| drop(unread.pop()));
         assert_eq!(tokio::join!(status(), read_one).0, Some(tonic::Code::Ok));
+        // A response that nobody polls counts as well, so that its connection is closed if it stays unread.
+        unread.extend([(); 2].map(|()| respond(result(), &BASE, &memory)));
+        let full = memory.taken();
+        tokio::task::yield_now().await;
+        drop(unread.remove(0));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(memory.taken(), full);
     }
 
     #[tokio::test]
