@@ -22,7 +22,7 @@ pub struct Network {
 }
 
 thread_local! {
-    /// Whether this thread has a namespace of its own.
+    /// True if this thread has a network namespace of its own.
     static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
 }
 

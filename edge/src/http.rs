@@ -39,8 +39,7 @@ pub use self::{
     access::{Origins, is_cross_origin, is_local},
     exposition::encode as encode_metrics,
     metadata::FORWARDED_FOR,
-    plain_response::ErrorShape,
-    plain_response::only_grpc,
+    plain_response::{ErrorShape, only_grpc},
     probes::{Probes, Versions},
 };
 use crate::{Api, Body, Request, Response};

@@ -7,7 +7,7 @@
 //!   state. Then everything known about the upstream is discarded.
 //! - Serializable reads: the read is sent again as a linearizable one, and fails without a quorum. So is one for a
 //!   revision that the member lacks. RangeStream sends its revision last, so it is sent as a linearizable read at once.
-//! - Txns that only compare: etcd always answers them locally, so they are repeated until a member has caught up.
+//! - Txns that only compare: etcd answers them locally. They are sent again with a range, which needs a quorum.
 //! - Other unary calls that any member may answer: the header gets the highest known revision.
 //! - Calls about one member: the header keeps that member's own revision.
 //! - Renewals of leases: as those other unary calls.
@@ -24,11 +24,11 @@ use forebay_keyspace::eval;
 use forebay_policies::Rpc;
 use forebay_proto::{
     Error,
-    etcdserverpb::{RangeRequest, ResponseHeader, TxnRequest, request_op::Request},
+    etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest, TxnResponse, request_op::Request},
     methods::{Method, Scope, Shape},
 };
 use futures::{FutureExt as _, stream};
-use http::{HeaderMap, request::Parts};
+use http::{HeaderMap, header::CONTENT_LENGTH, request::Parts};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message as _;
@@ -49,8 +49,6 @@ use crate::{
 
 /// How long a quorum may take to answer a serializable read, after a lagging member answered it with an old state.
 const QUORUM_MAX: Duration = Duration::from_secs(2);
-/// The pause before a read is repeated that only a lagging member has answered. It doubles each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
 
 /// Checks the revisions in the responses to forwarded calls.
 pub(crate) struct MonotonicReadLayer<S> {
@@ -101,7 +99,10 @@ impl<S: Handler> Handler for MonotonicReadLayer<S> {
             ResponseRevision::Local(linearizable_request) => {
                 tracker.read(&**inner, call, linearizable_request, before).boxed().await
             }
-            ResponseRevision::OnlyLocal => tracker.read_until_current(&**inner, call, before).boxed().await,
+            ResponseRevision::Compares(linearizable_request) => {
+                let response = tracker.read(&**inner, call, linearizable_request, before).boxed().await?;
+                without_operations(response).boxed().await
+            }
             ResponseRevision::LocalStream(linearizable_request) => {
                 let (head, _) = call.request.into_parts();
                 inner.handle(framed(call.method, call.deadline, call.admitted, head, &linearizable_request)).await
@@ -123,8 +124,8 @@ enum ResponseRevision {
     Present,
     /// The revision is that of a member that may lag. Contains the same request as a linearizable one.
     Local(Bytes),
-    /// Like `Local`, but there is no linearizable form of the request.
-    OnlyLocal,
+    /// Like `Local`, for a txn that only compares. The linearizable request has a range whose result must be removed.
+    Compares(Bytes),
     /// Like `Local`, but the revision comes at the end of a stream.
     LocalStream(Bytes),
     /// Like `Local`, but the rest of the response does not depend on the revision, so the header can be changed.
@@ -153,7 +154,7 @@ impl ResponseRevision {
             },
             (Rpc::Txn, _) if writes(call) => ResponseRevision::Present,
             (Rpc::Txn, _) => match TxnRequest::decode(call.message.clone()) {
-                Ok(txn) if txn.success.is_empty() && txn.failure.is_empty() => ResponseRevision::OnlyLocal,
+                Ok(txn) if txn.success.is_empty() && txn.failure.is_empty() => ResponseRevision::to_compares(txn),
                 Ok(txn) if eval::is_serializable(&txn) => {
                     ResponseRevision::Local(linearizable(txn).encode_to_vec().into())
                 }
@@ -165,6 +166,15 @@ impl ResponseRevision {
             (_, Shape::Unary) if call.method.scope == Scope::Cluster => ResponseRevision::Header,
             _ => ResponseRevision::Any,
         }
+    }
+
+    fn to_compares(txn: TxnRequest) -> ResponseRevision {
+        let Some(compare) = txn.compare.first() else { return ResponseRevision::Header };
+        // A client that may compare these keys may also count them.
+        let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
+        let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+        let failure = vec![RequestOp { request: Some(Request::RequestRange(count)) }];
+        ResponseRevision::Compares(TxnRequest { failure, ..txn }.encode_to_vec().into())
     }
 }
 
@@ -182,6 +192,24 @@ fn linearizable(mut txn: TxnRequest) -> TxnRequest {
         }
     }
     txn
+}
+
+/// Removes the results of operations from the response to a txn.
+async fn without_operations(response: Box<Response>) -> Result<Box<Response>, CallFailure> {
+    if grpc::code(response.headers()).is_some() {
+        return Ok(response);
+    }
+    let mut headers = response.headers().clone();
+    headers.remove(CONTENT_LENGTH);
+    let (message, trailers) = match response::unary(response).await? {
+        Ok(answered) => answered,
+        Err(status) => return Ok(grpc::refuse(response::status(&status)).into()),
+    };
+    let txn = TxnResponse::decode(message).map_err(|error| CallFailure::Broken(error.into()))?;
+    let message = grpc::encode(&TxnResponse { responses: Vec::new(), ..txn });
+    let mut response = Response::new(Body::with_trailers(message, trailers));
+    *response.headers_mut() = headers;
+    Ok(response.into())
 }
 
 impl RevisionTracker {
@@ -250,34 +278,6 @@ impl RevisionTracker {
         let answered = time::timeout(QUORUM_MAX, inner.handle(linearizable_request)).await;
         let response = answered.map_err(|_| CallFailure::Refused(Error::Timeout.into()))??;
         Ok(self.record_when_sent(response, before))
-    }
-
-    /// Repeats a serializable read until a member answers that does not lag.
-    async fn read_until_current(
-        &self,
-        inner: &impl Handler,
-        call: Box<Call>,
-        before: UpstreamPosition,
-    ) -> Result<Box<Response>, CallFailure> {
-        let (head, body) = call.request.into_parts();
-        let (mut pause, mut give_up_at) = (FIRST_PAUSE, None);
-        // The first attempt has the client's own body, which may lack a valid message.
-        let request = http::Request::from_parts(head.clone(), body);
-        let mut attempt = Call::new(call.method, call.deadline, call.admitted.clone(), request);
-        attempt.message = call.message.clone();
-        loop {
-            let (response_header, response) = read_header(inner.handle(attempt).await?).await?;
-            if !response_header.as_ref().is_some_and(|response_header| is_older(response_header, &before)) {
-                response_header.iter().for_each(|response_header| self.record_header(response_header, &before));
-                return Ok(response);
-            }
-            if *give_up_at.get_or_insert(Instant::now() + QUORUM_MAX) < Instant::now() + pause {
-                return Err(CallFailure::Refused(Error::Timeout.into()));
-            }
-            time::sleep(pause).await;
-            pause *= 2;
-            attempt = framed(call.method, call.deadline, call.admitted.clone(), head.clone(), &call.message);
-        }
     }
 
     /// Notes the revision of a current response before the client sees it.

@@ -358,9 +358,10 @@ fn repair_members(
     let may_be_stale = history::may_have_stale_members(state);
     // When etcdutl restores a snapshot, it keeps the conf state of the old members, which may be some of the new ones.
     // If the log confirms the conf state, the members are wrong instead.
-    let confirmations = [Some(state.membership.conf_state()), log.conf_state_at(state.applied.index).ok()];
-    (state.applied.conf_state)
-        .take_if(|stored| !confirmations.iter().flatten().any(|other| has_same_members(stored, other)));
+    state.applied.conf_state.take_if(|stored| {
+        !has_same_members(stored, &state.membership.conf_state())
+            && !log.conf_state_at(state.applied.index).is_ok_and(|logged| has_same_members(stored, &logged))
+    });
     // A file that etcd 3.4 began or that etcdutl restored has no conf state, even after an upgrade. Raft would then
     // count the changes in the log that were refused.
     if !may_be_stale && (state.applied.conf_state.is_some() || state.applied.index == 0) {

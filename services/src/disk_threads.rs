@@ -4,39 +4,18 @@
 //! Their number is fixed, because the allocator keeps about a megabyte for each thread that has loaded values. The
 //! runtime's own pool would start hundreds of threads under a flood of reads, and keep them while a few reads go on.
 
-use std::{
-    pin::Pin,
-    sync::LazyLock,
-    task::{Context, Poll},
-};
+use std::sync::LazyLock;
 
 use forebay_edge::listener::MemoryPermit;
-use futures::FutureExt as _;
-use tokio::{
-    runtime::{Builder, Runtime},
-    task::{JoinError, JoinHandle},
-};
+use tokio::runtime::{Builder, Runtime};
+use tokio_util::task::AbortOnDropHandle;
 
 /// The number of reads that wait for the disk at a time. Further ones wait for a thread.
 const THREADS_MAX: usize = 32;
 
 /// The result of work on these threads. Dropping it cancels work that has not begun, so that the reads of clients that
 /// gave up do not delay others.
-pub struct DiskWork<T>(JoinHandle<T>);
-
-impl<T> Future for DiskWork<T> {
-    type Output = Result<T, JoinError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.poll_unpin(cx)
-    }
-}
-
-impl<T> Drop for DiskWork<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+pub type DiskWork<T> = AbortOnDropHandle<T>;
 
 /// Runs work that waits for the disk. It must wait for nothing else, because all reads share these threads.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> DiskWork<T> {
@@ -45,7 +24,7 @@ pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Di
         let pool = Builder::new_current_thread().max_blocking_threads(THREADS_MAX).thread_name("cold-read").build();
         pool.expect("a runtime without drivers needs nothing of the system")
     });
-    DiskWork(POOL.spawn_blocking(work))
+    DiskWork::new(POOL.spawn_blocking(work))
 }
 
 /// Does the same as [`spawn`] for a response that holds a permit. Meanwhile, its client does not count as slow.

@@ -29,10 +29,8 @@ use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
 use prost::Message as _;
-use tokio::{
-    sync::Semaphore,
-    task::{JoinError, JoinSet},
-};
+use tokio::{sync::Semaphore, task::JoinError};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use forebay_edge::{
@@ -152,13 +150,11 @@ fn respond_later(
     };
     let refusal = |status: Status| Body::grpc_stream(stream::iter([Err(status)]));
     // The wait runs in a task, because the body is not polled while its client does not read.
-    let mut task = JoinSet::new();
-    task.spawn(reserving.map(move |reserved| match reserved {
+    let task = AbortOnDropHandle::new(tokio::spawn(reserving.map(move |reserved| match reserved {
         Ok(permit) => respond(permit).into_body(),
         Err(too_many) => refusal(too_many.into()),
-    }));
-    let body =
-        async move { task.join_next().await.and_then(Result::ok).unwrap_or_else(|| refusal(Error::Stopped.into())) };
+    })));
+    let body = task.map(move |body| body.unwrap_or_else(|_| refusal(Error::Stopped.into())));
     grpc::respond(Body::new(StreamBody::new(body.map(BodyStream::new).flatten_stream())))
 }
 
@@ -189,7 +185,7 @@ struct RangeBody {
     /// Loads the values of `kvs`, if some are cold.
     cold: Option<ColdValues>,
     /// The task of [`unpin_regularly`]. It ends with the response.
-    _unpinning: Option<JoinSet<()>>,
+    _unpinning: Option<AbortOnDropHandle<()>>,
     /// Loads the values of the next piece on a thread that may wait for the disk.
     loading: Option<DiskWork<Result<Vec<Version>, ValueError>>>,
     /// The bytes after the keys; empty after they were sent.
@@ -277,14 +273,14 @@ pub fn read_error_status(error: ReadError) -> Status {
 const PINNED_MAX: Duration = Duration::from_secs(60);
 
 /// Releases the pinned state of the db file from time to time, until the returned task is dropped.
-pub fn unpin_regularly(cold: &ColdValues) -> JoinSet<()> {
+pub fn unpin_regularly(cold: &ColdValues) -> AbortOnDropHandle<()> {
     let cold = cold.clone();
-    JoinSet::from_iter([async move {
+    AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             tokio::time::sleep(PINNED_MAX).await;
             cold.unpin();
         }
-    }])
+    }))
 }
 
 impl http_body::Body for RangeBody {

@@ -38,7 +38,7 @@ pub struct WatchEvents {
     without_leader: WithoutLeader,
 }
 
-/// What a watch does when its member has no leader.
+/// The behaviour of a watch whose member has no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WithoutLeader {
     /// It ends with an error.

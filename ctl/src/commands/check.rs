@@ -12,14 +12,13 @@ use forebay_proto::{
     prefix_end,
 };
 use futures::future::join_all;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::{Mutex, mpsc},
 };
 
 use super::endpoint::defragment_one;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 use crate::{
     call::{Call, connect},
     client::{Client, Error, RetryPolicy},

@@ -31,7 +31,7 @@ use tokio_tungstenite::{
     },
 };
 
-use self::bounded_connection::{BoundedConnection, PartialMessage};
+use self::bounded_connection::{BoundedConnection, PartialMessageSize};
 use super::{
     FORWARDED_FOR, HttpState,
     plain_response::{empty, plain_error},
@@ -101,7 +101,7 @@ pub(super) fn upgrade(shared: Arc<HttpState>, path: &str, request: &mut Request)
         let Some(upgrade) = upgrade else { return };
         let Some(connection) = upgrade.upgraded().await else { return };
         memory.release_connection();
-        let partial = PartialMessage::default();
+        let partial = PartialMessageSize::default();
         let connection = BoundedConnection::new(connection, partial.clone(), memory.of_request());
         let config = WebSocketConfig::default()
             .read_buffer_size(BUFFER_BYTES)
@@ -154,7 +154,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 /// first message, so that the call begins.
 async fn receive(
     mut stream: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin,
-    partial: &PartialMessage,
+    partial: &PartialMessageSize,
     values: mpsc::Sender<Bytes>,
     one_value: bool,
 ) {

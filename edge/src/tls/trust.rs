@@ -44,7 +44,7 @@ pub(super) struct TrustedCertificates {
     certificates: Vec<CertificateDer<'static>>,
     /// The certificates that may sign others.
     authorities: Vec<CertificateDer<'static>>,
-    /// What the library needs of each of the `authorities`.
+    /// The trust anchor of each of the `authorities`, for the library that verifies chains.
     anchors: Vec<TrustAnchor<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }

@@ -18,7 +18,7 @@ use futures::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
-use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use self::queue::{OldestRequest, RenewalQueue, Renewed, ResponseSlot};
@@ -109,9 +109,7 @@ impl KeepAliveSession {
         }
         // The stream is not polled while its client does not read. A forwarded renewal must end even then, because it
         // holds permits that all clients share.
-        let mut task = JoinSet::new();
-        task.spawn(renewal);
-        self.running.push(task.join_all().map(drop).boxed());
+        self.running.push(AbortOnDropHandle::new(tokio::spawn(renewal)).map(drop).boxed());
     }
 
     fn is_on_leader(&self) -> bool {

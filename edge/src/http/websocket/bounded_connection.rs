@@ -22,9 +22,9 @@ const CONTROL_FRAME_BYTES: usize = 6;
 
 /// Counts the bytes of the message that is being received. Clones share the count.
 #[derive(Clone, Default)]
-pub(super) struct PartialMessage(Arc<AtomicUsize>);
+pub(super) struct PartialMessageSize(Arc<AtomicUsize>);
 
-impl PartialMessage {
+impl PartialMessageSize {
     /// Begins the next message.
     pub(super) fn clear(&self) {
         self.0.store(0, Relaxed);
@@ -39,7 +39,7 @@ impl PartialMessage {
 /// The connection below the websocket library.
 pub(super) struct BoundedConnection<S> {
     stream: S,
-    partial: PartialMessage,
+    partial: PartialMessageSize,
     /// The memory of the longest message so far. The library's buffer does not shrink.
     buffer: RequestBuffer,
     is_write_blocked: bool,
@@ -48,7 +48,7 @@ pub(super) struct BoundedConnection<S> {
 }
 
 impl<S> BoundedConnection<S> {
-    pub(super) fn new(stream: S, partial: PartialMessage, memory: RequestMemory) -> BoundedConnection<S> {
+    pub(super) fn new(stream: S, partial: PartialMessageSize, memory: RequestMemory) -> BoundedConnection<S> {
         BoundedConnection { stream, partial, buffer: RequestBuffer::new(memory), is_write_blocked: false, reader: None }
     }
 }

@@ -23,10 +23,10 @@ use forebay_proto::{
 use futures::stream::{BoxStream, StreamExt as _};
 use tokio::{
     sync::{mpsc, watch},
-    task::JoinSet,
     time::{self, Instant},
 };
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
 use crate::{
@@ -86,8 +86,7 @@ pub(super) fn catch_up(
         attempts: 0,
     };
     let (sender, fed) = mpsc::channel(1);
-    let mut task = JoinSet::new();
-    task.spawn(async move { private.run(&state, sender).await });
+    let task = AbortOnDropHandle::new(tokio::spawn(async move { private.run(&state, sender).await }));
     let of_task = move |fed| {
         // The closure owns the task, so dropping the stream aborts the task.
         let _ = &task;

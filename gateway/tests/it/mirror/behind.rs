@@ -111,17 +111,12 @@ async fn b45_a_lagging_member_is_no_rollback_for_a_large_list_or_a_txn_that_only
         assert_eq!(value(&setup.range(&pb::RangeRequest { revision, ..list.clone() }, None).await.unwrap()), "mine");
     }
     let compare = vec![pb::Compare { key: "k".into(), ..Default::default() }];
-    let txn = async || {
-        setup
-            .call("KV/Txn", pb::TxnRequest { compare: compare.clone(), ..Default::default() }.encode_to_vec(), None)
-            .await
-    };
-    assert_eq!(txn().await.status().0, 14);
-    let catch_up = async {
-        sleep(Duration::from_millis(100)).await;
-        setup.etcd.lag_at(written);
-    };
-    assert_eq!(tokio::join!(txn(), catch_up).0.status().0, 0);
+    for compare in [compare, Vec::new()] {
+        let succeeded = compare.is_empty();
+        let answer = setup.call("KV/Txn", pb::TxnRequest { compare, ..Default::default() }.encode_to_vec(), None).await;
+        let txn = pb::TxnResponse::decode(answer.messages[0].clone()).unwrap();
+        assert_eq!((txn.header.unwrap().revision, txn.succeeded, txn.responses), (written, succeeded, Vec::new()));
+    }
     assert_eq!(setup.metric("forebay_mirror_rebuilds_total", "revision"), 0.0);
 }
 
