@@ -49,7 +49,7 @@ pub(crate) use self::{
     quotas::QuotaLayer,
 };
 use self::{
-    charge::ConcurrencyWaiters,
+    charge::SettlementWaiters,
     identity::Identities,
     logins::LoginLimiter,
     memory::MemoryLimiter,
@@ -95,7 +95,7 @@ pub(crate) struct AdmissionState {
     pub(crate) gateway_client: OnceLock<Arc<GatewayClient>>,
     /// Notified when another policy becomes active.
     pub(crate) policy_changed: Notify,
-    concurrency_waiters: ConcurrencyWaiters,
+    settlement_waiters: SettlementWaiters,
     /// A client that sends this token is the operator.
     pub(crate) admin_token: Option<AdminToken>,
     pub(crate) reporter: Reporter,
@@ -121,7 +121,7 @@ impl Admission {
             upstream_quotas: UpstreamQuotas::default(),
             gateway_client: OnceLock::new(),
             policy_changed: Notify::new(),
-            concurrency_waiters: ConcurrencyWaiters::default(),
+            settlement_waiters: SettlementWaiters::default(),
             admin_token: config.admin_token,
             reporter: Reporter::new(config.slow_request, metrics.clone()),
             metrics,

@@ -5,7 +5,8 @@ use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use foldhash::quality::FixedState;
 
 use crate::{
-    Client, Distinguisher, LevelId, Match, Mode, Namespace, Policy, Request, RuleId, Subject, cost::Cost, prefix,
+    Client, Distinguisher, LevelId, Match, Mode, Namespace, Policy, Request, RuleId, Subject, cost::Cost,
+    policy::Level, prefix, units::Percent,
 };
 
 /// The class of a request.
@@ -39,6 +40,17 @@ impl Policy {
             }
         }
         unreachable!("invariant: the last rule matches every request")
+    }
+
+    /// The levels as they divide the seats. A level without an enforced rule gets no requests, so it keeps no seats.
+    pub fn effective_levels(&self) -> Vec<Level> {
+        let mut levels = self.levels.clone();
+        for (at, level) in levels.iter_mut().enumerate() {
+            if !self.rules.iter().any(|rule| rule.mode == Mode::Enforce && rule.level == LevelId(at)) {
+                level.lendable = Percent(100);
+            }
+        }
+        levels
     }
 
     /// The namespace that the client is restricted to, if any.

@@ -17,6 +17,8 @@ pub struct Cost {
     pub units: u64,
     /// The part of the upstream's concurrency that the request takes, from 1 to [`SEATS_MAX`].
     pub seats: u32,
+    /// True if the load assumes the worst about unknown objects. The response usually shows far less.
+    pub is_worst_case: bool,
 }
 
 /// The expected content of a request's ranges.
@@ -34,6 +36,11 @@ impl ExpectedObjects {
         ExpectedObjects { objects, object_bytes: object_bytes.unwrap_or(UNKNOWN.object_bytes) }
     }
 
+    /// Returns true if the size of the objects was learned, and is not merely assumed.
+    pub fn has_known_size(self) -> bool {
+        ![0, UNKNOWN.object_bytes].contains(&self.object_bytes)
+    }
+
     /// Returns true if the response was as expected, with an object size within a sixteenth. Then there is nothing to
     /// learn. `count` is the count in the response, which a limit does not reduce.
     pub fn is_met(self, actual: ActualCost, count: Option<u64>) -> bool {
@@ -49,7 +56,7 @@ impl ScannedObjects {
     /// `returned` stand for them. The estimate is low, because those may be unusual, and no response corrects it.
     pub fn add_range(&mut self, objects: u64, learned: Option<ExpectedObjects>, returned: ActualCost) {
         let sampled = returned.bytes.checked_div(returned.objects).map(|mean| mean.min(SCANNED_OBJECT_BYTES));
-        let learned = learned.map(|learned| learned.object_bytes).filter(|bytes| *bytes > 0);
+        let learned = learned.filter(|learned| learned.has_known_size()).map(|learned| learned.object_bytes);
         self.objects = self.objects.saturating_add(objects);
         self.bytes =
             self.bytes.saturating_add(objects.saturating_mul(learned.or(sampled).unwrap_or(SCANNED_OBJECT_BYTES)));
@@ -102,7 +109,7 @@ impl Cost {
             }
             None => UNKNOWN,
         };
-        match request.rpc {
+        let cost = match request.rpc {
             Rpc::Range | Rpc::RangeStream => {
                 let limit = if request.limit == 0 { u64::MAX } else { request.limit };
                 let objects = found.objects.min(limit);
@@ -124,7 +131,8 @@ impl Cost {
             Rpc::Txn => Cost::of(request, ActualCost { objects: u64::from(request.ops), bytes: 0 }, 0),
             Rpc::Put => Cost::of(request, ActualCost { objects: 1, bytes: 0 }, 0),
             _ => Cost::of(request, ActualCost::default(), 0),
-        }
+        };
+        Cost { is_worst_case: found.object_bytes == UNKNOWN.object_bytes && cost.load >= UNKNOWN.object_bytes, ..cost }
     }
 
     /// Computes the actual cost from the response.
@@ -145,7 +153,8 @@ impl Cost {
         let load = read.saturating_add(written);
         let wide = load.div_ceil(SEAT_BYTES).max(1).saturating_add(watchers / SEAT_WATCHERS);
         let seats = wide.min(u64::from(SEATS_MAX)) as u32;
-        Cost { objects: actual.objects, load, units: reading.saturating_add(writing).saturating_add(walked), seats }
+        let units = reading.saturating_add(writing).saturating_add(walked);
+        Cost { objects: actual.objects, load, units, seats, is_worst_case: false }
     }
 }
 
@@ -178,7 +187,7 @@ mod tests {
         let (client, keys) = (Client::default(), [prefix::range(b"/registry/jobs/")]);
         let request = Request { answer: RangeContent::Count, ..list(&client, &keys, 0) };
         let cost = Cost::predict(&request, Some(ExpectedObjects { objects: 5_000, object_bytes: 1_000 }));
-        assert_eq!(cost, Cost { objects: 0, load: 0, units: 125 + 5_000, seats: 1 });
+        assert_eq!(cost, Cost { objects: 0, load: 0, units: 125 + 5_000, seats: 1, is_worst_case: false });
     }
 
     #[test]
@@ -194,7 +203,10 @@ mod tests {
     fn a_write_weighs_as_eight_reads_and_its_kilobytes() {
         let (client, keys) = (Client::default(), [KeyRange::Key(Bytes::from_static(b"/a/b"))]);
         let put = Request { keys: &keys, bytes: 4 << 10, ..Request::new(&client, Rpc::Put) };
-        assert_eq!(Cost::predict(&put, None), Cost { objects: 1, load: 4 << 10, units: 125 + 1_000 + 4_000, seats: 1 });
+        assert_eq!(
+            Cost::predict(&put, None),
+            Cost { objects: 1, load: 4 << 10, units: 125 + 1_000 + 4_000, seats: 1, is_worst_case: false }
+        );
         let large = Request { bytes: 1 << 20, ..put };
         assert_eq!(Cost::predict(&large, None).seats, SEATS_MAX);
     }

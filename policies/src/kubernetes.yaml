@@ -25,7 +25,7 @@ spec:
         minObjects: 5000
       priorityLevel: heartbeats
     # For controllers that list a whole resource again and again. Two such lists of a resource may run at a time, and
-    # further requests for the same list share a response.
+    # further ones wait.
     - name: long-lists
       matchingPrecedence: 80
       match: {subjects: [CN=kube-apiserver-etcd-client, CN=kube-apiserver], rpcs: [Range, RangeStream], minObjects: 5000}

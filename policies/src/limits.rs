@@ -63,6 +63,9 @@ pub struct LimitRefusal {
     pub limit: Limit,
     /// The time after which a retry may succeed; `None` if the request itself is too large.
     pub retry_after: Option<Duration>,
+    /// True if the request should wait for another one to end, and then be charged again. That one takes the last of
+    /// the concurrency, or was charged for the worst case.
+    pub awaits_settlement: bool,
 }
 
 /// The result of charging a request.
@@ -79,7 +82,13 @@ impl Charge {
     pub fn free(policy: &Policy, class: &RequestClass) -> Option<Charge> {
         let rule = policy.rule(class.rule);
         let is_free = class.shadow.is_none() && rule.limits.is_empty() && rule.total.is_empty();
-        let receipt = Receipt { accounts: [None; 2], shadow: [None; 2], load: 0, occupies: Limit::Concurrency };
+        let receipt = Receipt {
+            accounts: [None; 2],
+            shadow: [None; 2],
+            load: 0,
+            is_worst_case: false,
+            occupies: Limit::Concurrency,
+        };
         is_free.then_some(Charge { verdict: ChargeDecision::Pass(Duration::ZERO, receipt), shadow: None })
     }
 }
@@ -100,6 +109,7 @@ pub struct Receipt {
     /// The accounts of the rule in Shadow mode.
     shadow: ChargedAccounts,
     load: u64,
+    is_worst_case: bool,
     occupies: Limit,
 }
 
@@ -154,6 +164,8 @@ struct Account {
     requests: Bucket,
     load: Bucket,
     running: u32,
+    /// The number of running requests that were charged for the worst case.
+    worst_cases: u32,
     watches: u32,
     streams: u32,
 }
@@ -216,7 +228,8 @@ impl Accounts {
                     Some((rule, flow, Ok(_))) => self.take(&demand, policy.rule(rule), flow),
                     _ => [None; 2],
                 };
-                ChargeDecision::Pass(wait, Receipt { accounts, shadow, load: cost.load, occupies })
+                let Cost { load, is_worst_case, .. } = *cost;
+                ChargeDecision::Pass(wait, Receipt { accounts, shadow, load, is_worst_case, occupies })
             }
         };
         Charge { verdict, shadow: refused_by_shadow }
@@ -236,6 +249,7 @@ impl Accounts {
                     account.load.settle(now, rate_limit, receipt.load, load);
                 }
             }
+            account.worst_cases = account.worst_cases.saturating_sub(receipt.is_worst_case.into());
             let occupied = account.occupied(receipt.occupies);
             *occupied = occupied.saturating_sub(1);
         }
@@ -288,13 +302,26 @@ impl Accounts {
     ) -> Result<Duration, LimitRefusal> {
         let (pages, share) = (rule.on_limit == OnLimit::Paginate, self.share(rule));
         let demand = &ChargeRequest { pages, share, ..*demand };
-        let flow_limits =
-            demand.required_wait(&rule.limits, self.accounts.get(&(rule.key, self.account_of(rule, flow))));
-        let total = demand.required_wait(&rule.total, self.accounts.get(&(rule.key, TOTAL)));
-        let refuse = |(limit, retry_after)| LimitRefusal { rule: id, limit, retry_after };
-        let (wait, limit) = flow_limits.map_err(refuse)?.max(total.map_err(refuse)?);
-        let wait_max = if rule.on_limit == OnLimit::Reject { Duration::ZERO } else { demand.wait_max };
-        if wait > wait_max { Err(refuse((limit, Some(wait)))) } else { Ok(wait) }
+        let may_wait = rule.on_limit != OnLimit::Reject;
+        let refuse = |(limit, retry_after)| LimitRefusal {
+            rule: id,
+            limit,
+            retry_after,
+            awaits_settlement: may_wait && limit == Limit::Concurrency,
+        };
+        let wait_at = |limits, flow| {
+            let account = self.accounts.get(&(rule.key, flow));
+            let (wait, limit) = demand.required_wait(limits, account).map_err(refuse)?;
+            Ok((wait, limit, limit == Limit::Load && account.is_some_and(|account| account.worst_cases > 0)))
+        };
+        let (wait, limit, may_shrink) =
+            wait_at(&rule.limits, self.account_of(rule, flow))?.max(wait_at(&rule.total, TOTAL)?);
+        match may_wait {
+            true if may_shrink => Err(LimitRefusal { awaits_settlement: true, ..refuse((limit, Some(wait))) }),
+            true if wait <= demand.wait_max => Ok(wait),
+            false if wait.is_zero() => Ok(wait),
+            _ => Err(refuse((limit, Some(wait)))),
+        }
     }
 
     /// Charges the flow's account and the rule's total.
@@ -311,6 +338,7 @@ impl Accounts {
             if let Some(rate_limit) = limits.load_limit(share) {
                 account.load.take(demand.now, rate_limit, demand.cost.load);
             }
+            account.worst_cases += u32::from(demand.cost.is_worst_case);
             *account.occupied(demand.occupies) += 1;
         }
         [own, total]
@@ -381,7 +409,14 @@ impl ChargeRequest<'_> {
 
 impl Account {
     fn new(now: Instant) -> Account {
-        Account { requests: Bucket::new(now), load: Bucket::new(now), running: 0, watches: 0, streams: 0 }
+        Account {
+            requests: Bucket::new(now),
+            load: Bucket::new(now),
+            running: 0,
+            worst_cases: 0,
+            watches: 0,
+            streams: 0,
+        }
     }
 
     fn occupies(&self, limit: Limit) -> u32 {

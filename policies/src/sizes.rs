@@ -3,6 +3,8 @@
 //! A gateway without a mirror of a range predicts the next list from the last one. A prefix is unknown if it was never
 //! listed, or if it was forgotten. Then [`Cost::predict`](crate::Cost::predict) assumes the worst.
 
+use std::borrow::Cow;
+
 use foldhash::HashMap;
 use forebay_proto::KeyRange;
 
@@ -39,7 +41,7 @@ impl SizeEstimates {
         let (mut objects, mut bytes) = (0u64, 0u64);
         self.clock += 1;
         for keys in request.keys {
-            let known = self.prefixes.get_mut(storage_prefix(keys)?);
+            let known = self.prefixes.get_mut(&*storage_key(keys));
             let known = known.map(|known| {
                 known.used = self.clock;
                 &*known
@@ -49,8 +51,13 @@ impl SizeEstimates {
                 _ if prefix::of_range(keys).is_some() => known?.objects?,
                 _ => known?.objects_in_part.or(known?.objects)?,
             };
+            let mut object_bytes = known?.object_bytes;
+            if object_bytes == 0 && !matches!(keys, KeyRange::Key(_)) {
+                // The objects were only counted so far.
+                object_bytes = ExpectedObjects::counted(count, None).object_bytes;
+            }
             objects = objects.saturating_add(count);
-            bytes = bytes.saturating_add(count.saturating_mul(known?.object_bytes));
+            bytes = bytes.saturating_add(count.saturating_mul(object_bytes));
         }
         (!request.keys.is_empty()).then(|| ExpectedObjects { objects, object_bytes: bytes / objects.max(1) })
     }
@@ -59,7 +66,7 @@ impl SizeEstimates {
     /// reduce.
     pub fn learn(&mut self, request: &Request<'_>, actual: ActualCost, count: Option<u64>) {
         let [keys] = request.keys else { return };
-        let Some(stored_under) = storage_prefix(keys) else { return };
+        let stored_under = &*storage_key(keys);
         self.clock += 1;
         let mean = actual.bytes.checked_div(actual.objects).filter(|_| request.answer == RangeContent::Objects);
         // A count of 0 is left out of a response.
@@ -101,6 +108,15 @@ impl SizeEstimates {
         let median = *median;
         self.prefixes.retain(|_, known| known.used > median);
     }
+}
+
+/// The key under which a range is stored. A range that lies in no folder is stored under its own bounds.
+fn storage_key(keys: &KeyRange) -> Cow<'_, [u8]> {
+    let bounds = || {
+        let end: &[u8] = if let KeyRange::Range(_, end) = keys { end } else { &[] };
+        [&keys.start().len().to_be_bytes(), keys.start(), end].concat().into()
+    };
+    storage_prefix(keys).map_or_else(bounds, Cow::Borrowed)
 }
 
 /// The prefix under which a range is stored: its own, or the folder of a single key. Other ranges, such as the next
@@ -146,6 +162,29 @@ mod tests {
             Some(ExpectedObjects { objects: 1, object_bytes: 500 })
         );
         assert_eq!(sizes.expected(&read(&client, &[prefix::range(b"/r/")])), None);
+    }
+
+    #[test]
+    fn objects_that_were_only_counted_are_assumed_to_be_large() {
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
+        let pods = [prefix::range(b"/r/pods/")];
+        sizes.learn(&Request { answer: RangeContent::Count, ..read(&client, &pods) }, ActualCost::default(), Some(9));
+        assert_eq!(sizes.expected(&read(&client, &pods)), Some(ExpectedObjects::counted(9, None)));
+    }
+
+    #[test]
+    fn a_range_that_lies_in_no_folder_is_learned_too() {
+        let (client, mut sizes) = (Client::default(), SizeEstimates::new(10));
+        let ranges = [
+            KeyRange::Range("a".into(), "c".into()),
+            KeyRange::Range("a".into(), "d".into()),
+            KeyRange::From("a".into()),
+        ];
+        for (objects, keys) in (1..).zip(ranges.chunks(1)) {
+            assert_eq!(sizes.expected(&read(&client, keys)), None);
+            sizes.learn(&read(&client, keys), ActualCost { objects, bytes: objects * 7 }, None);
+            assert_eq!(sizes.expected(&read(&client, keys)), Some(ExpectedObjects { objects, object_bytes: 7 }));
+        }
     }
 
     #[test]

@@ -36,13 +36,14 @@ impl ActivePolicy {
         // The seed decides the flows. With a new one, each client would get a new account.
         policy.seed = previous.map_or_else(|| rand::rng().random(), |previous| previous.policy.seed);
         let identity_rules = IdentityRules::new(&policy);
-        let seats = |initial| Seats::new(&policy.levels, GradientConfig { initial, ..GradientConfig::default() });
+        let levels = policy.effective_levels();
+        let seats = |initial| Seats::new(&levels, GradientConfig { initial, ..GradientConfig::default() });
         let admitted = policy.rules.iter().map(|rule| metrics.admitted.with_label_values(&[&rule.name])).collect();
         // Measured limits describe the upstream, not the policy, so the new policy starts with them.
         let reads = seats(previous.map_or(READS, |previous| previous.reads.seats().0));
         let writes = seats(previous.map_or(WRITES, |previous| previous.writes.seats().0));
         let [long_writes, long_scans] = [LONG_WRITES, LONG_SCANS].map(|seats| {
-            Seats::new(&policy.levels, GradientConfig { initial: seats, min: seats, max: seats, ..Default::default() })
+            Seats::new(&levels, GradientConfig { initial: seats, min: seats, max: seats, ..Default::default() })
         });
         ActivePolicy { reads, writes, long_writes, long_scans, admitted, identity_rules, policy }
     }

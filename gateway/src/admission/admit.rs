@@ -1,6 +1,10 @@
 //! The layer that admits requests or refuses them.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use forebay_edge::{Response, grpc::PREFIX, listener::RequestMemory};
@@ -240,6 +244,7 @@ impl<S: Handler> AdmitLayer<S> {
             scanned,
             class,
             waits: WaitTimes::default(),
+            sent_at: OnceLock::new(),
             wait_max: super::wait_limit(call.arrived_at, call.deadline),
             expected,
             cost,

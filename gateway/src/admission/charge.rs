@@ -1,12 +1,13 @@
 //! Charges a request to the limits of its rule.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    collections::{HashMap, hash_map::Entry},
     time::Duration,
 };
 
-use forebay_policies::{Charge, ChargeDecision, Limit, OnLimit};
+use forebay_policies::{Charge, ChargeDecision, Limit};
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{self, Instant},
@@ -15,32 +16,33 @@ use tokio::{
 use super::AdmissionState;
 use crate::{clock::now, request::admitted::AdmittedRequest};
 
-/// Requests that may wait at once for other requests of their rule to end. Every end wakes all of them, so their number
-/// must be small.
-const WAITERS_MAX: u64 = 1_000;
+/// Requests that may wait at once for other requests to end. Every end wakes all of them, so their number must be
+/// small.
+const WAITERS_MAX: usize = 1_000;
+/// Above [`WAITERS_MAX`], a flow may still have this many waiters, so that one client cannot keep all others out.
+const FLOW_WAITERS_MIN: usize = 32;
+/// The limit of waiters, including those that [`FLOW_WAITERS_MIN`] allows.
+const ALL_WAITERS_MAX: usize = 2_000;
 
 impl AdmissionState {
-    /// Charges a request.
-    ///
-    /// If only the number of concurrent requests is over a limit, and the rule lets requests wait, this waits for
-    /// another request to end.
+    /// Charges a request. If the end of another request may make room for it, this waits for that end.
     pub(super) async fn charge(&self, began: Instant, admitted: &AdmittedRequest, wait_max: Duration) -> Charge {
         let mut now = began;
         let AdmittedRequest { class, cost, .. } = admitted;
         let (policy, request) = (&admitted.policy.policy, admitted.request());
-        let rule = policy.rule(class.rule);
         let until = now + wait_max.min(policy.level(class.level).max_wait);
         loop {
-            let ended = self.concurrency_waiters.ended.notified();
+            let ended = self.settlement_waiters.ended.notified();
+            let wait_max = wait_max.saturating_sub(now - began);
             let charge = self.accounts.lock().charge(now.into_std(), policy, class, &request, cost, wait_max);
             match charge.verdict {
-                ChargeDecision::Refuse(refusal)
-                    if refusal.limit == Limit::Concurrency && rule.on_limit != OnLimit::Reject =>
-                {
-                    let Some(_waiter) = self.concurrency_waiters.try_join() else { return charge };
-                    if time::timeout_at(until, ended).boxed().await.is_err() {
-                        return charge;
-                    }
+                ChargeDecision::Refuse(refusal) if refusal.awaits_settlement && now < until => {
+                    let flow = policy.flow(class.rule, &request);
+                    let Some(_waiter) = self.settlement_waiters.try_join(flow) else { return charge };
+                    // Load comes back by itself, too.
+                    let refilled = refusal.retry_after.filter(|_| refusal.limit == Limit::Load);
+                    let _ =
+                        time::timeout_at(refilled.map_or(until, |after| until.min(now + after)), ended).boxed().await;
                     now = Instant::now();
                 }
                 _ => {
@@ -59,30 +61,52 @@ impl AdmissionState {
     }
 }
 
-/// The requests that wait because their rule's limit of concurrent requests is reached.
+/// The requests that wait for other requests to be settled.
 #[derive(Default)]
-pub(super) struct ConcurrencyWaiters {
+pub(super) struct SettlementWaiters {
     ended: Notify,
-    count: AtomicU64,
+    counts: Mutex<WaiterCounts>,
 }
 
-impl ConcurrencyWaiters {
+#[derive(Default)]
+struct WaiterCounts {
+    total: usize,
+    by_flow: HashMap<u64, usize>,
+}
+
+impl SettlementWaiters {
     /// Wakes all waiters. Call this when a request ends that counted towards a limit.
     pub(super) fn wake(&self) {
         self.ended.notify_waiters();
     }
 
-    fn try_join(&self) -> Option<ConcurrencyWaiter<'_>> {
-        let waiter = ConcurrencyWaiter(&self.count);
-        (self.count.fetch_add(1, Ordering::Relaxed) < WAITERS_MAX).then_some(waiter)
+    fn try_join(&self, flow: u64) -> Option<SettlementWaiter<'_>> {
+        let mut counts = self.counts.lock();
+        let is_light = counts.by_flow.get(&flow).is_none_or(|count| *count < FLOW_WAITERS_MIN);
+        if counts.total >= if is_light { ALL_WAITERS_MAX } else { WAITERS_MAX } {
+            return None;
+        }
+        counts.total += 1;
+        *counts.by_flow.entry(flow).or_default() += 1;
+        Some(SettlementWaiter { counts: &self.counts, flow })
     }
 }
 
 /// Counts a waiting request until it is dropped.
-struct ConcurrencyWaiter<'a>(&'a AtomicU64);
+struct SettlementWaiter<'a> {
+    counts: &'a Mutex<WaiterCounts>,
+    flow: u64,
+}
 
-impl Drop for ConcurrencyWaiter<'_> {
+impl Drop for SettlementWaiter<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        let mut counts = self.counts.lock();
+        counts.total -= 1;
+        if let Entry::Occupied(mut count) = counts.by_flow.entry(self.flow) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
     }
 }

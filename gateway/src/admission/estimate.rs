@@ -40,6 +40,7 @@ impl AdmissionState {
             return admitted.scanned.bytes;
         }
         let learned = self.sizes.lock().expected(&admitted.request());
+        let learned = learned.filter(|learned| learned.has_known_size());
         learned.map_or(0, |learned| learned.objects.saturating_mul(learned.object_bytes))
     }
 

@@ -29,6 +29,9 @@ use crate::{
     response::counter::{self, ResponseCounter},
 };
 
+/// The assumed speed at which the upstream reads: 500 MB/s.
+const UPSTREAM_BYTES_PER_MICROSECOND: u64 = 500;
+
 /// An admitted call and the permits that it holds. Dropping it settles the call, whatever its outcome.
 ///
 /// Most calls are settled before they leave the stack, so they borrow the shared state. For the others, see
@@ -186,6 +189,15 @@ impl<S: Deref<Target = AdmissionState>> AdmittedCall<S> {
         scanned
     }
 
+    /// Estimates the load of a call that was given up while the upstream worked on it. Otherwise, a client whose lists
+    /// always time out would never be charged.
+    fn abandoned_load(&self, now: std::time::Instant) -> u64 {
+        let Some(&sent_at) = self.admitted.sent_at.get().filter(|_| self.report.is_none()) else { return 0 };
+        let micros = u64::try_from(now.saturating_duration_since(sent_at).as_micros()).unwrap_or(u64::MAX);
+        let predicted = self.admitted.cost.load.max(self.shared.scanned_bytes(&self.admitted));
+        predicted.min(micros.saturating_mul(UPSTREAM_BYTES_PER_MICROSECOND))
+    }
+
     /// Counts a piece of the response.
     pub(super) fn count_data(&mut self, data: &[u8]) {
         self.counter.read(data);
@@ -205,12 +217,12 @@ impl<S: Deref<Target = AdmissionState>> Drop for AdmittedCall<S> {
         let counted = self.counter.counted();
         let actual = ActualCost { objects: counted.objects, bytes: counted.bytes };
         let request = Request { scanned: self.scanned(actual, counted.total), ..admitted.request() };
-        let load = if self.forwarded { Cost::settle(&request, actual).load } else { 0 };
         let now = now();
+        let load = if self.forwarded { Cost::settle(&request, actual).load } else { self.abandoned_load(now) };
         if !receipt.is_free() {
             // The account has the rates of the active policy, which may be newer than the call.
             shared.accounts.lock().settle(now, &shared.active_policy.load().policy, receipt, load);
-            shared.concurrency_waiters.wake();
+            shared.settlement_waiters.wake();
         }
         shared.metrics.load.inc_by(load);
         let end = CallEnd {

@@ -3,10 +3,10 @@
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -34,6 +34,8 @@ pub(crate) struct AdmittedRequest {
     pub(crate) class: RequestClass,
     /// How long the request waited for limits.
     pub(crate) waits: WaitTimes,
+    /// The time at which the upstream could begin with the request. Most small requests have none.
+    pub(crate) sent_at: OnceLock<Instant>,
     /// How long the request may wait for its admission.
     pub(crate) wait_max: Duration,
     /// Expected number and size of the objects that the request names.
@@ -53,7 +55,7 @@ impl AdmittedRequest {
 
     /// Returns whether the response shows how many objects the ranges have, and of which size.
     pub(crate) fn reveals_sizes(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| range.plain))
+        self.summary.as_ref().is_some_and(|summary| summary.range.is_some_and(|range| !range.is_scanned))
     }
 
     /// Returns whether the request is a range whose objects etcd must all read, to sort or filter them.

@@ -44,10 +44,11 @@ pub(super) fn policy(document: &Document) -> Policy {
     }
 }
 
-/// The default for a level that the file does not define.
+/// The default for a level that the file does not define. It queues as many requests as the built-in policy does,
+/// because a file without enforced rules must not refuse more than no file.
 pub(crate) fn default_level(name: &str) -> Level {
     let spec = LevelSpec { exempt: name == EXEMPT, ..LevelSpec::named(name) };
-    Level { shares: 5, ..spec.resolve() }
+    Level { shares: 5, queue_length: 4096, codel: BURST_CODEL, ..spec.resolve() }
 }
 
 fn default_identity() -> Vec<IdentitySource> {
@@ -60,6 +61,9 @@ const HAND_SIZE: u32 = 6;
 /// The default for CoDel. A thousand clients that each wait for their responses can cause each other this delay, so it
 /// does not mean overload.
 const CODEL: Codel = Codel { target: Duration::from_millis(250), interval: Duration::from_millis(250) };
+
+/// CoDel for the catch-all level. It lets a burst of many thousand requests wait.
+const BURST_CODEL: Codel = Codel { target: Duration::from_secs(1), interval: Duration::from_secs(1) };
 
 impl LevelSpec {
     /// A level with only a name.

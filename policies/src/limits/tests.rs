@@ -51,7 +51,7 @@ impl Limiter {
     }
 
     fn ask(&mut self, now: Instant, request: &Request<'_>, load: u64, wait_max: Duration) -> Charge {
-        let cost = Cost { objects: 1, load, units: 125, seats: 1 };
+        let cost = Cost { objects: 1, load, units: 125, seats: 1, is_worst_case: false };
         let class = self.policy.classify(request, &cost);
         self.accounts.charge(now, &self.policy, &class, request, &cost, wait_max)
     }
@@ -107,7 +107,9 @@ fn a_rule_without_limits_needs_no_account() {
     {
         let (mut limiter, client) = (Limiter::new(rule), user("a"));
         let request = Request::new(&client, Rpc::Range);
-        let class = limiter.policy.classify(&request, &Cost { objects: 1, load: 1, units: 125, seats: 1 });
+        let class = limiter
+            .policy
+            .classify(&request, &Cost { objects: 1, load: 1, units: 125, seats: 1, is_worst_case: false });
         assert_eq!(Charge::free(&limiter.policy, &class).is_some(), is_free, "{rule}");
         let ChargeDecision::Pass(Duration::ZERO, receipt) = limiter.ask(start(), &request, 1, PATIENT).verdict else {
             panic!("{rule}: refused");

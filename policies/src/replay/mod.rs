@@ -26,8 +26,8 @@ pub use comparison::{PolicyComparison, RefusalComparison, TrafficComparison};
 pub use quotas::ReplayedQuotas;
 
 use crate::{
-    Accounts, Charge, ChargeDecision, Cost, ExpectedObjects, Limit, LimitRefusal, OnLimit, Policy, Receipt, Recording,
-    Request, RequestClass, RuleId, SizeEstimates, Work,
+    Accounts, Charge, ChargeDecision, Cost, ExpectedObjects, Limit, LimitRefusal, Policy, Receipt, Recording, Request,
+    RequestClass, RuleId, SizeEstimates, Work,
     quota::Resource,
     recording::{RecordedOutcome, RecordedRequest},
 };
@@ -211,20 +211,20 @@ impl<'r> Replay<'r> {
         let (recorded, request) = self.recorded(arrival.index);
         let Arrival { index, class, cost, until, .. } = arrival;
         let instant = self.start + now;
+        let wait_max = recorded.wait_max.saturating_sub(now.saturating_sub(recorded.at));
         let charge = Charge::free(self.policy, &class)
-            .unwrap_or_else(|| self.accounts.charge(instant, self.policy, &class, &request, &cost, recorded.wait_max));
+            .unwrap_or_else(|| self.accounts.charge(instant, self.policy, &class, &request, &cost, wait_max));
         self.treatments[index].shadow = charge.shadow.map(PredictedRefusal::by_rule);
         let refusal = match charge.verdict {
             ChargeDecision::Pass(wait, receipt) => return self.pass(now + wait, arrival, receipt),
             ChargeDecision::Refuse(refusal) => refusal,
         };
-        let may_wait = self.policy.rule(class.rule).on_limit != OnLimit::Reject;
         match (refusal.limit, refusal.retry_after) {
             // A watch is created later, and never refused for its rate.
             (Limit::Requests | Limit::Load, Some(after)) if request.creates_watch() => {
                 self.plan(now + after, ReplayEvent::Again(arrival));
             }
-            (Limit::Concurrency, _) if may_wait && now < until && self.enqueue(arrival) => {}
+            _ if refusal.awaits_settlement && now < until && self.enqueue(arrival) => {}
             (_, after) => {
                 if after.is_none() {
                     let flow = self.policy.flow(class.rule, &request);

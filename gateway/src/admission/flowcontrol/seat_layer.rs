@@ -184,6 +184,7 @@ impl<S: Handler> Handler for SeatLayer<S> {
                 Ok(seated) => seated,
                 Err(refused) => return Ok(refused),
             };
+        admitted.sent_at.get_or_init(|| began);
         let mut polls = 0;
         let polled = poll_fn(|cx| {
             polls += 1;

@@ -55,3 +55,55 @@ async fn a_txn_of_many_short_compares_needs_memory_for_each() {
     let (first, second) = tokio::join!(setup.call(txn(500_000)), setup.call(txn(500_000)));
     assert_eq!((first.status().0, second.status().0), (0, EXHAUSTED));
 }
+
+/// A policy with these limits for each client.
+fn limited_to(limits: &str) -> Policy {
+    let rule = format!("{{name: all, matchingPrecedence: 100, mode: Enforce, match: {{}}, limits: {limits}}}");
+    policy(&format!("  identity: [peerIP]\n  flowRules: [{rule}]\n"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_range_of_unknown_size_delays_other_requests_only_until_its_response() {
+    for limits in ["{load: 50MiB/s, loadBurst: 200MiB}", "{load: 50MiB/s}"] {
+        let setup = Setup::new(Store::new(0, 0, Duration::from_millis(5)), limited_to(limits));
+        let list = |n| RangeRequest { key: format!("/{n}/").into(), range_end: format!("/{n}0").into(), ..list() };
+        let requests = (0..10).flat_map(|n| [request(RANGE, list(n).encode_to_vec()), put("a", 1)]);
+        let began = Instant::now();
+        let answers = join_all(requests.map(|request| setup.call(from("10.0.0.1", request)))).await;
+        assert!(answers.iter().all(|answer| answer.status().0 == 0), "{limits}");
+        assert!(began.elapsed() < Duration::from_millis(200), "{limits}: {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_whose_lists_time_out_is_charged_for_them() {
+    let setup = Setup::new(Store::new(10, 10, Duration::from_secs(1)), limited_to("{load: 1MiB/s}"));
+    for _ in 0..20 {
+        let listing = setup.call(from("10.0.0.1", request(RANGE, list().encode_to_vec())));
+        let _ = time::timeout(Duration::from_millis(100), listing).await;
+    }
+    assert_eq!(setup.store.received(RANGE).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_with_many_waiting_requests_leaves_room_for_others_to_wait() {
+    let setup = Setup::new(Store::new(0, 0, Duration::from_millis(100)), limited_to("{concurrency: 1}"));
+    let puts =
+        |address, count| join_all((0..count).map(|_| setup.call(from(address, put("a", 1)))).collect::<Vec<_>>());
+    let later = async {
+        time::sleep(Duration::from_millis(1)).await;
+        puts("10.0.0.2", 10).await
+    };
+    let (_, answers) = tokio::join!(puts("10.0.0.1", 1_200), later);
+    assert!(answers.iter().all(|answer| answer.status().0 == 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_enforced_rules_a_burst_waits_and_is_not_refused() {
+    let shadow = Policy::kubernetes_text().replace("mode: Enforce", "mode: Shadow");
+    for policy in [Policy::builtin(), file::load(&shadow).unwrap().policy] {
+        let setup = Setup::new(Store::new(0, 0, Duration::from_millis(10)), policy);
+        let answers = join_all((0..8_000).map(|_| setup.call(from("10.0.0.1", put("a", 1))))).await;
+        assert_eq!(answers.iter().filter(|answer| answer.status().0 != 0).count(), 0);
+    }
+}
