@@ -32,8 +32,16 @@ impl Discovery {
 
     /// Returns the client endpoints, those with TLS first.
     pub async fn endpoints(&self, dns: &Resolver) -> anyhow::Result<Vec<String>> {
+        Ok(self.ranked_endpoints(dns).await?.into_iter().map(|(_, url)| url).collect())
+    }
+
+    /// Like [`Discovery::endpoints`], each with the priority of its record.
+    pub async fn ranked_endpoints(&self, dns: &Resolver) -> anyhow::Result<Vec<(u16, String)>> {
         let found = self.both(dns, [("https", "etcd-client-ssl"), ("http", "etcd-client")]).await?;
-        Ok(found.into_iter().flat_map(|(scheme, records)| records.into_iter().map(move |at| at.url(scheme))).collect())
+        let ranked = |(scheme, records): (&'static str, Vec<Srv>)| {
+            records.into_iter().map(move |at| (at.priority, at.url(scheme)))
+        };
+        Ok(found.into_iter().flat_map(ranked).collect())
     }
 
     /// Returns the cluster's members with their peer URLs. The member that has one of the peer URLs `own` is this one,

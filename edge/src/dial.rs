@@ -54,7 +54,7 @@ async fn attempt(address: SocketAddr, source: Option<IpAddr>) -> io::Result<(Tcp
 }
 
 /// Sets the options of all TCP connections, whichever side has opened them.
-pub(crate) fn set_options(stream: &TcpStream) -> io::Result<()> {
+pub fn set_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)

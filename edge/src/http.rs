@@ -61,6 +61,8 @@ pub struct HttpOptions {
     pub client_cert_auth: bool,
     /// Serves `/proxy/health` and `/proxy/metrics`.
     pub is_proxy: bool,
+    /// True if the alarm NOSPACE does not fail `/health`, as with etcd's grpc-proxy. Recovery needs the proxy.
+    pub ignores_no_space: bool,
     /// The number of open websockets; further ones are refused. Each needs a task, two small buffers and memory for one
     /// message of the largest size.
     pub max_websockets: usize,
@@ -79,6 +81,7 @@ impl Default for HttpOptions {
             hosts: Vec::new(),
             client_cert_auth: false,
             is_proxy: false,
+            ignores_no_space: false,
             max_websockets: 10_000,
             names: Registry::new(),
         }

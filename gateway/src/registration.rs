@@ -26,6 +26,9 @@ pub(crate) type ClientUrls = Arc<ArcSwap<Vec<String>>>;
 /// How long a call to the upstream may take, and the pause after a failed one.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a gateway that started or stopped may be missing from the member list of others, or stay in it.
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
 /// Where and how a gateway registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
@@ -75,7 +78,7 @@ impl Registrar {
             let pause = match self.refresh().await {
                 Ok(()) => {
                     failed = false;
-                    self.registration.ttl / 3
+                    REFRESH_INTERVAL_MAX.min(self.registration.ttl / 3)
                 }
                 Err(status) => {
                     if !std::mem::replace(&mut failed, true) {

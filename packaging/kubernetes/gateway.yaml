@@ -82,6 +82,9 @@ spec:
             - --advertise-client-urls=https://forebay.forebay.svc:2379
             - --cert-file=/tls/tls.crt
             - --key-file=/tls/tls.key
+            # Clients need the certificates that etcd requires. Otherwise, any pod could use the gateway's.
+            - --trusted-ca-file=/tls/ca.crt
+            - --client-cert-auth
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --policy=/policy/policy.yaml
             # As in the etcd of a control plane. With rare notifications, API servers list again after a restart.

@@ -205,6 +205,11 @@ impl Config {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member").join("wal"))
     }
 
+    /// Returns true if the directory of the WAL has files, so that the member already knows its cluster.
+    pub fn has_wal(&self) -> bool {
+        self.wal_path().read_dir().is_ok_and(|mut files| files.next().is_some())
+    }
+
     /// The directory of the db file and the raft snapshots.
     pub fn snap_path(&self) -> PathBuf {
         self.data_dir.join("member").join("snap")

@@ -291,7 +291,7 @@ function problemCard(title, findings, items) {
 function problem(finding, isLinked) {
   const [view, title] = VIEWS.find(([name]) => name === detailsOf(finding));
   // The console may be open at another address than the one that the process knows.
-  const command = finding.next?.replaceAll(state.doctor.url, location.origin);
+  const command = finding.next?.replace(/https?:\/\/[^\s,/'"]+/g, url => url === state.doctor.url ? location.origin : url);
   return el('li', {}, el('span', { class: finding.verdict === 'FAIL' ? 'bad' : 'warn' }, finding.verdict === 'FAIL' ? 'Failure' : 'Warning'), ` ${finding.check}: ${finding.evidence}. `,
     isLinked && el('a', { href: `#${view}` }, title), command ? el('pre', { tabindex: 0, title: 'Run this to see more' }, command) : null);
 }
@@ -611,8 +611,8 @@ function maintenance() {
       async () => { await call('kv/compaction', { revision: String(revision), physical: true }); return `compacted at ${revision}`; }) }, 'Compact'),
     el('button', { onclick: () => act('Defragment', 'The db file is written anew. This member may answer slowly meanwhile.',
       async () => { await call('maintenance/defragment', {}); return `now ${bytes(Number((await call('maintenance/status', {})).dbSize))}`; }) }, 'Defragment'),
-    el('button', { onclick: () => act('Disarm alarms', 'Writes are taken again. Make space first: compact and defragment.',
-      async () => { const { alarms = [] } = await call('maintenance/alarm', { action: 'GET' }); for (const { memberID, alarm } of alarms) await call('maintenance/alarm', { action: 'DEACTIVATE', memberID, alarm }); return `${alarms.length} disarmed`; }) }, 'Disarm alarms')));
+    el('button', { onclick: () => act('Disarm alarms', 'Writes are taken again. Make space first: compact and defragment. The alarm CORRUPT stays: repair that member with forebay utl heal.',
+      async () => { const { alarms = [] } = await call('maintenance/alarm', { action: 'GET' }); const full = alarms.filter(({ alarm }) => alarm === 'NOSPACE'); for (const { memberID, alarm } of full) await call('maintenance/alarm', { action: 'DEACTIVATE', memberID, alarm }); return `${full.length} disarmed`; }) }, 'Disarm alarms')));
 }
 
 // --- keys ------------------------------------------------------------------------------------------------------------

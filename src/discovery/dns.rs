@@ -57,18 +57,31 @@ impl From<SimpleDnsError> for Error {
 pub struct Resolver {
     servers: Vec<SocketAddr>,
     query_timeout: Duration,
+    /// The domains under which a name of SRV records is looked up if it does not exist as it is.
+    search: Vec<String>,
 }
 
 impl Resolver {
     /// Uses the servers in `/etc/resolv.conf`.
     pub fn system() -> Resolver {
         let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        Resolver { servers: nameservers(&config), query_timeout: query_timeout(&config) }
+        Resolver {
+            servers: nameservers(&config),
+            query_timeout: query_timeout(&config),
+            search: search_domains(&config),
+        }
     }
 
     /// Returns the SRV records of a name, the preferred ones first.
     pub async fn srv(&self, name: &str) -> Result<Vec<Srv>, Error> {
-        self.query(TYPE::SRV, name, answer).await
+        let mut found = self.query(TYPE::SRV, name, answer).await;
+        for domain in self.search.iter().filter(|_| !name.ends_with('.')) {
+            if !matches!(found, Err(Error::NoSuchName)) {
+                break;
+            }
+            found = self.query(TYPE::SRV, &format!("{name}.{domain}"), answer).await;
+        }
+        found
     }
 
     /// Returns the names of an address: those in `/etc/hosts`, or else its PTR records. The C library would return only
@@ -98,9 +111,17 @@ impl Resolver {
 
 fn nameservers(config: &str) -> Vec<SocketAddr> {
     let servers = config.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    let servers: Vec<SocketAddr> =
-        servers.filter_map(|address| Some(SocketAddr::new(address.trim().parse().ok()?, 53))).collect();
+    let servers: Vec<SocketAddr> = servers
+        .filter_map(|address| Some(SocketAddr::new(address.split_whitespace().next()?.parse().ok()?, 53)))
+        .collect();
     if servers.is_empty() { vec![SocketAddr::from(([127, 0, 0, 1], 53))] } else { servers }
+}
+
+/// Reads the last line `search` or `domain`.
+fn search_domains(config: &str) -> Vec<String> {
+    let mut lines = config.lines().map(str::trim);
+    let last = lines.rfind(|line| line.starts_with("search") || line.starts_with("domain")).unwrap_or_default();
+    last.split_whitespace().skip(1).take_while(|word| !word.starts_with(['#', ';'])).map(str::to_owned).collect()
 }
 
 /// Reads `options timeout:N`, with the bounds of the C library.
@@ -274,7 +295,8 @@ pub(super) mod tests {
     #[tokio::test]
     async fn an_address_has_all_names_of_its_ptr_records() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let resolver = Resolver { servers: vec![socket.local_addr().unwrap()], query_timeout: QUERY_TIMEOUT };
+        let resolver =
+            Resolver { servers: vec![socket.local_addr().unwrap()], query_timeout: QUERY_TIMEOUT, search: Vec::new() };
         let names = ["192-0-2-7.client.ns.svc", "etcd-0.etcd.ns.svc"];
         let serve = async {
             let mut buffer = [0; UDP_BYTES_MAX];
@@ -335,7 +357,17 @@ pub(super) mod tests {
                 stream.write_all(&message).await.unwrap();
             }
         });
-        Resolver { servers: vec![address], query_timeout: QUERY_TIMEOUT }
+        Resolver { servers: vec![address], query_timeout: QUERY_TIMEOUT, search: Vec::new() }
+    }
+
+    #[tokio::test]
+    async fn a_short_name_is_found_under_a_search_domain() {
+        let config = "domain old\nsearch ns.svc svc # of the pod\nnameserver 10.0.0.2 # first\n";
+        assert_eq!(nameservers(config), [SocketAddr::from(([10, 0, 0, 2], 53))]);
+        let dns = Resolver { search: search_domains(config), ..serving(&[("_a._tcp.x.svc", &[("h.x", 7)])]).await };
+        assert_eq!(dns.search, ["ns.svc", "svc"]);
+        assert_eq!(dns.srv("_a._tcp.x").await.unwrap()[0].port, 7);
+        assert!(matches!(dns.srv("_b._tcp.x").await, Err(Error::NoSuchName)));
     }
 
     #[tokio::test]

@@ -79,8 +79,12 @@ impl Access {
         format!("curl {flags}{}{insecure} {}", self.tls(), shell(&format!("{}/{page}", url.trim_end_matches('/'))))
     }
 
-    /// A command that queries a running gateway, such as `top`.
-    pub(super) fn observe(command: &str, url: &str) -> String {
+    /// A command that queries a running gateway, such as `top`. These commands have no TLS, so for a port with TLS,
+    /// curl fetches the `page` of the operator's API.
+    pub(super) fn observe(&self, command: &str, page: &str, url: &str) -> String {
+        if url.starts_with("https://") {
+            return self.curl("-s", url, &format!("forebay/v1/{page}"));
+        }
         let host = url.split_once("://").map_or(url, |(_, host)| host);
         format!("forebay {command} --endpoint {}", shell(host.trim_end_matches('/')))
     }
@@ -120,6 +124,10 @@ mod tests {
             access.metrics("https://a:1/", "^a"),
             "curl -s --cacert 'my ca.crt' https://a:1/metrics | grep -E '^a'"
         );
-        assert_eq!(Access::observe("top --once", "http://a:1"), "forebay top --once --endpoint a:1");
+        assert_eq!(access.observe("top --once", "top", "http://a:1"), "forebay top --once --endpoint a:1");
+        assert_eq!(
+            access.observe("top", "top", "https://a:1"),
+            "curl -s --cacert 'my ca.crt' https://a:1/forebay/v1/top"
+        );
     }
 }

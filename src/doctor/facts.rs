@@ -367,17 +367,33 @@ pub(super) fn machine(targets: &[Target]) -> Option<Machine> {
 
 /// The endings of files that backup jobs leave beside their backups. A backup may be compressed or encrypted, and
 /// may be readable only by root, so its content does not tell.
-const NO_BACKUPS: [&str; 11] = ["part", "tmp", "lock", "pid", "log", "txt", "json", "sh", "md5", "sha256", "sum"];
+const NO_BACKUPS: [&str; 13] =
+    ["part", "tmp", "lock", "pid", "log", "err", "out", "txt", "json", "sh", "md5", "sha256", "sum"];
 
-/// Returns the newest backup in a directory.
-pub(super) fn newest_backup(dir: &Path) -> Backup {
-    let files = fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {
+/// The smallest size of a backup. An empty snapshot has 20 KiB, and several hundred bytes when it is compressed.
+const BACKUP_BYTES_MIN: u64 = 256;
+
+/// Returns the time, name and size of each backup in a directory, and `depth` levels below it.
+fn backups_in(dir: &Path, depth: u32) -> Vec<(SystemTime, String, u64)> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_other = name.starts_with('.') || name.rsplit_once('.').is_some_and(|(_, end)| NO_BACKUPS.contains(&end));
-        let data = entry.metadata().ok().filter(|data| data.is_file() && data.len() > 0 && !is_other)?;
-        Some((data.modified().ok()?, name, data.len()))
-    });
-    let newest = files.max().map(|(modified, name, size)| {
+        // This follows links.
+        let Some(data) = fs::metadata(entry.path()).ok().filter(|_| !is_other) else { continue };
+        if data.is_dir() && depth > 0 {
+            let inner = backups_in(&entry.path(), depth - 1).into_iter();
+            found.extend(inner.map(|(modified, inner, size)| (modified, format!("{name}/{inner}"), size)));
+        } else if data.is_file() && data.len() >= BACKUP_BYTES_MIN {
+            found.extend(data.modified().map(|modified| (modified, name, data.len())));
+        }
+    }
+    found
+}
+
+/// Returns the newest backup in a directory, or in a folder directly below it.
+pub(super) fn newest_backup(dir: &Path) -> Backup {
+    let newest = backups_in(dir, 1).into_iter().max().map(|(modified, name, size)| {
         (name, SystemTime::now().duration_since(modified).unwrap_or(Duration::ZERO), size)
     });
     Backup { dir: dir.to_owned(), newest }
@@ -391,6 +407,16 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn a_backup_may_lie_in_a_folder_and_the_output_of_its_job_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("monday")).unwrap();
+        for (name, size) in [("monday/a.db", 20_000), ("z.err", 20_000), ("z.db.gz", 20)] {
+            fs::write(dir.path().join(name), vec![0; size]).unwrap();
+        }
+        assert_eq!(newest_backup(dir.path()).newest.unwrap().0, "monday/a.db");
+    }
 
     /// Starts a server with this metrics page. It answers other requests with an empty object.
     async fn serve(metrics: String) -> String {

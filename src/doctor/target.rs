@@ -191,6 +191,7 @@ mod tests {
             verify: ServerVerification::InsecureSkip,
             identity: None,
             server_name: None,
+            discovery_domain: None,
             protocol: Protocol::default(),
             speaks: vec![],
         };

@@ -47,7 +47,8 @@ pub fn load(
     }
     let input = if settings.config_file.is_empty() {
         let mut given = names(&flags, &parsed.set);
-        environment(&flags, &mut settings, &mut given, env, &mut notices)?;
+        let typed: Vec<&str> = parsed.set.iter().map(|index| flags[*index].name).collect();
+        environment(&flags, &typed, &mut settings, &mut given, env, &mut notices)?;
         SourcedSettings { settings, given, from_file: false, default_host }
     } else {
         let (settings, given) = config_file(&flags, &settings.config_file, &mut notices)?;
@@ -62,9 +63,11 @@ pub fn load(
     }
 }
 
-/// Applies the environment variables. A variable is an error if the command line has the same flag.
+/// Applies the environment variables. A variable is an error if the command line has the same flag under the same
+/// name. `typed` are the names on the command line.
 fn environment(
     flags: &[Flag<ServerSettings>],
+    typed: &[&str],
     settings: &mut ServerSettings,
     given: &mut BTreeSet<&'static str>,
     env: &Environment,
@@ -86,7 +89,10 @@ fn environment(
             });
             continue;
         };
-        if on_command_line.contains(flag.current_name()) {
+        // Each release of etcd knows one of the two names of a renamed flag, and ignores the other.
+        let is_overridden = on_command_line.contains(flag.current_name())
+            || flag.name != flag.current_name() && given.contains(flag.current_name());
+        if typed.contains(&flag.name) {
             conflicts.push(
                 Problem::new(
                     "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
@@ -94,6 +100,9 @@ fn environment(
                 )
                 .hint(format!("unset {name} or leave --{} out", flag.name)),
             );
+        } else if is_overridden {
+            let message = "environment variable sets a flag that is also given under another name - ignoring";
+            notices.push(Notice::new(Level::Warn, message).with("variable-name", name));
         } else if flag.name == "version" {
             notices.push(
                 Notice::new(Level::Warn, "cannot set special environment variable")
@@ -114,6 +123,10 @@ fn environment(
                             .with("variable-name", name)
                             .with("variable-value", redact(flag.name, value)),
                     );
+                }
+                Err(reason) if flag.may_be_invalid() => {
+                    let message = "invalid value for an environment variable of an older release - ignoring";
+                    notices.push(Notice::new(Level::Warn, message).with("variable-name", name).with("error", reason));
                 }
                 Err(reason) => problems.push(Problem {
                     text: format!("invalid value {} for {name}: {reason}", quote(value)),

@@ -1,7 +1,7 @@
 //! Reads the configuration file, YAML or JSON, into a tree, and the tree into a table's settings.
 //!
 //! The file means the same as in etcd: the case of keys does not matter, the last of two equal keys wins, `yes` is a
-//! boolean, and `null` sets nothing. A derived struct could not do the first two, so there is a tree.
+//! boolean, and `null` sets nothing. A current key wins over its older name. A derived struct could not do the first two, so there is a tree.
 
 use std::{fmt, io, path::Path};
 
@@ -11,7 +11,7 @@ use serde::{
     de::{MapAccess, SeqAccess, Visitor},
 };
 
-use super::table::{Flag, Slot};
+use super::table::{Flag, Replacement, Slot};
 use crate::suggest;
 
 /// A value in the file. Numbers stay text, because each setting parses its own.
@@ -84,11 +84,16 @@ pub fn apply<S>(flags: &[Flag<S>], settings: &mut S, tree: &Node, own_file: bool
             flag.key.is_some_and(|key| key.eq_ignore_ascii_case(path))
         });
         if let Some((index, flag)) = found {
+            let is_replaced =
+                applied.set.iter().any(|set| flag.replacement == Some(Replacement::Flag(flags[*set].name)));
+            if *node == Node::Null || is_replaced {
+                return true;
+            }
             let outcome = match (flag.slot, node) {
                 (Slot::Text(_), Node::Number(size)) if flag.is_lenient => flag.slot.set(settings, size),
                 _ => flag.slot.set_node(settings, node, own_file || flag.is_lenient),
             };
-            let may_ignore = flag.replacement.is_some() && flag.is_lenient && !own_file;
+            let may_ignore = flag.may_be_invalid() && !own_file;
             match outcome {
                 Ok(()) => applied.set.push(index),
                 Err(reason) if may_ignore => applied.ignored.push(format!("{path}: {reason}")),

@@ -17,7 +17,7 @@ use crate::{discovery::Discovery, logging::LogConfig};
 pub struct ForwardConfig {
     /// The address that clients connect to.
     pub listen: Url,
-    /// Host and port of each endpoint; empty if DNS discovery finds them.
+    /// Host and port of each endpoint. With DNS discovery, they are used only if it finds no usable ones.
     pub endpoints: Vec<String>,
     pub discovery: Option<Discovery>,
     /// Use endpoints from DNS without verifying their certificates.
@@ -77,7 +77,7 @@ pub fn flags() -> Vec<Flag<ForwardSettings>> {
         flag("discovery-srv", Text(|s| &mut s.discovery_srv), "DNS domain whose SRV records _etcd-client-ssl._tcp and _etcd-client._tcp name the endpoints."),
         flag("discovery-srv-name", Text(|s| &mut s.discovery_srv_name), "Suffix of the SRV service names, after a hyphen."),
         flag("insecure-discovery", Bool(|s| &mut s.insecure_discovery), "Accept endpoints from DNS without verifying them."),
-        flag("trusted-ca-file", Text(|s| &mut s.trusted_ca_file), "File with the CAs that sign the certificates of endpoints from DNS."),
+        flag("trusted-ca-file", Text(|s| &mut s.trusted_ca_file), "File with the CAs that sign the certificates of endpoints from DNS. Without it, only clients verify them."),
         flag("retry-delay", Slot::Duration(|s| &mut s.retry_delay), "Pause before an unreachable endpoint is tried again, while others can be reached."),
         flag("advertise-client-urls", Text(|s| &mut s.advertise_client_urls), "With http:// endpoints: URLs where clients reach the gateway, for the member list."),
         flag("member-list", Text(|s| &mut s.member_list), "With http:// endpoints: members keeps the members' own URLs in the member list."),
@@ -142,8 +142,7 @@ fn validate(s: ForwardSettings) -> Result<ForwardConfig, Vec<Problem>> {
     let discovery = Discovery::new(s.discovery_srv, s.discovery_srv_name);
     let given = match (&s.endpoints[..], &discovery) {
         ([], None) => vec![DEFAULT_ENDPOINT.to_owned()],
-        (given, None) => given.to_vec(),
-        (_, Some(_)) => Vec::new(),
+        (given, _) => given.to_vec(),
     };
     let endpoints: Vec<Url> = given.iter().filter_map(|endpoint| address("endpoints", endpoint)).collect();
     if let Some(listen) = &listen

@@ -130,6 +130,12 @@ impl<S> Flag<S> {
         }
     }
 
+    /// Returns true if an invalid value in a file or a variable must not prevent a start, because etcd 3.7 ignores the
+    /// flag there.
+    pub fn may_be_invalid(&self) -> bool {
+        self.replacement.is_some() && self.is_lenient
+    }
+
     /// Returns true if help pages and completions show the flag.
     pub fn is_offered(&self) -> bool {
         self.unused().is_none() && self.replacement.is_none()
@@ -171,6 +177,7 @@ impl<S> Slot<S> {
                 }
             }
             Slot::Set(field) => *field(settings) = text.split(',').map(str::to_owned).collect(),
+            Slot::List(field) if text.is_empty() => field(settings).clear(),
             Slot::List(field) => *field(settings) = text.split(',').map(str::to_owned).collect(),
             Slot::Origins(field) => {
                 let origins = field(settings);

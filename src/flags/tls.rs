@@ -69,5 +69,12 @@ pub fn client_options(cacert: &str, skip_verify: bool, identity: Option<KeyPair>
         "" => ServerVerification::System,
         path => ServerVerification::Authorities(path.into()),
     };
-    ClientOptions { verify, identity, server_name: None, protocol: Protocol::default(), speaks: vec![alpn] }
+    ClientOptions {
+        verify,
+        identity,
+        server_name: None,
+        discovery_domain: None,
+        protocol: Protocol::default(),
+        speaks: vec![alpn],
+    }
 }

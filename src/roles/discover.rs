@@ -7,7 +7,7 @@ use crate::{
 
 /// Returns the members that DNS lists, if discovery is configured. A member with a WAL already knows its cluster.
 pub(super) async fn cluster(config: &ServerConfig) -> anyhow::Result<Option<Vec<(String, Vec<Url>)>>> {
-    if config.member.wal_path().read_dir().is_ok_and(|mut files| files.next().is_some()) {
+    if config.member.has_wal() {
         return Ok(None);
     }
     if let Some(flag) = config.discovery_service {
@@ -39,10 +39,13 @@ pub(super) async fn endpoints(mut config: GatewayConfig) -> anyhow::Result<Gatew
         }
         found = verified;
     }
+    if found.is_empty() && !config.endpoints.is_empty() {
+        tracing::warn!(domain = discovery.domain, "DNS has no usable endpoint; using --endpoints");
+        return Ok(config);
+    }
     anyhow::ensure!(!found.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     tracing::info!(endpoints = found.join(","), domain = discovery.domain, "found the endpoints by DNS");
-    // The endpoints' certificates must be valid for the configured domain, not for the host names from DNS.
-    config.tls.upstream.server_name.get_or_insert_with(|| discovery.domain.clone());
+    config.tls.upstream.discovery_domain = config.tls.upstream.server_name.is_none().then(|| discovery.domain.clone());
     config.endpoints = found;
     Ok(config)
 }

@@ -35,6 +35,8 @@ struct Endpoints {
 
 struct Endpoint {
     address: String,
+    /// The priority of its SRV record. Endpoints with a higher number are only backups.
+    priority: u16,
     /// Set after a failure: until this time, the endpoint is used only if no other one can be reached.
     inactive_until: Mutex<Option<Instant>>,
 }
@@ -42,13 +44,17 @@ struct Endpoint {
 /// Forwards connections until a signal stops the process.
 pub async fn forward(config: ForwardConfig) -> anyhow::Result<RoleExit> {
     let listener = sockets::bind_tcp(&config.listen).await?;
-    let addresses = endpoints(&config).await?;
+    let ranked = endpoints(&config).await?;
+    let addresses: Vec<&String> = ranked.iter().map(|(_, address)| address).collect();
     tracing::warn!(
         "connections are forwarded unread, so no limits apply and clients that follow the member list bypass this \
          gateway; `grpc-proxy start` with --advertise-client-url keeps them"
     );
     tracing::info!(endpoints = ?addresses, "ready to proxy client requests");
-    let all = addresses.into_iter().map(|address| Endpoint { address, inactive_until: Mutex::new(None) }).collect();
+    let all = ranked
+        .into_iter()
+        .map(|(priority, address)| Endpoint { address, priority, inactive_until: Mutex::new(None) })
+        .collect();
     let endpoints = Arc::new(Endpoints { all, next: AtomicUsize::new(0), retry_delay: config.retry_delay });
     tokio::spawn(accept(listener, endpoints));
     notify::ready("forwarding connections");
@@ -73,7 +79,7 @@ async fn accept(listener: TcpListener, endpoints: Arc<Endpoints>) {
 impl Endpoints {
     async fn serve(self: Arc<Self>, mut client: TcpStream) {
         let Some(mut endpoint) = self.connect().await else { return };
-        let _ = client.set_nodelay(true);
+        let _ = dial::set_options(&client);
         if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut endpoint).await {
             tracing::debug!(%error, "a forwarded connection failed");
         }
@@ -82,7 +88,8 @@ impl Endpoints {
     /// Connects to the next reachable endpoint. Endpoints that failed recently are tried last.
     async fn connect(&self) -> Option<TcpStream> {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
-        let candidates = (0..self.all.len()).map(|offset| &self.all[(start + offset) % self.all.len()]);
+        let candidates = (self.all.chunk_by(|one, other| one.priority == other.priority))
+            .flat_map(|equal| equal.iter().cycle().skip(start % equal.len()).take(equal.len()));
         let now = Instant::now();
         let (inactive, active): (Vec<&Endpoint>, Vec<&Endpoint>) =
             candidates.partition(|endpoint| endpoint.inactive_until.lock().is_some_and(|until| now < until));
@@ -112,35 +119,71 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
     Ok(time::timeout(CONNECT_MAX, dial::connect(&found, None)).await??.0)
 }
 
-/// Returns the configured endpoints, or those from DNS that have a valid certificate for the domain.
-async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<String>> {
-    let Some(discovery) = &config.discovery else { return Ok(config.endpoints.clone()) };
-    let found = discovery.endpoints(&Resolver::system()).await?;
-    let verify = config.authorities.clone().map_or(ServerVerification::System, ServerVerification::Authorities);
-    let server_name = Some(discovery.domain.clone());
-    let options =
-        ClientOptions { verify, identity: None, server_name, protocol: Protocol::default(), speaks: vec!["h2"] };
-    let connector = if config.insecure_discovery { None } else { Some(Connector::new(options)?) };
+/// Returns the usable endpoints from DNS, or else the configured ones. They are sorted by their priorities.
+async fn endpoints(config: &ForwardConfig) -> anyhow::Result<Vec<(u16, String)>> {
+    let configured = config.endpoints.iter().map(|address| (0, address.clone())).collect();
+    let Some(discovery) = &config.discovery else { return Ok(configured) };
+    let found = discovery.ranked_endpoints(&Resolver::system()).await?;
+    // Without a CA, only the clients can verify the members.
+    let connector = config.authorities.clone().map(|authorities| {
+        Connector::new(ClientOptions {
+            verify: ServerVerification::Authorities(authorities),
+            identity: None,
+            server_name: None,
+            discovery_domain: Some(discovery.domain.clone()),
+            protocol: Protocol::default(),
+            speaks: vec!["h2"],
+        })
+    });
+    let connector = connector.filter(|_| !config.insecure_discovery).transpose()?;
     let mut usable = Vec::new();
-    for endpoint in found {
+    for (priority, endpoint) in found {
         let (scheme, address) = endpoint.split_once("://").unwrap_or(("http", &endpoint));
         let verified = match &connector {
-            None => Ok(()),
-            Some(_) if scheme == "http" => {
+            _ if scheme == "http" && !config.insecure_discovery => {
                 Err(io::Error::other("it has no TLS, which --insecure-discovery would allow"))
             }
             Some(connector) => verify_certificate(connector, address).await,
+            None => Ok(()),
         };
         match verified {
-            Ok(()) => usable.push(address.to_owned()),
+            Ok(()) => usable.push((priority, address.to_owned())),
             Err(error) => tracing::warn!(endpoint, %error, "failed to validate a discovered endpoint"),
         }
     }
+    usable.sort();
+    let usable = if usable.is_empty() { configured } else { usable };
     anyhow::ensure!(!usable.is_empty(), "DNS has no usable endpoint under {}", discovery.domain);
     Ok(usable)
 }
 
 async fn verify_certificate(connector: &Connector, address: &str) -> io::Result<()> {
-    let stream = connect(address).await?;
-    time::timeout(CONNECT_MAX, connector.connect(stream, address)).await?.map(drop)
+    let (stream, host) = (connect(address).await?, address.rsplit_once(':').map_or(address, |(host, _)| host));
+    time::timeout(CONNECT_MAX, connector.connect(stream, host)).await?.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_backup_gets_connections_only_if_no_preferred_endpoint_accepts_them() {
+        let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listeners = [bind(), bind(), bind()];
+        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+        let endpoint = |at: usize, priority| Endpoint {
+            address: addresses[at].to_string(),
+            priority,
+            inactive_until: Mutex::new(None),
+        };
+        let all = vec![endpoint(0, 0), endpoint(1, 0), endpoint(2, 9)];
+        let endpoints = Endpoints { all, next: AtomicUsize::new(0), retry_delay: Duration::from_secs(60) };
+        for expected in [0, 1, 0, 1] {
+            assert_eq!(endpoints.connect().await.unwrap().peer_addr().unwrap(), addresses[expected]);
+        }
+        for preferred in &endpoints.all[..2] {
+            *preferred.inactive_until.lock() = Some(Instant::now() + endpoints.retry_delay);
+        }
+        assert_eq!(endpoints.connect().await.unwrap().peer_addr().unwrap(), addresses[2]);
+    }
 }

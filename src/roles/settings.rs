@@ -57,6 +57,7 @@ pub(super) fn member_http(config: &ServerConfig) -> HttpOptions {
 pub(super) fn gateway_http(config: &GatewayConfig) -> HttpOptions {
     HttpOptions {
         is_proxy: true,
+        ignores_no_space: config.serves_as_proxy,
         client_cert_auth: config.tls.clients.client_cert_auth,
         max_message_bytes: config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         origins: origins(&config.cors),
@@ -84,7 +85,7 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     let upstream_max = if config.serves_as_proxy { defaults.max_request_bytes } else { usize::MAX };
     Some(MirrorConfig {
         prefixes: flags.prefixes.iter().map(|prefix| prefix.clone().into()).collect(),
-        max_bytes: flags.max_bytes,
+        max_bytes: within_machine(flags.max_bytes, forebay_server::memory_limit(None)),
         dir: flags.dir.clone(),
         progress_interval: flags.progress_interval,
         rechecks_watches: flags.rechecks_watches,
@@ -95,6 +96,17 @@ pub(super) fn mirror(config: &GatewayConfig) -> Option<MirrorConfig> {
     })
 }
 
+/// Lowers the size of a mirror that cannot fit into the `available` memory, which is 0 if unknown. Forwarding reads is
+/// better than being killed.
+fn within_machine(max_bytes: u64, available: u64) -> u64 {
+    if available == 0 || max_bytes <= available {
+        return max_bytes;
+    }
+    let used = available / 2;
+    tracing::warn!(max_bytes, available, used, "--mirror-max-bytes is more than this process may use; using less");
+    used
+}
+
 /// Warns about limits of a gateway that this machine cannot provide.
 pub(super) fn warn_beyond_machine(config: &GatewayConfig) {
     // The memory is 80 % of the machine's, as for a member, or 0 if it is unknown.
@@ -102,7 +114,6 @@ pub(super) fn warn_beyond_machine(config: &GatewayConfig) {
     for (flag, value, available) in [
         ("max-connections", config.max_connections as u64, files),
         ("memory-limit", config.memory_limit as u64, memory),
-        ("mirror-max-bytes", config.mirror.as_ref().map_or(0, |mirror| mirror.max_bytes), memory),
     ] {
         if available > 0 && value > available {
             tracing::warn!(flag, value, available, "the limit is more than this process may use; lower it");

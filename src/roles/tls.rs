@@ -174,8 +174,17 @@ fn member_peers(config: &ServerConfig) -> anyhow::Result<PeerTls> {
         (Some(certificate), Some(key)) => Some(KeyPair { certificate: certificate.clone(), key: key.clone() }),
         _ => identity,
     };
-    let options =
-        ClientOptions { verify, identity: shown, server_name: None, protocol: member_protocol(config), speaks };
+    // Without a CA of the cluster's own, any host could have a trusted certificate.
+    let discovery = config.discovery.as_ref().filter(|_| files.trusted_ca_file.is_none() && !config.member.has_wal());
+    let discovery_domain = discovery.map(|discovery| discovery.domain.clone());
+    let options = ClientOptions {
+        verify,
+        identity: shown,
+        server_name: None,
+        discovery_domain,
+        protocol: member_protocol(config),
+        speaks,
+    };
     // Raft messages arrive on the connections that a member opens, so the allowed names apply to these too.
     let connector = Connector::restricted(options, allowed_certificates(files));
     let connector = Some(connector.context("cannot set up TLS for connections to peers")?);
@@ -247,8 +256,15 @@ pub(super) fn upstream_options(config: &GatewayConfig) -> anyhow::Result<Option<
         (Some(authorities), false) => ServerVerification::Authorities(authorities.clone()),
         (None, false) => ServerVerification::System,
     };
-    let server_name = tls.server_name.clone();
-    Ok(Some(ClientOptions { verify, identity, server_name, protocol: Protocol::default(), speaks: vec!["h2"] }))
+    let (server_name, discovery_domain) = (tls.server_name.clone(), tls.discovery_domain.clone());
+    Ok(Some(ClientOptions {
+        verify,
+        identity,
+        server_name,
+        discovery_domain,
+        protocol: Protocol::default(),
+        speaks: vec!["h2"],
+    }))
 }
 
 /// Returns the connector to the endpoints.

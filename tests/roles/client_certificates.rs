@@ -101,6 +101,7 @@ async fn is_let_in(port: u16, authority: &Authority, identity: Option<KeyPair>) 
         verify: ServerVerification::Authorities(authority.ca()),
         identity,
         server_name: None,
+        discovery_domain: None,
         protocol: Protocol::default(),
         speaks: vec!["http/1.1"],
     };

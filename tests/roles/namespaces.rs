@@ -104,6 +104,7 @@ async fn a_certificate_or_an_agent_confines_a_json_client() {
             verify,
             identity: Some(identity),
             server_name: None,
+            discovery_domain: None,
             protocol: Protocol::default(),
             speaks: vec![],
         };

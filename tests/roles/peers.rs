@@ -99,7 +99,14 @@ async fn without_a_ca_file_peers_need_a_certificate_that_the_system_trusts() {
     for (identity, is_let_in) in [(Some(good), true), (None, false), (Some(other_name), false), (Some(other_ca), false)]
     {
         let (verify, protocol) = (ServerVerification::Authorities(ours.ca()), Protocol::default());
-        let options = ClientOptions { verify, identity, server_name: None, protocol, speaks: vec!["http/1.1"] };
+        let options = ClientOptions {
+            verify,
+            identity,
+            server_name: None,
+            discovery_domain: None,
+            protocol,
+            speaks: vec!["http/1.1"],
+        };
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let stream = Connector::new(options.clone()).unwrap().connect(stream, "127.0.0.1").await.unwrap();
         let answer = exchange(stream, &request("/members", "")).await;

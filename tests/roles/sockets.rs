@@ -58,6 +58,7 @@ async fn a_server_serves_clients_on_unix_sockets() {
         verify: ServerVerification::Authorities(made),
         identity: None,
         server_name: None,
+        discovery_domain: None,
         protocol: Protocol::default(),
         speaks: vec!["http/1.1"],
     };

@@ -28,6 +28,7 @@ fn connector(verify: ServerVerification) -> Connector {
         verify,
         identity: None,
         server_name: None,
+        discovery_domain: None,
         protocol: Protocol::default(),
         speaks: vec!["http/1.1"],
     };

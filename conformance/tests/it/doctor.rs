@@ -341,7 +341,7 @@ async fn logs_backups_and_policy_files_are_examined() -> anyhow::Result<()> {
     examine(&["--backups", &dir]).expect("backups", "FAIL", "contains no backup").unwrap();
     let mut backup = fs::File::create(backups.join("a.db")).unwrap();
     examine(&["--backups", &dir]).expect("backups", "FAIL", "contains no backup").unwrap();
-    backup.write_all(b"data").unwrap();
+    backup.write_all(&[1; 20 << 10]).unwrap();
     file("backups/cron.log", "failed");
     file("backups/b.db.part", "half");
     examine(&["--backups", &dir]).expect("backups", "PASS", "a.db").unwrap();

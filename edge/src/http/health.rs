@@ -59,7 +59,7 @@ const READYZ: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check
 /// `/health`, `/livez`, `/readyz`, and a path such as `/readyz/serializable_read` for each check.
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     let health = async |State(shared): State<Arc<HttpState>>, Query(query): Query<QueryPairs>| {
-        shared.health.health(&*shared.probes, &query).await
+        shared.health.health(&*shared.probes, &query, shared.options.ignores_no_space).await
     };
     let mut routes = Router::new().route("/health", get_only(health));
     for (kind, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
@@ -123,8 +123,9 @@ impl Metrics {
 
     /// Handles `/health`. It checks the alarms, then the leader, then a read. The first failure is the reason in the
     /// response.
-    async fn health(&self, probes: &dyn Probes, query: &QueryPairs) -> Response {
-        let excluded = values(query, "exclude");
+    async fn health(&self, probes: &dyn Probes, query: &QueryPairs, ignores_no_space: bool) -> Response {
+        let mut excluded = values(query, "exclude");
+        excluded.extend(ignores_no_space.then_some(AlarmType::Nospace.as_str_name()));
         let serializable =
             query.iter().find(|(name, _)| name == "serializable").is_some_and(|(_, value)| value == "true");
         let failure = match probes.alarms().into_iter().find(|alarm| !excluded.contains(alarm.as_str_name())) {

@@ -33,6 +33,9 @@ pub struct ClientOptions {
     pub identity: Option<KeyPair>,
     /// The name that the server's certificate must have; `None` means the host of the server's address.
     pub server_name: Option<String>,
+    /// The domain under which DNS has named the server. Its certificate must be valid for this domain, or for its host
+    /// if that lies in the domain. Otherwise, a forged DNS response could name any host with a certificate.
+    pub discovery_domain: Option<String>,
     /// TLS versions and cipher suites.
     pub protocol: Protocol,
     /// The ALPN names of the supported protocols.
@@ -60,7 +63,7 @@ impl ClientOptions {
                     ServerVerification::Authorities(path) => TrustedCertificates::read(path, &provider)?,
                     _ => TrustedCertificates::system(&provider)?,
                 };
-                Arc::new(ServerVerifier { trusted, allowed })
+                Arc::new(ServerVerifier { trusted, allowed, discovery_domain: self.discovery_domain.clone() })
             }
         };
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);

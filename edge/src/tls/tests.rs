@@ -182,7 +182,14 @@ fn split(der: &[u8]) -> (&[u8], &[u8]) {
 }
 
 fn client(verify: ServerVerification, identity: Option<KeyPair>) -> ClientOptions {
-    ClientOptions { verify, identity, server_name: None, protocol: Protocol::default(), speaks: vec!["h2"] }
+    ClientOptions {
+        verify,
+        identity,
+        server_name: None,
+        discovery_domain: None,
+        protocol: Protocol::default(),
+        speaks: vec!["h2"],
+    }
 }
 
 /// Makes a connection from an address and sends a byte in each direction. Returns what the server knows about the
@@ -323,7 +330,16 @@ async fn a_server_is_verified_by_authority_and_name_unless_that_is_switched_off_
         connector(ClientOptions { server_name: name.map(str::to_owned), ..client(verify, None) })
     };
     let trusting = ServerVerification::Authorities(ours.ca());
+    let found_under = |domain: &str| {
+        connector(ClientOptions { discovery_domain: Some(domain.to_owned()), ..client(trusting.clone(), None) })
+    };
     for (connector, host, is_believed) in [
+        (found_under("example"), "etcd.example", true),
+        (found_under("etcd.example."), "other.test", true),
+        (found_under("etcd.example"), "a.etcd.example", true),
+        (found_under("example"), "other.example", false),
+        (found_under("ample"), "etcd.example", false),
+        (found_under("test"), "10.0.0.1", false),
         (named(trusting.clone(), None), "etcd.example", true),
         (named(trusting.clone(), None), "10.0.0.1", true),
         (named(trusting.clone(), None), "[::1]", true),

@@ -82,6 +82,8 @@ impl ClientCertVerifier for ClientVerifier {
 pub(super) struct ServerVerifier {
     pub(super) trusted: TrustedCertificates,
     pub(super) allowed: AllowedCertificates,
+    /// See [`super::ClientOptions::discovery_domain`].
+    pub(super) discovery_domain: Option<String>,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -97,13 +99,19 @@ impl ServerCertVerifier for ServerVerifier {
         if !self.allowed.allows(leaf) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
-        if is_valid_for_name(leaf, &server_name.to_str()) {
+        let (host, domain) =
+            (server_name.to_str(), self.discovery_domain.as_ref().map(|name| name.trim_end_matches('.')));
+        let is_outside =
+            |domain: &&str| !host.to_ascii_lowercase().ends_with(&format!(".{}", domain.to_ascii_lowercase()));
+        let expected = domain.filter(is_outside).unwrap_or(&host);
+        if [expected].into_iter().chain(domain).any(|name| is_valid_for_name(leaf, name)) {
             return Ok(ServerCertVerified::assertion());
         }
         let read = Certificate::read(leaf).ok_or(CertificateError::BadEncoding)?;
         let hosts = read.hosts().map(|host| host.escape_debug().to_string());
         let presented = hosts.chain(read.addresses().map(|address| address.to_string())).collect();
-        Err(CertificateError::NotValidForNameContext { expected: server_name.to_owned(), presented }.into())
+        let expected = ServerName::try_from(expected).as_ref().unwrap_or(server_name).to_owned();
+        Err(CertificateError::NotValidForNameContext { expected, presented }.into())
     }
 
     handshake_signatures!(|verifier: &ServerVerifier| verifier.trusted.algorithms());

@@ -217,6 +217,7 @@ async fn a_client_that_is_silent_after_the_handshake_is_disconnected() {
         verify: ServerVerification::Authorities(pair.certificate.clone()),
         identity: None,
         server_name: None,
+        discovery_domain: None,
         protocol: Protocol::default(),
         speaks: vec!["h2"],
     };

@@ -34,6 +34,7 @@ pub fn tls_files(data: &[u8]) {
         verify: ServerVerification::Authorities(authorities),
         identity: Some(identity.clone()),
         server_name: None,
+        discovery_domain: None,
         protocol: Protocol::default(),
         speaks: vec!["h2"],
     };

@@ -6,7 +6,7 @@ use super::{CheckStatus, Finding, all, fail, pass, seconds, skip, warn};
 use crate::{
     doctor::{
         command::shell,
-        facts::{Access, Endpoint, Facts},
+        facts::{Endpoint, Facts},
         metrics_page::Labels,
     },
     observe::bytes,
@@ -80,7 +80,7 @@ fn fullest_quota(facts: &Facts) -> Option<Finding> {
     let total = used.len();
     let full = used.iter().filter(|(percent, ..)| *percent >= 100.0).count();
     let (percent, endpoint, evidence) = used.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
-    let next = Access::observe("quota", &endpoint.url);
+    let next = facts.access.observe("quota", "quota", &endpoint.url);
     Some(match percent {
         100.0.. => fail("quotas", format!("{full} of {total} quotas are full and refuse new data: {evidence}"), next),
         QUOTA_WARN_PERCENT.. => warn("quotas", format!("nearly full: {evidence}"), next),
@@ -121,11 +121,11 @@ pub(super) fn load(facts: &Facts) -> Finding {
         bytes(row["loadBytesPerSecond"].as_f64().unwrap_or(0.0)),
     );
     if refused * 20 > all {
-        return warn("load", evidence, Access::observe("top --once", &endpoint.url));
+        return warn("load", evidence, facts.access.observe("top --once", "top", &endpoint.url));
     }
     if row["loadBytesPerSecond"].as_f64().unwrap_or(0.0) > 50e6 && share > 50.0 {
         let tap = format!("tap --client {}", shell(text("client")));
-        return warn("load", evidence, Access::observe(&tap, &endpoint.url));
+        return warn("load", evidence, facts.access.observe(&tap, "top", &endpoint.url));
     }
     pass("load", evidence)
 }
@@ -147,7 +147,7 @@ pub(super) fn policy(facts: &Facts) -> Finding {
     if let Some(endpoint) = facts.endpoints.iter().find(is_stale) {
         let evidence =
             format!("{} still uses an older policy: its policy file is invalid, and its log says why", endpoint.url);
-        return warn("policy", evidence, Access::observe("policy status", &endpoint.url));
+        return warn("policy", evidence, facts.access.observe("policy status", "policy", &endpoint.url));
     }
     let in_force = facts.endpoints.iter().find_map(|endpoint| Some((endpoint, endpoint.policy.as_ref()?)));
     match (in_force, as_operator(facts)) {

@@ -172,7 +172,12 @@ fn quorum(facts: &Facts) -> Option<Finding> {
     let down = down_members(facts, voters);
     if let Some(first) = down.first() {
         let names: Vec<&str> = down.iter().map(|member| member.name.as_str()).collect();
-        let more = match tolerated.checked_sub(down.len()) {
+        // Voters that never started count towards the majority too. A gateway may have listed them as down already.
+        let members = lists.first().into_iter().flat_map(|list| &list.members);
+        let unstarted = members.filter(|member| member.name.is_empty() && !member.is_learner).count();
+        let unreached =
+            unreached_members(facts).into_iter().filter(|member| !member.is_learner && !member.name.is_empty());
+        let more = match tolerated.checked_sub(down.len().max(unreached.count() + unstarted)) {
             None => "without a majority, no write is accepted".to_owned(),
             Some(0) => "if one more fails, no write is accepted".to_owned(),
             Some(more) => format!("{more} more may fail"),

@@ -86,6 +86,10 @@ pub(super) fn log(log: &LogSummary) -> Finding {
     }
 }
 
+/// The time limit for work on the whole db file. After a timeout, `defrag` blocks the next member although the last one
+/// is still blocked.
+const PATIENT: &str = "--command-timeout=30m";
+
 /// Checks the space quota and alarms.
 pub(super) fn space(facts: &Facts) -> Finding {
     let alarms: Vec<&str> = facts.endpoints.iter().flat_map(|endpoint| &endpoint.alarms).map(String::as_str).collect();
@@ -95,8 +99,9 @@ pub(super) fn space(facts: &Facts) -> Finding {
     }
     let revision = statuses(facts).map(|(_, status)| status.revision).max().unwrap_or(0);
     // A compaction fails if the revision is compacted already. The next step is needed then too.
-    let compact = ctl_at_voters(facts, &format!("compact --physical {revision}"));
-    let shrink = format!("{compact}; {}", ctl_at_voters(facts, "defrag"));
+    let compact = ctl_at_voters(facts, &format!("compact --physical {revision} {PATIENT}"));
+    let defrag = ctl_at_voters(facts, &format!("defrag {PATIENT}"));
+    let shrink = format!("{compact}; {defrag}");
     // A status from the metrics has no alarms.
     if alarms.contains(&"NOSPACE") || facts.endpoints.iter().any(|endpoint| endpoint.health.1.contains("NOSPACE")) {
         let next = format!("{shrink} && {}", ctl_at_voters(facts, "alarm disarm"));
@@ -110,7 +115,12 @@ pub(super) fn space(facts: &Facts) -> Finding {
         is_on.then(|| status.quota.or(reported).unwrap_or(2 << 30))
     };
     let permille = |endpoint, status: &Status| quota(endpoint, status).map_or(0, |quota| status.db_size * 1000 / quota);
-    let fullest = statuses(facts).max_by_key(|(endpoint, status)| (permille(endpoint, status), status.db_size));
+    // A gateway passes on the size of a member, but not the quota of etcd 3.5 and older.
+    let is_member = |endpoint: &Endpoint| endpoint.upstream().is_empty();
+    let has_members = statuses(facts).any(|(endpoint, _)| is_member(endpoint));
+    let sized =
+        statuses(facts).filter(|(endpoint, status)| is_member(endpoint) || status.quota.is_some() || !has_members);
+    let fullest = sized.max_by_key(|(endpoint, status)| (permille(endpoint, status), status.db_size));
     let Some((endpoint, status)) = fullest else {
         return skip("space", "no endpoint reports its size", ctl(facts, "endpoint status -w table"));
     };
@@ -124,10 +134,16 @@ pub(super) fn space(facts: &Facts) -> Finding {
         bytes(status.db_size_in_use as f64)
     );
     let is_fragmented = status.db_size > 100 << 20 && status.db_size_in_use * 2 < status.db_size;
+    // A compaction makes watchers that are behind list again, so it is left out if free pages are enough.
+    let shrink = if is_fragmented { defrag } else { shrink };
     match percent {
+        80.. if !is_member(endpoint) && status.quota.is_none() => {
+            let evidence = format!("{evidence}; the quota is assumed, because no member has told it");
+            warn("space", evidence, facts.access.ctl(&endpoint.url, "endpoint status -w table"))
+        }
         95.. => fail("space", evidence, shrink),
         80..95 => warn("space", evidence, shrink),
-        _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, "defrag")),
+        _ if is_fragmented => warn("space", evidence, facts.access.ctl(&endpoint.url, &format!("defrag {PATIENT}"))),
         _ => pass("space", evidence),
     }
 }

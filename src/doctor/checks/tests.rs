@@ -355,7 +355,13 @@ fn space_that_runs_out_is_found() {
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 85), CheckStatus::Warn);
     assert_eq!(verdict("space", |facts| status(facts).db_size = (2 << 30) / 100 * 97), CheckStatus::Fail);
     let fragmented = |facts: &mut Facts| status(facts).db_size = 400 << 20;
-    assert!(found("space", fragmented).next.expect("a command").contains("defrag"));
+    assert!(found("space", fragmented).next.expect("a command").contains("defrag --command-timeout"));
+    let compacts = |in_use: u64| {
+        let finding =
+            found("space", |facts| (status(facts).db_size, status(facts).db_size_in_use) = (1900 << 20, in_use));
+        finding.next.expect("a command").contains("compact")
+    };
+    assert_eq!((compacts(100 << 20), compacts(1800 << 20)), (false, true));
 }
 
 #[test]

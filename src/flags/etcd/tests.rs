@@ -9,6 +9,7 @@ use forebay_server::{AutoCompaction, InitialState};
 use serde::Deserialize;
 
 use super::*;
+use crate::logging::LogOutput;
 
 mod releases;
 
@@ -256,6 +257,46 @@ fn older_keys_prevent_no_start_unless_they_ask_for_a_proxy() {
     assert_eq!(notices.iter().filter(|notice| notice.message.starts_with("invalid value for a key")).count(), 1);
     std::fs::write(&path, "proxy: on\n").expect("a writable file");
     assert!(load(&[format!("--config-file={}", path.display())], &Vec::new(), None).is_err());
+}
+
+#[test]
+fn blank_and_leftover_keys_mean_what_they_mean_to_etcd() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let of_file = |text: &str| {
+        let path = dir.path().join("etcd.conf.yml");
+        std::fs::write(&path, text).expect("a writable file");
+        config(&[&format!("--config-file={}", path.display())], &[]).0
+    };
+    assert!(of_file("discovery-srv: example.test\ninitial-cluster:\n").discovery.is_some());
+    assert_eq!(
+        of_file("discovery: https://x\ninitial-cluster: default=http://localhost:2380\n").discovery_service,
+        None
+    );
+    assert_eq!(of_file("log-outputs: []\n").log.outputs, [LogOutput::Stderr]);
+    assert_eq!(of_file("log-outputs: [stdout]\nlog-output: /x\n").log.outputs, [LogOutput::Stdout]);
+    let revoking = of_file("ClientTLSInfo: {CRLFile: a}\nPeerTLSInfo: {CRLFile: b}\n");
+    assert_eq!((revoking.client_tls.crl_file, revoking.peer_tls.crl_file), (Some("a".into()), Some("b".into())));
+}
+
+#[test]
+fn leftover_variables_and_empty_values_prevent_no_start() {
+    let (old, new) = ("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "ETCD_COMPACTION_BATCH_LIMIT");
+    let limit = |argv: &[&str], env: &[(&str, &str)]| config(argv, env).0.member.compaction_batch_limit;
+    assert_eq!(limit(&["--compaction-batch-limit=5"], &[(old, "7")]), 5);
+    assert_eq!(limit(&["--experimental-compaction-batch-limit=5"], &[(new, "7")]), 5);
+    assert_eq!((limit(&[], &[(new, "5"), (old, "7")]), limit(&[], &[(old, "7"), (new, "5")])), (5, 5));
+    let (empty, _) = config(&["--peer-cert-allowed-cn=", "--snapshot-catchup-entries=0"], &[("ETCD_ENABLE_V2", "no")]);
+    assert_eq!((empty.peer_tls.allowed_common_names.len(), empty.member.snapshot_catchup_entries), (0, 5_000));
+}
+
+#[test]
+fn an_invalid_initial_cluster_stops_only_a_new_member() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let args =
+        [format!("--wal-dir={}", dir.path().display()), "--initial-cluster=default=http://localhost:2380,b=".into()];
+    assert!(load(&args, &Vec::new(), None).is_err());
+    std::fs::write(dir.path().join("0-0.wal"), "").expect("a writable file");
+    assert!(load(&args, &Vec::new(), None).is_ok());
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! have defaults, the port uses TLS if certificate files are given, and TLS files for a side without TLS are ignored.
 
 use super::{
+    advertised::own_urls,
     settings::GatewaySettings,
     validate::{KEEPALIVE_MIN, MAX_REQUEST, has_port},
 };
@@ -42,7 +43,7 @@ const SOURCES: Sources<'static> =
 /// The flags of `forebay grpc-proxy start`.
 #[rustfmt::skip] // keeps one flag per row
 pub fn flags() -> Vec<Flag<GatewaySettings>> {
-    use Slot::{List, Other, Text, Unused};
+    use Slot::{Other, Text, Unused};
     let flag = |name, slot, help| Flag::<GatewaySettings>::new(PROXY, name, slot, help);
     let unused = |name, kind, because| flag(name, Unused(kind, because), "");
     let mut flags = vec![
@@ -53,13 +54,13 @@ pub fn flags() -> Vec<Flag<GatewaySettings>> {
         flag("dial-keepalive-time", Slot::Duration(|s| &mut s.keepalive_time), "How often connections to the endpoints are pinged; 6s at least, 10s when 0."),
         flag("dial-keepalive-timeout", Slot::Duration(|s| &mut s.keepalive_timeout), "How long such a ping may go unanswered."),
         flag("max-send-bytes", Other(ValueSyntax::Int, max_send_bytes), "Largest request to forward in bytes; 1572864 when 0."),
-        flag("listen-cipher-suites", List(|s| &mut s.tls.cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
+        flag("listen-cipher-suites", Other(ValueSyntax::Text, cipher_suites), "Cipher suites for TLS 1.2 with clients, named as Go names them."),
         flag("debug", Other(ValueSyntax::Bool, debug), "Same as --log-level=debug."),
         unused("max-recv-bytes", ValueSyntax::Int, "responses of any size are forwarded"),
         unused("max-concurrent-streams", ValueSyntax::Uint, "etcd's proxy does not apply it to gRPC either"),
         unused("permit-without-stream", ValueSyntax::Bool, "idle connections are pinged anyway"),
         unused("enable-pprof", ValueSyntax::Bool, "there is no Go runtime to profile"),
-        unused("experimental-leasing-prefix", ValueSyntax::Text, "the mirror answers linearizable reads"),
+        unused("experimental-leasing-prefix", ValueSyntax::Text, "the mirror answers linearizable reads; replace all proxies of this prefix at once, because writes through this one do not clear their caches"),
         unused("experimental-serializable-ordering", ValueSyntax::Bool, "clients never see an older revision anyway"),
         unused("experimental-enable-grpc-logging", ValueSyntax::Bool, "`forebay tap` shows every request"),
     ];
@@ -73,6 +74,11 @@ fn endpoints(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
             s.proxy.endpoints.push(endpoint);
         }
     }
+    Ok(())
+}
+
+fn cipher_suites(s: &mut GatewaySettings, text: &str) -> Result<(), String> {
+    s.tls.cipher_suites.extend(text.split(',').filter(|suite| !suite.is_empty()).map(str::to_owned));
     Ok(())
 }
 
@@ -146,14 +152,14 @@ fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) 
     if !s.from_kubeadm.is_empty() {
         return Err(Problem::new("--from-kubeadm does not work with etcd's proxy flags").hint("run `forebay gateway`"));
     }
-    // As in etcd, `--discovery-srv` overrides `--endpoints`.
+    // As in etcd, `--endpoints` are used only if `--discovery-srv` finds no usable ones.
     s.endpoints = match (&s.proxy.endpoints[..], s.discovery_srv.is_empty()) {
-        (_, false) => Vec::new(),
+        ([], false) => Vec::new(),
         ([], true) => vec![go::with_scheme(DEFAULT_ENDPOINT, s.tls.implies_upstream_tls())],
-        (given, true) => go::with_first_scheme(given, s.tls.implies_upstream_tls()),
+        (given, _) => go::with_first_scheme(given, s.tls.implies_upstream_tls()),
     };
     let is_clear = |endpoint: &String| !go::uses_tls(endpoint);
-    if !s.endpoints.is_empty() && s.endpoints.iter().all(is_clear) && s.tls.forget_upstream() {
+    if s.discovery_srv.is_empty() && s.endpoints.iter().all(is_clear) && s.tls.forget_upstream() {
         notices.push(Notice::new(Level::Warn, "the endpoints are http://: ignoring --cacert, --cert and --key"));
     }
     if s.tls.forget_unused_revocations() {
@@ -177,6 +183,11 @@ fn complete(s: &mut GatewaySettings, has_urls: bool, notices: &mut Vec<Notice>) 
         s.binds_names = true;
     }
     match s.proxy.advertise_client_url.as_deref() {
+        None if !s.resolver_prefix.is_empty() && s.advertise_client_urls.is_empty() && own_urls(s).is_empty() => {
+            // etcd's default, with the port that really serves.
+            let port = s.listen_client_urls.first().and_then(Url::port).unwrap_or_default();
+            s.advertise_client_urls = vec![url("listen-addr", &format!("127.0.0.1:{port}"))?];
+        }
         None => {}
         Some("") => "members".clone_into(&mut s.member_list),
         Some(given) => {

@@ -38,6 +38,8 @@ pub struct UpstreamTls {
     pub identity: Option<(PathBuf, PathBuf)>,
     /// The host name to verify in the endpoints' certificates; `None` uses the endpoint's host.
     pub server_name: Option<String>,
+    /// The domain under which DNS has named the endpoints.
+    pub discovery_domain: Option<String>,
     /// Do not verify the endpoints' certificates.
     pub insecure_skip_verify: bool,
     /// Allow a client certificate with a common name. An etcd with auth runs every call without a token as the user of
@@ -167,6 +169,7 @@ impl GatewayTlsSettings {
                 authorities: path(&self.cacert),
                 identity: path(&self.cert).zip(path(&self.key)),
                 server_name: (!self.server_name.is_empty()).then_some(self.server_name),
+                discovery_domain: None,
                 insecure_skip_verify: self.insecure_skip_verify,
                 allow_common_name: self.allow_common_name,
             },

@@ -33,7 +33,7 @@ pub(super) fn validate(s: GatewaySettings) -> Result<GatewayConfig, Vec<Problem>
     let mut problems = Vec::new();
     let given: Vec<&str> = s.endpoints.iter().map(|text| text.trim()).filter(|text| !text.is_empty()).collect();
     let discovery = Discovery::new(s.discovery_srv.clone(), s.discovery_srv_name.clone());
-    if discovery.is_some() && !given.is_empty() {
+    if discovery.is_some() && !given.is_empty() && !s.serves_as_proxy {
         problems.push(Problem::new("--endpoints and --discovery-srv cannot be used together").hint("keep one"));
     }
     if given.is_empty() && discovery.is_none() {

@@ -112,8 +112,8 @@ fn an_older_flag_keeps_its_effect() {
 }
 
 #[test]
-fn a_variable_beside_its_flag_is_a_conflict_under_either_name() {
-    let argv = strings(&["--corrupt-check-time=1h"]);
+fn a_variable_beside_its_flag_is_a_conflict_under_the_same_name() {
+    let argv = strings(&["--experimental-corrupt-check-time=1h"]);
     let env = variables(&[("ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME", "2h")]);
     assert_eq!(load(&argv, &env, None).expect_err("a conflict").kind, FailureKind::Conflict);
 }

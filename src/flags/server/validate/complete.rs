@@ -22,6 +22,10 @@ impl SourcedSettings {
 
 pub(super) fn complete(input: &mut SourcedSettings, findings: &mut Findings) {
     raise_negative(&mut input.settings, findings);
+    if input.given.contains("initial-cluster") && !input.settings.initial_cluster.is_empty() {
+        // etcd 3.7 ignores this setting, so old files may still have it.
+        input.settings.discovery_url.clear();
+    }
     if input.seeks_cluster() && !input.given.contains("initial-cluster") {
         input.settings.initial_cluster.clear();
     }

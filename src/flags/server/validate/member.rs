@@ -43,7 +43,7 @@ pub(super) fn config(
         peer_write_timeout: s.raft_write_timeout.max(MIN_RAFT_TIMEOUT).to_std(),
 
         snapshot_count: unless_zero(s.snapshot_count, default.snapshot_count),
-        snapshot_catchup_entries: s.snapshot_catchup_entries,
+        snapshot_catchup_entries: unless_zero(s.snapshot_catchup_entries, default.snapshot_catchup_entries),
         max_snapshots: size(s.max_snapshots),
         max_wals: size(s.max_wals),
         unsafe_no_fsync: s.unsafe_no_fsync,

@@ -1,6 +1,8 @@
 //! etcd's validation rules, one function for each group of flags, in etcd's order.
 
-use super::{Findings, ServerSettings, SourcedSettings, list};
+use forebay_server::Config;
+
+use super::{Findings, ServerSettings, SourcedSettings, list, path};
 use crate::{
     flags::{
         FailureKind, Notice,
@@ -32,7 +34,10 @@ pub(super) fn log(input: &SourcedSettings, findings: &mut Findings) -> LogConfig
             "list stderr or stdout with the files in --log-outputs",
         );
     }
-    let outputs: Vec<LogOutput> = s.log_outputs.iter().map(|output| LogOutput::parse(output)).collect();
+    let mut outputs: Vec<LogOutput> = s.log_outputs.iter().map(|output| LogOutput::parse(output)).collect();
+    if outputs.is_empty() {
+        outputs.push(LogOutput::Stderr);
+    }
     let rotation = s.enable_log_rotation.then(|| rotation(s, &outputs, findings)).flatten();
     let level = Level::parse(&s.log_level).unwrap_or_else(|| {
         if findings.problems.is_empty() {
@@ -287,15 +292,20 @@ pub(super) fn certificates(input: &SourcedSettings, findings: &mut Findings) {
 
 /// Refuses options that verify client certificates if no CA file is given.
 pub(super) fn authorities(input: &SourcedSettings, findings: &mut Findings) {
-    let tls = &input.settings.client_tls;
-    if tls.trusted_ca_file.is_empty() {
+    let (s, tls) = (&input.settings, &input.settings.client_tls);
+    let ports = [&s.listen_client_urls, &s.listen_client_http_urls, &s.listen_metrics_urls];
+    if tls.trusted_ca_file.is_empty() && ports.into_iter().flatten().any(Url::is_tls) {
         let restrictions = [
-            ("client-cert-auth", tls.client_cert_auth && input.settings.listen_client_urls.iter().any(Url::is_tls)),
+            ("client-cert-auth", tls.client_cert_auth && s.listen_client_urls.iter().any(Url::is_tls)),
             ("client-crl-file", !tls.crl_file.is_empty()),
             ("client-cert-allowed-hostname", !tls.allowed_hostname.is_empty()),
         ];
         tls::without_authority("", &restrictions, &mut findings.problems);
     }
+}
+
+fn has_log(s: &ServerSettings) -> bool {
+    Config { data_dir: s.data_dir.clone().into(), wal_dir: path(&s.wal_dir), ..Config::default() }.has_wal()
 }
 
 pub(super) fn initial_cluster(input: &SourcedSettings, findings: &mut Findings) -> Vec<(String, Vec<Url>)> {
@@ -308,6 +318,11 @@ pub(super) fn initial_cluster(input: &SourcedSettings, findings: &mut Findings) 
                 Some((_, urls)) => urls.push(url),
                 None => members.push((name.to_owned(), vec![url])),
             },
+            Err(error) if has_log(&input.settings) => {
+                let message = "--initial-cluster is invalid, but this member already knows its cluster";
+                findings.notice(Notice::new(Level::Warn, message).with("error", error));
+                return Vec::new();
+            }
             Err(error) => findings.problem(
                 format!("error setting up initial cluster: {error}"),
                 "--initial-cluster takes NAME=URL,NAME=URL, such as m1=http://10.0.0.1:2380",
